@@ -1,12 +1,19 @@
-//! What a user asks of a cluster. See decision 0006.
+//! The types that store what a user asks of a cluster, and what the controller derives from that.
 //!
-//! A [`Request`] describes a wish, such as "these servers should be members". The controller compares it with the
-//! cluster, and derives a [`Derivation`] (the changes to nodes and shards that are still needed) and a *plan* (the
-//! actions that move the slots). Each plan keeps its request, so that the controller can plan it again and judge its
-//! result.
+//! For example, a user asks that `10.0.0.7:6379` be a member:
 //!
-//! To *drain* a node is to move its work to other nodes. *Drift* is a difference between the servers and the recorded
-//! topology, and a *repair* ends it.
+//! 1. The [`Request`] holds only that wish.
+//! 2. The controller compares it with the cluster, and computes a *plan*: join the server, and move slots to it. The
+//!    plan's [`Derivation`] has the changes to the recorded nodes and shards, here one more of each.
+//! 3. A *rollout* executes the plan once it is approved. Until then, the plan is *open*.
+//! 4. The leader queries the servers, and checks the plan's [`Expectation`]: the new node runs in its shard. If work
+//!    remains, it proposes a *follow-up*, which is a further plan for the same request.
+//!
+//! Each plan keeps its request, so that the controller can plan it again if the cluster changes before the rollout.
+//!
+//! To *drain* a node is to move its work to other nodes, and a *lost* node is one that was declared dead. *Drift* is a
+//! difference between the servers and the recorded topology, and a *repair* ends it. A *cluster file* is a user's list
+//! of all servers that the cluster should have.
 //!
 //! The type parameters `N` and `S` say how a request names existing nodes and shards. It arrives with IDs or addresses,
 //! and the controller resolves them to IDs once. A server that the cluster *should have* keeps its address, because it
@@ -45,7 +52,8 @@ pub enum RequestKind<N = NodeId, S = ShardId> {
         patch: Patch<N, S>,
         /// What to even out, and how far.
         goal: Goal,
-        /// The SHA-256 of the uploaded statistics on which the moves depend. They are too large to store.
+        /// If the moves depend on per-slot statistics that the user has uploaded, their SHA-256. The statistics are too
+        /// large to store, so the hash is what tells two such requests apart.
         statistics_sha256: Option<String>,
     },
     /// Apply a patch, and move the named slots and no others.
@@ -54,7 +62,8 @@ pub enum RequestKind<N = NodeId, S = ShardId> {
         patch: Patch<N, S>,
         /// The slots.
         ranges: Vec<SlotRange>,
-        /// Their new owner. Once resolved, an address is that of a server which the patch lists.
+        /// Their new owner. After the IDs are resolved, this remains an address only if it names a new server that the
+        /// patch adds.
         to: ShardRef,
     },
     /// Make the servers match the topology.
@@ -95,7 +104,8 @@ pub struct Layout {
     pub members: DesiredNodes,
     /// The zones of some of the members.
     pub zones: BTreeMap<Address, Zone>,
-    /// Whether to drain every node that is not among the members, and the members that must rejoin.
+    /// Whether to drain every node that is not among the members. This also permits removing a member in order to add
+    /// it again in another shard, where it cannot change its shard directly.
     pub prune: bool,
 }
 
@@ -131,7 +141,8 @@ pub struct Addition {
     pub name: Option<NodeId>,
     /// Its zone.
     pub zone: Option<Zone>,
-    /// The shard that it joins, or `None` if it starts one. Once resolved, an address is that of another addition.
+    /// The shard that it joins, or `None` if it starts one. After the IDs are resolved, this remains an address only if
+    /// it names another server that the same request adds.
     pub replica_of: Option<ShardRef>,
     /// The ID of the shard that it starts.
     pub shard: Option<ShardId>,
@@ -166,22 +177,24 @@ pub struct BoundsChange {
 /// The choices of a repair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repair<N = NodeId, S = ShardId> {
-    /// The servers to take in with their keys, each with its shard if the request names one.
+    /// Servers that are not recorded, and that should join without losing their keys. Each is paired with its shard if
+    /// the request names one.
     pub servers: Vec<(Address, Option<S>)>,
     /// The dead nodes to give up.
     pub lost: Vec<N>,
     /// What becomes of those nodes.
     pub departure: Departure,
-    /// Whether to delete stray keys instead of collecting them.
+    /// Whether to delete *stray keys*, which a server holds in slots that it does not own, instead of moving them to
+    /// the owner.
     pub discards_stray_keys: bool,
 }
 
 /// The primaries to change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Switchover<N = NodeId, S = ShardId> {
-    /// Those of these shards, each with its new primary if the request names one.
+    /// The primaries of these shards. Each shard is paired with the replica to promote, if the request names one.
     Shards(Vec<(S, Option<N>)>),
-    /// The fewest that spread the primaries evenly over zones and hosts.
+    /// As few primaries as are needed to spread them evenly over zones and hosts.
     Balance,
 }
 
@@ -192,13 +205,17 @@ pub struct Derivation {
     pub previous: Option<Previous>,
     /// The changes that the start of the rollout applies, in order.
     pub changes: Vec<Change>,
-    /// What the leader verifies after the rollout. If `None`, the result of the rollout is the verdict.
+    /// What the leader verifies after the rollout. `None` if it cannot query or probe the servers and no follow-up is
+    /// due. The request is then done as soon as the rollout has succeeded.
     pub expectation: Option<Expectation>,
-    /// Whether a follow-up starts once it is approved.
+    /// Whether the leader starts a follow-up as soon as it is approved. True if the user has asked for that for this
+    /// plan.
     pub starts_follow_up: bool,
-    /// Whether the plan was made for the cluster that an unfinished rollout will leave.
+    /// Whether the plan waits for a rollout that was unfinished when it was made. It was then computed for the cluster
+    /// as that rollout will leave it.
     pub follows_rollout: bool,
-    /// Whether the plan repairs what an earlier rollout of its request has left.
+    /// Whether the plan is a follow-up that repairs a fault which the leader found after an earlier rollout of the same
+    /// request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_follow_up_repair: bool,
 }
@@ -219,21 +236,24 @@ pub enum Previous {
 pub struct Expectation {
     /// The nodes that must be running in their shards.
     pub nodes: BTreeSet<NodeId>,
-    /// The drift from before the plan. Only a repair must end it.
+    /// The drift that existed before the plan, by its kind and its node. It does not make the request fail, unless the
+    /// request is a repair.
     pub known_drift: BTreeSet<(FindingCode, Option<NodeId>)>,
-    /// Whether the plan removes nodes. One that returns has a new ID, so no unknown node may then appear.
+    /// Whether the plan removes nodes. A removed server that finds its way back has a new ID, so the leader then takes
+    /// an unknown node in the cluster for a failed removal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removes_nodes: bool,
-    /// The part of the request that can be planned only after the rollout.
+    /// Set if it is already known that this plan may not be enough.
     pub follow_up: Option<FollowUp>,
 }
 
 /// When a request is planned again after a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FollowUp {
-    /// If drift remains. A repair can bring more to light, such as the stray keys of a promoted replica.
+    /// Only if drift remains. A repair can uncover more of it, such as stray keys on a replica that it has promoted.
     Repair,
-    /// At once, because the plan does only a part. For example, a server must leave before it takes another place.
+    /// Always, because the plan does only a part. For example, it removes a server, and the follow-up adds that server
+    /// to another shard.
     Remainder,
 }
 
@@ -257,7 +277,8 @@ impl<N, S> Request<N, S> {
 }
 
 impl Request {
-    /// Returns the request of a plan that no user has asked for, such as that of a failover or a maintenance.
+    /// Reconstructs a request from a plan that the leader has made by itself, such as a failover, because every stored
+    /// plan needs one. `changes` are the plan's changes to nodes and shards.
     #[must_use]
     pub fn of(plan: &Plan, changes: &[Change]) -> Self {
         let departure = if plan.list_removals().next().is_some() { Departure::Remove } else { Departure::Keep };

@@ -1,8 +1,11 @@
 //! Imports ("adopts") a running Redis cluster: records its nodes, shards and slots as the topology of a cluster.
 //!
-//! The API calls this when a user adopts a cluster, and `apply --seed` calls it to learn the cluster that it is to
-//! change. The input is either the text of `CLUSTER NODES`, or the address of a *seed*, which is any node from which
-//! the others are found. An import changes nothing on the servers.
+//! The API calls this when a user adopts a cluster, and the command `apply --seed` calls it to learn the cluster that
+//! it is to change. The input is either the text of `CLUSTER NODES`, or the address of a *seed*, which is any node from
+//! which the others are found. An import changes nothing on the servers.
+//!
+//! In this file, a [`Cluster`] is the controller's record, and `before` is that record before the import. Adopting a
+//! cluster again (`replace`) updates the record, for example after another tool has moved slots.
 //!
 //! Both kinds of input end in [`adopt`], which takes these steps:
 //!
@@ -40,7 +43,8 @@ pub struct ImportOptions {
     pub keep_failed: Vec<Address>,
     /// Whether to record running primaries without slots as replicas of the shards that lack one.
     pub infer_replicas: bool,
-    /// Whether the present topology says which nodes should be replicas. That of a local controller can be outdated.
+    /// Whether to trust the recorded roles: a former replica that now runs as an empty primary is then recorded in its
+    /// old shard again. False for the temporary controller inside `apply --seed`, whose record can be outdated.
     pub has_history: bool,
 }
 
@@ -55,8 +59,8 @@ pub struct ImportResult {
     pub notes: Vec<String>,
 }
 
-/// Imports the nodes, shards and slots in `CLUSTER NODES` output as one new epoch. The cluster must be empty
-/// unless `options.replace` is set. `default_host` is used for a node that does not report its own host.
+/// Imports the nodes, shards and slots in `CLUSTER NODES` output as one new version of the topology. The cluster must
+/// be empty unless `options.replace` is set. `default_host` is used for a node that does not report its own host.
 ///
 /// # Errors
 /// Returns [`Rejection::Invalid`] for malformed text, [`Rejection::Conflict`] if a slot is migrating or importing,
@@ -99,8 +103,8 @@ pub async fn import_seed(
     if let Some(before) = previous_import(controller, caller, cluster).await? {
         return Ok(before);
     }
-    // Reject a scoped token before contacting the seed. The state machine would reject it too, but a discovery
-    // error could first reveal details of servers outside the token's scope.
+    // Reject a token that is limited to certain clusters before contacting the seed. The state machine would reject it
+    // too, but a discovery error could first reveal details of other clusters' servers.
     let scope = controller.tokens().scope(&caller.actor, Permission::Administer);
     if !scope.is_all() {
         let action = format!("adopt Redis servers: the role is limited to clusters {scope}");
@@ -128,8 +132,8 @@ pub async fn import_seed(
     let mut caller = caller.clone();
     if before.driver != DriverKind::Redis && !options.dry_run {
         imported.notes.push(format!("changed the driver from {} to redis", before.driver.as_str()));
-        // Switching the driver changes the cluster's revision, so check `If-Match` on this commit and not on the
-        // import that follows.
+        // Switching the driver changes the cluster's revision, so check `If-Match` on this commit and not on the import
+        // that follows. The idempotency key stays with the import, whose result a repeated request must get.
         let caller = Caller { idempotency: None, precondition: caller.precondition.take(), ..caller.clone() };
         controller.submit(&caller, switch_to_redis(&before)).await?;
     }
@@ -164,11 +168,14 @@ fn attach_empty_primaries(discovery: &mut Discovery, before: &Cluster, options: 
         let Some(index) = shards.iter().position(|shard| shard.primary == *id && is_lone_node(shard, table)) else {
             continue;
         };
+        // `home` is the index of the shard that the node should replicate.
         let mut home = None;
         if options.has_history {
             home = find_former_shard(before, shards, id);
         }
         if home.is_none() && options.infer_replicas {
+            // `displaced` has the servers that show signs of an earlier role: they hold keys, or have forgotten peers
+            // that still list them.
             home = find_shard_in_need(shards, table, discovery.displaced.contains(id));
         }
         // The node becomes a replica in `home`, and the empty shard that it formed goes away.
@@ -296,7 +303,8 @@ pub(super) fn assign_weights(
     Ok((!unknown.is_empty()).then(|| format!("weights specified for unknown nodes: {}", unknown.join(", "))))
 }
 
-/// Rejects a replacement table from a different Redis cluster, which would send clients to the wrong servers.
+/// Rejects a replacement table from a different Redis cluster, which would send clients to the wrong servers. `others`
+/// are the recorded clusters that the caller may administer.
 fn check_same_cluster(
     others: &[Arc<Cluster>],
     before: &Cluster,
@@ -304,7 +312,7 @@ fn check_same_cluster(
     shards: &[Shard],
     table: &SlotTable,
 ) -> Result<(), Rejection> {
-    // The import belongs to another cluster of this group if that one knows more of its primaries.
+    // The import belongs to another recorded cluster if that one knows more of its primaries.
     let count_known =
         |cluster: &Cluster| shards.iter().filter(|shard| cluster.nodes.contains_key(&shard.primary)).count();
     let other = others.iter().find(|other| other.name != before.name && count_known(other) > count_known(before));
@@ -323,11 +331,11 @@ fn check_same_cluster(
     )))
 }
 
-/// Keeps each replica that is in maintenance in its shard, if the import omits it or shows it as an empty shard.
+/// Keeps each replica that is in maintenance in its shard, if the import omits it or shows it as an empty shard. Such a
+/// node is *reserved*: an operator has announced that it may be stopped, for example for an upgrade.
 ///
-/// A former primary that stops directly after a switchover has not announced its new role to every peer.
-///
-/// The other nodes then still list it as a failed primary without slots, and the import would drop it or make it a
+/// For example, a primary is made a replica with `CLUSTER FAILOVER` and stopped at once, before every peer has learned
+/// its new role. Those peers still list it as a failed primary without slots, and the import would drop it or make it a
 /// shard of its own.
 fn keep_reserved_replicas(before: &Cluster, nodes: &mut Vec<Node>, shards: &mut Vec<Shard>, table: &mut SlotTable) {
     for id in before.reserved_nodes() {
@@ -389,8 +397,9 @@ fn sample_addresses<'a>(nodes: impl Iterator<Item = &'a Node>) -> String {
     addresses.join(", ")
 }
 
-/// Copies zones, weights and draining states from `before` to the imported nodes and shards. Slot count limits and
-/// pinned slots are not copied. Returns a note for the operator if any shard had them.
+/// Copies zones, weights and draining states (the node is being taken out of service) from `before` to the imported
+/// nodes and shards. A shard's `min_slots`, `max_slots` and pinned slots, which must stay on it, are not copied.
+/// Returns a note for the operator if any shard had them.
 fn preserve_settings(before: &Cluster, nodes: &mut [Node], shards: &mut [Shard]) -> Option<String> {
     for node in nodes {
         let Some(Versioned { value: old, .. }) = before.nodes.get(&node.id).map(|old| &**old) else { continue };

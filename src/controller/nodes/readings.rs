@@ -2,8 +2,8 @@
 //! number.
 //!
 //! A *reading* is the result of one such query: a report of the *drift* (the differences between the nodes and the
-//! recorded topology), or the statistics of all slots. The API and the console ask for them through [`Observer`], on
-//! any member.
+//! recorded topology), or the statistics of all slots. The API and the web console ask for them through [`Observer`],
+//! on any *member*, which is one controller process of the Raft group.
 //!
 //! The request is forwarded to the Raft leader, which takes one reading of each [`Subject`] at a time, with a pause
 //! between two. A request gets the first reading that starts after it has arrived, so no result is older than its
@@ -22,9 +22,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::controller::{ControlError, DriftReport, LiveSlotStats, Observer};
 
+/// The minimum time from the end of one drift reading of a cluster to the start of the next.
 const DRIFT_PAUSE: Duration = Duration::from_millis(500);
+/// The same for statistics, which cost more because they sample the keys of every primary.
 const STATISTICS_PAUSE: Duration = Duration::from_secs(2);
-/// The limit is low because readings share node connections with the leader's polls and with preflight checks.
+/// The limit is low because readings share node connections with the leader's monitoring and with its checks of plans.
 const CONCURRENT_READINGS_MAX: usize = 2;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -83,7 +85,8 @@ impl Observer<'_> {
         self.request_reading(cluster, Subject::Drift(cluster.clone())).await
     }
 
-    /// Returns the statistics of all slots from a shared reading. CPU times are cumulative unless `recent` is set.
+    /// Returns the statistics of all slots from a shared reading. CPU times are totals since each server started, or
+    /// with `recent`, are measured during two seconds.
     ///
     /// # Errors
     /// Like [`Self::view_drift`]. Returns [`ControlError::Unavailable`] if a shard does not respond.
@@ -96,6 +99,7 @@ impl Observer<'_> {
         cluster: &ClusterName,
         subject: Subject,
     ) -> Result<T, ControlError> {
+        // Only a driver that can query its nodes has readings.
         self.controller.nodes().require_inspector(&*self.controller.cluster(cluster)?)?;
         let json = match self.forward_reading(&subject).await {
             Some(json) => json,
@@ -116,6 +120,7 @@ impl Observer<'_> {
             return None;
         }
         let request = serde_json::to_string(subject).ok()?;
+        // A deposed leader may never reply. Stop waiting for it as soon as this member sees the leader change.
         let leader_change = async {
             while self.controller.standing().leader == Some(leader) {
                 sleep(LEADER_POLL_INTERVAL).await;

@@ -1,7 +1,11 @@
-//! The background task with which the leader carries requests on, without a further call from their authors.
+//! The leader's background task that starts approved plans, replaces outdated ones, and checks the results of finished
+//! ones.
 //!
-//! [`queue_loop`] runs on every member, and looks at the plans whenever the state changes. On the leader, it spawns a
-//! task for each [`Step`] that is due:
+//! A *request* is what a user asks for, such as "add this node". A *plan* has the actions that fulfill it, and is
+//! *open* until it starts. Its execution is a *rollout*.
+//!
+//! [`queue_loop`] runs on every controller of the Raft group, and looks at the plans whenever the state changes. On the
+//! leader, it spawns a task for each [`Step`] that is due:
 //!
 //! - It starts the approved plans that were set to start on approval. Only one rollout acts on a cluster at a time, so
 //!   a plan waits until it has its *turn*: until no other rollout is in its way.
@@ -31,11 +35,12 @@ use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecor
 
 /// The minimum time between two looks at the plans.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
+/// The shortest delay before a failed step is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// How long a start or a refresh may fail for a reason that can pass, such as a server that restarts.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
-/// The leader gives up on a request that has had this many plans.
+/// The leader stops refreshing a request that has had this many plans, so that refreshes cannot go on forever.
 const PLANS_MAX: usize = 32;
 
 /// What the leader does for a plan.
@@ -86,7 +91,8 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
 fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
     let mut steps = Vec::new();
     for record in cluster.plans.values().filter(|record| record.awaits_verdict()) {
-        // If a follow-up plan is expected, the conclusion waits until that plan would have its turn.
+        // `follow_up` is set if the plan was known to do only a part of the request. The conclusion then proposes the
+        // next plan, so it waits until no other rollout is changing the cluster.
         if record.follow_up().is_none() || cluster.ensure_turn(record).is_ok() {
             steps.push((Step::Conclude, record));
         }
@@ -95,15 +101,15 @@ fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
     if !steps.is_empty() {
         return steps;
     }
-    // Go through the open plans in the order in which they would start. Only those that start on approval or that the
-    // leader has proposed are *kept fresh*. The others are left to their authors.
+    // Go through the open plans in the order in which they would start. `is_kept_fresh` selects those that start on
+    // approval or that the leader has proposed. The others are left to their authors.
     for open in cluster.list_waiting_plans().into_iter().filter(|open| open.is_kept_fresh()) {
         let has_turn = cluster.ensure_turn(open).is_ok();
-        // A plan under review is refreshed at once, because its reviewers need a current one. The exception is an
-        // ordinary plan while a rollout is interrupted. That plan, like an approved one, is refreshed only at its turn,
-        // when no rollout is changing the cluster.
-        let awaits_review = open.state == PlanState::Proposed && (open.is_urgent || cluster.interrupted.is_empty());
-        if !has_turn && !awaits_review {
+        // A stale plan is normally refreshed only at its turn, when no rollout is changing the cluster. One that is
+        // still under review is refreshed at once, because its reviewers need a current plan. While a rollout is
+        // interrupted, that applies only to urgent plans.
+        let may_refresh_early = open.state == PlanState::Proposed && (open.is_urgent || cluster.interrupted.is_empty());
+        if !has_turn && !may_refresh_early {
             continue;
         }
         if cluster.stale_reasons(open).is_empty() {
@@ -111,8 +117,8 @@ fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
                 steps.push((Step::Start, open));
             }
         } else if !cluster.awaits_former_primary(open) {
-            // A plan that is stale because a maintenance has replaced a primary is not refreshed. The end of that
-            // maintenance can restore the primary, which makes the plan current again.
+            // The exception is a primary that was switched over for maintenance, such as a restart. It can become the
+            // primary again afterwards, which makes the plan current without a refresh.
             steps.push((Step::Refresh, open));
         }
         // The plans behind this one would be stale as soon as it starts.
@@ -127,8 +133,15 @@ fn is_due(cluster: &Cluster, step: Step, plan: &PlanId) -> bool {
     list_due_steps(cluster).iter().any(|(due, record)| *due == step && record.plan.id == *plan)
 }
 
-/// Takes one step, and repeats it while it fails for a temporary reason. After [`RETRY_TIMEOUT`], the refusal of a
-/// start or a refresh is final, so that no plan starts hours after anyone expected it.
+/// Takes one step, and handles its failure:
+///
+/// - An obstacle on the servers that can go away (`may_pass`), such as a restarting node, is retried for
+///   [`RETRY_TIMEOUT`]. The limit ensures that no plan starts hours after anyone expected it.
+/// - If another rollout is in the way, the task waits for it and returns. The loop then decides again.
+/// - A temporary error of the controller (`is_transient`), such as a missing leader, is retried without a limit.
+/// - Any other failure is recorded in the plan, which then no longer starts by itself.
+///
+/// A failed conclusion is never given up.
 async fn take_step(controller: &Controller, name: &ClusterName, step: Step, record: &PlanRecord) {
     let plan = &record.plan.id;
     let started = Instant::now();
@@ -142,8 +155,6 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
         }
         let has_turn = cluster.ensure_turn(record).is_ok();
         let reason = failure.error.to_string();
-        // `may_pass` means that the obstacle is on the servers and can go away. `is_transient` means that it is in the
-        // controller, such as a missing leader, and such a failure is retried without a time limit.
         if failure.may_pass && started.elapsed() < RETRY_TIMEOUT {
             // Record once why the start is delayed, so that users can see what the plan waits for.
             let current = &cluster.plans[plan];
@@ -201,9 +212,11 @@ async fn refresh(
         let reason = format!("the plan is stale again after {PLANS_MAX} refreshes");
         return Err(ControlError::from(Rejection::conflict(reason)).into());
     }
+    // `Commit::Passing` stores the new plan only if none of its checks fails.
     match controller.requests().plan_again(caller, name, &record.plan.id, Commit::Passing).await {
         Ok(_) => Ok(()),
-        // After a failover, the checks fail until the replicas follow the new primary, so this can be temporary.
+        // After a failover, the checks fail until the replicas follow the new primary. A conflict can therefore be
+        // temporary if the checks query the servers, which `observes_nodes` says.
         Err(error @ ControlError::Rejected(Rejection::Conflict { .. })) => {
             Err(StartFailure { error, may_pass: record.plan.driver.capabilities().observes_nodes })
         }
@@ -217,10 +230,10 @@ async fn record_failure(controller: &Controller, plan: &PlanId, op: Op) -> bool 
     result.inspect_err(|error| warn!(%plan, %error, "could not record the failed start")).is_ok()
 }
 
-/// Waits until the rollout that is active in `seen` has ended or yielded.
-async fn wait_for_other_rollout(controller: &Controller, seen: &Cluster) {
+/// Waits until the rollout that is active in `snapshot` has ended or has been interrupted.
+async fn wait_for_other_rollout(controller: &Controller, snapshot: &Cluster) {
     let mut applied = controller.applied();
-    while controller.cluster(&seen.name).is_ok_and(|now| now.active == seen.active && now.has_rollout()) {
+    while controller.cluster(&snapshot.name).is_ok_and(|now| now.active == snapshot.active && now.has_rollout()) {
         if applied.changed().await.is_err() {
             return;
         }

@@ -1,5 +1,10 @@
 //! Answers how a request relates to the other plans of its cluster. Performs no I/O.
 //!
+//! A *request* is what a user asks for, such as "add this node", and a *plan* has the actions that fulfill it. One
+//! request can have several plans in turn. A *refresh* replaces a plan that a change of the cluster has outdated, and a
+//! *follow-up* does the work that remains after a plan has run. A `Task` is a request that has been compared with the
+//! cluster: its `difference` lists what is still to be done.
+//!
 //! Several plans can exist at once: *open* ones, which wait for their review or their start, and those whose *rollout*
 //! is executing them. While the controller plans a request, it asks this module:
 //!
@@ -17,8 +22,11 @@ use slotkeeper_core::domain::{Address, NodeId, PlanId, Rejection};
 use crate::controller::planning::task::{Strategy, Task};
 use crate::controller::{Caller, Change, Cluster, Edit, PlanRecord, Request};
 
-/// Returns the open plan that `request` replaces, if its author names plan `id`. That plan may have been refreshed
-/// since. Returns `None` if it has already been replaced by an equal request, or by one that has started.
+/// Returns the open plan that `request` replaces, if its author has sent it with `--replaces` and the plan `id`. If a
+/// refresh has replaced that plan since, returns the newest refresh.
+///
+/// Returns `None` if nothing is left to replace: an equal request has done so, as when the command is repeated, or
+/// another one has done so and has started. Fails if the plan is otherwise not open, or has another author.
 pub(super) fn find_amended(
     cluster: &Cluster,
     caller: &Caller,
@@ -35,8 +43,10 @@ pub(super) fn find_amended(
     cluster.check_amendment(id, &caller.actor).map(|()| Some(id.clone()))
 }
 
-/// Returns the caller's open plan that `request` replaces, because both list the whole cluster. An autoscaler would
-/// otherwise run all the sizes that it has asked for during a rollout.
+/// Returns the caller's open plan that `request` replaces, because both list all servers of the cluster.
+///
+/// For example, an autoscaler asks for 6, then 8, then 7 servers while a rollout runs. Only the last list should be
+/// executed afterwards, and not all three in turn.
 pub(super) fn find_replaced_list<'c>(
     cluster: &'c Cluster,
     caller: &Caller,
@@ -63,11 +73,15 @@ fn lists_cluster(request: &Request) -> bool {
     request.patch().is_some_and(|patch| patch.layout.is_some())
 }
 
-/// Refuses a follow-up of plan `finished` whose `changes` bring back a node that an urgent plan has given up during its
-/// rollout. That decision is newer than the request, so it stands.
+/// Refuses a follow-up of plan `finished` whose `changes` bring back a node that was given up during its rollout.
+///
+/// For example, a request lists server A, and A dies during the rollout. An *urgent* plan, which may interrupt a
+/// rollout, declares A dead and removes it. The follow-up would find A missing and add it again. But the removal is
+/// newer than the request, so it stands.
 pub(super) fn check_nothing_returns(cluster: &Cluster, finished: &PlanId, changes: &[Change]) -> Result<(), Rejection> {
     let Some(record) = cluster.plans.get(finished) else { return Ok(()) };
-    // An urgent plan that gives up a node makes the rollout's actions on that node obsolete.
+    // An urgent plan that gives up a node marks the rollout's actions on that node as obsolete. Without such a mark,
+    // there is nothing to check.
     let has_obsolete_actions = record.rollout.as_ref().is_some_and(|rollout| !rollout.obsolete.is_empty());
     if !has_obsolete_actions {
         return Ok(());
@@ -87,7 +101,11 @@ pub(super) fn check_nothing_returns(cluster: &Cluster, finished: &PlanId, change
     Ok(())
 }
 
-/// Returns whether a rollout is unfinished, and the cluster is as requested however that rollout ends.
+/// Returns whether a rollout is unfinished, and the cluster is as requested however that rollout ends. The request can
+/// then be answered at once, instead of waiting for the rollout.
+///
+/// For example, a user asks again for a node that is already a member, while a rollout moves slots between two other
+/// shards.
 pub(super) fn holds_during_rollout(cluster: &Cluster, task: &Task) -> bool {
     if !cluster.has_rollout() {
         return false;
@@ -96,10 +114,13 @@ pub(super) fn holds_during_rollout(cluster: &Cluster, task: &Task) -> bool {
     let actions = &difference.node_actions;
     let has_actions =
         !actions.replica_moves.is_empty() || !actions.primaries.is_empty() || !actions.removals.is_empty();
+    // `Resize` only moves the slots that added or changed shards need. Any other strategy, such as a rebalance or a
+    // repair, can have work to do even if no node or shard changes.
     if task.strategy != Strategy::Resize || has_actions {
         return false;
     }
     // A rollback would undo the changes of a rollout, so the request must not depend on a node that one changes.
+    // `named` has the nodes that the request is about.
     if cluster.list_rollouts().any(|running| !difference.named.is_disjoint(&list_changing_nodes(cluster, running))) {
         return false;
     }
@@ -111,8 +132,10 @@ pub(super) fn holds_during_rollout(cluster: &Cluster, task: &Task) -> bool {
 fn list_changing_nodes(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<NodeId> {
     let intent = &record.plan.intent;
     let mut nodes: BTreeSet<NodeId> = record.plan.list_removals().cloned().collect();
+    // `add` and `drain` are the shards that the plan fills or empties, and `scope` has those that it resizes.
     let mut shards: Vec<_> = intent.add.iter().map(|(shard, _)| shard).chain(&intent.drain).collect();
     shards.extend(intent.scope.iter().flat_map(|resizes| resizes.keys()));
+    // The edits are the changes to the recorded nodes and shards that the start of the plan makes.
     for edit in record.edits.iter() {
         match edit {
             Edit::AddNode { node, .. } | Edit::SetState { node, .. } => _ = nodes.insert(node.clone()),
@@ -130,7 +153,8 @@ fn list_changing_nodes(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<NodeI
     nodes
 }
 
-/// Tells the caller of their other open plans, and of those of others that change a node which the task names.
+/// Returns notes about the caller's other open plans, and about the open plans of other users that change a node which
+/// the task names. `new` is the plan that was just made, if any. It and the plans that it replaces get no note.
 pub(super) fn describe_other_plans(
     cluster: &Cluster,
     caller: &Caller,

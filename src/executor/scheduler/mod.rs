@@ -1,8 +1,9 @@
 //! Chooses the next step of a rollout, which is the execution of a plan's actions. Performs no I/O.
 //!
-//! The runner calls [`next_step`] in a loop on the leader, and performs each [`RunnerStep`]. The choice depends on the
-//! replicated record of the rollout, and on [`LocalProgress`], which has the results and timers that only this leader
-//! knows.
+//! The *runner* is the leader's task for one rollout. It calls [`next_step`] in a loop, and performs each
+//! [`RunnerStep`] by committing a Raft entry or by calling the *driver*, which sends the commands to the servers. The
+//! choice depends on the replicated record of the rollout, and on [`LocalProgress`], which has the results and timers
+//! that only this leader knows.
 //!
 //! Each action passes through three steps. `Begin` commits the intent, after which the action is *in flight*. `Execute`
 //! calls the driver. `Finish`, `Stop` or `Fail` commits the outcome. The plan groups its actions into *waves*, which
@@ -16,8 +17,9 @@
 //! 4. Begin more actions, as far as the time windows, the rate limit and the concurrency limits (`limits`) allow.
 //! 5. End the rollout if nothing is left to do, or else wait.
 //!
-//! In a cache, clients can still fetch values from a slot's previous owner for some time after a move. That time is the
-//! *overlap*, and both the move and the rollout wait for its end.
+//! In a cache, a move changes the slot's owner at once, and background jobs copy the values afterwards. Clients can
+//! still fetch values from the previous owner for some time. That time is the *overlap*, and both the move and the
+//! rollout wait for its end.
 //!
 //! A *cause* is the message that tells operators why a rollout waits or an action has failed. An action is *queued* if
 //! it waits to begin in the rollout's present direction. It is *deferred* if an attempt to begin or revert it has
@@ -51,6 +53,9 @@ const BATCH_SLOTS_MAX: usize = 64;
 const WINDOW_POLL_MS: u64 = 30_000;
 
 /// What the runner should do next.
+///
+/// [`next_step`] never returns `BeginMerged`, `AddCheckpoints`, `SetTargetMemory` or `SetMigrated`. The runner creates
+/// those itself, from what it reads on the servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunnerStep {
     /// Call the driver for these actions.
@@ -145,8 +150,8 @@ pub fn next_step(
             return step;
         }
         if local.must_yield {
-            // An urgent plan is waiting, so begin nothing. The state machine sets this rollout aside as soon as its
-            // last action in flight has ended.
+            // A plan that may interrupt this one is waiting, such as the replacement of a dead node, so begin nothing.
+            // The state machine suspends this rollout as soon as its last action in flight has ended.
             return wakeup.into_wait(now_ms);
         }
         // Begin more actions, unless the time window is closed, or a shard is overloaded or down.
@@ -191,7 +196,7 @@ struct Scheduler<'a> {
     rollout: &'a Rollout,
     /// Whether the cluster is a Redis Cluster, whose servers the leader queries and verifies.
     has_live_nodes: bool,
-    /// The limit on concurrent actions that query every primary.
+    /// The limit on concurrent actions that read `CLUSTER NODES` from every primary. It is lower in large clusters.
     surveys_max: usize,
 }
 
@@ -244,6 +249,7 @@ impl Scheduler<'_> {
         let overlap_ms = if driver.capabilities().moves_data { 0 } else { self.limits.overlap_ms };
         let mut execute = Vec::new();
         let mut finish = Vec::new();
+        // A *job* is one driver call: an action in flight, or several merged moves under the ID of the first.
         for id in self.rollout.jobs() {
             if local.executing.contains(&id) {
                 continue;
@@ -254,13 +260,16 @@ impl Scheduler<'_> {
             }
             if local.executed.contains_key(&id) {
                 // The driver call has succeeded. A cache move nevertheless stays in flight until the leader has moved
-                // its values and its overlap is over. It *finishes early* in an abort, and in a rollback if it was
-                // still running forward. The state machine then keeps the overlap going without the action.
+                // its values and its overlap is over.
+                //
+                // An abort or a rollback should not wait for that, so a forward move then *finishes early*. The state
+                // machine keeps the overlap going without the action.
                 let finishes_early = self.rollout.finishes_early(id);
                 if !finishes_early && self.rollout.awaits_values(self.action(id)) {
                     continue;
                 }
                 let overlap_ms = if finishes_early { 0 } else { overlap_ms };
+                // The overlap counts from the moment at which the action began.
                 let overlap_end_ms = local.in_flight_for(id, overlap_ms).unwrap_or(now_ms);
                 if overlap_end_ms <= now_ms {
                     finish.push(id);
@@ -302,7 +311,8 @@ impl Scheduler<'_> {
             }
             let action = self.action(id);
             // In a cache, clients look for a value only on the owner and on one previous owner. A rollback therefore
-            // moves a slot again only after its values have arrived. A held promotion waits for values too.
+            // moves a slot again only after its values have arrived. `held_promotions` are the promotions of cache
+            // replicas that wait because values are still being copied to or from their shard.
             if self.rollout.awaits_values(action) || local.held_promotions.contains(&id) {
                 continue;
             }
@@ -324,6 +334,8 @@ impl Scheduler<'_> {
                 local.rate_limiter.fill(now_ms, per_second, size);
                 is_limiter_filled = true;
             }
+            // `allowance` is the number of slots that the bucket permits now. A timer is needed only if nothing begins,
+            // because the runner asks again after a `Begin`.
             if local.rate_limiter.allowance(per_second) < (slots + size) as u64 {
                 if chosen.is_empty() {
                     wakeup.at(now_ms + local.rate_limiter.wait_ms(per_second, size).max(1));
@@ -453,7 +465,8 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Decides the outcome of a running rollout that has no action in flight and none that can begin now.
+    /// Decides whether a running rollout is complete or blocked. It has no action in flight, and none that can begin
+    /// now.
     ///
     /// Returns `None` if it should keep waiting. `timer_pending` says whether a timer will wake the scheduler, for
     /// example for a retry or for the rate limit.

@@ -1,8 +1,11 @@
 //! Runs one job that copies values between the servers of a cache.
 //!
-//! A *move* takes the values of some slots from their previous owner to the new one. A *fill* copies the values of a
-//! primary to a replica that lacks them. The cache's supervisor spawns one `JobRunner` for each, and commits its
-//! result. The driver does the copying, and this file surrounds each attempt with these steps:
+//! A cache consists of independent memcached or Redis servers. Its slots change their owner at once, and the values
+//! follow afterwards. A *move* takes the values of some slots from their previous owner to the new one. A *fill* copies
+//! the values of a memcached primary to a replica that lacks them.
+//!
+//! A task on the leader (`supervisor`) spawns one `JobRunner` for each, and commits its result. The `cache` module of
+//! the driver crate does the copying, and this file surrounds each attempt with these steps:
 //!
 //! 1. Wait until all clients know the current topology.
 //! 2. Wait for a permit, which limits the number of concurrent jobs.
@@ -23,7 +26,8 @@ use tokio::time::{Instant, timeout};
 use crate::controller::{Cluster, Controller};
 
 /// A client learns a new topology within this time, even if its controller is cut off from the leader. Until then, it
-/// can change a value without regard for the job's copy. See "Staleness" in `docs/reference/cache-protocol.md`.
+/// can write to the old server only, which would leave the job's copy outdated. See "Staleness" in
+/// `docs/reference/cache-protocol.md`.
 pub(super) const LEARNING_TIME: Duration = Duration::from_secs(12);
 /// A job gives up if no value has moved in this time since its first failure.
 const OUTAGE_MAX: Duration = Duration::from_secs(20);
@@ -45,14 +49,15 @@ pub(super) struct JobRunner {
 
 /// The result of a move. Both lists are empty if it has moved everything.
 pub(super) struct MoveResult {
-    /// The slots that it could not complete.
+    /// The slots whose values may still be on the source, grouped by the error that left them there.
     pub remainders: Vec<Remainder>,
     /// The servers that have lost their values in a restart.
     pub restarted: Vec<Address>,
 }
 
 impl JobRunner {
-    /// Moves the values of `slots` from `source` after `delay`. The rollout has begun at `rollout_started`.
+    /// Moves the values of `slots` from `source`. First waits for `delay`, in which the clients learn the new owners.
+    /// `rollout_started` is when the execution of the plan began. Restarts since then are reported.
     pub async fn move_values(
         mut self,
         source: Node,
@@ -71,7 +76,8 @@ impl JobRunner {
     /// Returns the source and the targets that have restarted during the rollout. A scan cannot tell a server that has
     /// lost its values from one whose values have all moved.
     async fn find_restarts(&self, source: &Node, slots: &SlotSet, rollout_started: WallTime) -> Vec<Address> {
-        // A server that does not reply has left a remainder, or shows up in the probes.
+        // No restart is reported for a server that does not reply. The move has then failed for its slots, or the
+        // health checks report the server.
         let Ok(access) = self.find_access(source).await else { return Vec::new() };
         let routes = Arc::clone(&self.job.routes.borrow());
         let mut servers: BTreeSet<Address> = BTreeSet::from([Address::from(source)]);
@@ -130,9 +136,10 @@ impl JobRunner {
     }
 
     async fn try_fill(&self, primary: &Node, replica: &Node) -> Result<Option<String>, ValueError> {
-        // Clients must know the replica before the copying begins, so that they write to it too. A retry waits just as
-        // long. The driver stores each value with a short TTL until it has checked it against the primary, and the
-        // unchecked values of the failed attempt must have expired.
+        // Clients must know the replica before the copying begins, so that they write to it too.
+        //
+        // A retry waits just as long, for another reason. The driver first stores each value with a short TTL, and then
+        // checks it against the primary. A failed attempt leaves unchecked values behind, which must have expired.
         self.sleep(LEARNING_TIME).await?;
         let _permit = self.permits.acquire().await;
         let access = self.find_access(primary).await?;
@@ -159,13 +166,15 @@ impl JobRunner {
     /// Returns how to reach the servers, if the job may read the values on `source`.
     async fn find_access(&self, source: &Node) -> Result<CacheAccess, ValueError> {
         let policy = &self.cluster.policy.health;
+        // Callers retry only `Unavailable`. An inconclusive probe means a wrong setting, such as a password, which a
+        // retry does not fix.
         let describe = |error: ProbeError| match error {
             ProbeError::Failed(reason) => ValueError::Unavailable(format!("{source} fails its probe: {reason}")),
             ProbeError::Inconclusive(reason) => ValueError::Refused(format!("{source} cannot be used: {reason}")),
         };
-        // Clients put a slot's *ownership number* in front of each key, and a scan recognizes its cluster's keys by
-        // that prefix. Two clusters can use the same numbers, so on a shared server it could take the other one's
-        // values.
+        // Clients store the key `user` as `7:user`, where 7 is a number that rises when the slot gets a new owner. A
+        // scan has only that prefix to recognize the keys of its cluster. Two clusters can use the same numbers, so on
+        // a shared server it could take the other one's values.
         let mut clusters = self.controller.clusters();
         clusters.retain(|other| other.id != self.cluster.id && other.driver.capabilities().caches_values);
         let others: Vec<&Node> =

@@ -1,5 +1,5 @@
-//! Records the health of nodes, and fails over from dead ones. This applies to caches and other nodes that have no
-//! failover of their own, and not to Redis Cluster. See `docs/decisions/0020-caches.md`.
+//! The commands of the Raft state machine that record the health of nodes, and fail over from dead ones. They apply to
+//! caches and other nodes that have no failover of their own, and not to Redis Cluster.
 //!
 //! The leader probes the nodes, and submits three commands:
 //!
@@ -8,15 +8,16 @@
 //!    slots.
 //! 3. `Op::Readmit` proposes a plan that returns ejected nodes to service once they have recovered.
 //!
-//! If the policy's `healing` is `automatic`, the same command can also approve and start the plan. A failover then
-//! takes a single log entry, so a leader change cannot leave it half done. Otherwise the plan waits for a person.
+//! The policy's `healing` mode says how far this goes. With `report`, the leader only records health. With `propose`,
+//! each plan waits for a person. With `automatic`, the same command can also approve and start the plan. A failover
+//! then takes a single log entry, so a leader change cannot leave it half done.
 //!
-//! The capability `external_movers` is true only for the driver `manual`, and `caches_values` for `cache`.
+//! A *rollout* is the execution of a plan, and a plan is *open* until that starts. Only one rollout is active at a
+//! time. A failover is *urgent*, which means that it interrupts the active rollout instead of waiting for its end.
 //!
 //! A node's *health* is the result of its probes. Its *state* is a decision: active, draining (being taken out of
 //! service) or lost (declared dead). `health.ejected` marks a lost node that the leader should return to service when
-//! it recovers. With the `healing` mode `report`, the leader records health and does nothing else. A plan whose author
-//! `is_system` is one of the leader's own.
+//! it recovers. A plan whose author `is_system` is one of the leader's own.
 
 use std::sync::Arc;
 
@@ -102,7 +103,8 @@ impl Cluster {
         !self.has_rollout() && self.open_failover().is_none()
     }
 
-    /// If plan `id` is a failover, has the leader return its nodes to service once they recover.
+    /// Called when plan `id` starts. If it is a failover, sets `ejected` on the nodes that it marks as lost, so that
+    /// the leader returns them to service once they recover.
     pub(super) fn mark_ejected(&mut self, id: &PlanId) {
         let record = &self.plans[id];
         if !record.plan.author.is_system() {
@@ -180,7 +182,8 @@ pub(super) fn report_health(
         cluster.health.insert(node.clone(), health);
         outcome.audit.push(AuditEvent::NodeHealthChanged { node, status, error });
     }
-    // With the `manual` driver, actions may have failed because a node was down. They are retried when one is back.
+    // With the `manual` driver (`external_movers`), the user's own programs execute the actions. Some may have failed
+    // because a node was down, so they are retried when any node is back.
     let has_recovery = !outcome.audit.is_empty() && reports.iter().any(|report| report.status == HealthStatus::Healthy);
     if has_recovery
         && cluster.driver.capabilities().external_movers
@@ -197,7 +200,11 @@ fn count_recent_outages(health: &NodeHealth, now: Instant) -> u8 {
     if is_stable { 0 } else { health.outages }
 }
 
-/// Proposes `plan`, which marks unhealthy nodes as lost. With automatic failover, also approves the plan and runs it.
+/// Proposes `plan`, which marks `nodes` as lost. With automatic failover, also approves the plan and runs it.
+///
+/// `nodes` has the failed primaries, and those of their replicas that are not known to be healthy, so that the plan
+/// does not promote them. `plan` is `None` if no slots need a new owner. If `nodes` is empty, this only withdraws the
+/// leader's open proposal.
 pub(super) fn eject(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -205,8 +212,8 @@ pub(super) fn eject(
     plan: Option<&Arc<Plan>>,
 ) -> Result<Outcome, Rejection> {
     check_status(cluster, nodes, |status| status != HealthStatus::Healthy)?;
-    // Require the primary of each affected shard to still be unhealthy. Its address may have been corrected after the
-    // probe, which resets its health to unknown.
+    // A replica's health may be unknown, but each primary must still be unhealthy. Its address may have been corrected
+    // after the probe, which resets its health to unknown.
     let primaries: Vec<_> = nodes.iter().filter_map(|id| Some(cluster.shard_of(id)?.value.primary.clone())).collect();
     check_status(cluster, &primaries, |status| status == HealthStatus::Unhealthy)?;
     // The refusal can have been committed after the leader made this plan.
@@ -299,7 +306,9 @@ pub(super) fn readmit(
 
 /// Returns whether `plan` takes no risk, and does nothing but give `nodes` their work back.
 fn is_harmless_return(cluster: &Cluster, nodes: &[NodeId], plan: &Plan, flushed: bool) -> bool {
-    // If keys are stored without ownership numbers, clients would find the values from before the outage.
+    // Cache clients normally prefix keys with a number that changes with the slot's owner, so they never find the
+    // values from before the outage. `can_revive_values` is true if the cluster has turned that off. `needs_ack` marks
+    // a warning that a person must accept.
     let may_serve_old_values = cluster.can_revive_values() && !flushed;
     if may_serve_old_values || plan.checks.iter().any(|check| check.needs_ack) {
         return false;
@@ -341,12 +350,12 @@ fn approve(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<
     Ok(review::plan_outcome(cluster, id, vec![AuditEvent::LeaderApproved]))
 }
 
-/// Approves the plan of an ejection, and runs it within this command if it can have its turn. Otherwise it stays
-/// queued like any urgent plan. That happens if the active rollout has just moved one of its slots.
+/// Approves the plan of an ejection, and runs it within this command if no rollout is in its way. Otherwise the leader
+/// starts it later. That happens if the active rollout has just moved one of its slots.
 fn fail_over_at_once(cluster: &mut Cluster, context: &Context<'_>, plan: &Plan) -> Result<Outcome, Rejection> {
     let id = &plan.id;
     let mut outcome = approve(cluster, context, id)?;
-    // The plan is urgent and now approved, so this sets an active rollout aside.
+    // The plan is urgent and now approved, so `take_turns` interrupts an active rollout.
     let turns = turns::take_turns(cluster, context)?;
     outcome.audit.extend(turns.audit);
     outcome.events.extend(turns.events);
@@ -357,8 +366,9 @@ fn fail_over_at_once(cluster: &mut Cluster, context: &Context<'_>, plan: &Plan) 
         return Ok(outcome);
     }
     outcome.append(rollout::start(cluster, context, id)?);
-    // The start has completed all failover actions. Any other action belongs to an earlier drain, which automatic
-    // failover may not approve.
+    // A failover only changes the slot table and the primaries, so the start has completed all its actions. The plan
+    // can have others too, because it also empties the shards that were already draining. Automatic failover may not
+    // approve those, so it aborts the rollout. An abort keeps the completed actions.
     let done = active::active_rollout(cluster, id, "complete")?.in_state(&[ActionState::Done]).count();
     outcome.append(if done == plan.body.actions.len() {
         rollout::complete(cluster, context, id)?

@@ -1,20 +1,27 @@
 //! Moves the values of a cache from the previous owner of some slots to their new owners.
 //!
-//! The slot table has already changed, and clients move a value themselves when they use its key. The leader runs
-//! [`move_values`] for the rest. It scans the previous owner, and follows "Move a value" in
-//! `docs/reference/cache-protocol.md` for each batch:
+//! A cache consists of independent memcached or Redis servers. The slot table has already changed, and clients move a
+//! value themselves when they use its key. The leader runs [`move_values`] for the rest. It scans the previous owner
+//! (the *source*), and moves each batch in the same way as the clients ("Move a value" in
+//! `docs/reference/cache-protocol.md`):
 //!
-//! 1. Take the *move lock* of each key, which is a short-lived key on the new owner.
-//! 2. Read the values from the previous owner.
+//! 1. Take the *move lock* of each key, which is a key with a TTL of 10 s on the new owner. It keeps a client from
+//!    moving the same value at the same time.
+//! 2. Read the values from the source.
 //! 3. Store them on the new owner and its replicas, unless a newer value is there.
-//! 4. Delete them on the previous owner. Take back the copy of any value that has changed meanwhile.
+//! 4. Delete them on the source. If a value has been deleted or changed there since step 2, the copies from step 3 are
+//!    outdated, so delete those.
 //! 5. Release the locks.
 //!
-//! A *stored key* is the application's key with an *ownership number* in front, which rises with each new owner. A
-//! [`Placement`] lists the servers and stored keys of one value: `sources` before the move, and `copies` after it.
-//! In both lists, index 0 is the primary. Further `copies` are memcached replicas, to which the job must write itself.
-//! On memcached, a [`Version`] identifies one write of a key, so that a delete spares a value that a client has written
-//! since.
+//! Clients store the application's key `user` under the *stored key* `7:user`. The 7 is the slot's *ownership number*,
+//! which rises with each new owner, so a move can turn `7:user` on the source into `8:user` on the target. If the
+//! result would exceed memcached's 250 bytes, they store a *hashed* key, `7#<SHA-256>`. Its slot is unknown, so the job
+//! cannot move it.
+//!
+//! `Routes` is the clients' view of the slot table. It gives each key a [`Placement`], which lists servers and stored
+//! keys: `sources[0]` is the old place, and `copies[0]` is the new owner. Further `copies` are memcached replicas, to
+//! which the job must write itself. On memcached, a [`Version`] identifies one write of a key, so that a delete spares
+//! a value that a client has written since. Redis ignores it.
 //!
 //! A scan can miss a key, and a client can hold a key's lock. The job therefore scans until it finds nothing to move.
 
@@ -97,7 +104,7 @@ struct Tally {
     moved: u64,
     /// The keys whose lock another client had.
     locked: u64,
-    /// The values that are too large, or whose key is a hash.
+    /// The values that stay on the source because they are too large, or have a hashed key.
     skipped: u64,
     /// Why a target did not accept a value.
     rejection: Option<String>,
@@ -129,7 +136,8 @@ struct Target<Server> {
 struct LockedValue<'a> {
     placement: &'a Placement,
     item: Item,
-    /// The versions under which the job has stored the value, in the order of the placement's copies.
+    /// For each of the placement's `copies`, the version that the job has stored there, or `None` if it has stored
+    /// nothing.
     stored: Vec<Option<Version>>,
     /// Whether the owner could not store the value, which must then stay on the source.
     is_rejected: bool,
@@ -140,17 +148,17 @@ impl Mover<'_> {
     async fn move_all<Server: CacheServer>(&mut self) -> Result<(), ValueError> {
         let settings = &self.access.settings;
         let databases = Server::connect(settings, self.source, 0).await?.list_databases().await?;
-        let mut obstacle = None;
+        let mut failure_reason = None;
         for database in databases {
             let source = Server::connect(settings, self.source, database).await?;
             let mut servers = Servers { access: self.access, database, source, targets: BTreeMap::new() };
             let tally = self.move_database(&mut servers).await?;
             if tally.skipped > 0 {
-                obstacle = Some(describe_skipped(tally.skipped));
+                failure_reason = Some(describe_skipped(tally.skipped));
             }
-            obstacle = tally.rejection.or(obstacle);
+            failure_reason = tally.rejection.or(failure_reason);
         }
-        obstacle.map_or(Ok(()), |message| Err(ValueError::Refused(message)))
+        failure_reason.map_or(Ok(()), |message| Err(ValueError::Refused(message)))
     }
 
     /// Returns the tally of the last scan, which has found nothing that the job can move.
@@ -208,8 +216,9 @@ impl Mover<'_> {
 
     /// Returns the ownership numbers under which the source stores the values of the job's slots.
     ///
-    /// A hashed key does not show its slot, so only its number tells whether it may belong to the job. Only memcached
-    /// has hashed keys, and its number is the greater of the slot's and the node's.
+    /// A hashed key does not show its slot, so only its number tells whether it may belong to the job and must be
+    /// reported as skipped. Only memcached has hashed keys. There, a node has an ownership number too, and a key gets
+    /// the greater of the slot's and the node's.
     fn list_numbers(&self, routes: &Routes) -> BTreeSet<u64> {
         let keys = &routes.topology().keys;
         let mut numbers = BTreeSet::new();
@@ -336,18 +345,21 @@ impl<Server: CacheServer> Servers<'_, Server> {
             if !is_deleted {
                 invalidated.push(value);
             } else if value.stored[0].is_some() {
+                // Progress counts only the values that the job has stored, and not those that a newer one has
+                // superseded.
                 job.count_value(value.placement.copies[0].key.len() + value.item.data.len());
             }
         }
-        // A writer without the lock has changed or deleted these values since they were read.
+        // A client has changed or deleted these values on the source since they were read, without taking the lock. The
+        // copies are therefore outdated.
         for copy in 0..copies {
-            self.take_back(&invalidated, copy).await.map_err(Fault::Target)?;
+            self.delete_copies(&invalidated, copy).await.map_err(Fault::Target)?;
         }
         replica_error.map_or(Ok(()), |error| Err(Fault::Target(error)))
     }
 
-    /// Stores `values` on the server with the index `copy` in their preference list. A replica gets only those that the
-    /// owner has stored.
+    /// Stores `values` on the server `copies[copy]`, where 0 is the owner. A replica gets only those that the owner has
+    /// stored. `values` must not be empty.
     async fn store(
         &mut self,
         values: &mut [LockedValue<'_>],
@@ -381,8 +393,8 @@ impl<Server: CacheServer> Servers<'_, Server> {
         Ok(())
     }
 
-    /// Deletes what the job has stored of `values` on the server with the index `copy`.
-    async fn take_back(&mut self, values: &[LockedValue<'_>], copy: usize) -> Result<(), ValueError> {
+    /// Deletes what the job has stored of `values` on the server `copies[copy]`.
+    async fn delete_copies(&mut self, values: &[LockedValue<'_>], copy: usize) -> Result<(), ValueError> {
         let mut keys = Vec::new();
         for value in values {
             keys.extend(value.stored[copy].map(|version| (value.placement.copies[copy].key.as_slice(), version)));

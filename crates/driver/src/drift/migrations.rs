@@ -2,7 +2,8 @@
 //! *topology*, its list of shards and nodes, after each *survey*, in which it queries all nodes.
 //!
 //! With `cluster-allow-replica-migration yes`, which is the default, a replica leaves its primary for one that has no
-//! replica. A repair normally moves it back. In two cases it cannot, so the topology must follow the servers:
+//! replica. A *repair*, which is a plan that makes the servers match the topology, normally moves it back with
+//! `CLUSTER REPLICATE`. In two cases it cannot, so the topology must follow the servers:
 //!
 //! - The replica has become the primary of the other shard.
 //! - Replicas have swapped shards. Each is then the only replica of its new primary, and a repair would leave those
@@ -27,20 +28,25 @@ pub struct ObservedMigration {
     pub to: ShardId,
 }
 
-/// Returns migrations that no repair can undo, and that must be recorded together. A promotion in the new shard shows
-/// as a failover afterwards.
+/// Returns migrations that no repair can undo, and that must be recorded together. Of several swaps, one call returns
+/// only the first.
+///
+/// A promoted replica is recorded in two steps. This makes it a replica of its new shard, and a later survey then finds
+/// an ordinary failover in that shard.
 #[must_use]
 pub fn replica_migrations(
     topology: &Topology,
     survey: &Survey,
     expected_changes: &ExpectedChanges,
 ) -> Vec<ObservedMigration> {
+    // The index looks up each node's role and slots, as the survey shows them.
     let index = SurveyIndex::new(topology, survey);
     let mut migrations = Vec::new();
-    // The nodes of a shard that is being drained must stay together, because its plan removes them.
+    // A node is active unless it is being taken out of service or was declared dead. The nodes of such a shard must
+    // stay together, because its plan removes them.
     for home in topology.shards.iter().filter(|shard| is_active(&shard.primary)) {
         for replica in home.replicas.iter().filter(|replica| is_active(replica)) {
-            // Skip a replica that a rollout is moving on purpose, or that a repair can safely move back.
+            // Skip a replica whose role a running plan is changing on purpose, or that a repair can safely move back.
             if expected_changes.roles.contains(&replica.id) || can_reattach(&index, home, &replica.id) {
                 continue;
             }
@@ -54,8 +60,8 @@ pub fn replica_migrations(
     if let Some(swap) = find_swap(&migrations) {
         return swap;
     }
-    // Without a swap, record only the replicas that were promoted. Any other one stands in for a replica that is down,
-    // and a repair moves it back when that one has returned.
+    // Without a swap, record only the replicas that were promoted. Any other one has gone to a primary whose own
+    // replica is down. It should stay there for now, and a repair moves it back when that replica has returned.
     migrations.retain(|migration| index.role(&migration.node) == Some(&LineRole::Master));
     migrations
 }
@@ -75,7 +81,8 @@ fn find_actual_shard<'a>(index: &SurveyIndex<'a>, home: &TopologyShard, node: &N
     }
 }
 
-/// Returns migrations that form a cycle of shards, and therefore leave each shard with as many replicas as it had.
+/// Returns migrations that form a cycle of shards, such as A to B and B to A, and therefore leave each shard with as
+/// many replicas as it had.
 fn find_swap(migrations: &[ObservedMigration]) -> Option<Vec<ObservedMigration>> {
     for first in migrations {
         let mut cycle = vec![first.clone()];

@@ -104,7 +104,9 @@ pub struct ActionTimeouts {
     /// How long a server's atomic migration task may stay in one state that is normally brief before the attempt
     /// fails. The default exceeds the servers' own `repl-timeout` of one minute.
     pub task_stall: Duration,
-    /// How long a Valkey source may keep a task waiting for its snapshot although it has no child process.
+    /// An atomic migration on Valkey needs the source to fork for a snapshot, which Valkey 9.1 sometimes never does.
+    /// This is how long the driver waits for that fork while no other child process, such as a `BGSAVE`, explains the
+    /// delay.
     pub fork: Duration,
     /// How long an atomic migration task may send data or wait for another task. A transfer is sized to take seconds.
     pub transfer: Duration,
@@ -112,7 +114,7 @@ pub struct ActionTimeouts {
     pub cancel_grace: Duration,
     /// The delay before an atomic migration is retried, multiplied by the number of failures.
     pub retry_delay: Duration,
-    /// How long the nodes that a plan removes keep redirecting the clients that are connected to them.
+    /// How long the nodes that a plan removes keep answering `MOVED` to the clients that are still connected to them.
     pub redirect: Duration,
 }
 
@@ -164,8 +166,8 @@ pub struct RedisSettings {
     pub networks: Networks,
     /// The permitted migration methods.
     pub migration_method: MethodSetting,
-    /// The key size in bytes above which a migration needs the `big-key` acknowledgement, because moving such a key
-    /// blocks both servers.
+    /// The key size in bytes above which the approver of a plan must accept the warning `big-key`, because moving such
+    /// a key blocks both servers.
     pub big_key_bytes: u64,
     /// The driver sizes its batches of commands so that each one blocks a server for about this long at most.
     pub max_block_time: Duration,

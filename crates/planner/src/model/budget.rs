@@ -1,12 +1,14 @@
 //! Finds the most balanced slot count for each shard when the number of moves is limited.
 //!
-//! The planner uses this if `max_moves` is too low for exact balance. The *imbalance* is Σ(slots − share)²/weight,
-//! where a shard's *share* is its ideal fractional slot count. One heap ranks the *donors* by what giving a slot gains,
-//! and another ranks the *receivers* by what taking one gains.
+//! The planner uses this if `max_moves` is too low for exact balance. A shard's *share* is its ideal, fractional slot
+//! count: three shards of equal weight each have a share of 16,384 / 3 = 5,461⅓. The *imbalance* is Σ(slots −
+//! share)²/weight. One heap ranks the *donors* by how much the imbalance falls if they give up a slot, and another
+//! ranks the *receivers* by how much it falls if they take one.
 //!
-//! The goal is to minimize, in order of priority, the slots left on lost shards, the slots left on shards being
-//! emptied, and the imbalance. This objective is a sum of convex per-shard terms, so repeatedly making the best single
-//! move is optimal (Fox, 1966). Invariant: after `k` iterations, the counts are the best that `k` moves can reach.
+//! The goal is to minimize, in order of priority, the slots left on *lost* shards (those declared dead), the slots left
+//! on shards being emptied (those with weight 0), and the imbalance. This objective is a sum of convex per-shard terms,
+//! so repeatedly making the best single move is optimal (Fox, 1966). Invariant: after `k` moves, the counts are the
+//! best that `k` moves can reach.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -15,10 +17,11 @@ use std::collections::binary_heap::PeekMut;
 use super::gain::Urgency;
 use super::index::IndexedInput;
 
-/// How much adding or removing one slot on a shard improves the balance. Ordered by `urgency` and then by the fraction
-/// `num / den`.
+/// How much the imbalance falls if a shard gets or loses one slot. Negative if it rises. Gains are ordered by
+/// `urgency`, so that a lost shard gives first, and then by the fraction `num / den`, whose denominator is the weight.
 ///
-/// Share denominators are at most 1.7·10^8, so numerators stay below 10^13 and cross products fit in 64 bits.
+/// To avoid floating point, shares are fractions with the common denominator `shares.unit`, and `num` is multiplied by
+/// it. That unit is at most 1.7·10^8, so `num` stays below 10^13 and cross products fit in 64 bits.
 #[derive(Clone, Copy, Debug)]
 struct MarginalGain {
     urgency: Urgency,
@@ -55,7 +58,8 @@ impl MarginalGain {
     }
 }
 
-/// Returns the best counts reachable with at most `moves` moves. Assigning an unassigned slot is free.
+/// Returns each shard's best slot count that at most `moves` moves can reach, in the order of `indexed.shards`.
+/// Assigning an unassigned slot does not count as a move.
 pub(crate) fn counts(indexed: &IndexedInput<'_>, moves: u32) -> Vec<u32> {
     let mut counts = indexed.counts.clone();
     // Among shards with equal gains, the one with the lowest id is the last to give a slot and the first to receive
@@ -103,7 +107,8 @@ impl IndexedInput<'_> {
 
     /// Returns the gain from removing a slot from a shard that owns `count`, or `None` if it is at its minimum count.
     fn removal_gain(&self, shard: usize, count: u32) -> Option<MarginalGain> {
-        // With the deviation `d` from the share, the square falls by d² − (d − 1)² = 2d − 1.
+        // With d = count − share, the square falls by d² − (d − 1)² = 2d − 1. `deviation` returns d multiplied by
+        // `unit`, so the 1 becomes `unit` too. `lb` is the lower bound of the count.
         let num = 2 * self.shares.deviation(shard, count) - self.shares.unit;
         (count > self.bounds[shard].lb).then(|| MarginalGain {
             urgency: self.urgency(shard),
@@ -114,7 +119,8 @@ impl IndexedInput<'_> {
 
     /// Returns the gain from adding a slot to a shard that owns `count`, or `None` if it is at its maximum count.
     fn addition_gain(&self, shard: usize, count: u32) -> Option<MarginalGain> {
-        // With the deviation `d` from the share, the square falls by d² − (d + 1)² = −2d − 1.
+        // The square falls by d² − (d + 1)² = −2d − 1, again multiplied by `unit`. `ub` is the upper bound of the
+        // count.
         let num = -2 * self.shares.deviation(shard, count) - self.shares.unit;
         (count < self.bounds[shard].ub).then(|| MarginalGain {
             urgency: Urgency::Balance,

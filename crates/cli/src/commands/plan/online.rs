@@ -137,6 +137,7 @@ pub fn propose(api: &Api, body: &PlanRequest, args: &PlanCreateArgs, settings: &
         settings.output.text(&format!("Review: {}", review_url(plan, settings)))?;
     }
     require_feasible(&response)?;
+    // With `--detailed-exitcode`, exit code 10 tells a script that the request changes something.
     detailed_exit(args.detailed_exitcode && not_empty)
 }
 

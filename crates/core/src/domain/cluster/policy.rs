@@ -1,10 +1,11 @@
 //! The *policy* of a cluster: the settings that an administrator chooses for all of its plans.
 //!
-//! It says who must approve a plan, how fast a rollout (the execution of a plan) may run, and what the leader does by
-//! itself about problems that it finds.
+//! It says who must approve a plan, how fast a rollout (the execution of a plan) may run, and what the leading
+//! controller does by itself about problems that it finds, such as a dead node.
 //!
-//! The *driver* of a cluster says what kind of servers it has, such as Redis Cluster or caches, and determines the
-//! defaults.
+//! The *driver* of a cluster determines the defaults. It is `Redis` for Redis Cluster, `Cache` for independent
+//! memcached or Redis servers, `Manual` if the user's own programs move the data, and `None` if there is no data to
+//! move.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +31,8 @@ pub enum HealingMode {
 }
 
 impl HealingMode {
-    /// Returns the mode of a new cluster. A failover of another driver gives up data, so users must turn it on.
+    /// Returns the mode of a new cluster. Outside Redis Cluster, the plan for a dead node gives up that node's data, so
+    /// users must turn such plans on.
     #[must_use]
     pub const fn default_for(driver: DriverKind) -> Self {
         match driver {
@@ -54,7 +56,8 @@ pub struct Policy {
     pub approvals: u8,
     /// Whether the author's own approval counts.
     pub author_may_approve: bool,
-    /// Whether the approval of a token counts. If not, approvers must sign in with the identity provider.
+    /// Whether an approval that is sent with an API token counts. If not, approvers must sign in with the identity
+    /// provider.
     pub tokens_may_approve: bool,
     /// How long a proposal waits before it expires, 1 s ..= 30 days.
     pub ttl_ms: u64,
@@ -62,8 +65,8 @@ pub struct Policy {
     pub auto_approve_max_slots: Option<u32>,
     /// Upper limits for rollouts.
     pub limits: Limits,
-    /// The executor may combine several slot moves into one atomic slot migration, up to this estimated size in bytes.
-    /// Zero disables combining.
+    /// A rollout may combine several slot moves into one atomic slot migration of Redis or Valkey, up to this estimated
+    /// size in bytes. Zero disables combining.
     pub max_transfer_bytes: u64,
     /// The node conditions that make a rollout wait.
     pub backoff: BackoffLimits,
@@ -74,15 +77,20 @@ pub struct Policy {
     pub health: HealthPolicy,
     /// Whether clients hash only the hash tag of a key. Only a cache cluster can turn this off.
     pub hash_tags: bool,
-    /// Whether the clients of a cache cluster store keys without ownership numbers, as other clients and proxies do. A
-    /// slot that returns to a node then exposes the node's old values.
+    /// Whether the clients of a cache store the key `user` as it is, for compatibility with other clients and proxies.
+    /// By default they store it as `7:user`, where 7 is a number that rises whenever the slot gets a new owner. Without
+    /// that number, a slot that returns to a node exposes the node's old values.
     pub plain_keys: bool,
-    /// With the `manual` driver, how long a mover's claim on an action lasts unless the mover renews it, 1 s ..= 1 day.
+    /// With the `manual` driver, a program of the user reserves an action before it executes it. This is how long the
+    /// reservation lasts unless the program renews it, 1 s ..= 1 day.
     pub claim_timeout_ms: u64,
 }
 
 impl Policy {
     /// Whether a plan is small enough to need no approval.
+    ///
+    /// The size is a number of slots, and the limit is `auto_approve_max_slots`. Besides the slots that the plan moves,
+    /// it counts those that the plan puts at risk in other ways.
     ///
     /// If the driver can query the nodes to verify a replica, promoting that replica does not count toward the size.
     /// With other drivers, a promotion could redirect a whole shard to any host, so a plan with one is never small.
@@ -106,6 +114,7 @@ impl Policy {
         }
         let mut size = count_affected_slots(body, shard_of);
         if joins {
+            // `before` and `after` are a shard's slot counts before and after the plan.
             let largest_shard = body.shards.iter().map(|shard| shard.before as usize).max().unwrap_or(0);
             size = size.max(largest_shard);
         }
@@ -135,13 +144,17 @@ impl Policy {
         policy
     }
 
-    /// Returns the driver's default limits under this policy. The rate limit of a cache only spreads its misses over
-    /// time, so a cache whose values the controller moves has none.
+    /// Returns the driver's default limits under this policy.
+    ///
+    /// If a cache's values stay behind, each moved slot causes misses, and `slots_per_second` spreads those over time.
+    /// If the controller copies the values to the new owner, there are no such misses, and so there is no default rate
+    /// limit.
     #[must_use]
     pub fn default_limits(&self, driver: DriverKind) -> Limits {
         let mut limits = driver.default_limits();
-        // Whether the controller can move the values depends on the form of the keys, on its access to the servers, and
-        // on the *overlap*: the time after a move in which the previous owner is still read.
+        // The controller copies values under three conditions. The keys are not plain. The kind of health probe shows
+        // that it can send commands to the servers. And there is an *overlap*, a time after a move in which clients
+        // still read from the previous owner.
         let handling = ValueHandling::of(self.plain_keys, self.health.probe, self.limits.overlap_ms);
         if driver.capabilities().caches_values && handling == ValueHandling::Moved {
             limits.slots_per_second = None;
@@ -161,7 +174,8 @@ impl Policy {
             self.health = HealthPolicy::default_for(driver);
         }
         if has_default_limits {
-            // The rate limit of a cache depends on its overlap, which must therefore be set first.
+            // Both assignments are needed: `default_limits` reads `self.limits.overlap_ms`, which must already be that
+            // of the new driver.
             self.limits = driver.default_limits();
             self.limits = self.default_limits(driver);
         }

@@ -34,7 +34,8 @@ pub enum RolloutState {
     Pausing,
     /// No data moves until an operator resumes the rollout.
     Paused,
-    /// The rollout cannot continue until its cause is gone. A decision about data needs an operator.
+    /// The rollout cannot continue until the obstacle in `Rollout::cause` is gone. After a loss of keys, an operator
+    /// must decide.
     Blocked,
     /// Waiting for in-flight actions before stopping.
     Aborting,
@@ -181,8 +182,9 @@ pub struct ActionProgress {
     /// to. Set only while in flight. Combined actions finish or fail together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub merged_into: Option<ActionId>,
-    /// With the `manual` driver, an external program (a *mover*) claims the action. This is the topology version that
-    /// its claim has created, by which a database can refuse an earlier mover. Set only while in flight.
+    /// With the `manual` driver, a program of the user claims the action and moves the data. Each claim creates a new
+    /// topology version, which is stored here as a fencing token: a database can refuse the writes of a program whose
+    /// claim has a lower one. Set only while in flight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Version>,
     /// For a move that has stopped part of the way, the slots that were on its target at that time. Empty once the move
@@ -223,7 +225,7 @@ pub struct Rollout {
     /// Reports of lost keys. The rollout cannot continue or roll back until an operator has acknowledged all of them.
     #[serde(default, skip_serializing_if = "DataLoss::is_empty")]
     pub data_loss: DataLoss,
-    /// What the leader needs to detect the loss of moved keys.
+    /// What the leader needs to detect the loss of moved keys, such as how far the primaries had written.
     #[serde(default, skip_serializing_if = "Evidence::is_empty")]
     pub evidence: Evidence,
     /// True if a data loss report interrupted a rollback. Resuming then continues the rollback instead of the plan.

@@ -5,6 +5,10 @@
 //! (a *probe*), and sends `CLUSTER REPLICATE` if the node does not follow that primary yet. That command discards the
 //! node's data, so it is not sent while the node has slots or keys of its own, or may be the last copy of its former
 //! shard.
+//!
+//! A `Job` is one attempt at one action of a *rollout*, the execution of a plan. `job.topology` is the recorded
+//! cluster. `job.lease.held()` waits until this controller is sure to be the leader, and precedes each command that
+//! changes a server.
 
 use std::time::Duration;
 
@@ -69,8 +73,10 @@ pub(super) async fn replication(pool: &ConnectionPool, job: &Job, node: &Node) -
     })
 }
 
-/// Makes a node a replica of `shard` and waits for the initial sync. If the action is abandoned, the node returns to
-/// its original shard.
+/// Makes a node a replica of `shard` and waits for the initial sync.
+///
+/// If that is impossible, or stalls during an abort or a rollback, the action is *abandoned*: the node returns to its
+/// original shard, and the result is `Failed`. Any other stall returns `Incomplete`, and the action is retried.
 pub(crate) async fn set_replica_of(
     pool: &ConnectionPool,
     job: &Job,
@@ -109,8 +115,9 @@ pub(crate) async fn set_replica_of(
         };
         if timer.elapsed() > pool.settings().action_timeouts.stall {
             let reason = reason.context(format_args!("{node} did not become a replica of shard {}", shard.id));
-            // Give up for good only if the rollout is being aborted or rolled back. `is_ending()` is false for a job
-            // that itself undoes an action, which the field `ending` covers.
+            // Give up for good only if the rollout is being aborted or rolled back. `is_ending()` notices an abort that
+            // arrives while this job runs, but is always false for a job that undoes an action. The field `ending` has
+            // the state from when the job was created, and covers that case.
             let is_ending = job.ending || job.is_ending();
             return Err(if is_ending {
                 abandon(pool, job, node, shard, reason).await
@@ -160,7 +167,7 @@ async fn abandon(
 }
 
 /// Makes the node replicate its original shard and returns whether the action may end. It may also end if the node has
-/// become a primary or is unreachable, because the monitor handles those cases.
+/// become a primary or is unreachable, because the leader's periodic check of the cluster handles those cases.
 async fn revert_replica(pool: &ConnectionPool, job: &Job, node: &Node, original: &TopologyShard) -> bool {
     let mut timer = PollTimer::start(POLL_INTERVAL);
     let probe_node = async || -> Result<NodeProbe, NodeError> {
@@ -265,7 +272,8 @@ async fn prepare_demotion(pool: &ConnectionPool, job: &Job, server: &NodeProbe) 
 }
 
 /// Returns a reason not to reassign `replica` yet if its current shard has no working primary. The replica may then
-/// hold the last copy of that shard's data, which `CLUSTER REPLICATE` would discard without warning.
+/// hold the last copy of that shard's data, which `CLUSTER REPLICATE` would discard without warning. `new` is the
+/// primary that it is to replicate.
 async fn last_copy_risk(
     pool: &ConnectionPool,
     job: &Job,

@@ -63,7 +63,8 @@ impl<'a> NodeClient<'a> {
         link.map_err(|error| to_nodes_error(&error))
     }
 
-    /// Opens a private connection to the server and selects `database` on it.
+    /// Opens a private connection to the server and selects `database` on it. It is for queries only, because the next
+    /// leader does not close it.
     pub async fn connect_to_database(&self, database: u32) -> Result<Connection, NodesError> {
         let link = self.links.dial_unfenced(&self.address.host, self.address.port).await;
         let link = link.map_err(|error| to_nodes_error(&error))?;
@@ -177,8 +178,9 @@ impl<'a> NodeClient<'a> {
         }
     }
 
-    /// Sends a command that changes the server, on a *fenced* connection: one that the next leader closes before it
-    /// uses the server. The lease must be confirmed after connecting, or that leader could miss the connection.
+    /// Sends a command that changes the server, on a *fenced* connection: one that the next leader closes with
+    /// `CLIENT KILL` before it uses the server, so that no late command of this leader can run. The lease must be
+    /// confirmed after connecting. Otherwise, this connection could open after that `CLIENT KILL`.
     async fn send(&self, guard: &LeaseGuard, command: &Cmd, failpoint: &'static str) -> Result<Reply, NodesError> {
         let mut may_retry = true;
         loop {
@@ -253,8 +255,13 @@ impl<'a> NodeClient<'a> {
         Ok(replies.into_iter().next().and_then(serves))
     }
 
-    /// Reads as much of the server's state as `depth` asks for. `Status` omits `CLUSTER NODES` and the addresses, and
-    /// `Views` omits most settings and the permissions. Stray keys are not counted here, but by `stray_keys`.
+    /// Reads as much of the server's state as `depth` asks for:
+    ///
+    /// - `Status` reads the node ID, `INFO` and `CLUSTER INFO`.
+    /// - `Views` adds `CLUSTER NODES`, and the addresses that the server announces.
+    /// - `Full` adds the other settings and the ACL permissions.
+    /// - `Keys` and `ChangedKeys` are like `Full` here. The module `stray_keys` then counts the keys in slots that the
+    ///   server does not own.
     pub async fn report(&self, depth: Depth) -> Result<Reading, NodesError> {
         let (text, mut facts) = match depth {
             Depth::Status => return Ok(Reading::default().with_facts(self.read_own_facts().await?)),
@@ -271,7 +278,7 @@ impl<'a> NodeClient<'a> {
         Ok(reading.with_facts(facts))
     }
 
-    /// Returns the server's node ID and the facts that need no settings.
+    /// Returns the server's node ID, and the facts from `INFO` and `CLUSTER INFO`.
     async fn read_own_facts(&self) -> Result<NodeFacts, NodesError> {
         match self.query_status(&["CLUSTER", "MYID"]).await {
             Ok((id, facts)) => {
@@ -288,7 +295,7 @@ impl<'a> NodeClient<'a> {
         }
     }
 
-    /// Returns the reply to the cluster command `args`, and the facts that need no settings.
+    /// Returns the reply to the cluster command `args`, and the facts from `INFO` and `CLUSTER INFO`.
     async fn query_status(&self, args: &[&str]) -> Result<(Vec<u8>, NodeFacts), NodesError> {
         let commands = [args, &["INFO"], &["CLUSTER", "INFO"]].map(command);
         let mut replies = self.pipeline(commands.into()).await?.into_iter();
@@ -296,7 +303,8 @@ impl<'a> NodeClient<'a> {
         let output = self.cluster_reply(next(), args)?;
         let facts = match self.info_reply(next()) {
             Ok(info) => self.read_facts(&info, &BTreeMap::new(), next()).await?,
-            // Drift detection works without `INFO`.
+            // Without `INFO`, the reply is still enough to compare roles and slots with the recorded ones. `diagnosis`
+            // tells operators why the other facts are missing.
             Err(error) => {
                 NodeFacts { diagnosis: Some(error.diagnosis()), serves: serves(next()), ..NodeFacts::default() }
             }

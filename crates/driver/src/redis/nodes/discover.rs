@@ -1,7 +1,8 @@
 //! Discovers a running cluster from a *seed*, which is any one of its nodes. Changes nothing on the servers.
 //!
-//! `cluster adopt` and `apply --seed` use the result as the cluster's topology. The cluster may be damaged, so the
-//! seed's `CLUSTER NODES` output alone is not enough. One round ([`read_cluster`]) has these steps:
+//! The commands `cluster adopt` and `apply --seed` record the result as the cluster's nodes, shards and slot table. The
+//! cluster may be damaged, so the seed's `CLUSTER NODES` output alone is not enough. One round ([`read_cluster`]) has
+//! these steps:
 //!
 //! 1. Query the seed, the nodes that it lists, and the nodes that only those list.
 //! 2. Set aside the servers that do not belong to the seed's cluster.
@@ -12,6 +13,10 @@
 //!
 //! A *reading* is one server's parsed `CLUSTER NODES` output, with facts from `INFO`. A server *knows* the nodes that
 //! this output lists. It has *no peers* if it lists only itself, as after `CLUSTER RESET` or the loss of `nodes.conf`.
+//! A slot is *open* if it is marked `MIGRATING` or `IMPORTING`.
+//!
+//! Discovery accepts most damage. *Drift detection* later reports where the servers differ from the record, and a
+//! *repair* is the plan that makes them match it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -75,7 +80,8 @@ pub(super) async fn discover(
             // `is_contested` means that the replies give some slot two owners.
             Ok(discovery) if !discovery.imported.is_contested => return Ok(discovery),
             // The nodes reply at different times, so a slot that is changing hands can seem to have two owners. Another
-            // round may resolve that. It is tried only if every node has replied.
+            // round may resolve that. It is tried only if every node has replied, because each round would wait for a
+            // silent node again.
             _ if round.is_complete && attempts < ATTEMPTS_MAX => attempts += 1,
             _ => break round,
         }
@@ -129,14 +135,15 @@ async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]
     // `asked` includes the seed, and `replies` does not.
     let is_complete = replies.len() + 1 == asked.len();
 
-    // Step 2: keep the members in `statuses`. `displaced` collects the servers that seem to have lost an earlier role.
-    // The caller can make such a server a replica again, instead of taking it for a spare.
+    // Step 2: keep the members in `statuses`, and the other servers in `separated`. `displaced` collects the servers
+    // that seem to have lost an earlier role, such as a replica after `CLUSTER RESET`. The caller can make such a
+    // server a replica again, instead of taking it for a spare.
     let (mut statuses, separated): (Vec<_>, Vec<_>) =
         replies.into_iter().partition(|node| !is_seed_outside && shares_cluster(&node.reading, &reading));
     let mut displaced = check_separated(seed, &separated)?;
 
-    // Step 3: find missing nodes. `located` gives the merge their true addresses. The seed can be one of them, but it
-    // joins `statuses` only below.
+    // Step 3: find missing nodes. `located` tells the merge at which addresses they have replied, which can differ from
+    // those in `CLUSTER NODES`. The seed can be one of them, but it joins `statuses` only below.
     let mut located = Vec::new();
     for (text, node) in locate(servers, &reading, &statuses, other_seeds).await? {
         located.push(Located { address: node.at.clone(), text });
@@ -217,8 +224,9 @@ async fn find_one_way_moves<'a>(servers: &Servers, primaries: &'a [NodeStatus]) 
     let mut moves = Vec::new();
     for source in &involved {
         let open = source.reading.open_slots();
-        // Ignore the node that the source's `MIGRATING` flag names. After an interrupted `MIGRATE`, the driver points
-        // that flag at a third node on purpose, so only the target's `IMPORTING` flag shows the route.
+        // Ignore the node that the source's `MIGRATING` flag names. After a `MIGRATE` times out, the target may have
+        // stale copies of keys. The driver then points that flag at a third node, so that `ASK` sends no client to
+        // those copies. Only the target's `IMPORTING` flag still shows the route.
         let migrating: Vec<Slot> =
             open.filter(|open| matches!(open.flag, Flag::Migrating(_))).map(|open| open.slot).collect();
         for target in &involved {
@@ -296,7 +304,8 @@ async fn locate(
             missing.insert(&peer.id);
         }
     }
-    // A seed that has no reachable peer is never taken for the whole cluster, because all nodes may have moved.
+    // `is_covered` means that the seed knows an owner for every slot. Even so, a seed that has no reachable peer is
+    // never taken for the whole cluster, because all nodes may have new addresses.
     let is_covered = list_assigned(reading).len() == SLOT_COUNT;
     let is_whole = missing.is_empty() && is_covered && !reached.is_empty();
     if is_whole || addresses.is_empty() {

@@ -8,7 +8,12 @@
 //! 3. Wait until it accepts clients.
 //!
 //! `topology` is the recorded cluster without the server. `planned` also has the server, and any others that the plan
-//! adds. A *survey* has the reply of each node, and a *reading* is one node's `CLUSTER NODES` output with its `INFO`.
+//! adds. A *reading* is one node's `CLUSTER NODES` output with its `INFO`, and a *survey* has the reading of each node.
+//! A server *knows* the nodes that its output lists.
+//!
+//! The function `members` returns the recorded nodes that reply with their ID and still know the cluster. `live_shards`
+//! returns the shards whose primary has not been declared dead. A `LeaseGuard` confirms before each command that this
+//! controller is still the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,8 +31,9 @@ use crate::redis::wait::PollTimer;
 
 /// The oldest supported major version.
 const MAJOR_MIN: u32 = 4;
-/// The hints for a server that is in use, without and with data.
+/// The advice for a server that is in use, but has no data.
 const RESET: &str = "restart it with an empty directory first";
+/// The advice for a server that may have data, and must therefore not be erased. A repair can add it with its keys.
 const CHECK_ADDRESS: &str = "only an empty, unused server can join, so check the address; \
     if it was a node of this cluster, add it in a repair";
 
@@ -213,6 +219,7 @@ pub(super) async fn check(
             "{address} cannot join as a primary: it replicates node {primary}; add it with replica-of=, or {RESET}"
         )));
     }
+    // Every primary must be reachable, so that it can learn of the new node.
     check_primaries(topology, survey)?;
     // Check the compatibility with one member of each product and version.
     let mut by_version = BTreeMap::new();
@@ -270,7 +277,7 @@ impl Servers {
     /// Returns the most that any reachable node of the topology knows about `node`.
     pub(in crate::redis) async fn find_standing(&self, topology: &Topology, node: &NodeId) -> Standing {
         let survey = survey(self, topology).await;
-        // Without any reply, the join may have begun.
+        // Without any reply, the join may have begun. `Unknown` would tell the caller that there is nothing to undo.
         if !topology.shards.is_empty() && survey.reports().next().is_none() {
             return Standing::Known;
         }
@@ -296,7 +303,8 @@ impl Servers {
         Introduction { servers: self, guard, topology, planned, candidate }.run(&mut survey, replica_of).await
     }
 
-    /// Copies the cluster's functions to a new primary. Replicas get them through replication.
+    /// Copies the cluster's Lua function libraries (`FUNCTION DUMP`) to a new primary. Replicas get them through
+    /// replication.
     pub(super) async fn copy_functions(
         &self,
         guard: &LeaseGuard,
@@ -344,7 +352,8 @@ impl Servers {
 }
 
 /// Waits for `cluster_state:ok` on a new node, because a new primary replies `CLUSTERDOWN` for a few seconds. Succeeds
-/// if the rest of the cluster is also down, which the join cannot change. `recent` is the survey of the introduction.
+/// if the rest of the cluster is also down, which the join cannot change. `recent` is the last survey that was taken
+/// while the node joined.
 async fn wait_until_serving(
     servers: &Servers,
     topology: &Topology,
@@ -376,6 +385,7 @@ async fn wait_until_serving(
     Ok(())
 }
 
+/// Reads `CLUSTER NODES` and `INFO` from every node. `Depth::Full` would also read their settings and permissions.
 async fn survey(servers: &Servers, topology: &Topology) -> Survey {
     servers.survey_cluster(topology, Depth::Views).await
 }

@@ -1,7 +1,9 @@
-//! Membership and data safety checks that `join`, `leave` and `rejoin` share.
+//! Checks that are shared by the modules that add a server to a Redis cluster (`join`), remove one (`leave`) or take
+//! one back (`rejoin`).
 //!
-//! They compare the *topology*, which has the recorded nodes, with a *survey*, which has the reply of each node. A
-//! *reading* is one such reply: the node's `CLUSTER NODES` output, with facts from `INFO`.
+//! They compare the *topology*, which is the controller's record of the nodes, with a *survey*, which has the reply or
+//! the error of each of those nodes. One reply is a `Reading`: the node's `CLUSTER NODES` output, with facts from
+//! `INFO`. `Survey::report` returns it, or `None` if the node did not reply.
 
 use slotkeeper_core::domain::{Address, NodeId, ReplicationRole, Topology, plural};
 
@@ -9,24 +11,32 @@ pub(super) use crate::drift::{has_expected_id, live_shards, members};
 use crate::nodes::{NodesError, Survey};
 use crate::reading::Reading;
 
-/// Whether a node of the topology still belongs to the cluster.
+/// Whether a node of the topology still belongs to the cluster: it replies with its recorded ID, and its
+/// `CLUSTER NODES` output lists most of the shards, or a node that does. The ID alone is not enough, because a server
+/// keeps it when it joins another cluster.
 pub(super) fn is_member(topology: &Topology, survey: &Survey, id: &NodeId) -> bool {
     members(topology, survey).iter().any(|(member, _)| *member == id)
 }
 
-/// Fails if the node at `address` may hold the last copy of a shard's data: it is a replica, and its primary owns slots
-/// but is unreachable. An empty replica whose first sync has not finished is no copy.
+/// Fails if erasing the node at `address` could destroy the last copy of a shard's data: it is a replica, and its
+/// primary owns slots but is unreachable. `reading` is the node's own reply. An empty replica whose first sync has not
+/// finished is no copy.
 pub(super) fn check_last_copy(survey: &Survey, address: &Address, reading: &Reading) -> Result<(), NodesError> {
     let Some(primary) = reading.followed_primary() else { return Ok(()) };
+    // `entry` is the primary's line in the replica's `CLUSTER NODES` output. Without it, no slots are known to be at
+    // risk.
     let Some(entry) = reading.entry(primary) else { return Ok(()) };
     let slots = entry.slot_count();
     let is_running = if survey.nodes.contains_key(primary) {
+        // A reply with another ID comes from a new or reset server at the primary's address.
         survey.report(primary).is_some_and(|report| has_expected_id(primary, report))
     } else {
         // The controller did not query the primary, so use the health that the replica reports for it in
         // `CLUSTER NODES`.
         entry.is_reachable()
     };
+    // `link_lost_ms` is the time at which the replication link went down. It is 0 if the link was never up, or if the
+    // server does not report its clock, so the key count must confirm it below.
     let has_never_synced =
         matches!(&reading.facts.role, ReplicationRole::Replica(replica) if replica.link_lost_ms == Some(0));
     if slots == 0 || is_running || has_never_synced && reading.facts.keys == Some(0) {

@@ -10,10 +10,14 @@
 //!
 //! Each pipeline is sized to block the server for about a millisecond.
 //!
-//! The effort decides about step 4. `Quick` skips it, and reports a worst case for what the sample has missed.
-//! `Estimate` takes it only if the sizes differ, and `Thorough` always. A [`Tally`] has the measured and unmeasured
-//! keys of one slot. *Unexplained* data is memory of the server that the measured keys do not account for, and *stray
-//! keys* are keys in slots that the server does not own.
+//! `Effort::Quick` skips step 4, `Estimate` takes it only if the sizes differ, and `Thorough` always takes it.
+//!
+//! For example, a server reports 1,000 MB of data, but its sampled keys extrapolate to only 600 MB. The other 400 MB
+//! are *unexplained*. They could be one huge key in a slot that is about to move, so step 4 looks for them. What
+//! remains unexplained is reported beside the slot sizes, and the memory check of a move allows for it.
+//!
+//! A [`Tally`] has a slot's number of measured keys, their bytes, and its number of unmeasured keys. *Stray keys* are
+//! keys in slots that the server does not own, as left by an interrupted migration.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,7 +50,8 @@ const PIPELINE_SIZE: usize = 512;
 const KEYS_MAX: u64 = 2_000;
 /// The maximum number of slots from which those keys come.
 const SLOTS_MAX: u64 = 512;
-/// The maximum number of keys in a first sample that is quick, or that a thorough measurement replaces.
+/// Replaces [`KEYS_MAX`] for `Quick`, which must be cheap, and for `Thorough`, which measures the keys again in step 4.
+/// This is about one key per sampled slot.
 const FEW_KEYS_MAX: u64 = SLOTS_MAX;
 /// The number of collection elements that `MEMORY USAGE` inspects.
 const MEMORY_SAMPLES: &str = "128";
@@ -75,7 +80,7 @@ impl Effort {
         }
     }
 
-    /// Returns the limits on the further keys and on the time to measure them.
+    /// Returns the most keys that step 4 measures on one server, and the most time that it takes.
     const fn limits(self) -> (u64, Duration) {
         match self {
             Self::Quick => (0, Duration::ZERO),
@@ -147,24 +152,27 @@ async fn sample_node(
     let mut sampler =
         timeout(SAMPLE_TIMEOUT, Sampler::start(&server, slots, owned_slots, effort)).await.map_err(timed_out)??;
     if effort == Effort::Quick {
-        let hidden = bound_hidden_data(&sampler.tallies, sampler.totals, &sampler.sample.largest);
+        // A small sample can miss large keys. So report as unexplained all the data that would remain if every key had
+        // the size of the ordinary sampled ones, plus a margin.
+        let worst_case = bound_hidden_data(&sampler.tallies, sampler.totals, &sampler.sample.largest);
         sampler.tallies.append(&mut sampler.reported);
         let slot_bytes = estimate(&sampler.tallies, sampler.totals).slot_bytes;
-        let unexplained = [(address.clone(), hidden)].into();
+        let unexplained = [(address.clone(), worst_case)].into();
         return Ok((Sample { slot_bytes, unexplained, ..sampler.sample }, sampler.stray_keys));
     }
     let is_thorough = effort == Effort::Thorough;
+    // `is_consistent` means that the extrapolated sizes match the server's memory, within a tolerance.
     if sampler.sample.measured > 0 && (is_thorough || !estimate(&sampler.tallies, sampler.totals).is_consistent) {
         let (keys_max, time_limit) = effort.limits();
         // The keys that are left at the time limit stay unmeasured.
         timeout(time_limit, sampler.measure_further(keys_max, effort)).await.unwrap_or(Ok(()))?;
     }
-    // The server's own slot sizes are exact.
+    // The sizes that the server reports are exact, so they replace the measurements of the same slots.
     sampler.tallies.append(&mut sampler.reported);
     let sizes = estimate(&sampler.tallies, sampler.totals);
     let mut sample = Sample { slot_bytes: sizes.slot_bytes, ..sampler.sample };
-    // Report unexplained data only if one of the slots could hold it. An estimate also ignores an amount within the
-    // tolerance, but a thorough measurement must not.
+    // `shares` has the requested slots that could hold the unexplained data. If there are none, that data does not
+    // concern the caller. `Estimate` also ignores an amount within the tolerance, but `Thorough` must not.
     if !sizes.unexplained.shares.is_empty() && (is_thorough || !sizes.is_consistent) {
         sample.unexplained.insert(address.clone(), sizes.unexplained);
     }
@@ -178,7 +186,8 @@ struct Sampler<'a> {
     connections: Vec<Arc<Connection>>,
     /// The measurements of each requested slot.
     tallies: BTreeMap<u16, Tally>,
-    /// The slots whose size the server reports.
+    /// The slots whose size the server reports in `CLUSTER SLOT-STATS`, which Redis does with
+    /// `cluster-slot-stats-enabled yes`.
     reported: BTreeMap<u16, Tally>,
     /// The server's memory and key counts from `INFO`.
     totals: Totals,
@@ -214,6 +223,7 @@ impl<'a> Sampler<'a> {
         let fields = Info::parse(&info);
         let totals = Totals {
             data_bytes: parse_data_bytes(&fields),
+            // These are the keys outside `slots`. Their memory is part of `data_bytes` too.
             other_keys: if is_complete {
                 stray_keys
             } else {
@@ -395,12 +405,14 @@ async fn inspect_large_keys(
 }
 
 /// Returns a lower bound on the keys that a server holds in slots that it does not own. `owned` is the key count of all
-/// of its own slots, which was read between the `INFO` replies `before` and `after`. Each change between those replies
-/// may have removed a key before it was counted, and is subtracted.
+/// of its own slots, which was read between the `INFO` replies `before` and `after`.
+///
+/// For example, `INFO` shows 1,000 keys both times, and the owned slots have 900. If 30 writes, expirations and
+/// evictions happened in between, each may have removed a key before it was counted. At least 70 keys are then stray.
 ///
 /// Redis 8.4 and later report no keys for a slot that they do not own, so those slots cannot be counted directly.
 fn count_stray_keys(before: &str, owned: u64, after: &str) -> u64 {
-    // Redis is still deleting the keys of slots that it has handed over.
+    // After an atomic migration, Redis deletes the source's keys in the background. Those are not stray keys.
     if field(before, "cluster_slot_migration_active_trim_running") == Some("1") {
         return 0;
     }

@@ -1,8 +1,14 @@
 //! Sends `CLUSTER SETSLOT` for the steps of a classic (key-by-key) migration.
 //!
-//! Each function takes a *probe*, a recent reading, of the receiving server. A command that makes the server itself the
-//! owner is a *claim*, which must follow its probe closely and is sent in batches with a deadline. All others go in
-//! ordinary pipelines. A *failpoint* is a named place at which tests can pause the driver.
+//! Each function takes a *probe* of the receiving server: its `CLUSTER NODES` output and its clock, as read shortly
+//! before. The commands are sent in two ways:
+//!
+//! - `SETSLOT <slot> NODE <its own ID>` makes the server the owner, and raises its config epoch. If a stalled server
+//!   ran this after its replica had been promoted, it could win the slots back and lose the replica's writes. The probe
+//!   must therefore be recent, and the command carries a deadline after which the server rejects it.
+//! - All other commands go in ordinary pipelines.
+//!
+//! A *failpoint* is a named place at which tests can pause the driver.
 
 use std::time::Duration;
 
@@ -21,13 +27,18 @@ pub(super) const MAX_PROBE_AGE: Duration = Duration::from_secs(1);
 /// The estimated time for which a server blocks to write `nodes.conf` after a `SETSLOT` pipeline.
 const CONFIG_SAVE_COST: Duration = Duration::from_micros(80);
 
-/// A step that sends `SETSLOT` between two failpoints.
+/// A step that sends `SETSLOT`. It only selects the names of the two failpoints around the command.
 #[derive(Clone, Copy)]
 pub(super) enum SetSlotStep {
+    /// `IMPORTING <source>` on the target, or the `NODE <source>` that first corrects its view of the owner.
     Import,
+    /// `MIGRATING <target>` on the source.
     Migrate,
+    /// `NODE <target>` on the source, after the target has become the owner.
     Release,
+    /// `STABLE` on the source.
     CloseSource,
+    /// `STABLE` on the target.
     CloseTarget,
 }
 
@@ -85,7 +96,8 @@ pub(super) async fn send_step(
     Ok(errors)
 }
 
-/// Sends `SETSLOT` for `slots` and returns the error message, if any, for each.
+/// Sends `SETSLOT` for `slots`. Returns one entry per slot, in order: `None` if the server accepted the command, or
+/// else the error message.
 pub(super) async fn send_setslot(
     context: Context<'_>,
     server: &NodeProbe,
@@ -94,6 +106,7 @@ pub(super) async fn send_setslot(
 ) -> Result<Vec<Option<String>>, NodeError> {
     let Context { pool, job, .. } = context;
     let conn = pool.shared(&job.cluster, &server.node).await?;
+    // This waits until the controller is sure to be the leader. If it is deposed, the future is dropped instead.
     job.lease.held().await;
     let mut replies = Vec::with_capacity(slots.len());
     let max_block_time = BatchLimits::of(pool, job).block_time.saturating_sub(CONFIG_SAVE_COST);
@@ -104,12 +117,14 @@ pub(super) async fn send_setslot(
         replies = setslot::claim_slots(&conn, server, slots, max_block_time).await?;
     } else {
         // `SETSLOT NODE` here makes the server give up the slots. Normally, first wait until it has learned the new
-        // owner through gossip, because some versions otherwise delete the keys when a slot next moves (redis#12564).
-        // Skip the wait if it is importing for another action, because its next config epoch bump could reclaim these
-        // slots.
+        // owner through gossip. Otherwise an older gossip message can arrive after the command, and make some Redis 7
+        // versions delete the keys when the slot later moves back (redis#12564).
+        //
+        // Skip the wait if the server also imports slots for another action. Finishing that import raises its config
+        // epoch. If it still listed these slots as its own then, it would win them back from their new owner.
         let is_in_action = |open: &Open| job.action.kind.affects_slot(open.slot);
-        let is_importing = server.imports() && !server.open_slots().all(is_in_action);
-        if !is_importing && let (SetSlot::Node(owner), Some(last)) = (state, slots.last()) {
+        let imports_other_slots = server.imports() && !server.open_slots().all(is_in_action);
+        if !imports_other_slots && let (SetSlot::Node(owner), Some(last)) = (state, slots.last()) {
             setslot::wait_for_gossip(&conn, &job.lease, *last, owner).await?;
         }
         // These `SETSLOT` commands do not assign a slot to the server itself, so they trigger no cluster bus
