@@ -1,9 +1,13 @@
-//! Background tasks that `Raft::start` spawns on every member:
+//! Background tasks that `Raft::start` spawns on every member of the controllers' Raft group:
 //!
 //! - [`initialize_group`] writes the first log entry of a new group.
-//! - [`run_handshakes`] keeps contacting all other members. A *handshake* is an empty request, whose headers describe
-//!   the data directories of both sides (see `identity`).
+//! - [`run_handshakes`] keeps contacting all other members, to detect one that has lost its Raft state.
 //! - [`watch_removal`] stops a member that has been removed from the group.
+//!
+//! Raft is unsafe if a member forgets its votes or its log. A *handshake* is an empty request whose headers, like those
+//! of the response, describe the sender's *store* (its data directory). They have the store's random ID, and a
+//! *watermark*: a log index that is committed and on disk. If a member reports index 900 and later restarts with only
+//! 700 entries, its peers know that its disk was rolled back. The module `identity` makes these comparisons.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,20 +28,21 @@ use super::status::{is_member, members};
 /// Maximum delay between handshakes.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often the log progress that peers report (`LogWatermark`) is saved to disk.
+/// How often the watermarks that peers report are saved to disk.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Membership information available at startup.
 pub(crate) struct Bootstrap {
     /// Initial members of a new group. Empty if this member joined an existing group.
     pub(crate) members: BTreeMap<MemberId, BasicNode>,
-    /// Members listed in the join response.
+    /// The members that the group has listed in its response to this member's request to join.
     pub(crate) known: BTreeMap<MemberId, BasicNode>,
     /// The configured peer address. `None` if this member joined an existing group.
     pub(crate) own_address: Option<OwnAddress>,
 }
 
-/// Initializes the group if necessary. All initial members write the same first entry, so racing is safe.
+/// Initializes the group if necessary. All initial members write the same first entry, so racing is safe. `core` is the
+/// `openraft` handle. `bootstrap_members` is empty if this member has joined an existing group.
 pub(crate) async fn initialize_group(core: Core, bootstrap_members: BTreeMap<MemberId, BasicNode>) {
     if bootstrap_members.is_empty() {
         return;
@@ -59,7 +64,8 @@ pub(crate) async fn initialize_group(core: Core, bootstrap_members: BTreeMap<Mem
     }
 }
 
-/// Periodically exchanges store identities and durable log indexes with all peers. Never returns.
+/// Periodically exchanges store IDs and watermarks with all peers. `others` has the peers that are known at startup.
+/// Never returns.
 ///
 /// Every pair of members does this, because only a peer that recorded a store's earlier identity can detect that the
 /// store was replaced or rolled back. The responses also tell this member if its own store is rejected.
@@ -75,8 +81,8 @@ pub(crate) async fn run_handshakes(
     let mut unreachable = UnreachablePeers::default();
     loop {
         let applied = *applied_state.applied().borrow();
-        // Put the applied index into the headers that this member sends. If its disk is later rolled back, peers see it
-        // start below that index. Their indexes are saved here for the same purpose.
+        // Flush the store, and make the applied index the watermark that this member sends from now on. Then, now and
+        // again, save the watermarks of the peers, so that this member still knows them after its own restart.
         let advertised = peers.auth.advertise_watermark(applied).await;
         let persisted = if persisted_at.elapsed() < PERSIST_INTERVAL {
             Ok(())
@@ -125,7 +131,8 @@ impl UnreachablePeers {
                     tracing::info!("member {id} at {address} is reachable again");
                 }
             }
-            // A peer that rejects the handshake is reachable, and `PeerClient` has already handled the rejection.
+            // A peer that rejects the handshake, for example because it finds this member's store rolled back, is
+            // reachable. `PeerClient` has already handled the rejection.
             Err(PeerError::Refused { .. }) => {}
             Err(error) => {
                 let outage = self.0.entry(id).or_insert_with(|| Outage { since: Instant::now(), logged: false });
@@ -155,7 +162,7 @@ pub(crate) async fn watch_removal(
             return auth.on_removed(&format!("member {id} was removed from the group")).await;
         }
         // Also recheck on a timer, because the membership in the Raft metrics can update after the last entry is
-        // applied.
+        // applied. `Ok(Err(_))` means that the channel is closed, so no further entry will be applied.
         if let Ok(Err(_)) = timeout(HANDSHAKE_INTERVAL, applied.changed()).await {
             return;
         }

@@ -3,7 +3,8 @@
 //! [`State`] is the root, and has a [`Cluster`] for each managed cluster. A cluster consists of *shards* (a primary
 //! node and its replicas), a *slot table* that gives the shard of each slot, and its plans.
 //!
-//! A user's *request* becomes a *plan*, an immutable list of actions. Its [`PlanRecord`] has everything that changes:
+//! A user's *request*, such as to add a server, becomes a *plan*: an immutable list of actions, such as moves of slots.
+//! Its [`PlanRecord`] has everything that changes:
 //!
 //! 1. The plan is *open* while it is proposed or approved. It has no effect on the cluster yet.
 //! 2. Its start creates a *rollout*, which executes the actions.
@@ -11,6 +12,10 @@
 //!
 //! A request can have several plans. A *refresh* replaces an open plan that has become stale, and a *follow-up* does
 //! what a finished plan has left undone.
+//!
+//! The *leader* is the Raft leader among the controllers, and its *executor* is the task that runs rollouts. A
+//! *principal* is a signed-in person or the holder of an API token. A *draining* node is being taken out of its
+//! cluster, and a *lost* one has been declared dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -104,7 +109,8 @@ pub struct Cluster {
     pub revision_high: u64,
     /// Creation time.
     pub created_at: Instant,
-    /// The driver that executes actions.
+    /// What executes the actions: `redis` migrates keys in a Redis Cluster, `cache` manages independent cache servers,
+    /// `manual` leaves the data to external programs, and `none` only changes the slot table.
     pub driver: DriverKind,
     /// Approval rules and rollout limits.
     pub policy: Policy,
@@ -116,7 +122,8 @@ pub struct Cluster {
     pub table: SlotTable,
     /// The slot ranges that are being migrated, sorted and without overlaps.
     pub moving: Vec<Moving>,
-    /// The ownership numbers of a `cache` or `none` cluster. The number of a slot rises when it gets a new owner.
+    /// The ownership numbers of a `cache` or `none` cluster. The number of a slot rises when it gets a new owner. Cache
+    /// clients put it into their keys, so that they never read a value from an earlier ownership.
     #[serde(default, skip_serializing_if = "Ownership::is_unused")]
     pub ownership: Ownership,
     /// Plans by id, including finished ones.
@@ -125,37 +132,44 @@ pub struct Cluster {
     pub plans_proposed: u64,
     /// The plan whose rollout may act on the nodes. Only one may at a time.
     pub active: Option<PlanId>,
-    /// The rollouts that have yielded to urgent work. The last one continues first.
+    /// The rollouts that wait because an urgent plan, such as a failover, has interrupted them. The last one continues
+    /// first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub interrupted: Vec<Interruption>,
     /// The node states and shard settings from before the active plan, which its abort or rollback restores.
     pub undo: UndoLog,
-    /// New Redis nodes, new cache replicas of shards with slots, and replicas of a `manual` cluster that lack a copy.
-    /// They join when a plan runs. Until then, they own no slots and are not in [`Self::topology`].
+    /// The set of nodes that are recorded but not in service. They own no slots and are not in [`Self::topology`],
+    /// until an action of a plan joins them. They are new Redis nodes, new cache replicas of shards with slots, and
+    /// replicas of a `manual` cluster that lack a copy of the data.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub unjoined: SharedMap<NodeId, ()>,
-    /// The ids of removed nodes, oldest first, so that drift detection can report one that rejoins. Recorded only if
-    /// the driver can query nodes.
+    /// The ids of removed nodes, oldest first, so that the leader can report one that shows up in `CLUSTER NODES`
+    /// again. Recorded only for the driver `redis`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<NodeId>,
-    /// The results of the health checks. Empty if the policy has no probe.
+    /// The results of the health checks. Empty if the policy configures none.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub health: SharedMap<NodeId, NodeHealth>,
-    /// Each maintenance that has not ended, oldest first. No two have the same key.
+    /// Each maintenance that has not ended, oldest first. A *maintenance* reserves nodes so that they may be stopped.
+    /// No two have the same identifying key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub maintenance: Vec<Maintenance>,
-    /// The last nodes that a drain has removed without a plan, each with its former shard, latest first.
+    /// The last nodes that a drain has removed without a plan, each with its former shard, latest first. See
+    /// `list_departed` for their use.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub departed: Vec<(ShardId, PlanNode)>,
     /// The latest approved roll of each principal. A roll restarts every node, one maintenance after another.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub rolls: SharedMap<PrincipalId, ApprovedRoll>,
-    /// The problems that have outlasted the grace period, oldest first.
+    /// What the leader has found wrong with the cluster for at least 30 s, such as an unreachable node, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<LastingProblem>,
 }
 
-/// The approval of a roll, and how much of it is used. A long roll outlasts the record of its first plan.
+/// The approval of a *roll*, which restarts every node in turn.
+///
+/// A roll takes many plans, but reviewers approve only the first, and the later ones reuse these approvals. They are
+/// copied here because a long roll can outlast the record of that first plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApprovedRoll {
     /// The plan that the reviewers saw.
@@ -164,7 +178,8 @@ pub struct ApprovedRoll {
     pub approvals: Vec<Approval>,
     /// The last plan that has started under these approvals.
     pub latest: PlanId,
-    /// The number of switchovers that have started in each shard.
+    /// The number of planned promotions that have started in each shard. The approval covers two: away from the primary
+    /// and back.
     pub switchovers: BTreeMap<ShardId, u8>,
 }
 
@@ -180,13 +195,16 @@ pub struct NodeHealth {
     /// The number of recent outages. Each one after the first doubles how long the node must pass its probes to become
     /// healthy again.
     pub outages: u8,
-    /// Whether a failover marked the node as lost. If so, the leader proposes to return it to service when it recovers.
+    /// Whether the node was marked as lost because it failed its health checks, and not by an operator. If so, the
+    /// leader proposes to return it to service when it recovers.
     pub ejected: bool,
-    /// Whether a person has closed or stopped the leader's plan to eject the node. The leader then does not eject it,
-    /// whatever the setting `healing` says. The node's recovery clears this.
+    /// Whether a person has rejected, withdrawn or stopped the leader's plan to mark this failed node as lost. The
+    /// leader then does not try again, even if the policy (`healing`) lets it act by itself. The node's recovery clears
+    /// this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_declined: bool,
-    /// The process that last replied. The leader reads it only from the memcached servers of shards with replicas.
+    /// Identifies the server process that last replied, so that a restart can be noticed. The leader reads it only from
+    /// the memcached servers of shards with replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_id: Option<String>,
 }
@@ -204,15 +222,17 @@ pub struct PlanRecord {
     pub revision: u64,
     /// What the plan was asked to do.
     pub request: Arc<Request>,
-    /// What the controller has derived from the request for this plan.
+    /// What the request implies besides the actions: the changes to nodes and shards that the start applies
+    /// (`changes`), such as marking a node as draining, and what the leader verifies after the rollout (`expectation`).
     pub derivation: Arc<Derivation>,
     /// How the changes in `derivation` affect the nodes and shards, as of the proposal. Reviewers see this list.
     pub edits: Arc<Vec<Edit>>,
-    /// Whether the plan goes before other rollouts. See [`Cluster::is_urgent`].
+    /// Whether the plan interrupts a running rollout instead of waiting for it, as a failover or a repair does. See
+    /// [`Cluster::is_urgent`].
     pub is_urgent: bool,
     /// The earlier plans of the same request, oldest first.
     pub earlier: Vec<PlanId>,
-    /// The changes that were undone when the plan ended.
+    /// The changes to nodes and shards that were taken back because the plan did not complete.
     pub discarded: Arc<Vec<Edit>>,
     /// The current state.
     pub state: PlanState,
@@ -224,7 +244,7 @@ pub struct PlanRecord {
     pub ended: Option<PlanClosure>,
     /// The plan that replaced this one, if any.
     pub superseded_by: Option<PlanId>,
-    /// The principal in whose name the leader starts the plan once it is approved.
+    /// Set if the plan starts by itself once it is approved. The leader then starts it in the name of this principal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_by: Option<Actor>,
     /// Why that start was refused.
@@ -242,9 +262,9 @@ pub struct PlanRecord {
 /// Whether a plan has fulfilled its request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// The request has ended. It is fulfilled if the list is empty.
+    /// No further plan follows. The list has the reasons why the request is not fulfilled, and is empty if it is.
     Ended(Vec<Shortfall>),
-    /// This plan does the rest.
+    /// The follow-up plan with this id does the rest.
     Continued(PlanId),
 }
 
@@ -322,8 +342,9 @@ impl Cluster {
         self.plans.values().filter(|record| record.is_open())
     }
 
-    /// Returns the plan of which a new plan is the refresh or the follow-up. The new plan keeps the author of that
-    /// plan.
+    /// Returns the plan whose author a new plan inherits. `previous` says how the new plan came about. A refresh
+    /// inherits from the open plan that it replaces, and a follow-up from the finished plan that awaits its verdict. An
+    /// *amended* plan has a new request, so it inherits from none.
     #[must_use]
     pub fn find_predecessor(&self, previous: Option<&Previous>) -> Option<&Arc<PlanRecord>> {
         match previous? {
@@ -390,6 +411,9 @@ impl Cluster {
 
     /// Returns the nodes that drains and the retained plans have removed, each with its former shard, latest plan
     /// first.
+    ///
+    /// Callers use this to recognize a node that has left. For example, its name is not given to a new node, or a
+    /// repeated request to drain it would drain the new one.
     pub fn list_departed(&self) -> impl Iterator<Item = (&ShardId, &PlanNode)> {
         let started = self.plans.values().filter(|record| record.rollout.is_some());
         let mut records: Vec<_> = started.filter(|record| record.plan.list_removals().next().is_some()).collect();
@@ -402,8 +426,8 @@ impl Cluster {
     /// Returns the nodes that the plan of `record` has removed, each with its former shard.
     fn list_removed_by<'a>(&self, record: &'a PlanRecord) -> Vec<(&'a ShardId, &'a PlanNode)> {
         let mut removed: BTreeSet<_> = record.plan.list_removals().filter(|id| !self.nodes.contains_key(*id)).collect();
-        // A node whose removal never began is gone for another reason: an import has dropped it because it was dead. It
-        // was not drained, and its shard can still have slots.
+        // A node whose removal never began is gone for another reason: it was dead, and was dropped when the topology
+        // was read from the servers again (an *import*). It was not drained, and its shard can still have slots.
         for action in &record.plan.body.actions {
             if let ActionKind::Remove { node } = &action.kind
                 && record.rollout.as_ref().is_some_and(|rollout| rollout.is_pending(action.id))
@@ -433,14 +457,16 @@ impl Cluster {
         self.has_joined(node) && self.nodes[node].value.state != NodeState::Lost
     }
 
-    /// Whether only a plan may remove the node, because that changes its server and the others.
+    /// Whether only a plan may remove the node. That holds for a joined Redis node, which the other servers must be
+    /// told to forget.
     #[must_use]
     pub fn needs_plan_to_remove(&self, node: &NodeId) -> bool {
         self.driver.capabilities().changes_membership && self.has_joined(node)
     }
 
-    /// Returns the node that has lost `address` to another server, and has not been removed yet. Two nodes cannot share
-    /// an address, so such a node is stored under a placeholder that is derived from it.
+    /// Returns the node that has lost `address` to another server, and has not been removed yet. For example, a server
+    /// restarts at `10.0.0.1:6379` with a new ID. Two nodes cannot share an address, so the old node is then stored
+    /// under the placeholder `former.10.0.0.1.invalid:6379`.
     #[must_use]
     pub fn find_replaced_at(&self, address: &Address) -> Option<&NodeId> {
         let former = address.to_former()?;
@@ -472,6 +498,10 @@ impl Cluster {
     }
 
     /// If action `id` is a promotion, returns when a retained plan last replaced the shard's present primary.
+    ///
+    /// A promotion can have to wait, because Redis primaries do not vote twice on replacing the same node within two
+    /// node timeouts. The driver uses this time to recognize that. Returns `None` for other actions, and if no retained
+    /// plan has replaced that primary.
     #[must_use]
     pub fn find_last_replacement(&self, record: &PlanRecord, id: ActionId) -> Option<Instant> {
         let ActionKind::Promote { shard, .. } = &record.plan.body.action(id)?.kind else { return None };
@@ -498,7 +528,8 @@ impl Cluster {
 }
 
 impl PlanRecord {
-    /// Creates the record of a new plan. `planned` is `before` with the changes of `derivation`.
+    /// Creates the record of a new plan. `before` is the cluster as it is now, and `planned` is a copy to which
+    /// `derivation.changes` have been applied.
     #[must_use]
     pub fn new(
         before: &Cluster,
@@ -509,6 +540,7 @@ impl PlanRecord {
     ) -> Self {
         Self {
             digest: Digest::of_plan(&plan),
+            // A plan that was computed for the result of the running rollout must wait for it, and cannot interrupt it.
             is_urgent: !derivation.follows_rollout && planned.is_urgent(&plan.body),
             plan,
             sequence: planned.plans_proposed,
@@ -537,7 +569,8 @@ impl PlanRecord {
         matches!(self.state, PlanState::Proposed | PlanState::Approved)
     }
 
-    /// Whether the rollout has succeeded, and the leader has yet to verify the result.
+    /// Whether the rollout has succeeded, and the leader has yet to verify the result. A plan without an `expectation`
+    /// has nothing to verify.
     #[must_use]
     pub fn awaits_verdict(&self) -> bool {
         self.state == PlanState::Succeeded && self.derivation.expectation.is_some() && self.verdict.is_none()
@@ -549,7 +582,8 @@ impl PlanRecord {
         self.start_by.is_some() && self.is_open()
     }
 
-    /// Returns when the request is planned again after the rollout, if at all.
+    /// Returns the condition under which the request gets a follow-up plan after the rollout, or `None` if it never
+    /// does.
     #[must_use]
     pub fn follow_up(&self) -> Option<FollowUp> {
         self.derivation.expectation.as_ref()?.follow_up

@@ -1,8 +1,9 @@
 //! Values that are derived from the state: the topology and the state hash.
 //!
 //! The *topology* is what clients see of a cluster: the slot table, the shards and their addresses. It leaves out the
-//! nodes that a plan has added but not yet *joined*. Its version contains the *epoch*, which `update_epoch` raises
-//! after each command that changes the topology, and which wakes the clients that wait for it.
+//! nodes in `Cluster::unjoined`, which a plan has added but has not put into service yet. Its version is
+//! `GENERATION.EPOCH`. `update_epoch` raises the *epoch* after each command that changes the topology, which wakes the
+//! clients that wait for a newer version.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -48,23 +49,28 @@ impl Cluster {
         self.shards.iter().map(|(id, shard)| (id.clone(), shard.value.nodes().map(node).collect())).collect()
     }
 
-    /// Sets the epoch to that of `before`, plus one if the topology changed or a claim needs a fencing number. Returns
-    /// whether the epoch changed.
+    /// Sets the epoch after a command. `before` is this cluster before the command. The epoch rises by one if the
+    /// topology has changed, or if `has_new_claim` applies. Returns whether it has risen.
     pub(super) fn update_epoch(&mut self, before: &Self) -> bool {
         let changed = self.has_new_claim(before) || !self.has_same_topology(before);
         self.epoch = Epoch(before.epoch.0 + u64::from(changed));
         let has_same_members = self.nodes.is_same(&before.nodes)
             && self.shards.is_same(&before.shards)
             && self.unjoined.is_same(&before.unjoined);
-        // `members_epoch` lets a maintenance tell a change of nodes from a mere move of slots.
+        // Before a node may be stopped for maintenance, the controller checks the live nodes. That check stays valid if
+        // slots move meanwhile, but not if a node or a shard changes. `members_epoch` tells the two apart.
         if changed && !has_same_members {
             self.members_epoch = self.epoch;
         }
         changed
     }
 
-    /// Whether an external program has just claimed an action of the `manual` driver. The fencing number of that claim
-    /// is the next topology version, so the epoch must rise even if clients see no difference.
+    /// Whether the command has *claimed* an action for an external program, which then moves the data (driver
+    /// `manual`).
+    ///
+    /// Each claim gets the next topology version as its fencing token (`fence`), which must exceed that of any earlier
+    /// claim. If a program claims an action at version 5.8, it gets 5.9. The epoch must then rise to 9 even if clients
+    /// see no difference, or the next claim would get 5.9 too.
     fn has_new_claim(&self, before: &Self) -> bool {
         if !self.driver.capabilities().external_movers {
             return false;
@@ -78,10 +84,12 @@ impl Cluster {
         if self.has_same_records(other) {
             return true;
         }
-        // The records differ, but clients do not see all of them. Only then is it worth building both topologies.
+        // The stored fields differ. Usually the topologies then differ too, but clients do not see unjoined nodes or
+        // all of `ownership`. Only if one of these is involved is it worth building both topologies.
         let has_unjoined = !self.unjoined.is_empty() || !other.unjoined.is_empty();
-        // A cache has records that clients do not see: parts of its ownership numbers, and moves whose overlap has
-        // already ended for them. If the slot table is the same, the difference may be only in those.
+        // `ownership` is the bookkeeping of `cache` and `none` clusters about present and former slot owners. Clients
+        // see only a part of it. They also stop seeing a move once they no longer read from its previous owner. If the
+        // slot table is the same, the difference may be only in such hidden data.
         let may_differ_in_hidden_ownership = !self.ownership.is_unused() && self.table == other.table;
         if !has_unjoined && !may_differ_in_hidden_ownership {
             return false;
@@ -108,7 +116,8 @@ impl Cluster {
 }
 
 impl State {
-    /// Returns whether the group has a token or has ever had a cluster.
+    /// Returns whether this controller group is already in use: it has an API token, or has ever had a cluster.
+    /// `generation_high` stays above 0 even after the last cluster is deleted.
     #[must_use]
     pub fn is_bootstrapped(&self) -> bool {
         self.generation_high.0 > 0 || !self.tokens.is_empty()

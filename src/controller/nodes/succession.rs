@@ -1,15 +1,22 @@
-//! Imports the topology that another controller group has exported, so that this group succeeds it.
+//! Lets this controller group take over a cluster from another group, by importing the *topology* that the other has
+//! exported: the cluster's nodes, shards and slot table.
 //!
-//! A Redis cluster can be imported from its servers, but cache servers and workers do not know their slots. Their
-//! topology reaches a new group as a file, which a user submits through the API.
+//! A Redis cluster can be imported from its servers, but other kinds of nodes do not know their slots. These are cache
+//! servers, the user's own services (driver `manual`), and *workers*, which are programs that process the slots that
+//! they own. Their topology reaches a new group as a file, which a user submits through the API.
 //!
-//! The file may be outdated, so the import raises two numbers above those of the old group. The *generation* is the
-//! first part of a topology's version, and clients accept only a higher version. A slot's *ownership number* is part of
-//! each cache key, so a new number hides all old values. A cache with *plain keys* has no such numbers, and can
-//! therefore serve old values again (`can_revive_values`). See `docs/decisions/0004-versions.md`.
+//! The old group may have changed the cluster after the export, so the state machine raises two numbers far above those
+//! in the file:
 //!
-//! A *worker* is a program that processes the slots which it owns. Its driver has the capability `fences_owners`: a
-//! database uses the ownership numbers to refuse the writes of former owners. A *lost* node has been given up as dead.
+//! - The *generation* is the first part of a topology's version. Clients accept only a higher version.
+//! - A slot's *ownership number* rises when the slot gets a new owner. Cache clients put it in front of each key, so a
+//!   new number hides all old values. Workers send it to their database as a fencing token.
+//!
+//! A cache with *plain keys* has no number in its keys. If a slot returns to a server that has owned it before, clients
+//! read the outdated values that are still there (`can_revive_values`).
+//!
+//! A *draining* node is being taken out of the cluster, and a *lost* one has been given up as dead. The operator
+//! returns either to service by *undraining* it. The `notes` of the result tell the operator what is left to do.
 
 use std::collections::BTreeMap;
 
@@ -43,6 +50,7 @@ pub async fn import_topology(
         let reason = format!("slots {range} are moving in the topology: end that rollout, and export it again");
         return Err(Rejection::conflict(reason).into());
     }
+    // Wait until this member has applied all committed commands, so that it reads the cluster's current settings.
     controller.linearize().await?;
     let can_revive_values = controller.cluster(cluster)?.can_revive_values();
     let mut topology = topology.clone();
@@ -52,14 +60,16 @@ pub async fn import_topology(
     }
     let keys = &topology.keys;
     let mut servers: Vec<Node> = topology.nodes().cloned().collect();
-    // `keys.nodes` lists the nodes that clients write to. A write fails if one copy does, so clients must not start to
-    // use a replica that may be down.
+    // In a cache with ownership numbers, clients write each value to the nodes in `keys.nodes`. A node that is missing
+    // there was out of service at the export, and may still be down. A write fails if one copy does, so clients must
+    // not start to use that node.
     for node in servers.iter_mut().filter(|node| !keys.is_plain() && !keys.nodes.contains_key(&node.id)) {
         node.state = NodeState::Lost;
         notes.push(format!("{node} was out of service and is marked as lost; undrain it when it is back"));
     }
-    // The old group would have returned a node to service after a failover, but not after a drain. The topology does
-    // not show which it was, so the operator must decide.
+    // A shard is exported as `Draining` both if an operator has drained it and if it has failed. The old group would
+    // have returned only a failed one to service by itself. The file does not show which it was, so the operator must
+    // decide.
     for shard in topology.shards.iter().filter(|shard| shard.state == ShardState::Draining) {
         let flush = if can_revive_values { "flush it and " } else { "" };
         let primary = &shard.primary;
@@ -71,7 +81,9 @@ pub async fn import_topology(
     let mut predecessor = describe_predecessor(&topology);
     let capabilities = controller.cluster(cluster)?.driver.capabilities();
     if capabilities.fences_owners {
-        // The published numbers include a multiple of the generation, so a higher generation raises them all.
+        // This is a cluster of workers. Their exported numbers are `generation * 1_000_000 + n`, so any higher
+        // generation raises them all. The new generation must therefore exceed only the old generation, and not these
+        // much larger numbers.
         predecessor.highest_number = topology.version.generation.0;
     }
     let table = topology.table.clone();
@@ -107,7 +119,8 @@ fn convert_shard(shard: &TopologyShard) -> Shard {
     Shard { replicas, state: shard.state, ..Shard::new(shard.id.clone(), shard.primary.id.clone(), shard.weight) }
 }
 
-/// Returns what the state machine must know about the exported cluster to continue it.
+/// Returns what the state machine must know about the exported cluster to continue it. It chooses a new generation
+/// above `highest_number`, which is the highest of the old generation and of the ownership numbers of slots and nodes.
 fn describe_predecessor(topology: &Topology) -> Predecessor {
     let keys = &topology.keys;
     let numbers = keys.numbers.runs().map(|(_, number)| number).chain(keys.nodes.values().copied());

@@ -1,8 +1,10 @@
-//! Applies one step of an action (its start, success, failure or stop) to the slot table and the shards. The handlers
-//! in `actions` call these functions after their checks, and `remainder` calls them on a copy to predict a rollout's
-//! end.
+//! Records in the replicated slot table and shards that an action has started, succeeded, failed or stopped. An
+//! *action* is one step of a plan, such as a move of slots or a promotion. Nothing here contacts a server. The command
+//! handlers in `actions` call these functions after their checks. `remainder` calls them on a copy of the cluster, to
+//! predict how a running plan will leave it.
 //!
-//! `Cluster::moving` lists the slot ranges that are being migrated. Who serves them depends on the driver:
+//! `Cluster::unjoined` is the set of nodes that are recorded but hidden from clients. `Cluster::moving` lists the slot
+//! ranges that are being migrated. Who serves them depends on the cluster's *driver*, which executes the actions:
 //!
 //! - If the driver moves data (`redis` and `manual`), the source serves a moving range, and the owner changes when the
 //!   action finishes.
@@ -51,15 +53,18 @@ impl Direction {
     }
 }
 
-/// Applies the start of an action. Returns `true` if the action can finish immediately.
+/// Applies the start of an action. `overlap_ms` is the length of the overlap.
+///
+/// Returns `true` if nothing is left to wait for, so that the caller can finish the action in the same command. That is
+/// the case if the driver moves no data and the action has no overlap.
 pub(super) fn apply_start(cluster: &mut Cluster, action: &Action, direction: Direction, overlap_ms: u64) -> bool {
     let assign_at_start = !cluster.driver.capabilities().moves_data;
     let (from, to) = direction.endpoints(&action.kind);
     // Only `MoveSlots` adds its ranges to `cluster.moving`. With `AssignSlots`, there is no previous owner that clients
     // could read from.
     let is_move = matches!(action.kind, ActionKind::MoveSlots { .. });
-    // With the `manual` driver, a replica is emptied before it follows another shard. It is no copy of either shard
-    // meanwhile, so it leaves the published topology.
+    // With the `manual` driver, external programs move the data (`external_movers`). They empty a replica before it
+    // follows another shard. It is no copy of either shard meanwhile, so clients must not see it.
     if let ActionKind::SetReplicaOf { node, .. } = &action.kind
         && cluster.driver.capabilities().external_movers
     {
@@ -81,8 +86,11 @@ pub(super) fn apply_start(cluster: &mut Cluster, action: &Action, direction: Dir
     false
 }
 
-/// Applies the result of a successful action. A forward `SetReplicaOf` returns the node's previous shard, which must be
-/// passed as `came_from` to revert it. `Remove` can fail, so the caller applies it.
+/// Applies the result of a successful action, except a `Remove`. Removing a node from the state can be rejected, so the
+/// caller does that.
+///
+/// A forward `SetReplicaOf` returns the node's previous shard. The caller stores it, and passes it as `came_from` to
+/// revert the action. Every other case returns `None`.
 ///
 /// For an action without slots, `clear_moving` and `assign` do nothing.
 pub(super) fn apply_success(
@@ -96,13 +104,14 @@ pub(super) fn apply_success(
     assign(cluster, action.kind.ranges(), target);
     match &action.kind {
         ActionKind::Join { node, .. } => {
-            // Clients do not see the nodes in `unjoined`.
+            // Show the node to clients, or hide it again if a rollback has undone the join.
             if direction == Direction::Forward {
                 cluster.unjoined.remove(node);
             } else {
                 cluster.unjoined.insert(node.clone(), ());
                 if cluster.driver.capabilities().observes_nodes {
-                    // Remember the ID, so that the leader can report the Redis server if it comes back.
+                    // Only the `redis` driver can query servers. Remember the node's ID, so that the leader can report
+                    // the server if it rejoins the cluster.
                     add_tombstone(cluster, node);
                 }
             }
@@ -120,7 +129,7 @@ pub(super) fn apply_success(
                 None
             }
         },
-        // A repair changes the table only if the slot was unassigned.
+        // A repair makes the servers agree with the table, so it changes the table only if the slot was unassigned.
         ActionKind::RepairSlot { slot, owner } if cluster.table.owner(*slot).is_none() => {
             assign(cluster, &[SlotRange::single(*slot)], Some(owner));
             None
@@ -133,14 +142,15 @@ pub(super) fn apply_success(
     }
 }
 
-/// Restores the slot owners after a failed action.
+/// Gives the slots of a failed action back to its source. They become unassigned if the action has no source.
 pub(super) fn apply_failure(cluster: &mut Cluster, action: &Action, direction: Direction) {
     clear_moving(cluster, action);
     let (source, _) = direction.endpoints(&action.kind);
     assign(cluster, action.kind.ranges(), source);
 }
 
-/// Ends a move of which only the part `arrived` has changed its owner.
+/// Ends a move that has stopped part of the way. `arrived` is a copy of `action` with only the slots that have reached
+/// the target. The others stay with the source.
 pub(super) fn apply_stop(cluster: &mut Cluster, action: &Action, arrived: &Action, direction: Direction) {
     clear_moving(cluster, action);
     let (_, target) = direction.endpoints(&action.kind);
@@ -196,6 +206,7 @@ pub(super) fn move_replica(cluster: &mut Cluster, node: &NodeId, to: &ShardId) -
     from
 }
 
+/// Applies `change` to the shard `id`, and keeps its replicas sorted.
 fn edit_shard(cluster: &mut Cluster, id: &ShardId, change: impl FnOnce(&mut Shard)) {
     let mut value = cluster.shards[id].value.clone();
     change(&mut value);

@@ -1,14 +1,17 @@
 //! Finds nodes that have changed their address, and peers that have missed such a change.
 //!
 //! The inputs are the *topology*, which has the recorded address of each node, and a *survey*, which has what each node
-//! replied at that address. The leader follows a node to a new address without a plan:
+//! replied at that address. One node's reply, with its `CLUSTER NODES` output, is a `Reading`. If a node restarts with
+//! a new IP address, the controller updates the topology by itself:
 //!
 //! 1. [`relocate`] guesses the new addresses from the `CLUSTER NODES` output of the other nodes.
 //! 2. The caller surveys the nodes again, at those addresses.
 //! 3. [`address_updates`] returns the addresses that this second survey confirms.
 //!
 //! [`misaddressed`] finds the peers that still use an old address, and therefore need a `CLUSTER MEET`.
-//! `docs/decisions/0014-observation.md` explains which servers are trusted.
+//!
+//! The function `members` selects the replies that count: those of nodes that have the expected ID and still know the
+//! other nodes of this cluster. The ID alone is not enough, because a node keeps it when it joins another cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -73,15 +76,20 @@ pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
 /// Whether the survey gives a reason to look for `node` at another address.
 fn may_have_moved(survey: &Survey, node: &Node) -> bool {
     match survey.nodes.get(&node.id).map(|node| &node.report) {
+        // A server has replied. The node has moved only if that server has another ID.
         Some(Ok(report)) => !has_expected_id(&node.id, report),
         // The node was not queried, or a server is still listening at its address.
         None | Some(Err(NodesError::Loading(_) | NodesError::Closed(_) | NodesError::Unresponsive(_))) => false,
+        // Any other error, such as a refused connection.
         Some(Err(_)) => true,
     }
 }
 
-/// Returns the recorded address of the `trusted` node at which `node` has replied. If all nodes have swapped addresses
-/// and lost contact, no peer knows where a node is, and this is the only evidence.
+/// Looks for `node` at the recorded addresses of the `trusted` nodes, and returns the one at which it has replied.
+///
+/// For example, A and B restart and each gets the other's IP address, so the query meant for B is answered with the ID
+/// of A. If all nodes have swapped addresses and lost contact, no peer knows where a node is, and this is the only
+/// evidence. Nodes with DNS names are left out, because their names should follow them.
 fn find_swapped_address(survey: &Survey, trusted: &BTreeMap<&NodeId, &Node>, node: &Node) -> Option<Address> {
     if has_dns_name(node) {
         return None;
@@ -101,7 +109,8 @@ fn has_dns_name(node: &Node) -> bool {
 }
 
 /// Returns the address at which a majority of the `CLUSTER NODES` outputs in `voters` show a working link to `node`.
-/// Outputs that have no address for `node` are not counted.
+/// Outputs that omit `node` or flag it as `noaddr` are not counted. Returns `None` if no address has a majority, or if
+/// an output shows a working link without a host.
 fn majority_address(voters: &[&Reading], node: &NodeId) -> Option<Address> {
     let entries =
         voters.iter().filter_map(|reading| reading.entry(node)).filter(|entry| entry.health != FlagHealth::Addressless);
@@ -113,14 +122,15 @@ fn majority_address(voters: &[&Reading], node: &NodeId) -> Option<Address> {
     tally.into_iter().find(|(_, count)| 2 * count > total).map(|(address, _)| address)
 }
 
-/// Returns the nodes whose address or announced address must change, with their new values.
+/// Returns the nodes whose address or announced address must change, with their new values. The controller connects to
+/// the *address*. The *announced* address is the one that the server gives to clients, if that differs.
 ///
 /// A node gets the address at which it was queried if it replied there with its own ID and still belongs to the
 /// cluster. If node A moved to the address of node B and B was not found, B is given an address that a moved node has
-/// vacated, so that no two nodes share an address.
+/// vacated, such as the old one of A. B is not expected to reply there. This only keeps two nodes from sharing an
+/// address.
 #[must_use]
 pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
-    // `members` returns the nodes that have replied with their own ID and still know the cluster.
     let verified: BTreeMap<_, _> = members(topology, survey).into_iter().collect();
     let taken: BTreeSet<&Address> = verified.keys().map(|id| &survey.nodes[*id].address).collect();
     let previous = topology.nodes().filter(|node| verified.contains_key(&node.id)).map(Address::from);
@@ -130,8 +140,8 @@ pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
             Some(report) => {
                 let address = survey.nodes[&node.id].address.clone();
                 let preferred = report.facts.endpoints.as_ref().and_then(|endpoints| endpoints.preferred.as_ref());
-                // The announced address is the one for clients. Keep the recorded one if the server's settings could
-                // not be read, and record none if it equals the address that the controller uses.
+                // `preferred` is the address for clients according to the server's settings. Keep the recorded one if
+                // they could not be read, and record none if it equals `address`.
                 let announced = preferred.or(node.announced.as_ref()).filter(|other| **other != address).cloned();
                 (address, announced)
             }
@@ -148,8 +158,8 @@ pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
 #[must_use]
 pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a NodeId, Vec<&'a NodeId>> {
     let mut members: BTreeMap<_, _> = members(topology, survey).into_iter().collect();
-    // Do not reconnect a node that is marked as lost: it would delete its keys on learning that its slots were
-    // reassigned.
+    // Do not reconnect a node that has been declared dead (`Lost`): it would delete its keys on learning that its slots
+    // were reassigned.
     for node in topology.nodes().filter(|node| node.state == NodeState::Lost) {
         members.remove(&node.id);
     }
@@ -196,7 +206,7 @@ pub fn find_last_copy<'a>(topology: &'a Topology, survey: &Survey) -> Option<&'a
     })
 }
 
-/// Reports each result of [`misaddressed`] as drift.
+/// Reports each result of [`misaddressed`] as *drift*, a difference between the servers and the topology.
 pub(super) fn stale_addresses(index: &SurveyIndex<'_>) -> Vec<Drift> {
     let to_drift = |(node, peers): (&NodeId, Vec<&NodeId>)| {
         node_drift(index, node, Finding::StaleAddress { node: index.name(node), peers: index.names(&peers) })

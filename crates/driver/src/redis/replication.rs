@@ -1,4 +1,4 @@
-//! Interprets what a replica without a replication link and its primary report in `INFO`.
+//! Reads `INFO` to judge a replica whose link to its primary is down, for example during a full sync.
 //!
 //! Actions that wait for a replica use [`measure_sync`] to tell a full sync that advances from one that stalls or keeps
 //! starting over. [`can_be_elected`] tells whether such a replica could still replace its primary.
@@ -48,6 +48,9 @@ pub(super) fn serves_full_sync(info: &str) -> bool {
 }
 
 impl SyncWait {
+    /// Begins a wait. A `SyncWait` is what one action remembers between two polls of a full sync: the time of the last
+    /// poll (`seen_at`), how far the sync had come (`position`), when that last changed (`progressed_at`), and the
+    /// primary's counter `sync_full` at the first poll (`full_syncs_before`).
     fn start() -> Self {
         Self { seen_at: Instant::now(), progressed_at: Instant::now(), position: [None; 3], full_syncs_before: None }
     }
@@ -58,11 +61,14 @@ impl SyncWait {
         self.seen_at = Instant::now();
         let full_syncs = primary.number("sync_full");
         self.full_syncs_before = self.full_syncs_before.or(full_syncs);
-        let further = full_syncs.zip(self.full_syncs_before).map(|(now, before)| now.saturating_sub(before));
+        let started_during_wait =
+            full_syncs.zip(self.full_syncs_before).map(|(now, before)| now.saturating_sub(before));
         // Each replica may need one full sync. More than that means that syncs start over.
-        let repeats = further.filter(|count| *count > primary.number("connected_slaves").unwrap_or(0).max(1));
-        // The phases are snapshot, transfer and loading. The last one comes first here, so that the arrays compare in
-        // the order of progress.
+        let repeats =
+            started_during_wait.filter(|count| *count > primary.number("connected_slaves").unwrap_or(0).max(1));
+        // A sync has three phases: the primary writes a snapshot, transfers it, and the replica loads it. Each field is
+        // `None` if `INFO` lacks it. Arrays compare from the left, so the last phase comes first. For example,
+        // `[Some(1), None, None]` (loading) is further than `[None, Some(900), None]` (transfer).
         let position = [
             replica.number("loading_loaded_bytes"),
             replica.number("master_sync_read_bytes"),
@@ -94,8 +100,11 @@ pub(super) async fn read_info(pool: &ConnectionPool, job: &Job, node: &Node) -> 
     reply.as_ref().and_then(text).unwrap_or_default().to_owned()
 }
 
-/// Measures the full sync that `job` waits for. Returns its description and the time of its last progress. A sync is no
-/// fault, so it has a remedy only if it repeats or stalls.
+/// Polls the full sync that the running action `job` waits for. Returns a message for the operator, and the time at
+/// which the sync last advanced.
+///
+/// A full sync is normal, so the message comes with advice (a `Remedy`) only if syncs keep starting over, or if this
+/// one has not advanced for `STALLED_AFTER`.
 pub(super) async fn measure_sync(
     pool: &ConnectionPool,
     job: &Job,

@@ -1,19 +1,23 @@
-//! A model of the time that the `redis` driver takes to move slots. `eta` uses it to estimate the duration of a plan.
+//! Estimates how long the `redis` driver takes to move slots. The module `eta` uses it for the duration of a plan.
 //!
-//! The driver has two methods:
+//! *Classic* migration repeats these steps for a few slots at a time. One such round is a *turn*.
 //!
-//! - *Classic* migration sends the keys of a slot in *batches*, one `MIGRATE` each. It opens a few slots together,
-//!   called a *turn*, and ends the turn with a *hand-over*, which makes the target their owner. If the target has
-//!   replicas, only a *window* of keys may await their confirmation at any time. The *pace* of a plan scales these
-//!   sizes.
-//! - *Atomic* migration lets the source fork and stream whole slots to the target in one *transfer*.
+//! 1. The driver opens the slots with `CLUSTER SETSLOT IMPORTING` and `MIGRATING`.
+//! 2. It sends the keys of each slot in *batches*, one `MIGRATE` each.
+//! 3. It checks in `CLUSTER NODES` that enough nodes know the target's config epoch, and makes the target the owner
+//!    with `CLUSTER SETSLOT NODE`. This is the *hand-over*.
+//!
+//! `MIGRATE` deletes keys on the source, so a failover of the target loses those that its replicas lack. The driver
+//! therefore lets only a *window* of keys (200 by default) be unreplicated, and then waits for a *confirmation* that
+//! the replicas have caught up. The plan's *pace* (gentle, normal or fast) scales batches, turns and the window.
+//!
+//! In *atomic* migration, the source forks and streams whole slots to the target in one *transfer*.
 //!
 //! [`estimate_us`] computes the cost of each move, and simulates how the moves overlap under the concurrency limits.
 //! All times are in microseconds.
 //!
-//! In a hand-over, the target *claims* the slots, which tells the cluster that it is their owner. A *view* is a node's
-//! `CLUSTER NODES` output. The controller sends all commands, so a *round trip* is one from the controller to a server.
-//! A *peer round trip* is one from the source to the target.
+//! The controller sends all commands, so a *round trip* is one from the controller to a server. A *peer round trip* is
+//! one from the source to the target.
 //!
 //! The constants restate the driver's behaviour and assume a typical server. They affect only estimates and warnings,
 //! never a rollout, and they do not follow changes to the driver by themselves. The tests at the end have worked
@@ -49,8 +53,8 @@ const HAND_OVER_ROUND_TRIPS: u64 = 9;
 const HAND_OVER_US: u64 = 12_000;
 /// The round trips of a hand-over during which the driver already sends the keys of the next turn.
 const OVERLAPPED_ROUND_TRIPS: u64 = 5;
-/// The time for one line of a view. A view has a line per node, and each claim reads the views of a quarter of the
-/// nodes.
+/// The time to read one line of a *view*, which is a node's `CLUSTER NODES` output and has a line per node. The model
+/// assumes that each hand-over reads the views of a quarter of the nodes.
 const VIEW_LINE_US: u64 = 12;
 
 /// The rate at which a target loads atomic transfers.
@@ -59,7 +63,8 @@ const ATOMIC_BYTES_PER_US: u64 = 130;
 const TRANSFER_US: u64 = 100_000;
 /// A fork takes about 10 ms per GB of the source's memory.
 const FORK_BYTES_PER_US: u64 = 100_000;
-/// After the first move between two shards, the executor merges moves into transfers of up to this size.
+/// To share the cost of a fork, the controller merges several moves between the same two shards into one transfer, of
+/// up to this many slots. Their first move always runs alone.
 const TRANSFER_SLOTS_MAX: u64 = 1024;
 /// A merged transfer also has no more data than the target loads in this time.
 const TRANSFER_DURATION_US: u64 = 5_000_000;
@@ -95,8 +100,9 @@ pub(super) struct Move<'a> {
 struct Cost {
     /// The duration of a move that runs alone.
     alone_us: u64,
-    /// The time for which the move uses something that the target has only once: its window, its turn to claim, or its
-    /// capacity to load data. These times add up over all moves to one target, even if the moves run concurrently.
+    /// The part of the move that cannot overlap with other moves to the same target. They all share the target's window
+    /// and its capacity to load data, and its hand-overs run one at a time. These times therefore add up, even if the
+    /// moves run concurrently.
     target_us: u64,
 }
 
@@ -120,7 +126,8 @@ pub(super) fn estimate_us(moves: &[Move<'_>], limits: &Limits, max_block_us: u64
         let source = sources.entry(action.source).or_default();
         let (target, target_us) = targets.entry(action.target).or_default();
         // The move starts once both of its shards are below their limits.
-        let start_us = take_place(source, limits.moves_per_source).max(take_place(target, limits.moves_per_target));
+        let start_us =
+            wait_for_capacity(source, limits.moves_per_source).max(wait_for_capacity(target, limits.moves_per_target));
         let end_us = start_us.saturating_add(cost.alone_us);
         source.push(Reverse(end_us));
         target.push(Reverse(end_us));
@@ -133,8 +140,9 @@ pub(super) fn estimate_us(moves: &[Move<'_>], limits: &Limits, max_block_us: u64
 /// When each of a shard's moves in flight ends.
 type EndTimes = BinaryHeap<Reverse<u64>>;
 
-/// Returns when a shard has fewer than `limit` moves in flight, and removes the move that ends then.
-fn take_place(ends: &mut EndTimes, limit: u32) -> u64 {
+/// Returns the time at which a shard has fewer than `limit` moves in flight, or 0 if it has already. Removes the move
+/// that ends at that time.
+fn wait_for_capacity(ends: &mut EndTimes, limit: u32) -> u64 {
     if ends.len() < limit as usize { 0 } else { ends.pop().map_or(0, |end| end.0) }
 }
 
@@ -148,7 +156,8 @@ fn estimate_classic(action: &Move<'_>, pace: Pace, max_block_us: u64) -> Cost {
     let batch_work_us = block_us.saturating_sub(peer_round_trip_us);
     // Every node takes part in a hand-over, so `turn_width` grows with the cluster as well as with the pace.
     let turns = count_turns(&action.slots, pace.turn_width(action.nodes));
-    // The time for which one claim reads views. A target's claims run one at a time, so it counts in `target_us`.
+    // The time for which one hand-over reads views: `nodes / 4` views of `nodes` lines each. A target's hand-overs run
+    // one at a time, so it counts in `target_us`.
     let views_us = (action.nodes as u64).pow(2) / 4 * VIEW_LINE_US;
     let mut cost = Cost { alone_us: 0, target_us: turns * views_us };
     for slot in action.slots.iter().filter(|slot| slot.keys > 0) {
@@ -156,6 +165,7 @@ fn estimate_classic(action: &Move<'_>, pace: Pace, max_block_us: u64) -> Cost {
         let bytes = slot.bytes.min(SIZE_MAX);
         let work_us = keys * CLASSIC_KEY_US + bytes / CLASSIC_BYTES_PER_US;
         // A batch has as many keys as the servers can process in the time for which it may block the source.
+        // `pace.width()` is the factor by which the pace enlarges the normal sizes.
         let batch_keys = (batch_work_us.saturating_mul(keys) / work_us.max(1)).clamp(1, BATCH_KEYS_MAX * pace.width());
         let batches = keys.div_ceil(batch_keys);
         // The controller sends the `MIGRATE`, the source contacts the target, and both process the batch's keys.

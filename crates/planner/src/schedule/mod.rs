@@ -1,12 +1,15 @@
 //! Builds the body of a plan, once the planner has decided the new owner of every slot.
 //!
 //! 1. `actions` splits the changes of owner into *steps*, batches of slots between two shards, and orders them.
-//! 2. `waves` groups the steps into *waves*, which can run concurrently. Each step becomes an action.
-//! 3. This module adds the summary and the *certificate*. That has each shard's accepted range of slot counts, from
-//!    which anyone can recompute the lower bound on moves.
+//! 2. `waves` groups the steps into *waves*. The steps of one wave can run concurrently. Each step becomes an action.
+//! 3. This module adds the summary and the *certificate*, from which anyone can recompute the fewest moves that any
+//!    plan needs. The certificate lists each shard's *band*, the slot counts that the goal accepts. For example, a
+//!    shard with 6000 slots and the band 5461..=5462 must give up at least 538.
 //!
-//! Owners are shard indexes, and `no_owner` stands for unassigned slots. `eta` estimates how long a finished plan
-//! takes.
+//! `IndexedInput` is the cluster before the plan, with its shards numbered from 0. A list of owners has one such index
+//! per slot. Unassigned slots have the index `no_owner`, which follows that of the last shard. `TargetCounts` has each
+//! shard's band, and the slot count that the planner has chosen for it (`targets`). The module `eta` estimates how long
+//! a finished plan takes.
 
 use actions::{Step, steps};
 use slotkeeper_core::domain::{
@@ -31,6 +34,7 @@ pub(super) mod waves;
 pub(crate) fn owners(indexed: &IndexedInput<'_>, desired: &TargetCounts, may_move: impl Fn(usize) -> bool) -> Vec<u16> {
     let mut give: Vec<u32> = indexed.counts.iter().zip(&desired.targets).map(|(c, t)| c.saturating_sub(*t)).collect();
     let mut take: Vec<u32> = indexed.counts.iter().zip(&desired.targets).map(|(c, t)| t.saturating_sub(*c)).collect();
+    // The extra entry at index `no_owner` treats the unassigned slots like a shard that only gives.
     give.push(indexed.unassigned - desired.left_unassigned);
     take.push(0);
     if give.iter().all(|&slots| slots == 0) {
@@ -77,12 +81,13 @@ pub(crate) fn body_from_steps(
         ranges_after: ranges(after, indexed.no_owner),
         lower_bound: bound.moves,
         waves: u32::try_from(waves.len()).expect("a plan has at most one wave per slot"),
+        // `colour` always finds the fewest waves, so their number is also the lower bound.
         waves_lower_bound: u32::try_from(waves.len()).expect("a plan has at most one wave per slot"),
         keys_est: moved(indexed, after, LoadMetric::Keys),
         bytes_est: moved(indexed, after, LoadMetric::Bytes),
         eta_seconds: None,
-        worst_before: worst(indexed, &indexed.counts),
-        worst_after: worst(indexed, &desired.targets),
+        worst_before: largest_deviation(indexed, &indexed.counts),
+        worst_after: largest_deviation(indexed, &desired.targets),
     };
     let band = |(i, shard): (usize, &Shard)| Band {
         shard: shard.id.clone(),
@@ -105,20 +110,23 @@ pub(crate) fn body_from_steps(
         unassigned: indexed.unassigned,
         bands: indexed.shards.iter().enumerate().map(band).collect(),
     };
+    // A quota is a shard's ideal slot count by weight, as an exact fraction such as 16384/3.
     let shards = indexed.shards.iter().enumerate().zip(indexed.shares.quotas()).map(change).collect();
     let figures = PlanMetrics::default();
     PlanBody { summary, certificate, shards, actions, waves, figures, no_plan_reason: None }
 }
 
-/// Returns the steps from the current owners to `after`, the most useful first.
+/// Returns the steps from the current owners to `after`, the most useful first. Slots that nobody serves come first,
+/// then those of shards that are being emptied, and then the steps that improve the balance most.
 fn ordered_steps(indexed: &IndexedInput<'_>, after: &[u16], limits: &Limits) -> Vec<Step> {
     let weights: Vec<u32> = indexed.bounds.iter().map(|b| b.weight.max(1)).collect();
     let mut urgency: Vec<Urgency> = (0..indexed.shards.len()).map(|shard| indexed.urgency(shard)).collect();
+    // These two extra entries stand for the unassigned slots, at index `no_owner`.
     urgency.push(Urgency::Unserved);
     let mut counts = indexed.counts.clone();
     counts.push(indexed.unassigned);
-    let scale = GainInput { shares: &indexed.shares, weights: &weights, urgency: &urgency };
-    steps(&indexed.owners, after, &counts, limits.slots_per_move, &scale)
+    let gain_input = GainInput { shares: &indexed.shares, weights: &weights, urgency: &urgency };
+    steps(&indexed.owners, after, &counts, limits.slots_per_move, &gain_input)
 }
 
 /// Converts each step to an action and groups the actions into waves that respect the concurrency limits. Action ids
@@ -126,14 +134,16 @@ fn ordered_steps(indexed: &IndexedInput<'_>, after: &[u16], limits: &Limits) -> 
 fn schedule(indexed: &IndexedInput<'_>, steps: &[Step], limits: &Limits) -> (Vec<Action>, Vec<Vec<ActionId>>) {
     let edges: Vec<Edge> =
         steps.iter().map(|s| Edge { from: (s.from != indexed.no_owner).then_some(s.from), to: s.to }).collect();
-    let (waves_of, rounds) = colour(&edges, indexed.shards.len(), limits.moves_per_source, limits.moves_per_target);
-    let mut waves: Vec<Vec<ActionId>> = vec![Vec::new(); rounds as usize];
+    // `colour` solves this as an edge colouring: shards are vertices, steps are edges, and each colour is a wave.
+    let (wave_of_step, wave_count) =
+        colour(&edges, indexed.shards.len(), limits.moves_per_source, limits.moves_per_target);
+    let mut waves: Vec<Vec<ActionId>> = vec![Vec::new(); wave_count as usize];
     let mut order: Vec<usize> = (0..steps.len()).collect();
-    order.sort_by_key(|&step| waves_of[step]);
+    order.sort_by_key(|&step| wave_of_step[step]);
     let mut actions = Vec::with_capacity(steps.len());
     for (number, step) in (1..).zip(order) {
         let id = ActionId(number);
-        waves[waves_of[step] as usize].push(id);
+        waves[wave_of_step[step] as usize].push(id);
         actions.push(Action { id, kind: action(indexed, &steps[step]) });
     }
     (actions, waves)
@@ -162,7 +172,8 @@ pub(crate) fn ranges(owners: &[u16], no_owner: u16) -> u32 {
     u32::from(first) + u32::from(owners.iter().zip(owners.get(1..).unwrap_or_default()).map(begins).sum::<u16>())
 }
 
-/// Sums `metric` over the moved slots. Returns `None` if the statistics omit any of them.
+/// Sums `metric`, such as keys or bytes, over the slots that move from one shard to another. Returns `None` if there
+/// are no statistics for it, or if they omit any of those slots.
 pub(crate) fn moved(indexed: &IndexedInput<'_>, after: &[u16], metric: LoadMetric) -> Option<u64> {
     let statistics = indexed.statistics?;
     let figures = statistics.of(metric)?;
@@ -173,12 +184,14 @@ pub(crate) fn moved(indexed: &IndexedInput<'_>, after: &[u16], metric: LoadMetri
 
 /// Returns how many slots the least balanced shard owns above (positive) or below (negative) its ideal count. Ties go
 /// to the first shard.
-fn worst(indexed: &IndexedInput<'_>, counts: &[u32]) -> i64 {
+fn largest_deviation(indexed: &IndexedInput<'_>, counts: &[u32]) -> i64 {
     let deviations = counts.iter().enumerate().map(|(i, &count)| indexed.shares.deviation(i, count));
-    let farthest = deviations.reduce(|worst, next| if next.abs() > worst.abs() { next } else { worst });
+    let farthest = deviations.reduce(|largest, next| if next.abs() > largest.abs() { next } else { largest });
+    // `deviation` counts in fractions of a slot, of which `unit` make one slot.
     farthest.unwrap_or(0) / indexed.shares.unit
 }
 
+/// Returns the indexes of the shards that are being taken out of the cluster.
 pub(crate) fn draining_shards<'a>(indexed: &'a IndexedInput<'_>) -> impl Iterator<Item = usize> + 'a {
     (0..indexed.shards.len()).filter(|&i| indexed.shards[i].state == ShardState::Draining)
 }

@@ -2,12 +2,13 @@
 //!
 //! *Drift* is a difference between the Redis nodes and the topology that slotkeeper has recorded, such as a slot with
 //! two owners. Three operations ask [`Drift::blocks`] about each piece of drift: the start of a plan, the maintenance
-//! of a node (during which it may be stopped), and the decision that a rollout has succeeded.
+//! of a node (during which it may be stopped), and the final check after all actions of a plan have run.
 //!
 //! Drift blocks an operation unless it is known to be harmless there. It never blocks the plan that repairs it, or else
 //! it could never be repaired. [`PlanEffects`] therefore summarizes what a plan fixes and which nodes it relies on.
 //!
-//! `Drift` names the affected `node`, `shard` and `slots`, and its `remedy`. Its code says what differs:
+//! `Drift` names the affected `node`, `shard` and `slots`, and its `remedy`, which is the advice for the operator. Its
+//! code says what differs:
 //!
 //! - `Uncovered`: no node owns the slots. `TwoOwners` and `ForeignClaim`: several nodes do, or the wrong one.
 //! - `OpenSlot` and `OpenAtReplica`: a primary or a replica has them marked `MIGRATING` or `IMPORTING`.
@@ -17,6 +18,9 @@
 //! - `UnknownNode`: the servers know a node that the topology lacks.
 //! - `OtherNode`: another server answers at the node's address.
 //! - `ReplicaElsewhere`: the node has the wrong role, or replicates the wrong primary.
+//! - `Unreachable` and `UnhealthyNode`: the node cannot be queried, or it replies but is not healthy.
+//! - `ClusterDown`: primaries reply to clients with `CLUSTERDOWN`.
+//! - `StrayKeys`: the node has keys in slots that it does not own, where no client can read them.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +35,7 @@ pub enum Operation<'a> {
     Start(&'a PlanEffects<'a>),
     /// The maintenance of a node.
     Maintenance(&'a Topology),
-    /// The success of a rollout whose actions have produced this topology.
+    /// The final check of a plan whose actions have produced this topology.
     Completion(&'a Topology),
 }
 
@@ -40,7 +44,7 @@ pub enum Operation<'a> {
 pub struct PlanEffects<'a> {
     /// Whether the plan repairs any slot or node.
     has_repairs: bool,
-    /// The slots that are closed and given to their recorded owners.
+    /// The slots that lose their `MIGRATING` and `IMPORTING` flags and are given to their recorded owners.
     repaired: SlotSet,
     /// The slots that get an owner without a migration.
     assigned: SlotSet,
@@ -48,13 +52,13 @@ pub struct PlanEffects<'a> {
     met: BTreeSet<&'a NodeId>,
     /// The nodes whose stray keys are collected or deleted.
     cleared: BTreeSet<&'a NodeId>,
-    /// The primaries to which keys migrate.
+    /// The primaries to which keys migrate. These are a subset of `receivers`.
     targets: BTreeSet<&'a NodeId>,
-    /// The primaries that receive slots, and the replicas to promote.
+    /// The nodes that begin to serve slots: primaries that receive some, with or without keys, and replicas to promote.
     receivers: BTreeSet<&'a NodeId>,
     /// The shards that get another primary.
     promoted: BTreeSet<&'a ShardId>,
-    /// Whether slots are taken from a shard without their keys.
+    /// Whether slots are taken from a shard without their keys, as they are from a shard that has been declared dead.
     abandons_keys: bool,
 }
 
@@ -108,14 +112,17 @@ impl Drift {
     fn blocks_start(&self, plan: &PlanEffects<'_>) -> bool {
         let reconnects_nodes = !plan.met.is_empty();
         match self.code() {
-            // The plan check `reachable` judges unavailable nodes, because it knows which of them the plan needs.
+            // The plan check `reachable` judges unavailable nodes, because it knows which of them the plan needs. An
+            // unknown node matters only if it claims slots, which is separate drift.
             FindingCode::Unreachable | FindingCode::UnknownNode | FindingCode::UnhealthyNode => false,
-            // Stray keys are keys in slots that the node does not own. If it receives such a slot, a classic migration
-            // would show them to clients, and an atomic one would delete them.
+            // If the node receives a slot in which it has stray keys, a migration with `MIGRATE` would show them to
+            // clients, and an atomic one would delete them.
             FindingCode::StrayKeys => self.is_about_any(&plan.targets) && !self.is_about_any(&plan.cleared),
             // During a repair, the leader reconnects all nodes, including those whose address changes after planning.
             FindingCode::StaleAddress => !plan.has_repairs,
+            // Peers drop the `fail` flag once they reach the node again, so a plan that sends `CLUSTER MEET` may start.
             FindingCode::MarkedFailed => !reconnects_nodes,
+            // Nodes that cannot reach each other also take the cluster down, so the same holds here.
             FindingCode::ClusterDown => {
                 if reconnects_nodes {
                     return false;
@@ -129,21 +136,25 @@ impl Drift {
                 plan.repaired.is_empty() && !plan.settles(&self.slots)
             }
             FindingCode::Uncovered => {
-                // The remedy `GiveUp` means that the primary of these slots is down. Promoting one of its replicas
-                // covers them again.
+                // The advice to declare a node dead (`GiveUp`) shows that the primary of these slots is down. Promoting
+                // one of its replicas covers them again.
                 let has_successor = self.shard.as_ref().is_some_and(|shard| plan.promoted.contains(shard));
                 let replaces_dead_owner = has_successor && matches!(self.remedy, Remedy::GiveUp { .. });
                 !plan.settles(&self.slots) && !replaces_dead_owner
             }
+            // An outdated view is corrected by gossip once the nodes reach each other, or by setting the owner again.
             FindingCode::Disagreement => !reconnects_nodes && !plan.settles(&self.slots),
+            // Keys of these slots may be on the wrong node. Assigning an owner would not collect them, so only a repair
+            // may start.
             FindingCode::TwoOwners | FindingCode::ForeignClaim | FindingCode::OpenSlot => {
                 !self.slots.is_subset(&plan.repaired)
             }
             FindingCode::OtherNode => !self.is_about_any(&plan.met),
             FindingCode::ReplicaElsewhere => {
-                // The remedy `Import` means that the servers hold data in places that the topology lacks. This node may
-                // then have the last copy of keys that the plan gives up.
+                // The advice to read the topology from the servers again (`Import`) shows that they hold data in places
+                // that the topology lacks. This node may then have the last copy of keys that the plan gives up.
                 let may_lose_last_copy = plan.abandons_keys && matches!(self.remedy, Remedy::Import(_));
+                // A target with the wrong role is a replica, and cannot import keys.
                 self.is_about_any(&plan.targets) || may_lose_last_copy
             }
             // Peers that do not know a node would never redirect clients to it.
@@ -160,7 +171,7 @@ impl Drift {
 
     fn blocks_maintenance(&self, topology: &Topology) -> bool {
         match self.code() {
-            // This blocks only if the flagged node is a primary.
+            // This blocks only if the flagged node is a primary, which its peers may be about to fail over.
             FindingCode::MarkedFailed => {
                 topology.shards.iter().any(|shard| self.node.as_ref() == Some(&shard.primary.id))
             }
@@ -182,7 +193,8 @@ impl Drift {
     }
 
     fn blocks_completion(&self, topology: &Topology) -> bool {
-        // Most drift of a node counts only if that node is a primary which is not marked as lost.
+        // The final check asks whether the primaries serve their slots. It ignores most drift of replicas, which serve
+        // none, and of primaries that have been declared dead (`Lost`), which are not expected to.
         let mut live_shards = topology.shards.iter().filter(|shard| shard.primary.state != NodeState::Lost);
         let shard_of_primary = live_shards.clone().find(|shard| self.node.as_ref() == Some(&shard.primary.id));
         match self.code() {
@@ -194,9 +206,12 @@ impl Drift {
             | FindingCode::Disagreement
             | FindingCode::MarkedFailed
             | FindingCode::StaleAddress => shard_of_primary.is_some(),
+            // A primary without slots serves no clients, so it may be gone or have become a replica. Redis makes it one
+            // by itself when it loses its last slot.
             FindingCode::Unreachable | FindingCode::OtherNode | FindingCode::ReplicaElsewhere => {
                 shard_of_primary.is_some_and(|shard| topology.table.count_of(&shard.id) > 0)
             }
+            // None of these says that a slot lacks its planned owner.
             FindingCode::UnhealthyNode
             | FindingCode::UnknownNode
             | FindingCode::MissingNode

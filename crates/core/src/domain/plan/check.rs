@@ -1,8 +1,9 @@
 //! The *checks* of a plan, and the *acknowledgements* with which operators accept a risk.
 //!
-//! Each check is one line of the plan's review, and passes, warns or fails. Some warnings, such as a loss of keys, must
-//! be acknowledged by name in the approval. A running plan can also stop and ask for an acknowledgement before it gives
-//! up data. An [`Ack`] is the parsed form of what the operator passes to `--ack`.
+//! Each check is one line of the plan's review, and passes, warns or fails. Some warnings must be acknowledged by name.
+//! For example, if the check `big-key` needs an acknowledgement, the approver must pass `--ack big-key`. A *rollout*,
+//! which is the execution of a plan, can also stop and ask for an acknowledgement before it gives up data. An [`Ack`]
+//! is the parsed form of what the operator passes to `--ack`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -25,7 +26,8 @@ pub enum CheckLevel {
     Fail,
 }
 
-/// The record of one or more [findings](crate::domain::Finding) with the same code, as a reviewer reads it.
+/// One line of a review. It sums up one or more [findings](crate::domain::Finding) with the same code. A finding is a
+/// single fact about the plan or the cluster, such as that one source has a big key.
 ///
 /// A plan stores this and not the findings, so that every release shows the text that was approved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,13 +40,15 @@ pub struct Check {
     pub text: String,
     /// Whether a reviewer must explicitly acknowledge this result to approve the plan.
     pub needs_ack: bool,
-    /// What the acknowledgement covers. Empty if the result follows from the plan alone.
+    /// The conditions on the servers that the acknowledgement accepts, such as `Risk::NoReplica` for one target shard.
+    /// It does not accept the same condition on another shard. Empty if the result follows from the plan alone, and not
+    /// from the state of the servers.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub risks: BTreeSet<Risk>,
     /// The affected nodes, as [`Finding::nodes`](crate::domain::Finding::nodes) names them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
-    /// What resolves the findings.
+    /// What the operator can do about the findings, which the CLI and the API show as a hint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<Box<Remedy>>,
 }
@@ -95,17 +99,19 @@ impl Check {
 pub enum Ack {
     /// Accepts the result of a check. Written as the name of the check.
     Check(FindingCode),
-    /// `keys-lost-N` accepts a rollout's data loss reports if there are exactly N. It therefore cannot cover a report
-    /// that arrived after the operator read the others.
+    /// `keys-lost-N` lets a rollout go on after it has reported that keys may be lost. N is the number of such reports,
+    /// not of keys, and must be exact. If the operator reads two reports and a third one arrives, `keys-lost-2` does
+    /// not accept them.
     KeysLost(usize),
     /// `lost-node:ID` lets a rollout take slots from that node while it is unreachable, which loses the node's keys in
     /// those slots. In a request, the id may be an unambiguous prefix.
     LostNode(NodeId),
-    /// `discard-values:ID` lets a rollout delete that node's value of each key that has another value on a second node.
-    /// In a request, the id may be an unambiguous prefix.
+    /// `discard-values:ID` decides a conflict: where a key exists on two nodes with different values, the rollout may
+    /// delete the value on that node. In a request, the id may be an unambiguous prefix.
     DiscardValues(NodeId),
-    /// `hidden-keys` lets a rollout return a half-moved slot that cannot move forward. Clients miss its moved keys
-    /// until they are back.
+    /// `hidden-keys` lets a rollout undo the move of a slot that has some keys on the target already and cannot be
+    /// finished. The source then stops sending clients to the target with `ASK`, so those keys read as missing until
+    /// they have been moved back.
     HiddenKeys,
 }
 

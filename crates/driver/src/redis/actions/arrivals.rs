@@ -1,16 +1,21 @@
-//! Checks that the shards of a rollout still have what its finished actions gave them. The executor calls
-//! [`check_shards`] while the rollout runs.
+//! Detects that a shard has lost slots or keys after they were moved to it. The executor, which runs the actions of a
+//! plan on the Raft leader, calls [`check_shards`] while the plan runs.
 //!
-//! When an action ends, the executor commits an *arrival* to the Raft log: the key count of each moved slot, and a
-//! *checkpoint* with the receiving primary's process and replication position. Together, the arrivals are the rollout's
-//! *evidence*. Any later leader can compare a fresh reading of the primary (a *probe*) with it, and report:
+//! For example, an action moves 500 keys to primary T, whose replication offset is then 9000. T fails, and its replica
+//! is promoted. If the replica had reached offset 9000, it has the keys. If it had reached only 8000, this file counts
+//! the keys of those slots and reports that some may be lost.
+//!
+//! To allow that comparison, the executor commits an *arrival* to the Raft log when an action ends. It has the key
+//! count of each moved slot, and a *checkpoint*: the primary's `run_id`, replication ID and offset from `INFO`.
+//! `query.evidence` holds all arrivals and checkpoints. Any later leader can compare them with a fresh reading of the
+//! primary (a *probe*), and report:
 //!
 //! - slots that the shard no longer serves;
 //! - keys that a restart or a failover has lost, or may have lost.
 //!
-//! A checkpoint *proves* an arrival if its replication position shows that the server has all writes up to that
-//! arrival. Keys are counted only where there is no such proof, because clients change the counts too. A loss is
-//! `Shown` if it is certain, and `Possible` otherwise.
+//! An arrival is *proven* if the primary's present checkpoint shows that it has all writes up to that arrival. Key
+//! counts are only the fallback, because clients change them too. A report says `Loss::Shown` if the loss is certain,
+//! and `Loss::Possible` otherwise. After either, the plan waits for an operator's acknowledgement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +29,11 @@ use crate::redis::nodes::read_memory;
 use crate::redis::probe::{self, NodeError, NodeProbe, find_address, member_ids, probe_primary};
 use crate::{Direction, Loss, Reason, ShardQuery, ShardReport};
 
-/// Probes each shard of `query` once, and reports lost keys to its `progress`.
+/// Probes the shards that have received slots in finished actions (`query.finished`), and those between which slots are
+/// about to move (`query.sources` and `query.targets`).
+///
+/// Lost keys are reported to `query.progress`. The result has the new checkpoints to commit, and an `outage` if no
+/// further move may begin.
 pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) -> ShardReport {
     let ids: BTreeSet<_> = query.finished.keys().chain(&query.sources).chain(&query.targets).collect();
     let shards: Vec<_> = query.topology.shards.iter().filter(|shard| ids.contains(&shard.id)).collect();
@@ -34,20 +43,22 @@ pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) 
         let finished = query.finished.get(&shard.id).into_iter().flat_map(SlotSet::iter);
         let (unserved, reason) = match result {
             Ok(primary) => {
-                // Give the executor a newer checkpoint to commit, against which later checks compare.
+                // Give the executor a newer checkpoint to commit, for example after a restart or a promotion. Later
+                // checks compare against it. A shard that only gives slots away needs none.
                 if query.evidence.needs_checkpoint(&shard.id, &primary.checkpoint)
                     && (query.targets.contains(&shard.id) || query.finished.contains_key(&shard.id))
                 {
                     let memory = read_memory(pool, shard).await.ok().flatten();
+                    // The count of evicted keys starts over at a restart, so it must come from the same process.
                     let memory = memory.filter(|memory| memory.run_id == primary.checkpoint.run_id);
                     let mut checkpoint = primary.checkpoint.clone();
                     checkpoint.evicted_keys = memory.map(|memory| memory.facts.evicted_keys);
                     report.checkpoints.push((shard.id.clone(), checkpoint));
                 }
                 let unserved: Vec<Slot> = finished.filter(|slot| !primary.owns(*slot)).collect();
-                // The *hold* lets only one slotkeeper process at a time change a cluster. If this one has lost it,
-                // another may have moved the slots with their keys. That is no loss, and the executor reports the
-                // change.
+                // A slotkeeper reserves the cluster through a named connection to each server, its *hold*. If this one
+                // has lost its hold, another slotkeeper may have moved the slots with their keys. That is no loss, and
+                // the executor reports the change.
                 let address = primary.node.to_string();
                 if !unserved.is_empty() && !pool.holds.is_lost(&query.topology.cluster_id, &address).await {
                     report_taken(query, shard, &primary, &unserved);
@@ -66,7 +77,7 @@ pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) 
     report
 }
 
-/// Returns the shard's primary after it has compared the primary with the evidence.
+/// Probes the shard's primary, reports the moved keys that it has lost or may have lost, and returns the probe.
 async fn check_shard(
     pool: &ConnectionPool,
     query: &ShardQuery<'_>,
@@ -74,9 +85,10 @@ async fn check_shard(
 ) -> Result<NodeProbe, NodeError> {
     let mut primary = probe_primary(pool, query.topology.into(), shard, &shard.primary.id, &[]).await?;
     let Some(finished) = query.finished.get(&shard.id) else { return Ok(primary) };
-    // Case 1: a moved slot has no owner. A returning primary can win a slot through the bug redis#12564, which makes
-    // this server delete its keys, and then give the slot up again. The replication position does not show that, so
-    // count the keys. Redis 8.4 reports none in a slot that it does not own, so its count says nothing.
+    // Case 1: a moved slot has no owner. Through the bug redis#12564, a primary that comes back after an outage can win
+    // the slot, which makes this server delete its keys, and then give the slot up again. The replication offset does
+    // not show that, so count the keys. Redis 8.4 reports none in a slot that it does not own, so its count says
+    // nothing.
     let orphaned: SlotSet = finished.iter().filter(|slot| primary.owner(*slot).is_none()).collect();
     if !orphaned.is_empty() && !primary.hides_unowned_keys() {
         let arrivals: Vec<_> = query.evidence.arrivals_at(&shard.id).collect();
@@ -100,10 +112,10 @@ async fn check_shard(
     // Case 3: after a restart or a failover, the replication position does not prove these arrivals.
     let unproven = query.evidence.unproven_arrivals(&shard.id, &primary.checkpoint);
     let Some(count) = KeyCount::read(pool, query, &primary, &owned, &unproven).await? else { return Ok(primary) };
-    // Report that, with one exception. After a restart from the AOF, unchanged counts in every slot are accepted as
-    // proof, because a loss would hardly leave them so. Clients will change the counts, so the proof must be saved. A
-    // *fork* states how much of an earlier replication stream a server has, and `Fork::after` says that it has all of
-    // it. The executor commits the checkpoint with that fork.
+    // Report them, unless the server has restarted from its AOF and every slot still has exactly its recorded count. A
+    // loss would hardly leave the counts so. Clients will soon change them, so this conclusion must be saved in the
+    // checkpoint, which the executor commits. The checkpoint's `fork` says up to which offset the server has an earlier
+    // replication stream. `Fork::after(last)` makes that cover the newest arrival.
     let last = unproven.iter().map(|(_, arrival)| &arrival.checkpoint).max_by_key(|checkpoint| checkpoint.uptime_ms);
     if let Some(last) = last
         && count.is_unchanged
@@ -119,6 +131,8 @@ async fn check_shard(
 /// Reports the slots among `unserved` that another shard owns. A node deletes its keys in a slot that it loses.
 fn report_taken(query: &ShardQuery<'_>, shard: &TopologyShard, primary: &NodeProbe, unserved: &[Slot]) {
     let own = member_ids(shard);
+    // Skip slots whose loss is already reported. `query.reported` has the reports that are committed to the Raft log,
+    // and `pending` has those that are not yet.
     let pending = query.progress.pending_lost_slots();
     let unreported = unserved.iter().filter(|slot| !query.reported.contains(**slot) && !pending.contains(**slot));
     let mut taken: BTreeMap<_, SlotSet> = BTreeMap::new();
@@ -141,10 +155,11 @@ fn report_taken(query: &ShardQuery<'_>, shard: &TopologyShard, primary: &NodePro
     }
 }
 
-/// The keys of several arrivals, then and now.
+/// How many keys some moved slots had when they arrived (`expected`), and how many they have now (`present`).
 struct KeyCount {
+    /// The action that a report names.
     first_action: ActionId,
-    /// The restart or failover since the first arrival.
+    /// The beginning of a report's message, which describes the restart or failover since the first arrival.
     event: String,
     slots: SlotSet,
     expected: u64,
@@ -156,8 +171,8 @@ struct KeyCount {
 }
 
 impl KeyCount {
-    /// Counts the keys of those slots of `arrivals` that are in `candidates`, and that no report names yet.
-    /// Returns `None` if there are no such slots.
+    /// Counts the keys of those slots of `arrivals` that are in `candidates`. Skips slots whose loss has just been
+    /// reported and is not committed yet. Returns `None` if no slot is left.
     async fn read(
         pool: &ConnectionPool,
         query: &ShardQuery<'_>,

@@ -1,18 +1,29 @@
 //! Prevents deleted keys from reappearing after a `MIGRATE` with an unknown outcome.
 //!
-//! After an `IOERR`, the target may have copies of keys that the source still holds, or may receive them later. If a
-//! client then deletes such a key on the source, `ASK` sends the next client to the stale copy. Duplicates also arise
-//! if the source reuses a connection to the target and the target rejects its `AUTH` or `SELECT`, but in that case no
-//! copies arrive later.
+//! Suppose that the source sends key K with `MIGRATE`, and the target's reply times out (`IOERR`). The source keeps K,
+//! but the target may have a copy too, or may receive it later. A client now deletes K on the source. The source no
+//! longer has K, so it sends the next client to the target with `ASK`, where K is back. Such copies also arise if the
+//! source reuses a connection to the target and the target rejects its `AUTH` or `SELECT`, but in that case none arrive
+//! later.
 //!
-//! `MIGRATE` therefore runs in a Lua script, called the *guard*. On such an error, the script atomically marks the slot
-//! as `MIGRATING` to a third primary and reports which keys remain on the source. The third primary sends clients back
-//! to the source, so they never see a stale copy. The slot is then *in doubt*. The driver marks it as `MIGRATING` to
-//! the target again after discarding the target's pending restore commands and deleting the stale copies.
+//! `MIGRATE` therefore runs in a Lua script, called the *guard*, so that no client command can follow the error
+//! directly:
 //!
-//! [`MigrateGuard`] wraps the command and records a failure. After a rejection, the caller runs [`resume`] at once.
-//! After an `IOERR`, a later attempt finds the slot with [`find_redirected`] and cleans up with [`resolve_in_doubt`].
-//! The records are only in the leader's memory, so a new leader finds such slots but can only warn of their copies.
+//! 1. On such an error, the script runs `CLUSTER SETSLOT slot MIGRATING third`, naming a primary that has no part in
+//!    the move. It also reports which keys remain on the source. The slot is now *in doubt*.
+//! 2. The source still serves the keys that it has. For other keys, it sends clients to the third primary, which is not
+//!    importing the slot and sends them back. These requests fail in a redirect loop, but never see a stale copy.
+//! 3. The driver kills the source's connections on the target, which discards their unread `RESTORE-ASKING` commands.
+//!    It then deletes the reported keys on the target.
+//! 4. The driver marks the slot as `MIGRATING` to the target again.
+//!
+//! [`MigrateGuard`] wraps the command, and records a failure as an `InDoubtSlot`. After a rejected `AUTH` or `SELECT`,
+//! the caller runs [`resume`] at once. After an `IOERR`, a later attempt finds the slot with [`find_redirected`] and
+//! cleans up with [`resolve_in_doubt`]. The records are only in the memory of the Raft leader, so a new leader finds
+//! such slots but can only warn of their copies.
+//!
+//! A `Job` is the action that is being executed. A `NodeProbe` is a recent reading of one server, with its
+//! `CLUSTER NODES` output and its key counts.
 //!
 //! See `docs/internals/redis-protocol.md` and `migrateCommand` in Redis 7.0.
 
@@ -91,21 +102,25 @@ pub(crate) struct MigrateGuard<'a> {
     node: &'a NodeId,
     /// The third primary. `None` turns the guard off.
     redirect: Option<&'a NodeId>,
-    /// The script does nothing if it starts after this time, in Unix milliseconds on the source's clock.
+    /// The script returns `TRYAGAIN` without running `MIGRATE` if it starts after this time, in Unix milliseconds on
+    /// the source's clock.
     deadline_ms: u64,
     /// The source's current [`NodeProbe::history`], a token that changes when it restarts or is promoted.
     history: &'a str,
+    /// For each slot, the source's `history` at a time when the target had no keys in the slot. While `history` is
+    /// still the same, each copy on the target stems from the source, so the source's key is at least as new. `None` or
+    /// a missing slot means that either copy may be newer.
     trusted: &'a BTreeMap<Slot, Option<String>>,
 }
 
 impl<'a> MigrateGuard<'a> {
-    /// Creates a guard. The guard does nothing on Valkey, which cannot run `SETSLOT` in a script, or if the cluster has
-    /// no third primary. It also does nothing when keys are moved back to the slot's owner, which already serves the
-    /// slot.
+    /// Creates a guard. The guard does nothing on Valkey, which cannot run `SETSLOT` in a script, on a source that has
+    /// rejected a script before, or if the cluster has no third primary. It also does nothing if `returns_keys` is set,
+    /// which means that keys move back to the slot's owner. The owner already serves the slot, so no redirect could
+    /// keep clients away from it.
     ///
-    /// For each slot, `trusted` holds the source's `NodeProbe::history` from when the target had no keys in the slot.
-    /// If the source has restarted or failed over since, its keys may be outdated, so the target's copies are never
-    /// deleted.
+    /// `trusted` decides whether the target's copies may be deleted (see the field). They are kept if the source has
+    /// restarted or failed over meanwhile, because its own keys may then be the outdated ones.
     pub(crate) fn new(
         records: &'a InDoubtSlots,
         job: &'a Job,
@@ -166,10 +181,11 @@ impl<'a> MigrateGuard<'a> {
             return GuardOutcome::Unguarded;
         }
         let Some(remaining) = parse_remaining(error_reply.text()) else { return GuardOutcome::Other };
-        // The target's copies are known to be stale only if the source has kept its history since the target had no
-        // keys in the slot. Otherwise they may be the newer ones, so no key is recorded and the record is incomplete.
-        let is_newer = self.trusted.get(&slot).is_some_and(|history| history.as_deref() == Some(self.history));
-        let remaining = keys.zip(remaining.bytes()).filter(|(_, exists)| is_newer && *exists == b'1');
+        // The target's copies are known to be stale only if the source has not restarted or failed over since the
+        // target had no keys in the slot. Otherwise they may be the newer ones. No key is then recorded for deletion,
+        // and `complete = false` makes `clear` warn about the slot.
+        let is_source_newer = self.trusted.get(&slot).is_some_and(|history| history.as_deref() == Some(self.history));
+        let remaining = keys.zip(remaining.bytes()).filter(|(_, exists)| is_source_newer && *exists == b'1');
         let remaining = remaining.map(|(key, _)| key.to_vec());
         let new = || InDoubtSlot {
             node: self.node.clone(),
@@ -185,7 +201,7 @@ impl<'a> MigrateGuard<'a> {
             *record = new();
         }
         record.keys.extend(remaining);
-        record.complete &= is_newer;
+        record.complete &= is_source_newer;
         let may_arrive = error_reply.text().contains("IOERR");
         record.may_arrive |= may_arrive;
         if may_arrive { GuardOutcome::InDoubt } else { GuardOutcome::Rejected }
@@ -204,14 +220,14 @@ fn parse_remaining(message: &str) -> Option<&str> {
     message.split_once(STATUS_MARKER)?.1.strip_prefix("1 left=")
 }
 
-/// Finds the slots that are in doubt: `owner` redirects them to a third node because a `MIGRATE` had an unknown
-/// outcome.
+/// Finds those of `slots` that are in doubt, which means that the guard script has redirected them to a third node.
 ///
 /// Such a slot is `MIGRATING` to a third node that neither has the slot open nor holds keys in it. If another tool were
 /// migrating the slot, that node would have a flag or keys. If the third node is unreachable, the slot counts as in
 /// doubt if `other` is importing it.
 ///
-/// `owner` and `other` are the two primaries of the move, and `shards` has the node IDs of their two shards.
+/// `owner` is the primary that owns the slots, and `other` is the second primary of the move. `shards` has the node IDs
+/// of their two shards, in any order.
 pub(crate) async fn find_redirected(
     pool: &ConnectionPool,
     records: &InDoubtSlots,
@@ -321,19 +337,21 @@ async fn clear(
     if redirected.is_empty() {
         return Ok(());
     }
+    // Wait until this controller is sure that it is still the Raft leader. A former leader must not delete keys.
     job.lease.held().await;
     let slots = format_slots(&redirected.iter().map(|(slot, _)| *slot).collect::<Vec<_>>());
     let node = &target.node;
-    let remaining = |(slot, redirect): &(Slot, NodeId)| {
+    // Pair each slot with its record, if there is one.
+    let with_record = |(slot, redirect): &(Slot, NodeId)| {
         // Ignore recorded keys if the record names another source or third node. It then stems from an earlier failure,
         // and clients may have written those keys on the target since.
         let is_current = |record: &InDoubtSlot| record.node == source.id && record.redirect == *redirect;
         (*slot, records.get(job, *slot).filter(is_current))
     };
-    let remaining: Vec<(Slot, Option<InDoubtSlot>)> = redirected.iter().map(remaining).collect();
+    let slot_records: Vec<(Slot, Option<InDoubtSlot>)> = redirected.iter().map(with_record).collect();
     // Discard pending commands before deleting, or a late one could restore a deleted copy. Without a record, it is
     // unknown whether any are pending.
-    if remaining.iter().any(|(_, record)| record.as_ref().is_none_or(|record| record.may_arrive)) {
+    if slot_records.iter().any(|(_, record)| record.as_ref().is_none_or(|record| record.may_arrive)) {
         match discard_pending_restores(pool, job, source, target).await {
             Err(NodeError::Permanent(reason)) => job.warn(&format!(
                 "{slots}: keys sent to {node} earlier may still arrive, so keys that clients delete may \
@@ -345,12 +363,12 @@ async fn clear(
     // Warn about slots whose stale copies cannot all be identified. Skip a slot that has no record and is `MIGRATING`
     // to another node of the target shard: a failover caused that state, not an interrupted `MIGRATE`.
     let target_shard = job.topology.shards.iter().map(member_ids).find(|ids| ids.contains(&target.id));
-    let unknown = redirected.iter().zip(&remaining).filter(|((_, redirect), (_, record))| match record {
+    let unknown = redirected.iter().zip(&slot_records).filter(|((_, redirect), (_, record))| match record {
         Some(record) => !record.complete,
         None => target_shard.as_ref().is_none_or(|ids| !ids.contains(redirect)),
     });
     warn_of_stale_copies(job, target, &unknown.map(|((slot, _), _)| *slot).collect());
-    for (slot, record) in remaining {
+    for (slot, record) in slot_records {
         let keys = record.map(|record| record.keys).unwrap_or_default();
         match remove_stale_copies(pool, job, source, target, slot, &keys).await {
             Err(error @ ConnectionError::Denied { .. }) => job.warn(&format!(
@@ -403,7 +421,7 @@ async fn remove_stale_copies(
     keys: &BTreeSet<Vec<u8>>,
 ) -> Result<(), ConnectionError> {
     let state = target.slot_state(slot);
-    // Delete nothing if the target owns the slot, because clients may have written to its copies.
+    // Delete nothing if the target (`state.me`) owns the slot, because clients may have written to its copies.
     if keys.is_empty() || state.owner.as_ref() == Some(&state.me) {
         return Ok(());
     }
@@ -460,8 +478,8 @@ fn is_restore_client(line: &str) -> bool {
     last == "restore-asking" || is_starting && client_field(line, "qbuf").is_some_and(|bytes| bytes != "0")
 }
 
-/// Deletes keys in a `MIGRATING` or `IMPORTING` slot. The server rejects the deletes if they arrive late, so that they
-/// cannot remove newer client writes.
+/// Deletes keys in a `MIGRATING` or `IMPORTING` slot of `node`, with `ASKING` and `UNLINK`. The deletes run in a script
+/// with a deadline, so that a stalled server does not execute them after clients have written the keys again.
 pub(crate) async fn remove(
     conn: &Connection,
     node: &NodeProbe,

@@ -1,12 +1,15 @@
 //! Detects slot migrations that another tool or controller has in progress. A plan is refused while there is one,
 //! because two migrations could take slots from each other and lose keys.
 //!
-//! An open slot does not show whether a tool is still moving it, and none is open between two moves. The evidence is
-//! therefore one of these:
+//! A `MIGRATING` flag does not show whether a tool is still moving the slot, and no slot has the flag between two
+//! moves. The evidence is therefore one of these:
 //!
-//! - a *hold*, which is the named connection by which another slotkeeper reserves the cluster;
-//! - a client that keeps sending migration commands;
+//! - another slotkeeper, the *holder*, that reserves the cluster by keeping a named connection open to each server;
+//! - a client that keeps sending migration commands, such as `redis-cli --cluster reshard`;
 //! - an atomic migration task that has not ended.
+//!
+//! The parameter `cluster` is the ID under which this controller manages the cluster, and by which it recognizes its
+//! own connections in `CLIENT LIST`. It is `None` while a cluster is being discovered and has no ID yet.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -28,9 +31,10 @@ const MIGRATION_COMMANDS: [&str; 2] = ["migrate", "cluster|setslot"];
 const IDLE_MAX_S: u64 = 3;
 /// `CLIENT LIST` counts whole seconds, so only after this time does `idle=0` prove a command since the first query.
 const IDLE_RESOLUTION: Duration = Duration::from_millis(1_200);
+/// How long to watch for another migration command. A client that sends none has passed `IDLE_MAX_S` by then.
 const OBSERVATION_MAX: Duration = Duration::from_secs(IDLE_MAX_S + 2);
 const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(200));
-/// A missing reply refuses a plan, so a slow server gets as long as in a full survey.
+/// A plan is refused if a server does not reply, so a slow server gets several seconds.
 const REPLY_TIMEOUT: Duration = SLOW_NODE_GRACE;
 
 /// The description of a migration, if there is one. The error says why that is unknown.
@@ -43,7 +47,11 @@ struct Migrator {
     idle_s: u64,
 }
 
-/// Looks for such evidence on `primaries`. The leaders of `cluster` do not count, because a rollout fences them.
+/// Looks for other migrations on `primaries`. The result describes each one that is running, and lists the servers that
+/// could not be checked.
+///
+/// The connections of this controller group do not count, even those of a former Raft leader. The present leader closes
+/// those before it uses a server.
 pub(super) async fn find(servers: &Servers, cluster: Option<&ClusterId>, primaries: &[Address]) -> OtherMigrations {
     let queries: Vec<_> = primaries.iter().map(|address| find_on(servers, cluster, address)).collect();
     let results: Vec<Evidence> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
@@ -57,10 +65,11 @@ pub(super) async fn find(servers: &Servers, cluster: Option<&ClusterId>, primari
     found
 }
 
-/// Returns another slotkeeper that the server at `address` keeps listing as the holder. This only gives an early
-/// answer: a holder that it misses is found when the hold is taken.
+/// Returns the other slotkeeper whose named connection is in the `CLIENT LIST` of the server at `address`. Returns
+/// `None` if there is none, and also if the list cannot be read. That is safe, because this is only an early check. The
+/// controller looks again when it reserves the cluster itself.
 ///
-/// A holder counts only if it is still listed after [`PATIENCE`], because it may just be letting go.
+/// A holder counts only if it is still listed after [`PATIENCE`], a short wait, because it may be about to disconnect.
 pub(super) async fn find_holder(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Option<Holder> {
     let mut timer = PollTimer::start(POLL_INTERVAL);
     loop {
@@ -75,6 +84,7 @@ pub(super) async fn find_holder(servers: &Servers, cluster: Option<&ClusterId>, 
 
 async fn list_clients(servers: &Servers, address: &Address) -> Result<String, String> {
     let link = servers.client(address).link().await.map_err(|error| describe_unknown(address, &error))?;
+    // The outer error is a failed connection, and the inner one is an error reply of the server.
     let reply = link.request(&command(&["CLIENT", "LIST"]), REPLY_TIMEOUT).await;
     let reply = reply.map_err(|error| describe_unknown(address, &error))?;
     let reply = reply.map_err(|error| describe_unknown(address, &error))?;
@@ -113,6 +123,7 @@ async fn find_migration(servers: &Servers, cluster: Option<&ClusterId>, address:
     }
     let mut timer = PollTimer::start(POLL_INTERVAL);
     while !timer.has_lasted(OBSERVATION_MAX) {
+        // Before this time, `idle=0` can stem from a command that was sent before the observation began.
         let is_conclusive = timer.has_lasted(IDLE_RESOLUTION);
         let clients = list_clients(servers, address).await?;
         let migrators = clients.lines().filter_map(|line| parse_migrator(line, cluster));

@@ -1,9 +1,10 @@
 //! Checks how well replicas and persistence protect the keys that a plan moves, and whether Redis would rearrange
 //! replicas by itself as a result of the plan.
 //!
-//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
-//! plan's review and again at its start. A *source* is a shard that gives up slots, and a *target* is one that receives
-//! them. A *lost* node has been declared dead.
+//! These checks run once for the plan's review and again at its start. They compare the plan with `Facts`, which the
+//! controller has read from the nodes, and return a `Finding` for each warning. A *source* is a shard that gives up
+//! slots, and a *target* is one that receives them. `Participants` has these shards, with the facts of their primaries.
+//! A *lost* node has been declared dead.
 //!
 //! A node is *available* if it runs the controller's commands. A replica is *unlinked* while its connection to its
 //! primary is down. `Durability` is ordered from `Unknown` and `None` up to the safest persistence, so a value above
@@ -21,7 +22,8 @@ use crate::review::if_any;
 /// The replication lag above which a warning is raised.
 pub(crate) const LAG_MAX_BYTES: u64 = 16 << 20;
 
-/// Finds the targets that protect keys less than their source does, or whose replicas cannot confirm them.
+/// Finds the targets that protect keys less than their source does, or whose replicas are all unreachable. The driver
+/// could then not confirm that a moved key has been replicated.
 pub(super) fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Vec<Finding> {
     let mut sources_by_target = BTreeMap::<ShardId, Vec<&ShardId>>::new();
     for (from, to) in body.routes() {
@@ -119,24 +121,27 @@ pub(super) fn lag(participants: &Participants<'_>, facts: &Facts) -> Vec<Finding
     findings
 }
 
-/// Warns if the plan leaves a primary without a replica while another shard has one to spare. The servers then move
-/// that replica by themselves. See `clusterHandleSlaveMigration` in Redis 7.0.
+/// Warns if the plan leaves a primary without a replica while another shard has one to spare. Redis calls such a
+/// primary *orphaned*, and moves the spare replica to it by itself, so the cluster would not end up as planned. See
+/// `clusterHandleSlaveMigration` in Redis 7.0.
 pub(super) fn orphaned_primaries(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
     let members = predict_members(body, shards, facts);
     if !members.values().any(|nodes| has_spare_replica(nodes)) {
         return None;
     }
-    // Replicas move only to primaries that they take for orphans, and a primary that has long run without a replica is
-    // none. But a new replica cannot tell whether a primary has ever had one.
+    // Each spare replica decides for itself which primaries are orphaned. It ignores a primary that has always run
+    // without a replica, so such a shard normally needs no warning. A replica that has just joined does not know that
+    // history, and may move to any primary without a replica.
     let adds_replica =
         body.actions.iter().any(|action| matches!(action.kind, ActionKind::Join { replica_of: Some(_), .. }));
     let mut orphans = Vec::new();
+    // `change.before` and `change.after` are the shard's slot counts. A primary without slots is never orphaned.
     for change in body.shards.iter().filter(|change| change.after > 0) {
         // Only a shard that ends with a single node can be an orphan.
         let Some([primary]) = members.get(&change.id).map(Vec::as_slice) else { continue };
         let gets_first_slots = change.before == 0;
-        // The servers can take the primary for an orphan if a new replica judges it, if it gets its first slots, or if
-        // it has had replicas until this plan.
+        // The primary can count as orphaned in three cases: the plan adds a replica anywhere (see above), the primary
+        // gets its first slots, or the plan takes its replicas away.
         if adds_replica || gets_first_slots || has_replicas(shards, &change.id) {
             orphans.push(primary.address.clone());
         }
@@ -170,7 +175,8 @@ fn predict_members<'a>(
     members
 }
 
-/// Returns whether a shard with these `nodes` could lose a replica to another shard, and still have one.
+/// Returns whether a shard with these `nodes`, which include its primary, could lose a replica to another shard and
+/// still have one.
 fn has_spare_replica(nodes: &[&NodeFacts]) -> bool {
     nodes.len() > 2 && nodes.iter().any(|node| may_migrate(node))
 }
@@ -184,8 +190,8 @@ fn has_replicas(shards: &[Shard], id: &ShardId) -> bool {
     shards.iter().any(|shard| shard.id == *id && !shard.replicas.is_empty())
 }
 
-/// Tells the reviewer about replica migration, which turns an emptied primary into a replica of the node that takes its
-/// last slot.
+/// Lists the primaries that lose all their slots and stay in the cluster. With `cluster-allow-replica-migration`, Redis
+/// turns each into a replica of the node that takes its last slot, which the reviewer should know.
 pub(super) fn emptied_primaries(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let is_repair = body.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }));
     let mut emptied = Vec::new();

@@ -38,7 +38,7 @@ pub struct MigrationTask {
     pub retries: u64,
 }
 
-/// What to do next for the slots of one action.
+/// What to do next for the slots of one action, which is one step of a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
     /// Start a task for the remaining slots.
@@ -47,7 +47,7 @@ pub enum Next {
     Wait(String),
     /// Either the source or the target reports the new slot owner, but not both yet. Poll again.
     Settle,
-    /// Cancel a task that targets a former primary, then poll again.
+    /// The target shard has failed over, and a task still sends to its former primary. Cancel it, then poll again.
     Redirect,
     /// Cancel a task that keeps failing, then fail the action. Holds the task id and the reason.
     Cancel(String, String),
@@ -64,7 +64,7 @@ pub struct PendingSlots {
     pub unconfirmed: SlotSet,
 }
 
-/// The number of failures after which an attempt gives up.
+/// How many failed tasks, or rejected commands to start one, normally make a migration give up.
 pub const FAILURES_MAX: u64 = 5;
 /// The status of a Valkey task whose source has not forked yet.
 pub const WAITING_TO_SNAPSHOT: &str = "waiting-to-snapshot";
@@ -74,7 +74,8 @@ pub const SNAPSHOTTING: &str = "snapshotting";
 /// The error for a task that its server no longer lists. Servers keep tasks only in memory.
 const FORGOTTEN: &str = "the task has disappeared: its server restarted or failed over";
 
-/// Counts task failures.
+/// Counts task failures. The caller keeps one value across the polls of a migration, and passes it to each
+/// `MigrationRequest::next`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Failures {
     /// The number of failures.
@@ -120,7 +121,7 @@ pub struct MigrationRequest<'a> {
     pub target: &'a NodeId,
     /// All nodes of the target shard. A task may name a former primary.
     pub members: &'a [NodeId],
-    /// The limit on failures.
+    /// The number of failed tasks or server retries after which the migration gives up.
     pub failures_max: u64,
 }
 
@@ -166,6 +167,8 @@ impl MigrationRequest<'_> {
         if active.any(|task| self.members.iter().any(|member| member.as_str() == task.target)) {
             return Ok(Next::Redirect);
         }
+        // No task to the target is running, and some slots have not moved. Count the last task if it failed or has
+        // disappeared, and start another unless that reaches the limit.
         let reason = match matching.first() {
             // The newest task succeeded, yet the target does not own the remaining slots, for example because they were
             // moved back. A new task is needed.
@@ -206,6 +209,10 @@ impl Dialect {
 
     /// Returns the source's tasks that failed or were cancelled, each with those of `slots` for which no newer task
     /// exists. `exports` must be ordered newest first.
+    ///
+    /// The caller passes slots that the target already owns, so the source's newest task for each should have
+    /// succeeded. If it has failed, the source gave up and accepted writes again before the target took the slots.
+    /// Those writes are lost.
     #[must_use]
     pub fn failed_hand_overs<'a>(
         self,
@@ -244,7 +251,8 @@ impl Dialect {
         tasks.iter().any(|task| states.contains(&task.state.as_str()))
     }
 
-    /// Returns whether the status from [`Next::Wait`] means that data is being transferred.
+    /// Returns whether `status` means that data is being transferred. A *status* is the text in [`Next::Wait`]: the
+    /// task's state, followed by its last error if it has one. A status with an error therefore never matches.
     #[must_use]
     pub fn sends(self, status: &str) -> bool {
         let transferring: &[&str] = match self {

@@ -1,9 +1,14 @@
-//! A model of the window and of confirmed ownership, with a replica that lags by any number of writes and gossip
-//! messages. The target can fail over at any time, and the leader can change at any time.
+//! Checks that a failover of the target loses only a bounded number of keys during the move of a slot, and none after
+//! it.
+//!
+//! The model has one target primary, its replica, and the *leader*, which is the controller that drives the move. The
+//! replica can lag by any number of writes and gossip messages. The target can fail over at any time, and another
+//! controller can become the leader at any time.
 //!
 //! `MIGRATE` deletes a key on the source at once, so a failover of the target loses the keys that its replica lacks.
-//! The *window* limits their number. To free it, the leader *confirms* the keys: it reads the target's replication
-//! offset, and waits until the replica has reached it. The action ends only when the replica also knows the new owner.
+//! The leader therefore moves at most `WINDOW` keys, and then *confirms* them: it reads the target's replication
+//! offset, and waits until the replica has reached it. The move, called an *action*, ends only when all keys are
+//! confirmed and the replica also knows that the target owns the slot.
 //!
 //! This is test code for the model checker `stateright`, which tries every order of the events.
 
@@ -42,14 +47,14 @@ struct State {
     replicated: usize,
     target_owns: bool,
     replica_knows_owner: bool,
-    /// The keys that the leader counts as unconfirmed.
-    used: usize,
+    /// The keys that the leader counts as unconfirmed. It moves no more while this is `WINDOW`.
+    unconfirmed: usize,
     /// The offset that the leader has read from the target, while it waits for the replica.
     awaited: Option<usize>,
     /// The offset that the replica was last seen to have.
     confirmed: usize,
-    /// The offset that was committed with the finished action.
-    arrival: Option<usize>,
+    /// The confirmed offset at the end of the action, which the leader stores in the Raft log. `None` until then.
+    final_offset: Option<usize>,
     has_failed_over: bool,
 }
 
@@ -60,11 +65,12 @@ enum Event {
     ReadOffset,
     /// The leader sees that the replica has the offset, which ends the confirmation.
     ReadReplica,
-    /// The target makes itself the owner.
+    /// The target becomes the owner through `CLUSTER SETSLOT NODE`.
     Claim,
+    /// The leader records that the action is done.
     Finish,
     /// A new leader takes over.
-    Depose,
+    ChangeLeader,
     ClientWrite,
     Replicate,
     /// The replica learns that the target owns the slot.
@@ -83,7 +89,9 @@ impl State {
 
     /// Returns whether the promoted replica can be shown to have the target's writes up to `offset`.
     ///
-    /// This uses the real `Checkpoint::contains`. The replica's `Fork` says how much of the target's stream it had.
+    /// This runs the production code that decides after a failover whether to report lost keys. A `Checkpoint` is a
+    /// server's replication ID and offset. Its `Fork` is how much of the former primary's stream a promoted replica
+    /// had. `contains` compares only those, so the other fields are fillers.
     fn proves(&self, offset: usize) -> bool {
         let checkpoint = |name: &str, fork| Checkpoint {
             node: name.parse().unwrap(),
@@ -100,27 +108,29 @@ impl State {
     }
 }
 
+// Each `Flaw` is one variant of the protocol, and `Flaw::None` is the real one.
 impl Model for Flaw {
     type State = State;
     type Action = Event;
 
     fn init_states(&self) -> Vec<State> {
         // A leader cannot know what its predecessor has sent, so it begins with a full window.
-        vec![State { used: WINDOW, ..State::default() }]
+        vec![State { unconfirmed: WINDOW, ..State::default() }]
     }
 
     fn actions(&self, state: &State, events: &mut Vec<Event>) {
         use Event as E;
         let moved = count_keys(&state.stream);
-        let is_idle = state.awaited.is_none() && state.arrival.is_none();
+        // The leader is neither waiting for a confirmation nor done.
+        let is_idle = state.awaited.is_none() && state.final_offset.is_none();
         let knows_owner = state.replica_knows_owner || *self == Self::UnconfirmedOwner;
         let enabled = [
-            (E::Migrate, is_idle && moved < KEYS && (state.used < WINDOW || *self == Self::NoWindow)),
+            (E::Migrate, is_idle && moved < KEYS && (state.unconfirmed < WINDOW || *self == Self::NoWindow)),
             (E::ReadOffset, is_idle),
             (E::ReadReplica, state.awaited.is_some_and(|offset| state.replicated >= offset)),
-            (E::Claim, is_idle && moved == KEYS && state.used == 0),
-            (E::Finish, is_idle && state.target_owns && state.used == 0 && knows_owner),
-            (E::Depose, true),
+            (E::Claim, is_idle && moved == KEYS && state.unconfirmed == 0),
+            (E::Finish, is_idle && state.target_owns && state.unconfirmed == 0 && knows_owner),
+            (E::ChangeLeader, true),
             // Two client writes keep the number of states finite.
             (E::ClientWrite, state.stream.len() - moved < 2),
             (E::Replicate, state.replicated < state.stream.len()),
@@ -136,18 +146,18 @@ impl Model for Flaw {
         match event {
             Event::Migrate => {
                 state.stream.push(Write::MovedKey);
-                state.used += 1;
+                state.unconfirmed += 1;
             }
             Event::ReadOffset => state.awaited = Some(state.stream.len()),
             Event::ReadReplica => {
                 state.confirmed = state.awaited.take()?;
-                state.used = 0;
+                state.unconfirmed = 0;
             }
             Event::Claim => state.target_owns = true,
-            Event::Finish => state.arrival = Some(state.confirmed),
-            Event::Depose => {
+            Event::Finish => state.final_offset = Some(state.confirmed),
+            Event::ChangeLeader => {
                 state.awaited = None;
-                state.used = if *self == Self::ForgottenWindow { 0 } else { WINDOW };
+                state.unconfirmed = if *self == Self::ForgottenWindow { 0 } else { WINDOW };
             }
             Event::ClientWrite => state.stream.push(Write::Client),
             Event::Replicate => state.replicated += 1,
@@ -161,16 +171,16 @@ impl Model for Flaw {
         vec![
             Property::always("loss fits in the window", |_, state: &State| state.lost_keys() <= WINDOW),
             Property::always("a finished action keeps its keys", |_, state: &State| {
-                state.arrival.is_none() || state.lost_keys() == 0
+                state.final_offset.is_none() || state.lost_keys() == 0
             }),
             Property::always("a finished action keeps its owner", |_, state: &State| {
-                state.arrival.is_none() || state.replica_knows_owner
+                state.final_offset.is_none() || state.replica_knows_owner
             }),
             Property::always("a lossless failover is provable", |_, state: &State| {
-                state.arrival.is_none_or(|offset| state.proves(offset))
+                state.final_offset.is_none_or(|offset| state.proves(offset))
             }),
             Property::sometimes("a failover follows the action", |_, state: &State| {
-                state.arrival.is_some() && state.has_failed_over
+                state.final_offset.is_some() && state.has_failed_over
             }),
             Property::sometimes("a failover loses the entire window", |_, state: &State| state.lost_keys() == WINDOW),
         ]
