@@ -24,7 +24,11 @@ pub struct IdleTimer {
 }
 
 impl IdleTimer {
-    /// Returns the step for a rollout that otherwise waits. `now_ms` is the monotonic clock.
+    /// Returns the step for a rollout that otherwise waits. `Wait(None)` waits for the next change of the state, and
+    /// `Wait(Some(ms))` for at most that long.
+    ///
+    /// `now_ms` is the monotonic clock, which measures the idle time. `now` is the wall clock, for the times of day at
+    /// which the plan may run.
     pub fn next_step(&mut self, cluster: &Cluster, record: &PlanRecord, now_ms: u64, now: Instant) -> RunnerStep {
         let Some(rollout) = &record.rollout else { return RunnerStep::Wait(None) };
         let is_running = rollout.state == RolloutState::Running;

@@ -28,7 +28,8 @@ pub(super) struct Line {
     pub(super) myself: bool,
     pub(super) role: LineRole,
     pub(super) health: FlagHealth,
-    /// Whether this is a healthy replica without a primary ID.
+    /// Whether this is a healthy replica whose primary field is `-`. An import from a file rejects such a line, because
+    /// nothing tells which shard the replica belongs to.
     pub(super) orphaned: bool,
     pub(super) ping_sent_ms: u64,
     pub(super) pong_received_ms: u64,
@@ -105,7 +106,8 @@ impl FlagHealth {
     }
 }
 
-/// Parses one line without its line terminator.
+/// Parses one line without its line terminator. A node that has never met a peer does not know its own address, so its
+/// `myself` line has an empty host. `default_host` is used for that line.
 pub(super) fn parse(line: &[u8], default_host: Option<&Host>) -> Result<Line, String> {
     let text = std::str::from_utf8(line).map_err(|_| format!("{} is not UTF-8", quote(line)))?;
     let mut fields: Vec<&str> = text.trim_end_matches(' ').split(' ').collect();
@@ -162,7 +164,9 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit()) && text.parse::<u64>().is_ok()
 }
 
-/// Parses a Redis node ID or a node name. Long hexadecimal IDs of the wrong length are rejected as corrupted.
+/// Parses a node ID. Besides the 40 hexadecimal digits of Redis, this accepts any name that is a valid `NodeId`, such
+/// as `a`. A text of 32 or more hexadecimal digits is taken for a Redis ID, and is rejected as corrupted if its length
+/// is wrong.
 fn node_id(text: &str) -> Result<NodeId, String> {
     let hexadecimal = text.bytes().all(|b| b.is_ascii_hexdigit());
     if hexadecimal && text.len() >= 32 && text.len() != ID_DIGITS {

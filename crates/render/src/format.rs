@@ -104,7 +104,8 @@ fn scaled(number: u64, base: u64, units: &[&str]) -> String {
     }
 }
 
-/// Says what happens to the keys of the slots that a plan moves.
+/// Says what happens to the keys of the slots that a plan moves. `migrates_keys` is false if the plan reassigns the
+/// slots of a dead shard, or if the controller cannot move the values of a cache.
 #[must_use]
 pub const fn describe_keys(driver: DriverKind, migrates_keys: bool) -> &'static str {
     match driver {
@@ -137,8 +138,8 @@ pub(crate) fn membership_changes<'a>(
     [("add", "node", primaries), ("add", "replica", replicas), ("remove", "node", removed)]
 }
 
-/// Returns whether the plan replaces primaries with their replicas, and does nothing else. Its author may have
-/// meant to remove their shards.
+/// Returns whether the plan only promotes replicas and removes nodes. That is the result of draining a primary that has
+/// a replica. The author may have meant to remove the whole shard, so the caller points that out.
 pub(crate) fn only_replaces_primaries(plan: &PlanView) -> bool {
     let kinds = plan.actions.iter().map(|action| &action.kind);
     let mut kinds = kinds.filter(|kind| !matches!(kind, ActionKindView::Remove { .. })).peekable();

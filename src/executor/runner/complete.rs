@@ -1,19 +1,21 @@
-//! Checks the servers before a rollout ends.
+//! Checks the servers before a rollout, the execution of a plan, ends.
 //!
-//! When no action is left, the scheduler chooses `RunnerStep::Complete`, and the runner calls `prepare_completion`
-//! before it commits that step:
+//! The *scheduler* decides the next step of a rollout, and the *runner* commits that step through Raft. When no action
+//! is left, the step is `RunnerStep::Complete`, and the runner first calls `prepare_completion`:
 //!
 //! 1. Verify that the nodes agree with the slot table. An abort or a rollback only has to show that it leaves no slot
 //!    *open*, which means marked as `MIGRATING` or `IMPORTING`.
 //! 2. Check that the shards still have the keys that were moved to them, and have not evicted any.
-//! 3. Remove the marks that told a later run which shards were being resized.
+//! 3. Remove the *resize marks*. These are notes on the Redis servers that say which shards are growing or shrinking,
+//!    so that an `apply` command on another machine could finish an interrupted rollout.
 //!
 //! Nodes need time to hear of the last move, so a failed verification is retried. If it keeps failing, the rollout is
-//! blocked. An abort ends nevertheless, with a warning.
+//! *blocked*: it stays unfinished, with a `Cause` that tells operators why and a `Remedy` that tells them what to do.
 //!
-//! `is_ending` is true during an abort or a rollback, and `is_aborting` only during the former. A *cause* is the
-//! message that tells operators why the rollout is blocked. `self.progress` queues warnings and reports of lost keys,
-//! which the scheduler commits before any other step.
+//! An *abort* stops a rollout where it is, and a *rollback* also undoes its actions. `is_ending` is true for both. An
+//! abort ends even if the verification fails, with a warning.
+//!
+//! `self.progress` queues warnings and reports of lost keys, which the scheduler commits before any other step.
 
 use std::ops::ControlFlow;
 
@@ -48,8 +50,9 @@ enum Verification {
 }
 
 impl RolloutRunner {
-    /// Continues with the step to commit, which is `RunnerStep::Complete` if the rollout may end. Breaks with a delay
-    /// if the checks must be repeated later.
+    /// Runs the final checks. `Continue` has the step to commit, which is `RunnerStep::Complete` if the rollout may
+    /// end. `Break` has the delay after which the checks must be repeated. `local` is the runner's uncommitted
+    /// progress.
     pub(super) async fn prepare_completion(
         &mut self,
         cluster: &Cluster,
@@ -57,9 +60,9 @@ impl RolloutRunner {
         driver: &dyn Driver,
         local: &LocalProgress,
     ) -> ControlFlow<WaitFor, RunnerStep> {
-        // This rollout may be a switchover that has interrupted another rollout. That one must record a position in the
-        // new primary's writes (a *checkpoint*), to prove later that its moved keys have survived. Do that now, because
-        // a maintenance may stop the former primary as soon as this rollout has ended.
+        // This rollout may be a switchover that has interrupted a resharding. To prove later that its moved keys have
+        // survived, the resharding must record the replication position of each new primary. A primary can vouch only
+        // for its direct predecessor, so do that now, before a rolling restart switches over again.
         check_interrupted(&self.controller, self.term, cluster, driver).await;
 
         match self.verify(cluster, record, driver).await {
@@ -72,7 +75,7 @@ impl RolloutRunner {
             Verification::Failed(cause) => return ControlFlow::Continue(RunnerStep::Block(cause)),
         }
 
-        // An abort leaves its shards half resized, so their marks stay on the servers.
+        // An abort leaves its shards half resized, so their resize marks stay on the servers.
         if !is_aborting(record) {
             match evictions::check(&self.shards(cluster, record, driver)).await {
                 Ok(None) => resizes::clear(cluster, &record.plan, driver).await,
@@ -92,7 +95,7 @@ impl RolloutRunner {
     async fn verify(&mut self, cluster: &Cluster, record: &PlanRecord, driver: &dyn Driver) -> Verification {
         let topology = cluster.topology();
         let ending = is_ending(record);
-        // Another plan, or a change such as an abort, gets the full number of retries again.
+        // Start counting the retries anew if the plan or the state of its rollout has changed, for example by an abort.
         let subject = record.rollout.as_ref().map(|rollout| (record.plan.id.clone(), rollout.state));
         if self.verifying != subject {
             self.verifying = subject;
@@ -107,14 +110,16 @@ impl RolloutRunner {
         } else {
             (driver.verify(&topology).await, VERIFICATIONS_MAX, VERIFY_RETRY_MS)
         };
-        // Look for lost keys. `report.outage` is set if a shard is down, and its keys could therefore not be checked.
+        // Look for lost keys on the shards that have received slots. The empty list adds no further shards. A loss is
+        // queued in `self.progress`. `report.outage` is set if a shard is down, so that its keys could not be checked.
         let report = self.shards(cluster, record, driver).check(&[]).await;
         if result.is_ok()
             && let Some(outage) = report.outage
         {
             // An abort or a rollback must be able to end while a shard is down, so it only warns. It first retries
-            // once, because a pooled connection fails after a restart although the server is up. It skips that retry if
-            // it has given up an action. A warning must name an action, so it names the plan's first.
+            // once, because a pooled connection fails after a restart although the server is up. If an action was
+            // abandoned, there are no retries (see below), so it warns at once. A warning must name an action, so it
+            // names the plan's first.
             let may_end_unchecked = ending && (self.verification_retries > 0 || has_abandoned_action(record));
             if may_end_unchecked && let Some(first) = record.plan.body.actions.first() {
                 let slots = report.unchecked;
@@ -169,11 +174,11 @@ impl RolloutRunner {
         Verification::Failed(cause.with_remedy(remedy))
     }
 
-    /// Reports the nodes that a failure during the rollout has left in the wrong role. Only a repair may change that.
+    /// Warns of replicas that follow another primary than recorded, for example after a failure during the rollout. The
+    /// rollout does not correct them, because that takes a repair plan.
     async fn warn_of_misplaced_nodes(&self, topology: &Topology, record: &PlanRecord, driver: &dyn Driver) {
         let (Some(nodes), Some(last)) = (driver.nodes(), record.plan.body.actions.last()) else { return };
-        // Read each node's view of the cluster. `ReplicaElsewhere` is a replica that follows another primary than
-        // recorded.
+        // Read `CLUSTER NODES` from each node. `drift` lists the differences from the recorded topology.
         let survey = nodes.survey(topology, Depth::Views).await;
         for finding in drift(topology, &survey, &ExpectedChanges::default()) {
             if finding.code() == FindingCode::ReplicaElsewhere {
@@ -183,14 +188,16 @@ impl RolloutRunner {
     }
 }
 
-/// Returns whether an abort has left an action partly applied, so that waiting cannot close its slots.
+/// Returns whether an action was given up halfway, for example because an abort could not wait any longer for a dead
+/// node. Nothing will close its slots, so retrying the verification is useless.
 fn has_abandoned_action(record: &PlanRecord) -> bool {
     let mut errors =
         record.rollout.iter().flat_map(|rollout| rollout.actions.values()).flat_map(|action| &action.error);
     errors.any(|error| error.code == CauseCode::ActionIncomplete)
 }
 
-/// Returns the slots of all actions that have begun. Repairs are excluded: their slots were open before the rollout.
+/// Returns the slots of the moves and assignments that have begun. A repair action has no `ranges`, which is intended:
+/// its slot was open before the rollout.
 fn begun_slots(record: &PlanRecord) -> SlotSet {
     let mut slots = SlotSet::new();
     let begun = record.rollout.iter().flat_map(|rollout| rollout.actions.keys());

@@ -9,9 +9,10 @@
 //!   follows an idle poll, because a heartbeat costs a member much less than a request. Any problem on the stream leads
 //!   back to a long poll.
 //!
-//! A poll normally requires *fresh* state, so that a member that is cut off from its leader rejects it. After a
-//! failure, [`EndpointRotation`] moves on to the next endpoint. Once all have failed, the task backs off, and its next
-//! poll accepts *stale* state. See `docs/reference/client-protocol.md`.
+//! A poll normally requires *fresh* state: it has the query parameter `max_stale`, and a member that has been cut off
+//! from its leader for longer than that rejects it. After a failure, [`EndpointRotation`] moves on to the next
+//! endpoint. Once all have failed, the task backs off, and its next poll omits `max_stale` to accept *stale* state. See
+//! `docs/reference/client-protocol.md`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -39,8 +40,9 @@ const STALE_POLL_WAIT: Duration = Duration::from_secs(2);
 /// The clients of a member whose streams have closed wait for a random part of this time, so that they do not all reach
 /// the other members at once.
 const RECONNECT_SPREAD: Duration = Duration::from_secs(1);
-/// The poller shuffles its endpoints after this many heartbeats or idle polls. With the default of 3 s, a
-/// restarted controller therefore regains its share of the clients in about ten minutes.
+/// The poller shuffles its endpoints after a random number of heartbeats or idle polls from this range. Each takes
+/// `CacheOptions::wait`, 3 s by default, so a restarted controller regains its share of the clients in about ten
+/// minutes.
 const RESHUFFLE_POLLS: Range<u32> = 100..300;
 
 /// Polls until the task is aborted.
@@ -54,6 +56,8 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
         let has_topology = versions.borrow().is_some();
         // `outcome` is `Ok(true)` if a newer topology has arrived, and `Ok(false)` if it is unchanged.
         let (outcome, retry_after) = poll(&shared, endpoint, options.wait, rotation.requires_fresh()).await;
+        // `record_current` notes when the cached topology was last known to be the latest. Only a fresh poll shows
+        // that. `record_poll` below records every outcome, for `TopologyCache::status`.
         if outcome.is_ok() && rotation.requires_fresh() {
             shared.record_current();
         }
@@ -70,6 +74,8 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
         let keeps_endpoint = rotation.endpoints[0] == endpoint;
         if is_idle && delay.is_zero() && rotation.may_stream && keeps_endpoint {
             delay = match follow_stream(&shared, &mut rotation, options.wait).await {
+                // The endpoints were shuffled, or the member refused the stream or sent an unusable item. Poll at once.
+                // If there is a real error, that poll reports it.
                 Ok(()) | Err(StreamEnd::Unusable) => Duration::ZERO,
                 Err(StreamEnd::Closed) => RECONNECT_SPREAD.mul_f64(rand::random()),
                 // The member hangs, or a proxy buffers the stream. Treat that like a poll that was cut off after it had
@@ -93,7 +99,8 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
     }
 }
 
-/// Follows the current endpoint's stream until it ends, or until the endpoints are shuffled.
+/// Follows the current endpoint's stream. Returns `Ok` when it is time to shuffle the endpoints, and otherwise the
+/// reason why the stream has ended.
 async fn follow_stream(shared: &Shared, rotation: &mut EndpointRotation, heartbeat: Duration) -> Result<(), StreamEnd> {
     let endpoint = rotation.endpoints[0];
     let cached = || shared.current.routes().ok_or(StreamEnd::Unusable);
@@ -192,6 +199,7 @@ impl EndpointRotation {
             Ok(false) => MIN_POLL_DURATION,
             Err(_) => CONNECTED_THRESHOLD,
         };
+        // A normal failure resets the counters too: the member was reachable, and only its long poll was cut off.
         let is_normal = elapsed >= min_duration;
         let was_fresh = self.requires_fresh();
         if is_normal {

@@ -17,8 +17,9 @@ use super::job::{CacheAccess, Protocol, Selection, StoredKey, ValueJob, describe
 use super::memcached::Memcached;
 use super::server::{CacheServer as _, Item, Storage, ValueError, Version};
 
-/// The TTL of a value that is not confirmed yet. A job must begin more than this long after the previous one for the
-/// same replica. It would otherwise skip that job's provisional values as already copied, and they would then expire.
+/// The TTL of a value that is not confirmed yet. It must stay below the executor's `LEARNING_TIME`, the 12 s that it
+/// waits before each attempt. A retry would otherwise skip the provisional values of the failed attempt as already
+/// copied, and they would then expire.
 const PROVISIONAL_TTL: Duration = Duration::from_secs(10);
 /// A further scan finds the keys that an earlier one has missed. Under constant writes, each scan finds a few.
 const SCANS_MAX: usize = 3;
@@ -26,7 +27,8 @@ const SCANS_MAX: usize = 3;
 /// because a replica of the same size as a full primary evicts just before it has all values.
 const FULL_PERCENT_MIN: u64 = 90;
 
-/// Copies the values that `replica` lacks from `primary`. Returns a description of the few that it had to leave out.
+/// Copies the values that `replica` lacks from `primary`. Returns `None` if nothing was left out. Otherwise, returns
+/// the reason why a few values are missing.
 ///
 /// # Errors
 /// Fails if a server does not reply or refuses a command, or if the replica has no room for most of the values.
@@ -39,6 +41,7 @@ pub async fn fill_replica(
     if access.protocol != Protocol::Memcached {
         return Err(ValueError::Refused(format!("{primary} is {}, which must replicate by itself", access.protocol)));
     }
+    // The 0 is a Redis database number, which memcached ignores.
     let source = Memcached::connect(&access.settings, primary, 0).await?;
     let target = Memcached::connect(&access.settings, replica, 0).await?;
     let mut filler = Filler { job, primary, replica, source, target, rejection: None };
@@ -60,8 +63,8 @@ pub async fn fill_replica(
             copied += filler.copy_batch(&batch.keys).await?;
             if filler.target.count_evictions().await? > evictions {
                 let error = ValueError::Evicting(replica.clone());
-                let is_full = (total - listing.keys.remaining()) * 100 >= total * FULL_PERCENT_MIN;
-                return if is_full { Ok(Some(error.to_string())) } else { Err(error) };
+                let is_nearly_done = (total - listing.keys.remaining()) * 100 >= total * FULL_PERCENT_MIN;
+                return if is_nearly_done { Ok(Some(error.to_string())) } else { Err(error) };
             }
         }
         if copied == 0 {
@@ -74,10 +77,11 @@ pub async fn fill_replica(
     Ok((skipped > 0).then(|| describe_skipped(skipped)))
 }
 
-/// Translates a stored key of the primary into that of the replica, which has another ownership number. Returns `None`
-/// if the key is from an earlier ownership, or if the topology no longer has these two nodes in its shard.
+/// Translates a stored key of the primary into that of the replica, such as `7:user:1` into `9:user:1`. Returns `None`
+/// if the key has an outdated number, or if the topology no longer has these two nodes in its shard.
 fn locate(routes: &Routes, stored: &[u8], primary: &Address, replica: &Address) -> Option<Vec<u8>> {
     let StoredKey::Readable(key) = parse_stored_key(stored)? else { return None };
+    // `copies` has the address and the stored key for each node of the key's shard, the primary first.
     let mut copies = routes.locate(key, ServerKind::Memcached, None)?.copies.into_iter();
     let first = copies.next()?;
     if first.address != *primary || first.key != stored {

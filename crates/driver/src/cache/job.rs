@@ -1,10 +1,12 @@
 //! What every job on the values of a cache needs: the topology, the limits and the scan of a server.
 //!
-//! A *job* runs on the leader. It is either a *move* of values to the new owner of their slots, or a *fill* of a new
-//! memcached replica. Both scan a server's keys into a file, and then handle them in rate-limited batches.
+//! A *job* runs on the leader of the controllers. It is either a *move* of values to the new owner of their slots, or a
+//! *fill*, which copies a memcached primary's values to a new replica. Both scan a server's keys into a file, and then
+//! handle them in rate-limited batches.
 //!
-//! Clients store each value under a *stored key*, which is the application's key with an *ownership number* in front.
-//! The number rises when a slot gets a new owner, so that old values are not found again.
+//! Clients store each value under a *stored key*, which is the application's key with an *ownership number* in front:
+//! `user:1` becomes `7:user:1`. The number rises when a slot gets a new owner, so that old values are not found again.
+//! memcached allows only 250 bytes per key, so clients replace a longer key with its SHA-256 digest: `7#9f86…`.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -19,10 +21,11 @@ use super::server::{CALL_TIMEOUT, CacheServer, KeySink, VALUE_BYTES_MAX, ValueEr
 use crate::redis::{ByteRateLimiter, RedisSettings};
 use crate::{Lease, MigrationCounters, StopSignal};
 
-/// Clients that change a key of the batch wait for its locks, so a batch must take only a few milliseconds.
+/// A move locks each key of its batch, by storing a short-lived lock key on the new owner. A client that changes such a
+/// key waits for the lock, so a batch must take only a few milliseconds.
 const BATCH_KEYS_MAX: usize = 256;
 const BATCH_BYTES_MAX: u64 = 1 << 20;
-/// Under a byte limit, a batch takes at most this share of a second's bytes.
+/// Under a byte limit, a batch has at most a tenth of the bytes that are allowed per second.
 const BATCHES_PER_SECOND_MIN: u64 = 10;
 
 /// The protocol in which a cache server replies.
@@ -63,22 +66,24 @@ impl CacheAccess {
     pub(crate) const fn new(protocol: Protocol, mut settings: RedisSettings) -> Self {
         settings.connect_timeout = CALL_TIMEOUT;
         settings.call_timeout = CALL_TIMEOUT;
-        // Redis only estimates the size of a value, and the value can grow after the scan.
+        // Accept replies well above the size limit of a value. The scan gets only an estimate of that size from Redis,
+        // and the value can grow afterwards.
         settings.reply_bytes = 4 * VALUE_BYTES_MAX;
         Self { protocol, settings }
     }
 }
 
-/// What the executor gives one move or fill.
+/// The inputs and limits of one move or fill.
 #[derive(Debug)]
 pub struct ValueJob {
     /// The latest topology. The job reads it before each batch, as a client would.
     pub routes: watch::Receiver<Arc<Routes>>,
-    /// The job sends no batch without this lease, because its topology may be outdated then.
+    /// Valid while this controller is sure to be the Raft leader. The job sends no batch without it, because its
+    /// topology may be outdated then.
     pub lease: Lease,
     /// Ends the job after its current batch, which releases its locks.
     pub stop: StopSignal,
-    /// Shared by the jobs of a cluster.
+    /// Enforces `bytes_per_second` for all jobs of a cluster together.
     pub limiter: Arc<ByteRateLimiter>,
     /// The byte limit, if there is one.
     pub bytes_per_second: Option<u64>,
@@ -91,7 +96,7 @@ pub struct ValueJob {
 /// The result of a scan.
 pub(super) struct Listing {
     pub keys: KeyReader,
-    /// The number of values that may belong to the job, but that it cannot handle.
+    /// The number of values that the job leaves out: those with a hashed key, and those above `VALUE_BYTES_MAX`.
     pub skipped: u64,
 }
 
@@ -156,16 +161,18 @@ impl ValueJob {
     /// Returns the next keys once the byte limit allows their values and the leader lease is valid. Returns `None`
     /// after the last key, and [`ValueError::Stopped`] if the job is asked to stop.
     pub(super) async fn next_batch(&self, keys: &mut KeyReader) -> Result<Option<Batch>, ValueError> {
-        let share = self.bytes_per_second.map_or(u64::MAX, |limit| limit.div_ceil(BATCHES_PER_SECOND_MIN));
-        let Some(batch) = keys.read_batch(BATCH_KEYS_MAX, share.min(BATCH_BYTES_MAX)).await? else { return Ok(None) };
-        let turn = async {
+        let batch_bytes = self.bytes_per_second.map_or(u64::MAX, |limit| limit.div_ceil(BATCHES_PER_SECOND_MIN));
+        let Some(batch) = keys.read_batch(BATCH_KEYS_MAX, batch_bytes.min(BATCH_BYTES_MAX)).await? else {
+            return Ok(None);
+        };
+        let ready = async {
             self.limiter.take(batch.bytes, self.bytes_per_second).await;
             self.lease.held().await;
         };
         tokio::select! {
             biased;
             () = self.stop.wait() => Err(ValueError::Stopped),
-            () = turn => Ok(Some(batch)),
+            () = ready => Ok(Some(batch)),
         }
     }
 
@@ -178,13 +185,14 @@ impl ValueJob {
 /// The parts of a stored key that has an ownership number.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum StoredKey<'a> {
-    /// `NUMBER:KEY`, with the application's key.
+    /// `NUMBER:KEY`. Holds the application's key.
     Readable(&'a [u8]),
-    /// `NUMBER#HEX`, with the number.
+    /// `NUMBER#HEX`. Holds the ownership number, because the key cannot be recovered from its digest.
     Hashed(u64),
 }
 
-/// Returns `None` for locks, hot copies and the keys of other programs.
+/// Returns `None` for a key that does not start with an ownership number: a lock key, an extra copy of an often-read
+/// value (`hot:…`), or a key of another program.
 pub(super) fn parse_stored_key(stored: &[u8]) -> Option<StoredKey<'_>> {
     let digits = stored.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let number = std::str::from_utf8(&stored[..digits]).ok()?.parse().ok()?;

@@ -1,11 +1,15 @@
-//! Finds open slots that no action of a running rollout accounts for.
+//! Finds slots that are marked as `MIGRATING` or `IMPORTING` although slotkeeper is not moving them.
 //!
-//! A slot is *open* while a node has it marked as `MIGRATING` or `IMPORTING`. An interrupted `redis-cli --cluster
-//! reshard`, for example, leaves one behind. `drift` calls both functions for each survey of the nodes, and each result
-//! is one difference from the recorded state, with a remedy for the operator.
+//! Such a slot is *open*. An interrupted `redis-cli --cluster reshard`, for example, leaves one behind. The controller
+//! regularly reads `CLUSTER NODES` from every node, and calls both functions with the replies. `index` has those
+//! replies, called *readings*, and the topology that the controller has on record.
 //!
-//! `expected_changes` has what a rollout opens on purpose: the `busy` slots that it is moving, and the `collected`
-//! nodes, which import slots while a repair takes their stray keys.
+//! Each result is a `Drift`, a difference from that record. Its `finding` says what is wrong, and its `remedy` is the
+//! advice that the operator sees.
+//!
+//! `expected_changes` lists what slotkeeper has opened itself, which is not reported. `busy` has the slots that it is
+//! moving. `collected` has the nodes from which it is fetching keys of slots that they do not own. It sets those slots
+//! to `IMPORTING` there, because the node would otherwise refuse `MIGRATE`.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +30,9 @@ pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
     if found.is_empty() {
         return Vec::new();
     }
-    // A repair closes the slots, unless their keys are on a node that it cannot read. The remedy is then an import.
+    // The usual advice is a repair plan, which gathers the keys from the recorded primaries and clears the flags. A
+    // slot is unrepairable if its keys may be elsewhere, for example because it is migrating to a node that is not on
+    // record. The advice is then to import the topology from the servers again, which puts that node on record.
     let unrepairable = index.unrepairable_slots();
     let to_drift = |((node, flag), slots): ((&NodeId, &Flag), SlotSet)| {
         let finding = match flag {

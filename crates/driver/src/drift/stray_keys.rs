@@ -1,17 +1,22 @@
-//! Finds *stray keys*: keys that a server stores although no client is sent there for them. They remain, for example,
-//! if someone closes a slot in the middle of a move.
+//! Finds *stray keys*: keys that a server stores although no client is sent there for them.
+//!
+//! For example, A has moved half of a slot's keys to B when someone sends `CLUSTER SETSLOT STABLE` to both. A owns the
+//! slot and no longer replies `ASK`, so the keys on B are stray. Clients may since have deleted or rewritten such a key
+//! on A, so only an operator can decide whether it is wanted.
 //!
 //! The search has three steps:
 //!
 //! 1. [`list_foreign_slots`] derives each node's *foreign* slots, in which any key would be a stray key. It compares
 //!    the recorded topology with a *survey*, which has the reply of each node.
 //! 2. `redis::nodes` counts the keys in those slots, and adds the counts to the survey.
-//! 3. [`find`] reports the nodes that have such keys as drift.
+//! 3. [`find`] reports the nodes that have such keys, each with advice for the operator (a `Remedy`).
 //!
-//! Clients may have deleted or changed such a key at its owner, so only an operator can decide whether it is wanted.
+//! A *repair* is a plan that makes the servers match the recorded topology. For a half-moved or unowned slot, it moves
+//! the keys from the recorded primaries to the slot's owner. Keys that it will rescue in this way are not stray.
 //!
 //! A node *claims* a slot if it lists itself as the owner, or, if it did not reply, if most primaries list it so. A
-//! node is *lost* if an operator has declared that it will not return.
+//! node is *lost* if an operator has declared that it will not return. A `Reading` is one node's reply, with its
+//! `CLUSTER NODES` output.
 
 use std::collections::BTreeMap;
 
@@ -23,22 +28,25 @@ use super::{new_drift, remedies};
 use crate::nodes::Survey;
 use crate::reading::Reading;
 
-/// A repair covers at most this many unassigned slots one by one, with their keys. It assigns more as whole ranges.
+/// Up to this many unassigned slots, a repair gives each one an action of its own, which also gathers its keys. If
+/// there are more, it assigns them as whole ranges, and moves no keys.
 pub const COVERED_MAX: usize = 1_024;
 
-/// Returns the slots in which a key would be a stray key, for each running primary and its linked replicas.
+/// Returns the slots in which a key would be a stray key, for each running primary and the replicas whose replication
+/// link to it is up.
 pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
     let index = SurveyIndex::new(topology, survey);
     let open: SlotSet = index.primaries().flat_map(|(_, reading)| reading.open_slots()).map(|open| open.slot).collect();
     let bulk_assigned = list_bulk_assigned_slots(&index);
     let mut slots = BTreeMap::new();
-    // An isolated node has lost its peers and slots in a soft reset, and runs as a primary too.
+    // An isolated node has no peers and no slots, as after `CLUSTER RESET SOFT`. It runs as a primary too.
     for node in index.primaries().map(|(node, _)| node).chain(index.list_isolated()) {
         slots.insert(node.clone(), list_foreign_to_primary(&index, node, &open, &bulk_assigned));
     }
     for shard in &topology.shards {
         let Some(mut foreign) = slots.get(&shard.primary.id).cloned() else { continue };
-        // A replica can still have the keys that its primary deleted when another node took their slot.
+        // The replicas have the foreign slots of their primary, plus the shard's slots that another node has taken.
+        // Before Redis 7.2, the primary deletes the keys of such a slot without telling its replicas.
         for slot in topology.table.ranges_of(&shard.id).iter().flat_map(|range| range.slots()) {
             let claimants = index.claims.of(slot);
             if !claimants.is_empty() && !claimants.contains(&&shard.primary.id) {
@@ -133,18 +141,22 @@ fn read_epoch(index: &SurveyIndex<'_>, node: &NodeId) -> Option<u64> {
     Some(index.reading(node)?.own_entry()?.config_epoch)
 }
 
-/// Returns whether the keys that `node` has in `slot` came from `owner` in an unfinished move, and are thus the only
-/// and current copies. That holds in two cases:
+/// Returns whether `node` is the target of an unfinished move of `slot` from `owner`, so that its keys are the only and
+/// current copies. That holds in three cases:
 ///
-/// - The owner is down or redirects clients, even to the wrong node. It has then deleted or replaced none of the keys.
-/// - The owner was promoted during the move. It has lost the `MIGRATING` flag, but has no copies of the keys.
+/// - The owner is down, so it serves no client.
+/// - The owner has a `MIGRATING` flag. It answers `ASK` for a key that it lacks, and so cannot delete or recreate that
+///   key. This is true even if the flag names the wrong node.
+/// - The owner is a replica that was promoted during the move. It has no `MIGRATING` flag, and no copies of the keys.
 fn is_receiver(index: &SurveyIndex<'_>, owner: &NodeId, node: &NodeId, slot: Slot) -> bool {
     let imports = |id: &NodeId| index.reading(id).is_some_and(|reading| reading.imports_slot(slot));
     let Some(reading) = index.reading(owner) else { return imports(node) };
     match reading.flag(slot) {
         // The flags of both sides match, so only the named node is the receiver.
         Some(Flag::Migrating(named)) if imports(named) => named == node,
-        // After an interrupted `MIGRATE`, the owner names a third node. After a failover, the receiver has no flag.
+        // The named node does not import the slot. Either slotkeeper has pointed the flag at a third node after a
+        // `MIGRATE` with an unknown outcome, and the receiver is the node that imports. Or the receiver has lost its
+        // flag in a failover. No node imports then, and any node may be the receiver.
         Some(Flag::Migrating(_)) => imports(node) || !index.primaries().any(|(other, _)| imports(other)),
         _ => index.reading(node).is_some_and(|importer| has_lost_redirect(reading, importer, slot)),
     }
@@ -170,14 +182,15 @@ pub(super) fn find(index: &SurveyIndex<'_>) -> Vec<Drift> {
         // Whether a foreign slot of the node is still recorded for its own shard, because another node has taken it.
         let is_taken = |slot| index.topology.table.owner(slot) == shard.as_ref();
         // Before Redis 7.2, a primary that loses a slot deletes its keys without telling its replicas. A repair would
-        // return the slot to that primary, and the keys would stay on the replica alone. An import accepts the new
-        // owner instead.
+        // return the slot to that primary, and the keys would stay on the replica alone. Advise importing the topology
+        // from the servers instead, which records the new owner.
         let remedy = if report.facts.is_replica_with_stray_keys() && report.facts.foreign_slots.iter().any(is_taken) {
             remedies::import(index)
         } else if index.primaries().any(|(_, reading)| reading.has_open_slots()) {
             // An unfinished move has probably brought the keys here, and their owner then has no copies.
             Remedy::Repair
         } else {
+            // The operator must choose between moving the keys to their owners and deleting them.
             Remedy::CollectKeys
         };
         Drift { node: Some(node.clone()), shard, remedy, ..new_drift(finding) }

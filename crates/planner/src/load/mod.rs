@@ -12,6 +12,12 @@
 //! 4. [`compact`] reduces the number of slot ranges without adding moves.
 //! 5. [`contiguous`] accepts a few more moves for fewer ranges, because clients read every range on each refresh.
 //! 6. [`order`] orders the moves.
+//!
+//! With a total load of 900, three equal shards and a tolerance of 10 %, each band is 270 to 330. A slot with a load of
+//! 400 is then hot.
+//!
+//! A shard is identified by its index in `indexed.shards`. An assignment, such as `after`, has that index for each of
+//! the 16,384 slots, or `indexed.no_owner`. A *pinned* slot is one that the operator has forbidden to move.
 
 use assignment::Assignment;
 use bands::LoadBands;
@@ -60,7 +66,8 @@ pub(super) fn plan_fewest_moves(
     })
 }
 
-/// Runs the steps of this module. `reduce_ranges` is step 5, which tests replace.
+/// Runs the steps of this module. `reduce_ranges` is step 5, which tests replace. It takes the load of each slot and
+/// the assignment of step 4, and returns the final assignment.
 fn plan_with(
     indexed: &IndexedInput<'_>,
     metric: LoadMetric,
@@ -70,6 +77,7 @@ fn plan_with(
 ) -> Result<PlanBody, PlanError> {
     let loads = indexed.slot_metric(metric)?;
     check_unweighted_shards(indexed)?;
+    // `ranking` sorts the slots by load.
     let ranking = Ranking::new(indexed, loads);
     let bands = LoadBands::new(indexed, loads, &ranking, tolerance);
     let bound = Bound::of(indexed, loads, &ranking, &bands);
@@ -81,8 +89,10 @@ fn plan_with(
     for &owner in after.iter().filter(|&&owner| owner != indexed.no_owner) {
         targets[usize::from(owner)] += 1;
     }
-    // A load goal accepts any slot count within a shard's limits. The lower bound that follows from those counts says
-    // little, so the bound for the loads replaces it below.
+    // The scheduler is shared with the plans that balance slot counts, so it takes a range of slot counts per shard
+    // (`Bands`, unlike the `LoadBands` above). Here, any count within the shard's minimum `lb` and maximum `ub` is
+    // acceptable. The scheduler derives a lower bound on the moves from those ranges. That bound says little, so the
+    // one for the loads replaces it below.
     let (lo, hi) = indexed.bounds.iter().map(|bounds| (bounds.lb, bounds.ub)).unzip();
     let desired = TargetCounts { bands: Bands { lo, hi }, targets, left_unassigned: 0 };
     let steps = order::steps(indexed, loads, &bands, &after, limits.slots_per_move);
@@ -92,22 +102,23 @@ fn plan_with(
     let loads_before = Assignment::loads(indexed, loads, &indexed.owners);
     let loads_after = Assignment::loads(indexed, loads, &after);
     let floor = bands.floor(indexed, loads, &ranking);
-    let figures =
+    let report =
         build_report(indexed, metric, [tolerance, floor], loads, &bands, &bound, [&loads_before, &loads_after]);
     if body.actions.is_empty() {
-        body.no_plan_reason = Some(match &figures.unreached {
-            _ if figures.total == 0 => format!("{}: there is nothing to balance", no_load_message(&figures)),
+        body.no_plan_reason = Some(match &report.unreached {
+            _ if report.total == 0 => format!("{}: there is nothing to balance", no_load_message(&report)),
             Some(reason) => format!("no move improves the balance of {}: {reason}", metric.as_str()),
             None => {
                 format!("every shard's {} are already within {} % of its share", metric.unit(), tolerance.percent())
             }
         });
     }
-    body.figures.load = Some(figures);
+    body.figures.load = Some(report);
     Ok(body)
 }
 
-/// Rejects a shard of weight 0 whose `min_slots` requires more than its pinned slots.
+/// Rejects a shard of weight 0 whose `min_slots` requires more than its pinned slots. Such a shard has no share of the
+/// load, so this planner leaves it only its pinned slots.
 fn check_unweighted_shards(indexed: &IndexedInput<'_>) -> Result<(), PlanError> {
     for (i, (shard, bounds)) in indexed.shards.iter().zip(&indexed.bounds).enumerate() {
         if bounds.weight > 0 {
@@ -144,10 +155,11 @@ fn build_report(
         after: after[i],
         lo: bands.lo[i],
         hi: bands.hi[i],
+        // This shard's terms in the lower bounds on the slots that shards must give up, and must receive.
         shed: bound.shed[i],
         fill: bound.fill[i],
     };
-    let mut figures = LoadReport {
+    let mut report = LoadReport {
         metric,
         total: loads.iter().sum(),
         requested: tolerance,
@@ -161,18 +173,18 @@ fn build_report(
     // `reached` is the largest deviation of any shard from its fair share by weight. It can exceed the tolerance even
     // if all shards are within their allowed ranges, because pinned and hot slots shift those ranges.
     if reached > tolerance {
-        figures.unreached = Some(unreached_reason(indexed, &figures, farthest));
+        report.unreached = Some(unreached_reason(indexed, &report, farthest));
     }
-    figures
+    report
 }
 
 /// Tells the user why the plan misses its tolerance. `farthest` is the index of the least balanced shard.
-fn unreached_reason(indexed: &IndexedInput<'_>, figures: &LoadReport, farthest: usize) -> String {
-    let metric = figures.metric.unit();
-    let tolerance = figures.requested.percent();
-    let floor = figures.floor.percent();
-    if let Some(hot) = figures.hot.first() {
-        let more = match figures.hot.len() {
+fn unreached_reason(indexed: &IndexedInput<'_>, report: &LoadReport, farthest: usize) -> String {
+    let metric = report.metric.unit();
+    let tolerance = report.requested.percent();
+    let floor = report.floor.percent();
+    if let Some(hot) = report.hot.first() {
+        let more = match report.hot.len() {
             1 => String::new(),
             count => format!(" ({count} slots exceed a band)"),
         };
@@ -180,12 +192,12 @@ fn unreached_reason(indexed: &IndexedInput<'_>, figures: &LoadReport, farthest: 
             "slot {} alone has {} of {} {metric}, which exceeds every shard's band at {tolerance} % tolerance{more}; no \
              assignment can reach a tolerance below {floor} %; read the slot's keys from replicas or split its \
              hottest key",
-            hot.slot, hot.load, figures.total
+            hot.slot, hot.load, report.total
         );
     }
     let shard = &indexed.shards[farthest].id;
-    let reached = figures.reached.percent();
-    if figures.floor > figures.requested {
+    let reached = report.reached.percent();
+    if report.floor > report.requested {
         return format!(
             "no assignment can reach a tolerance below {floor} % because individual slots or pinned loads are too \
              large; read the hottest slots' keys from replicas or split them; the least balanced shard, {shard}, ends \

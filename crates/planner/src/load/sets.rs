@@ -63,7 +63,8 @@ impl<T: Ord + Copy> SortedVec<T> {
         }
     }
 
-    /// Replaces `before` with `now`, shifting only the elements between their sorted positions.
+    /// Replaces `before` with `now`, shifting only the elements between their sorted positions. `now` must not be
+    /// another entry of the set, or the set would have it twice.
     pub fn replace(&mut self, before: T, now: T) {
         let Ok(from) = self.0.binary_search(&before) else { return self.insert(now) };
         let to = self.0.partition_point(|entry| *entry < now);

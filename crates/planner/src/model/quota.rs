@@ -2,6 +2,9 @@
 //! `w` is the shard's weight, and `lb` and `ub` are its minimum and maximum slot counts. The *level* λ (slots per unit
 //! of weight) is chosen so that the shares sum to the total. This minimizes Σq²/w within the bounds.
 //!
+//! For example, 100 slots and the weights 1, 1 and 2 give the shares 25, 25 and 50. If the third shard may have at most
+//! 40 slots, the level rises from 25 to 30, and the shares are 30, 30 and 40.
+//!
 //! Every plan starts from these shares. They are exact fractions, because the planner uses only integer arithmetic.
 
 use slotkeeper_core::domain::Quota;
@@ -22,7 +25,7 @@ pub(crate) struct Bounds {
 pub(crate) struct Shares {
     /// The denominator, at least 1.
     pub unit: i64,
-    /// The numerators.
+    /// The numerators, by shard index. The share of shard `i` is `nums[i] / unit`.
     pub nums: Vec<i64>,
     /// Each share rounded down, cached.
     pub floors: Vec<u32>,
@@ -99,6 +102,8 @@ fn sorted_level(bounds: &[Bounds], total: u32) -> (i64, i64) {
         }
         last = (at, weight);
     }
+    // The sum reaches `total` at the last breakpoint at the latest. The loop therefore ends without a result only if
+    // all weights are 0, and then any level will do.
     last
 }
 

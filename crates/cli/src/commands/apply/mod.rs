@@ -5,17 +5,18 @@
 //!
 //! One run has these steps:
 //!
-//! 1. Deal with a *rollout*, the execution of a plan, that is still unfinished (`unfinished`).
-//! 2. With a local controller, wait for what an interrupted run has set in motion (`leftovers`), and read the topology
-//!    from the servers.
+//! 1. If an earlier *rollout*, the execution of a plan, is unfinished, end it or plan beside it (`unfinished`).
+//! 2. With a local controller, wait for what a killed run has left going on, such as an atomic slot migration
+//!    (`leftovers`). Then read the topology from the servers.
 //! 3. Send the request, show its plan and get it approved (`review`).
 //! 4. Start the plan and follow its rollout (`execution`).
-//! 5. Run follow-up plans until the controller has judged whether the request is fulfilled (`verification`).
+//! 5. Wait for the controller's *verdict* on whether the cluster is now as requested. If the controller proposes a
+//!    further plan to get there, run that too (`verification`).
 //! 6. Print a summary with the problems that remain, and choose the exit code.
 //!
 //! The *seed* is the Redis server that the user has named. A request is *urgent* if it restores service or redundancy,
-//! and its plan then goes before an unfinished rollout. A *shortfall* is the controller's reason why the request is not
-//! fulfilled. The modules above add their methods to `Apply`.
+//! such as the replacement of a dead node. Its plan then goes before an unfinished rollout. A *shortfall* is the
+//! controller's reason why the request is not fulfilled. The modules above add their methods to `Apply`.
 
 mod args;
 mod execution;
@@ -67,10 +68,10 @@ struct ApplyReport {
     plan: Option<PlanView>,
     /// The last rollout.
     rollout: Option<RolloutView>,
-    /// The data loss reports of the rollout that a repair has aborted.
+    /// The keys that an earlier, unfinished rollout may have lost, if `--repair` has aborted that rollout.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     earlier_data_loss: Vec<DataLossView>,
-    /// What a request without a plan has changed.
+    /// The edits that the controller has applied at once, because they needed no plan.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     changes: Vec<String>,
     notes: Vec<String>,
@@ -80,7 +81,7 @@ struct ApplyReport {
     /// The servers that the last plan removes, so that the next one can add them in another place.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     rejoining: Vec<Address>,
-    /// Whether the command has found servers that do not know each other, and introduces them.
+    /// Whether the command has found servers of the cluster that do not know each other, and makes them meet.
     #[serde(skip)]
     has_connected_nodes: bool,
 }
@@ -120,6 +121,7 @@ fn open_session(
     settings: &Settings,
     start: StartLocal,
 ) -> Result<Session, CliError> {
+    // `desired` is the file of `-f`, which describes the whole cluster. `listed` has the addresses in it.
     let listed = request.desired.iter().flat_map(DesiredState::listed).cloned().collect();
     let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
     let mut session = Session::open_with_pace(&args.servers, listed, state, args.pace(), settings, start)?;
@@ -135,6 +137,7 @@ fn open_session(
     if args.repair {
         session.named.extend(request.add.iter().filter_map(|spec| spec.address.clone()));
     }
+    // A repair also takes a primary without slots for the missing replica of a shard.
     session.infers_replicas = args.repair;
     Ok(session)
 }
@@ -154,10 +157,15 @@ impl Apply<'_> {
 
         let interrupted_plan = self.prepare_cluster(active_plan, request)?;
         self.set_local_policy()?;
+        // If a killed run has reset a server in order to remove it, its peers must notice that before the removal is
+        // planned again.
         self.wait_for_reset_servers(request)?;
+        // If the cluster has health checks, the controller can give no verdict until each node has had its first.
         self.wait_for_probes()?;
 
-        // The result is `Some` if the request has needed no plan. In that case, there is no result to verify.
+        // `no_plan_reason` is `Some` if the request has needed no plan, so that there is no verdict to wait for. If
+        // planning fails and slots are left `MIGRATING` or `IMPORTING`, `show_open_slots` tells the user how to repair
+        // them.
         let no_plan_reason = self.plan_and_run(request).inspect_err(|_| self.show_open_slots())?;
         if !args.dry_run && no_plan_reason.is_none() {
             self.finish_request()?;
@@ -173,11 +181,13 @@ impl Apply<'_> {
     /// paused because the request is urgent and goes first.
     fn prepare_cluster(&self, active_plan: Option<PlanId>, request: &PlanRequest) -> Result<Option<PlanId>, CliError> {
         match active_plan {
-            // The request gets its own plan although a rollout is unfinished. Otherwise, that rollout must end first.
+            // A group queues the new plan behind the unfinished rollout, and a local controller lets an urgent plan go
+            // first. In all other cases, that rollout must end before the request is planned.
             Some(plan) if self.can_plan_beside(&plan, request)? => return self.pause_local_rollout(plan),
             Some(plan) => self.finish_unfinished(&plan, request)?,
             None => {
                 self.wait_for_atomic_migrations();
+                // The controller could otherwise propose a further plan for the previous request during the read.
                 self.wait_for_earlier_verdict()?;
                 self.read_cluster(request)?;
             }
@@ -185,8 +195,8 @@ impl Apply<'_> {
         Ok(None)
     }
 
-    /// Gives a local controller the speed of this run, because a plan cannot exceed the limits in the cluster's policy.
-    /// The *pace* is a preset of such limits. The policy of a group is left alone.
+    /// Copies the speed settings of this run into the policy of a local controller, because a plan cannot exceed the
+    /// policy's limits. The *pace* is a preset of such limits. The policy of a group is left alone.
     fn set_local_policy(&self) -> Result<(), CliError> {
         let Self { api, args, session, .. } = *self;
         if session.local.is_none() {
@@ -218,8 +228,10 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Makes a local controller read the topology from the servers. If the seed knows no node with slots, only a file
-    /// that lists the seed may go on: it creates a new cluster.
+    /// Makes a local controller read the topology from the servers. Does nothing for a group.
+    ///
+    /// If the seed knows no node with slots, there is no cluster to read. That is an error, unless the file of `-f`
+    /// lists the seed. The command then creates a new cluster from that file.
     fn read_cluster(&self, request: &PlanRequest) -> Result<(), CliError> {
         let seed = match &self.session.local {
             Some(local) if !local.seed().has_slots => local.seed(),
@@ -227,7 +239,7 @@ impl Apply<'_> {
         };
         let listed: Vec<&Address> = request.desired.iter().flat_map(DesiredState::listed).collect();
         if self.args.file.is_some() && listed.contains(&&seed.address) {
-            // The servers of a new cluster take their roles from the file.
+            // Clear the controller's records, so that the servers take their roles from the file alone.
             return self.session.forget_cluster();
         }
         if request.drains() {
@@ -252,7 +264,8 @@ impl Apply<'_> {
         if changed && self.args.dry_run {
             return Ok(());
         }
-        // An interrupted run can have left server settings changed. A rollout restores them, but none has run.
+        // A killed run can have left Redis settings changed that it had adjusted for its moves. The end of a rollout
+        // restores them, but this run has had no rollout.
         if !changed
             && !self.args.dry_run
             && let Some(local) = &self.session.local
@@ -260,17 +273,18 @@ impl Apply<'_> {
             local.restore_settings();
         }
         let health = self.read_final_health(changed)?;
+        // With these settings, messages show addresses instead of node IDs.
         let settings = &health.name_servers(self.settings);
         let shortfall = describe_shortfalls(&self.outcome.borrow().shortfalls, settings);
         if !matches!(settings.output.format, OutputFormat::Json | OutputFormat::Jsonl) {
             let outcome = self.outcome.borrow();
-            let verdict = match no_plan_reason {
+            let headline = match no_plan_reason {
                 Some(reason) if !changed => format!("No changes: {}.", settings.describe(reason)),
                 _ if shortfall.is_some() || !outcome.earlier_data_loss.is_empty() => "The plan has run.".to_owned(),
                 _ => "Done.".to_owned(),
             };
             let problems = health.problems(settings);
-            settings.output.text(&format!("{verdict} The cluster has {}.\n{problems}", health.size()))?;
+            settings.output.text(&format!("{headline} The cluster has {}.\n{problems}", health.size()))?;
             if let Some(rollout) = &outcome.rollout {
                 settings.output.text(&describe_running_servers(rollout, settings))?;
             }
@@ -296,7 +310,8 @@ impl Apply<'_> {
         if self.args.repair && !health.is_ok() {
             return Err(CliError::conflict("problems remain that a repair cannot fix"));
         }
-        // A dead primary that has failed over belongs to no shard, so the plan has not removed it.
+        // `--prune --lost` asks to remove every node that the file does not list, even a dead one. A dead primary that
+        // has failed over belongs to no shard, so the plan has not removed it.
         let has_unknown_node = health.items().iter().any(|item| item.code == FindingCode::UnknownNode);
         if self.args.prune && self.args.lost && has_unknown_node {
             return Err(CliError::conflict(

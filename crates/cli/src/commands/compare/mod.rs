@@ -168,7 +168,8 @@ fn compare(scenario: &Scenario, sample: &KeySample) -> Comparison {
 fn build_scenario(args: &CompareArgs, settings: &Settings) -> Result<Scenario, CliError> {
     let options = parse_options(args)?;
     let mut event = parse_event(args)?;
-    // `remaining` lacks the shards of a real cluster that are draining already. They leave in addition to the event.
+    // `remaining` is `before` without the shards of a real cluster that are draining already. Those leave in addition
+    // to the event. Only a real cluster has a slot `table`.
     let (before, remaining, table) = if let Some(nodes) = &args.nodes {
         let nodes = parse_nodes(nodes, args.to)?;
         (nodes.clone(), nodes, None)
@@ -194,6 +195,7 @@ fn parse_nodes(text: &str, to: Option<usize>) -> Result<Vec<PlacedNode>, CliErro
                 hashing::NODES_MAX
             ))
         })?;
+        // The names are `node-1` and so on, with enough leading zeros for the count of `--to`.
         return Ok(hashing::numbered(count, to.unwrap_or(count).min(hashing::NODES_MAX))?);
     }
     let named = |entry| {

@@ -8,10 +8,14 @@
 //!    former primaries primaries again.
 //!
 //! Steps without primaries go first. The progress is written to a journal file, so that the same command continues an
-//! interrupted roll. The controller is a group, or with `--seed` a *local* one inside this process.
+//! interrupted roll.
+//!
+//! The command is a client of the controller's HTTP API. That controller is either a *group* of long-running processes
+//! or, with `--seed`, a *local* one that runs inside this process.
 //!
 //! In the journal, `done` has the nodes that have restarted, and `current` is the step that has begun. That step has
-//! `run_ids` once its shell command has started, and `is_abandoned` if the command was that of an earlier roll.
+//! `run_ids` once its shell command has started. It `is_abandoned` if the user has since changed `--exec`. Its restart
+//! then does not count, and the step is repeated with the new command.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
@@ -80,6 +84,7 @@ pub fn run(args: &RollArgs, settings: &Settings, start: StartLocal) -> Result<()
     if !args.is_per_node() && !args.exec.contains("{host}") {
         return Err(CliError::invalid("--exec names no node: use {host}, {port}, {address} or {id} in the command"));
     }
+    // A dry run must not create the state directory of a local controller.
     let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
     let session = &Session::open(&args.servers, Vec::new(), state, settings, start)?;
     let Session { api, local, .. } = session;
@@ -163,12 +168,13 @@ impl Roll<'_> {
         }
         // Fail early if another slotkeeper is changing the cluster.
         self.session.require_no_holder()?;
+        // `requests` begins and ends the maintenances. It knows the risks that the user has accepted with `--ack`.
         let requests = SwitchoverSession::prepare(self.session, &self.args.acks.ack)?;
         let steps = self.plan_steps()?;
-        // The check needs a driver that can query the servers, as the one for Redis can.
+        // Stop now if a replica would refuse logins after its promotion (the warning `lockout`), unless the user has
+        // accepted that. The first switchover would find the same, but only after all replicas have restarted. The
+        // check is possible only if the controller can query this kind of server, as it can for Redis.
         if api.call(api.cluster.show())?.driver.capabilities().observes_nodes {
-            // A `lockout` means that a replica would refuse logins after its promotion. The first switchover would find
-            // the same, but only after all replicas have restarted.
             let warnings = api.call_while("checking the nodes", api.cluster.drift())?.warnings;
             requests.require_acks(warnings.iter().filter(|warning| warning.code == FindingCode::Lockout))?;
         }
@@ -278,6 +284,7 @@ impl Roll<'_> {
             lines.push(format!("Continuing the roll of {started_at}, which has restarted {done}."));
         }
         for node in api.call(api.cluster.nodes())? {
+            // A placeholder stands for an unknown address, and would mean nothing to the user.
             if node.state == NodeState::Lost && !node.address.is_placeholder() {
                 lines.push(format!("{} is skipped, because it is marked as lost.", node.address));
             }
@@ -298,8 +305,8 @@ impl Roll<'_> {
         if step.count_primaries() > 0 {
             report("switching over");
         }
-        // With the roll's name, a group needs only one approval for all switchovers. A local controller needs no name,
-        // because the command approves each plan itself.
+        // Each switchover is a plan, which needs an approval. In a group, one approval covers all plans with the same
+        // roll ID. A local controller needs no ID, because the command approves each plan itself.
         let roll = if self.session.local.is_none() { Some(Text::new(&self.progress.id)?) } else { None };
         let begin =
             MaintenanceBegin { target: step.target.clone().into(), duration_ms: None, roll, reason: reason.clone() };
@@ -309,9 +316,11 @@ impl Roll<'_> {
         if recorded_run_ids.is_none() {
             self.record_current(step, None)?;
         }
-        // This warning says that the former primary could not load a full copy from a newer server. The roll upgrades
-        // that node next, so the warning does not apply.
+        // Hide the warning `DataFormat`. It says that the former primary could not load a full copy from a newer
+        // server. The roll upgrades that node next, so the warning does not apply.
         let omitted = Some(FindingCode::DataFormat);
+        // Wait until the nodes may be stopped. `AnyObstacle` also waits for approvals and for other work on the
+        // cluster, instead of failing. `grant` has the servers' present run IDs.
         let grant = requests.begin(&begin, WaitPolicy::AnyObstacle, timeout, omitted)?;
 
         let run_ids = if let Some(recorded) = recorded_run_ids {
@@ -326,6 +335,8 @@ impl Roll<'_> {
             grant.run_ids
         };
 
+        // `end` waits until the servers have other run IDs than these. With `restore`, it then switches back to the
+        // former primaries.
         report("synchronizing");
         let end =
             MaintenanceEnd { target: begin.target, restore: true, force: false, run_ids, roll: begin.roll, reason };
@@ -344,7 +355,7 @@ impl Roll<'_> {
         Ok(())
     }
 
-    /// Records the end of `step`. Its nodes count as restarted, unless an abandoned roll has restarted them.
+    /// Records the end of `step`. Its nodes count as restarted, unless that was done by an earlier `--exec` command.
     fn record_done(&mut self, step: &RollStep) -> Result<(), CliError> {
         let finished = self.progress.current.take();
         if finished.is_some_and(|current| !current.is_abandoned) {
@@ -418,6 +429,7 @@ fn explain_absence(error: CliError, step: &RollStep, session: &Session) -> CliEr
     let CliError::Exit(exit, message) = error else { return error };
     let Session { api, settings, .. } = session;
     let nodes = api.call(api.cluster.nodes()).unwrap_or_default();
+    // The advice repeats the flags with which this run has reached the cluster.
     let apply = match &settings.seed_flags {
         Some(flags) => format!("slotkeeper apply{flags}"),
         None => format!("slotkeeper{} apply", settings.global_flags()),

@@ -13,7 +13,8 @@ use crate::nodes::Survey;
 use crate::redis::info::Info;
 use crate::redis::replication::describe_received;
 
-/// A full server is not always above its limit: it has room again for one write whenever it frees a client's buffer.
+/// A server within this distance of `maxmemory` counts as full. Its `used_memory` dips below the limit whenever it
+/// frees a client's buffer, but the next write fills it again.
 const FULL_MARGIN_BYTES: u64 = 64 << 10;
 
 /// Returns the most urgent condition that a server's `INFO` shows.
@@ -26,7 +27,7 @@ pub(in crate::redis) fn diagnose_memory(info: &str) -> Option<Diagnosis> {
     out_of_memory(&Info::parse(info))
 }
 
-/// Replaces the diagnosis in `facts` unless that is more urgent.
+/// Stores `diagnosis` in `facts`, unless they already have a more urgent one.
 pub(super) fn add_diagnosis(facts: &mut NodeFacts, diagnosis: Diagnosis) {
     if facts.diagnosis.as_ref().is_none_or(|known| diagnosis.condition <= known.condition) {
         facts.diagnosis = Some(diagnosis);

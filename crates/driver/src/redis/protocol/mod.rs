@@ -1,9 +1,15 @@
 //! The classic (key-by-key) migration protocol for one slot, as pure functions from observed state to the next step.
 //!
 //! `actions::classic` reads (*probes*) the source and the target, calls [`forward`], or [`back`] in a rollback, and
-//! executes the resulting [`SlotStep`]. A node *claims* a slot by making itself the owner, which is the *hand-over*,
-//! and the former owner then *releases* it. A slot is *open* on a node while it has the flag `MIGRATING` or
-//! `IMPORTING`.
+//! executes the resulting [`SlotStep`]. An undisturbed migration has these steps:
+//!
+//! 1. `Import`: `CLUSTER SETSLOT IMPORTING` on the target.
+//! 2. `Migrate`: `CLUSTER SETSLOT MIGRATING` on the source.
+//! 3. `MoveKeys`: `MIGRATE` until the source has no keys in the slot.
+//! 4. `Own`: `CLUSTER SETSLOT NODE <target>` on the target. It thereby *claims* the slot, which is the *hand-over*.
+//! 5. `Release`: the same command on the source.
+//!
+//! A slot is *open* on a node while it has the flag `MIGRATING` or `IMPORTING`. To *close* it is to clear that flag.
 //!
 //! The controller stores only the slot, the source shard and the target shard, not the current step. After any crash,
 //! the driver probes both nodes and continues from their state.
@@ -84,8 +90,11 @@ impl<N: PartialEq> SlotPair<'_, N> {
         if !is_owned_by(source, self.to) || !is_owned_by(target, self.from) {
             return Mode::ReturnKeys;
         }
-        // Each node names the other shard as the owner. One of them took ownership and then lost that change in a power
-        // failure or a failover. Choose the direction that gives the slot to the node that has the keys.
+        // Each node names the other shard as the owner. One of them has claimed the slot, and then lost that claim in a
+        // power failure or a failover. The node that has the keys must claim it again:
+        //
+        // - If that is the source, it was taking the slot back in this rollback. `Reverse` finishes that.
+        // - Otherwise, `Forward` makes the target the owner first. The next probe then selects `Reverse`.
         let was_returned = source.keys > 0 || matches!(source.flag, Some(Flag::Importing(_)));
         if was_returned && target.keys == 0 { Mode::Reverse } else { Mode::Forward }
     }
@@ -99,9 +108,11 @@ pub enum SlotStep {
     Import,
     /// Send `SETSLOT <slot> MIGRATING <target>` to the source.
     Migrate,
-    /// Move every key with `MIGRATE`, then probe again.
+    /// Move every key with `MIGRATE`, then probe again. In a step from [`back`], the keys go from the target to the
+    /// source.
     MoveKeys,
-    /// Send `SETSLOT <slot> NODE <target>` to the target, which makes it the owner. Requires a recent probe.
+    /// Send `SETSLOT <slot> NODE <target>` to the target, which makes it the owner. Requires a recent probe, because
+    /// the source deletes any keys that it still has in the slot when it hears of the claim.
     Own,
     /// Send `SETSLOT <slot> NODE <target>` to the source, which makes it give up the slot.
     Release,
@@ -123,7 +134,7 @@ pub enum Obstacle<N> {
         /// The unexpected flag.
         flag: Flag<N>,
     },
-    /// A node outside this migration owns the slot.
+    /// A node reports an owner that rules out the step, usually a node outside this migration.
     OwnedElsewhere {
         /// The reporting node.
         node: N,
@@ -205,9 +216,8 @@ pub fn forward<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<SlotStep, Obstac
         if !source_owns {
             return after_hand_over(pair);
         }
-        // Both nodes think that they own the slot. The source may have accepted writes, so move its keys to the target
-        // before it gives up the slot.
-        // A `MIGRATING` flag that names another node is replaced.
+        // Both nodes list themselves as the owner. The source may have accepted writes, so move its keys to the target
+        // before it gives up the slot. `Migrate` also overwrites a `MIGRATING` flag that names another node.
         return Ok(match (&source.flag, source.keys) {
             (Some(Flag::Migrating(to)), 0) if *to == target.me => SlotStep::Release,
             (Some(Flag::Migrating(to)), _) if *to == target.me => SlotStep::MoveKeys,
@@ -286,6 +296,9 @@ fn is_stale_flag<N: PartialEq>(pair: &SlotPair<'_, N>, flag: &Flag<N>) -> bool {
 /// Returns the next step of clearing the `MIGRATING` and `IMPORTING` flags of a slot that is unassigned or owned by a
 /// third node.
 ///
+/// A rollback calls this if [`back`] has reported such an owner for longer than delayed gossip can explain. The slot
+/// cannot return to the source then, so the rollback only removes its own flags.
+///
 /// # Errors
 /// Returns an [`Obstacle`] if the source or target owns the slot, another tool has opened it, or closing it would hide
 /// imported keys.
@@ -361,6 +374,7 @@ fn after_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<SlotStep, Ob
     }
     Ok(match (&source.flag, &target.flag) {
         (Some(Flag::Importing(_)), _) => SlotStep::CloseSource,
+        // The source has learned the new owner through gossip, which does not clear its flag. `SETSLOT NODE` does.
         (Some(Flag::Migrating(_)), _) => SlotStep::Release,
         (None, _) if source.owner.as_ref() != Some(&target.me) => SlotStep::Release,
         (None, Some(_)) => SlotStep::CloseTarget,
