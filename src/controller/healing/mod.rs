@@ -1,8 +1,9 @@
 //! Records the problems of a cluster that last, and proposes plans that end them.
 //!
-//! A *finding* is a fault that the leader sees now, such as an unreachable node. It has a *remedy*, which says what to
-//! do about it. A finding that lasts for a grace period of 30 s becomes a *problem* in the replicated state. If the
-//! leader can ask for the remedy by itself, that request is its *treatment*: a repair, a removal or a rebalance.
+//! A *finding* is a fault that the leader sees now, such as a slot that was left `MIGRATING`. If it lasts for a grace
+//! period of 30 s, it becomes a *problem* in the replicated state. Each finding can carry advice on what to do, its
+//! `Remedy`. The leader can follow three kinds of advice by itself, and `Treatment` lists them, the most urgent first:
+//! repair the cluster, remove unused nodes, and rebalance by memory. Any other advice needs a person.
 //!
 //! The executor runs one [`Healer`] per cluster while this member is the Raft leader. Once per second, it takes these
 //! steps:
@@ -16,11 +17,14 @@
 //! person must approve, and with `automatic` the state machine approves harmless plans (`state::apply::healing`).
 //!
 //! Steps 3 and 4 apply only to Redis Cluster. The failover of a cache or a worker cannot wait for a grace period, so
-//! the `health` module proposes it. See `docs/decisions/0027-healing.md`.
+//! the `health` module proposes it.
 //!
 //! A plan is *open* until it starts, and its *rollout* then executes it. A rollout is *blocked* if it cannot go on by
-//! itself. A *restraint* is a reason for the leader to leave the servers alone: it reaches too few primaries, another
-//! tool has moved slots, or a repair would act on a node in maintenance.
+//! itself. After a rollout, the leader checks on the servers that the request is fulfilled, and may propose a
+//! *follow-up* plan for the rest. Until that check, the plan *awaits its verdict*.
+//!
+//! A `Checkup` has the present findings, and possibly a `Restraint`, which is a reason to leave the servers alone: the
+//! leader reaches too few primaries, another tool has moved slots, or a repair would act on a node in maintenance.
 
 pub(super) mod checkup;
 mod tracker;
@@ -44,7 +48,7 @@ use super::{
 };
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// The wait after the first attempt at a remedy. It doubles with each further one.
+/// The wait before the leader proposes a plan for the same problems again. It doubles with each further attempt.
 const BACKOFF_MIN: Duration = Duration::from_secs(15);
 const BACKOFF_MAX: Duration = Duration::from_secs(30 * 60);
 /// The text of a finding becomes the reason of its plan, and is cut to this length.
@@ -66,7 +70,8 @@ pub struct Healer {
     stuck_since: Option<Instant>,
 }
 
-/// What the leader's choice of a plan depends on. If this changes, an earlier plan or failure says nothing.
+/// What the leader's choice of a plan depends on. If this changes, a plan that still waits for approval is withdrawn,
+/// and the next attempt does not wait for the backoff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Situation {
     mode: HealingMode,
@@ -118,7 +123,9 @@ impl Healer {
     }
 
     async fn run_round(&mut self, cluster: &Cluster) -> Result<(), ControlError> {
-        // The leader surveys the nodes of a Redis cluster in another task. Other clusters have only health probes.
+        // For Redis Cluster (`observes_nodes`), another task polls the nodes and makes the checkup. Without one, this
+        // round is skipped. Other clusters, and one whose nodes all still wait for their `CLUSTER MEET` (`unjoined`),
+        // have only health probes.
         let has_joined_nodes = cluster.nodes.len() > cluster.unjoined.len();
         let is_surveyed = cluster.driver.capabilities().observes_nodes && has_joined_nodes;
         let checkup = if is_surveyed {
@@ -179,7 +186,8 @@ impl Healer {
         Ok(())
     }
 
-    /// Returns the problem with the most urgent treatment that is due. Skips those whose plan a person has declined.
+    /// Returns the problem with the most urgent treatment that is due, which means that its finding has called for that
+    /// treatment during a whole grace period. Skips problems whose plan a person has rejected or stopped.
     fn choose_problem<'a>(&self, cluster: &'a Cluster) -> Option<(Treatment, &'a LastingProblem)> {
         let mut due = Vec::new();
         for problem in cluster.problems.iter().filter(|problem| !problem.is_declined) {
@@ -202,9 +210,10 @@ impl Healer {
         let situation = Situation::of(cluster);
         // A new leader does not know what its predecessor proposed the plan for, and assumes the present situation.
         let has_changed = *self.attempted.get_or_insert_with(|| situation.clone()) != situation;
-        let has_remedy = cluster.problems.iter().any(|problem| Treatment::of(&problem.finding).is_some());
-        // A follow-up plan finishes what an earlier rollout of the same request has left. That can be something that
-        // the leader's polls do not show, such as keys on the wrong node, so it stays even if no problem is recorded.
+        let has_treatable_problem = cluster.problems.iter().any(|problem| Treatment::of(&problem.finding).is_some());
+        // `earlier` has the previous plans of the same request. If one of them has run, this plan is its follow-up. It
+        // can fix something that the leader's polls do not show, such as keys on the wrong node, so it stays even if no
+        // problem is recorded.
         let is_follow_up = own.earlier.iter().any(|id| cluster.plans.get(id).is_some_and(|old| old.rollout.is_some()));
         // `start_delay` is set while the servers fail the plan's checks and the leader keeps trying to start it, and
         // `start_failure` once it has given up. The servers may have changed for good, and a new plan is then quicker
@@ -218,7 +227,7 @@ impl Healer {
             "a repair would now undo a reshard or act on a node in maintenance"
         } else if is_follow_up {
             return Ok(());
-        } else if !has_remedy {
+        } else if !has_treatable_problem {
             "its problem has ended, or needs another remedy"
         } else if has_changed && own.state == PlanState::Proposed {
             "the problems or the setting `healing` have changed"
@@ -228,8 +237,9 @@ impl Healer {
         self.submit(Some(reason), Op::Withdraw { cluster: self.cluster.clone(), plan: own.plan.id.clone() }).await
     }
 
-    /// Aborts a repair that stays blocked, for example because its server has crashed again. No person follows a plan
-    /// that the leader has approved, and the next attempt starts from what the servers say then.
+    /// Aborts a repair that stays blocked, for example because its server has crashed again. This applies only if the
+    /// leader alone has approved it, because nobody is then watching who could unblock it. The next attempt is planned
+    /// from the state of the servers at that time.
     async fn abort_if_stuck(&mut self, own: &PlanRecord) -> Result<(), ControlError> {
         let is_unattended = own.request.is_repair() && own.approvals.iter().all(|approval| approval.by.is_system());
         // After a loss of data or a restore from a backup, a person must decide how the rollout goes on.
@@ -269,8 +279,7 @@ fn create_caller(reason: Option<&str>) -> Caller {
     Caller { reason: reason.map(str::to_owned), ..Caller::system("healing") }
 }
 
-/// Returns the leader's plan whose request has not ended. The leader has one at a time. After its rollout, a request
-/// still awaits its *verdict*: the check whether it is fulfilled.
+/// Returns the leader's plan that is open, is being rolled out, or awaits its verdict. The leader has one at a time.
 fn find_own_plan(cluster: &Cluster) -> Option<&Arc<PlanRecord>> {
     let mut own = cluster.plans.values().filter(|record| record.plan.author.is_system());
     own.find(|record| !record.state.is_final() || record.awaits_verdict())
@@ -283,7 +292,7 @@ fn is_left_to_others(cluster: &Cluster, treatment: Treatment) -> bool {
         return true;
     }
     for record in cluster.plans.values() {
-        // The verdict is the leader's check after a rollout. It repairs what that rollout has left.
+        // The check after this rollout is still to come, and leads to a repair of whatever the rollout has left.
         if record.awaits_verdict() {
             return true;
         }

@@ -1,12 +1,16 @@
 //! Replaces the addresses of existing nodes and shards in a request with their IDs.
 //!
-//! Users can name a node or a shard by an address. The controller calls [`resolve`] once, when the request arrives, so
-//! that an address cannot come to mean another shard while a plan waits for its review. The servers that the request
-//! *lists*, which are those that the cluster should have, keep their addresses, because a reset changes their IDs.
+//! A user can write `--drain-shard 10.0.0.5:6379` for the shard of that server. The controller calls [`resolve`] once,
+//! when the request arrives, so that the address cannot come to mean another shard while the plan waits for its review.
+//!
+//! Most requests have a *patch*, which names the servers to add, the nodes or shards to *drain* (empty and remove), and
+//! new shard settings. The servers that it adds or takes from a cluster file are its *listed* servers. They keep their
+//! addresses, because a `CLUSTER RESET` before they join changes their IDs.
 //!
 //! A user may repeat a request at any time, and the controller recognizes that by comparing the resolved values. A
-//! request must therefore resolve to the same value before, during and after its rollout. For that reason, an address
-//! also names a *departed* node, which a plan has removed, and the resolved lists are sorted.
+//! request must therefore resolve to the same value before, during and after its execution. For example, the command
+//! above must still find its shard when 10.0.0.5 has been removed. The cluster remembers such *departed* nodes for this
+//! purpose. For the same reason, the resolved lists of nodes and shards are sorted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -130,7 +134,8 @@ impl Resolver<'_> {
         self.nodes.find_shard(self.caller, self.cluster, named).await
     }
 
-    /// Resolves a shard that the same request may add. The address of a `listed` server stays an address.
+    /// Resolves the address of a shard to its ID, unless it is that of a `listed` server, whose shard may not exist
+    /// yet. An ID is passed on unchecked for the same reason.
     async fn resolve_unless_listed(&self, named: &ShardRef, listed: &[Address]) -> Result<ShardRef, Rejection> {
         match named {
             ShardRef::Address(address) if !listed.contains(address) => Ok(self.resolve_shard(named).await?.into()),
@@ -138,8 +143,11 @@ impl Resolver<'_> {
         }
     }
 
-    /// Handles a request that adds `server` as a replica of a node which is no longer in the cluster. Returns the shard
-    /// of `server` if it has replaced that node: the same request drains the node, or the node has left that shard.
+    /// Finds the shard for a repeated request such as "add B as a replica of A, and drain A". After the first run, the
+    /// address of A (`replica_of`) names no node, but B (`server`) is in the shard that was meant.
+    ///
+    /// Returns the shard of B if the request drains A, or if A is known to have left that shard. Otherwise returns
+    /// `None`, and the caller reports that A was not found.
     async fn find_shard_of_replacement(
         &self,
         server: &Address,
@@ -188,6 +196,8 @@ impl Resolver<'_> {
         Ok(ids.into_iter().collect())
     }
 
+    /// Returns the node ID for an address to drain, even if no node of the cluster has that address. The user then gets
+    /// a note instead of an error, so that a finished drain can be repeated.
     async fn identify_drained(&mut self, address: &Address) -> Result<NodeId, ControlError> {
         let id = Box::pin(self.nodes.identify_drained(self.caller, self.cluster, address)).await?;
         if !self.cluster.nodes.contains_key(&id) {
@@ -196,6 +206,7 @@ impl Resolver<'_> {
         Ok(id)
     }
 
+    /// Returns the shard that a departed node was in, or `None` if `id` is not remembered as departed.
     fn find_former_shard(&self, id: &NodeId) -> Option<ShardId> {
         let (shard, _) = self.cluster.list_departed().find(|(_, node)| node.id == *id)?;
         Some(shard.clone())
@@ -221,8 +232,10 @@ impl Resolver<'_> {
                 ShardRef::Id(_) => self.resolve_shard(named).await?,
             });
         }
-        // The controller inside an `apply` command may have no record of an earlier run, after which the same address
-        // can be in another shard.
+        // A *local* controller runs inside `apply --seed`, and may have no record of an interrupted earlier run. That
+        // run may have emptied the shard, whose servers Redis then made replicas of another shard. The same address
+        // would now drain that other shard, which `check_drained_shards` refuses. `named` has all nodes that the
+        // request mentions.
         if self.nodes.is_local() && !servers.is_empty() {
             let mut named: BTreeSet<NodeId> = drained.iter().cloned().collect();
             for shard in shards.iter().filter_map(|id| cluster.shards.get(id)) {
@@ -236,7 +249,8 @@ impl Resolver<'_> {
         Ok(shards.into_iter().collect())
     }
 
-    /// Returns the shard that a request means if it names `node` to drain a whole shard.
+    /// Returns the shard that a request means if it names `node` to drain a whole shard. Returns `None` if the node has
+    /// left a shard that is still in service.
     fn find_drained_shard(&self, node: &NodeId) -> Option<ShardId> {
         let cluster = self.cluster;
         if let Some(shard) = cluster.shards.containing(node) {

@@ -4,13 +4,13 @@
 //! Such a change can arrive during a *rollout*, the execution of a plan. There are three cases:
 //!
 //! - A harmless change, such as a new zone, applies and leaves the rollout alone.
-//! - A drain or a removal applies if its node is dead or not part of any rollout. The active rollout then skips the
-//!   actions that have become impossible.
+//! - A *drain* (marking a node to be emptied) or a removal applies if its node is *lost* (declared dead) or not part of
+//!   any rollout. The active rollout then skips the actions that have become impossible.
 //! - Any other change is rejected until the rollouts have ended.
 //!
-//! The file also lets the controller try changes on a copy of the cluster.
+//! Only one rollout is *active*. An *urgent* plan, such as a failover, interrupts it, so several can be unfinished.
 //!
-//! The capability `observes_nodes` is true only for the driver `redis`.
+//! `with_changes` and `with_plan` let the controller try changes on a copy of the cluster.
 //!
 //! A plan's start records the values that it replaces in the *undo log*, from which a rollback restores them.
 //! `apply_changes` writes to the same log, so the log also shows what a list of changes has done.
@@ -22,8 +22,9 @@ use super::{ChangeLog, Context, Outcome, actions, remainder};
 use crate::state::{Change, Cluster, CommandReceipt, PlanRecord};
 
 impl Cluster {
-    /// Returns a copy of the cluster with `changes` applied, for use as planner input. An active rollout is set aside
-    /// in the copy, so its undo log shows the effect of `changes` and nothing else. Its epoch is unchanged.
+    /// Returns a copy of the cluster with `changes` applied, for use as planner input. In the copy, the active rollout
+    /// counts as interrupted where it is now, and has taken its undo log along. The copy's undo log therefore shows the
+    /// effect of `changes` and nothing else. The copy keeps the epoch of the original.
     ///
     /// # Errors
     /// Fails if the changes do not apply.
@@ -33,12 +34,14 @@ impl Cluster {
         Ok(after)
     }
 
-    /// Returns the cluster as the start of a plan would make it, once that plan has its turn.
+    /// Returns a copy of the cluster as it will be right after the plan starts: with the plan's changes to nodes and
+    /// shards, but before any of its actions.
     ///
     /// # Errors
     /// Fails if the changes of the plan no longer apply.
     pub fn with_plan(&self, record: &PlanRecord) -> Result<Self, Rejection> {
-        // An urgent plan finds the cluster as it is now. Any other finds it as the unfinished rollouts will leave it.
+        // An urgent plan starts from the cluster as it is now, which is `basis(false)`. Any other plan waits for the
+        // unfinished rollouts and starts from their result, which is `basis(true)`.
         self.basis(!record.is_urgent).with_changes(&record.derivation.changes)
     }
 
@@ -46,7 +49,8 @@ impl Cluster {
     fn is_harmless(&self, change: &Change) -> bool {
         match change {
             Change::SetNode { host: None, port: None, .. } => true,
-            // Plans refer to nodes by ID, and the Redis driver checks the ID of the server at each address.
+            // A new address is harmless only for Redis Cluster (`observes_nodes`). Plans refer to nodes by ID, and that
+            // driver checks the ID of the server at each address.
             Change::SetNode { .. } => self.driver.capabilities().observes_nodes,
             _ => false,
         }
@@ -76,8 +80,9 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
     }
     let mut outcome = Outcome::default();
     let affects_rollout = !changes.iter().all(|change| cluster.is_harmless(change));
-    // `remainder::adapt` below rejects the command if an action in flight has become impossible. The moves of a cache
-    // have nothing left to do on the servers, so they are finished first to avoid that.
+    // `remainder::adapt` below skips the rollout's impossible actions, but rejects the command if one of them is
+    // already running. With a driver that moves no data, such as that for caches, a running move has already changed
+    // the slot owners, so `finish_early` marks it as done first. For Redis Cluster, it does nothing.
     if affects_rollout {
         let finished = actions::finish_early(cluster, context)?;
         outcome.audit = finished.audit;
@@ -109,12 +114,14 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
     Ok(outcome)
 }
 
-/// Removes `nodes`, and remembers them in [`Cluster::departed`], so that a repetition of the request still knows them.
+/// Removes `nodes`, and remembers them in [`Cluster::departed`]. If the user repeats the request to drain them, it then
+/// has nothing to do, instead of failing on an unknown node.
 pub(super) fn remove_drained(
     cluster: &mut Cluster,
     context: &Context<'_>,
     nodes: &[NodeId],
 ) -> Result<Outcome, Rejection> {
+    // Bounds the replicated state. The newest entries come first, so the oldest are dropped.
     const DEPARTED_MAX: usize = 256;
     let before = cluster.plan_nodes();
     let removals: Vec<_> = nodes.iter().map(|node| Change::RemoveNode { node: node.clone(), if_match: None }).collect();
@@ -154,6 +161,7 @@ pub(super) fn authorize_addresses(
     Ok(())
 }
 
+/// Returns whether a plan that has yet to start would move slots to `shard`.
 fn is_target_of_open_plan(cluster: &Cluster, shard: &ShardId) -> bool {
     let mut actions = cluster.open_plans().flat_map(|open| &open.plan.body.actions);
     actions.any(|action| action.kind.target() == Some(shard))

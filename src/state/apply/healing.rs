@@ -1,22 +1,17 @@
-//! The state machine's part of *healing*, in which the leader repairs a cluster by itself. See decision 0027.
+//! The Raft state machine's part of *healing*, in which the leader fixes a cluster without being asked.
 //!
-//! 1. The leader reports each finding that has lasted for 30 s, such as a dead node. [`report_problems`] records it as
-//!    a *problem*.
-//! 2. The leader proposes a plan as the *remedy*. `propose` calls [`schedule_leader_plan`], so that it starts on
-//!    approval.
-//! 3. `propose` also calls [`approve_if_harmless`], which approves the plan if the policy allows that and the plan does
-//!    only things that are known to be harmless. Any other plan waits for a person.
+//! For example, a replica restarts empty, under a new node ID:
+//!
+//! 1. The leader sees the fault (a *finding*) for 30 s, and [`report_problems`] records it as a *problem*.
+//! 2. The leader proposes a plan that replaces the old node with the new one. The handler of that proposal calls
+//!    [`schedule_leader_plan`], so that the plan starts as soon as it is approved.
+//! 3. The handler also calls [`approve_if_harmless`], which approves the plan if the cluster's policy allows that and
+//!    the plan does only things that are known to be harmless. Any other plan waits for a person.
 //! 4. If a person rejects or stops the plan, [`note_refusal`] marks the problem as *declined*, and the leader does not
-//!    repeat the remedy.
+//!    propose the plan again.
 //!
-//! A *repair* is the remedy that ends all *drift*, which is any difference between the servers and the recorded
-//! topology.
-//!
-//! The capability `observes_nodes` is true only for the driver `redis`.
-//!
-//! A plan's *edits* are the changes that its start makes to nodes and shards. A *follow-up repair* is a plan that the
-//! leader proposes if a finished rollout has left drift. A principal for which `is_system` is true is the leader
-//! itself.
+//! *Drift* is any difference between the servers and the recorded topology, and a *repair* is a plan that ends all of
+//! it at once. A *rollout* is the execution of a plan. A principal for which `is_system` is true is the leader itself.
 
 use slotkeeper_core::domain::{
     ActionKind, Actor, Address, Check, FindingCode, HealingMode, HealthStatus, Instant, NodeId, NodeRepair, NodeState,
@@ -26,7 +21,8 @@ use slotkeeper_core::domain::{
 use super::{Context, Outcome};
 use crate::state::{Approval, AuditEvent, Cluster, Edit, LastingProblem, PROBLEMS_MAX, PlanRecord, ProblemSubject};
 
-/// Updates [`Cluster::problems`]. A repeated report changes nothing.
+/// Adds or updates the problems in `found`, and removes those in `ended`. A repeated report changes nothing. A subject
+/// identifies a problem across reports, even if its finding changes.
 pub(super) fn report_problems(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -41,7 +37,7 @@ pub(super) fn report_problems(
         let has_room = cluster.problems.len() < PROBLEMS_MAX;
         match cluster.problems.iter_mut().find(|problem| problem.subject == *subject) {
             Some(known) if known.finding != *finding => {
-                // A refusal applies to the remedy of one kind of finding. Another kind has another remedy.
+                // Another kind of finding leads to another plan, which nobody has declined yet.
                 known.is_declined &= known.finding.name == finding.name;
                 known.finding = finding.clone();
                 audit.push(AuditEvent::ProblemChanged);
@@ -63,21 +59,22 @@ pub(super) fn report_problems(
     Outcome { audit, ..Outcome::default() }
 }
 
-/// Notes that the submitter has closed or stopped plan `id`. If a person does that to a plan of the leader, the leader
-/// must not come back with the same remedy.
+/// Called when `context.by` rejects or stops plan `id`. If a person does that to a plan of the leader, this marks the
+/// problems as declined, so that the leader does not propose the same plan again.
 pub(super) fn note_refusal(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) {
     let record = &cluster.plans[id];
     if context.by.principal.is_system() || !record.plan.author.is_system() {
         return;
     }
-    // A repair addresses all problems that call for one, so refusing it declines them all. Any other plan of the leader
-    // concerns only the other problems.
+    // One repair fixes all problems that call for a repair, so refusing it declines them all. Refusing any other plan,
+    // such as a removal or a rebalance, declines all problems that do not call for a repair.
     let is_repair = record.request.is_repair();
     for problem in cluster.problems.iter_mut().filter(|problem| problem.calls_for_repair() == is_repair) {
         problem.is_declined = true;
     }
-    // The leader proposes an ejection before the outage is old enough to be a problem, so the node's health record
-    // keeps this refusal.
+    // The leader can propose to declare a dead cache or worker node lost before 30 s have passed. There is no problem
+    // to mark yet, so the node's health record keeps the refusal. `edits` are the changes to node and shard records
+    // that the start of the plan would make.
     for edit in record.edits.iter() {
         if let Edit::SetState { node, to: NodeState::Lost, .. } = edit
             && let Some(health) = cluster.health.get_mut(node)
@@ -98,16 +95,17 @@ pub(super) fn schedule_leader_plan(record: &mut PlanRecord) {
     }
 }
 
-/// Approves a new plan for Redis if no person has to see it. `cluster` does not have the changes of the plan.
+/// Approves a new plan for Redis Cluster if no person has to see it. Returns the audit event of the approval, or `None`
+/// if it leaves the plan as it is. `cluster` is the present state, without the changes of the plan.
 pub(super) fn approve_if_harmless(cluster: &Cluster, record: &mut PlanRecord, now: Instant) -> Option<AuditEvent> {
-    // `failover` approves the leader's plans for the other drivers.
+    // Only Redis Cluster has `observes_nodes`. The module `failover` approves the leader's plans for the other drivers.
     if record.state != PlanState::Proposed || !cluster.driver.capabilities().observes_nodes {
         return None;
     }
     let is_automatic = cluster.policy.healing == HealingMode::Automatic;
     let is_permitted = if record.derivation.is_follow_up_repair {
-        // The plan repairs what an approved rollout has left. If it changes no node or shard, it only restores what the
-        // reviewers have approved, and needs no second review under any policy.
+        // The leader has found drift right after an approved rollout, and this plan repairs it. If it edits no node or
+        // shard record, it only restores what the reviewers have approved, and needs no second review under any policy.
         is_automatic || record.edits.is_empty()
     } else {
         is_automatic && record.plan.author.is_system()
@@ -138,6 +136,7 @@ fn needs_person(cluster: &Cluster, record: &PlanRecord) -> bool {
         return true;
     }
     for action in &plan.body.actions {
+        // A node is reserved while an operator has requested or been granted its maintenance.
         let acts_in_maintenance = action.kind.nodes().into_iter().any(|node| cluster.is_reserved(node));
         if acts_in_maintenance || !is_harmless_action(cluster, record, &action.kind) {
             return true;
@@ -146,7 +145,8 @@ fn needs_person(cluster: &Cluster, record: &PlanRecord) -> bool {
     false
 }
 
-/// Returns whether `edit` only replaces a dead node with the server that now runs at its address.
+/// Returns whether `edit`, a change that the plan's start makes to a node or shard record, only replaces a dead node
+/// with the server that now runs at its address.
 fn is_harmless_edit(cluster: &Cluster, record: &PlanRecord, edit: &Edit) -> bool {
     match edit {
         // The new node takes the address of a member, and someone has approved that address earlier.
@@ -176,8 +176,8 @@ fn is_harmless_action(cluster: &Cluster, record: &PlanRecord, action: &ActionKin
 /// Returns whether the plan has found another server at the address of `node`. That shows that the node is gone, which
 /// its silence alone never does.
 fn is_replaced(record: &PlanRecord, node: &NodeId) -> bool {
-    // Two nodes cannot share an address, so the plan lists the old node under a placeholder, for which `is_former` is
-    // true.
+    // Two nodes cannot share an address, so the plan lists the old node under the made-up host `former.HOST.invalid`,
+    // for which `is_former` is true.
     let mut members = record.plan.nodes.values().flatten();
     members.any(|member| member.id == *node && member.address.is_former())
 }
@@ -189,7 +189,7 @@ fn was_replaced_earlier(cluster: &Cluster, node: &NodeId) -> bool {
 
 /// Returns whether repairing `slot` could undo the work of another tool, such as a migration with `redis-cli`.
 fn may_undo_other_tool(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> bool {
-    // A rollout of this controller has opened the slot.
+    // One of our own rollouts has set the slot to `MIGRATING` or `IMPORTING`.
     if cluster.moving.iter().any(|moving| moving.range.contains(slot)) {
         return false;
     }
@@ -197,6 +197,8 @@ fn may_undo_other_tool(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> bo
     if record.derivation.is_follow_up_repair {
         return true;
     }
+    // `expectation` is what the leader verifies after the rollout, and includes the earlier drift. Without it, the
+    // cause is unknown too.
     let Some(expectation) = &record.derivation.expectation else { return true };
     // `known_drift` is what the servers showed when the plan was made. A slot that is open or has the wrong owner may
     // be one that another tool is moving.

@@ -1,11 +1,14 @@
 //! Checks that the shards' slot count limits can all be met, before any plan is made.
 //!
-//! Each shard has a minimum `lb`, from its `min_slots` and its pinned slots, and a maximum `ub`, from its `max_slots`.
-//! The minimums must fit into the 16,384 slots, and the maximums must cover them.
+//! Each shard has a lower bound `lb` and an upper bound `ub` on its slot count. `lb` is the larger of its `min_slots`
+//! and its number of *pinned* slots, which an operator has tied to the shard. `ub` comes from its `max_slots`. The
+//! lower bounds must fit into the 16,384 slots, and the upper bounds must cover them. The slices `shards`, `bounds` and
+//! `pins` (the numbers of pinned slots) have the same order.
 //!
-//! If they do not, the error suggests an *adjustment*: a minimal set of changes to shard settings. Fixing one conflict
-//! can reveal the next, so [`complete_adjustments`] keeps applying fixes until no conflict is left, and then drops or
-//! shrinks those that are not needed.
+//! If the limits conflict, the error suggests an *adjustment*: a minimal set of changes to shard settings. For example,
+//! a shard with `min_slots` 9000 and `max_slots` 8000 can raise the one or lower the other. But if another shard has
+//! `min_slots` 9000 too, the minimums still exceed 16,384 afterwards. [`complete_adjustments`] therefore keeps applying
+//! fixes until no conflict is left, and then drops or shrinks those that are not needed.
 
 use slotkeeper_core::domain::{SLOT_COUNT, Shard, ShardState, Weight};
 
@@ -49,8 +52,9 @@ impl Adjustment {
         heaviest.map_or_else(Self::default, |i| Self::one(&shards[i].id, Setting::MaxSlots, ub(i) + missing))
     }
 
-    /// Suggests giving one active shard a weight of 1, and raising its `max_slots` if it could not otherwise take
-    /// `unplaced` more slots.
+    /// For a cluster in which every shard has weight 0 or is draining, so that `unplaced` slots have nowhere to go.
+    /// Suggests a weight of 1 for the active shard with the highest `max_slots`, and a higher `max_slots` if it could
+    /// not take them all. `owned` returns the number of slots that a shard must keep anyway.
     pub(crate) fn raise_weight(shards: &[Shard], owned: impl Fn(usize) -> u32, unplaced: u32) -> Self {
         let active = (0..shards.len()).filter(|&i| shards[i].state == ShardState::Active);
         let largest = active.max_by_key(|&i| (shards[i].max_slots.unwrap_or(u16::MAX), std::cmp::Reverse(i)));
@@ -64,8 +68,9 @@ impl Adjustment {
     }
 }
 
-/// If `error` reports conflicting settings on one shard, extends each suggested fix until the settings of all shards
-/// can be met. Keeps only the fixes with the fewest changes.
+/// If `error` reports conflicting settings on one shard, it offers alternative fixes. This extends each of them until
+/// the settings of all shards can be met, and keeps only those with the fewest changes. Any other error is returned as
+/// it is.
 pub(crate) fn complete_adjustments(mut error: PlanError, shards: &[Shard], pins: &[u32]) -> PlanError {
     if let PlanError::MinAboveMax { adjustments, .. } | PlanError::PinsAboveMax { adjustments, .. } = &mut error {
         let mut candidates: Vec<Adjustment> =
@@ -80,7 +85,8 @@ pub(crate) fn complete_adjustments(mut error: PlanError, shards: &[Shard], pins:
 
 /// Adds the fix for each further conflict to `adjustment`. Returns `None` if a conflict has no fix.
 fn complete(mut adjustment: Adjustment, shards: &[Shard], pins: &[u32]) -> Option<Adjustment> {
-    // Each iteration resolves one conflict. The limit allows for two conflicts per shard and a few cluster-wide ones.
+    // Each iteration resolves one conflict. A shard can have two: its pins and its `min_slots` can each exceed its
+    // `max_slots`. The 8 is a margin for conflicts of the totals. The limit only ensures that the loop ends.
     for _ in 0..2 * shards.len() + 8 {
         let Err(next) = check_changes(&adjustment.0, shards, pins) else {
             return Some(minimize(adjustment, shards, pins));

@@ -10,15 +10,20 @@
 //!
 //! The time is quadratic in the number of servers.
 //!
-//! An exchange is rated by its [`Cost`], which counts first the shards on one host, then those in one zone, then the
-//! servers that are new in their shards, and last the promotions.
+//! Step 3 swaps two servers at a time. For example, shard 1 has both of its servers on host A, and shard 2 has both on
+//! host B. A swap of their replicas spreads both shards. Only a swap that lowers the [`Cost`] is made. The cost counts
+//! first the shards on one host, then those in one zone, then the servers that join another shard, and last the
+//! promotions.
+//!
+//! A server is an index into `model.input.servers`, and `domains.of[server]` is the index of its host or zone.
+//! `PlacedShard::existing` is the index of today's shard that a planned one continues, or `None` for a new shard.
 
 use std::cmp::Reverse;
 
 use super::PlacedShard;
 use super::model::{Cost, Model};
 
-/// The place of a server in a layout.
+/// The place of a server in a layout: `layout[shard].servers[index]`.
 #[derive(Clone, Copy)]
 pub(super) struct Position {
     pub shard: usize,
@@ -36,7 +41,7 @@ pub(super) fn choose(model: &Model<'_>) -> Vec<PlacedShard> {
         for shard in 0..layout.len() {
             if domains.is_single(&layout[shard].servers) {
                 let domain = domains.of[layout[shard].servers[0]];
-                acquire(model, &mut layout, shard, |server| domains.of[server] != domain);
+                swap_in(model, &mut layout, shard, |server| domains.of[server] != domain);
             }
         }
     }
@@ -44,7 +49,7 @@ pub(super) fn choose(model: &Model<'_>) -> Vec<PlacedShard> {
     // leave the cluster before it could start a shard.
     for shard in 0..layout.len() {
         if layout[shard].existing.is_none() && !layout[shard].servers.iter().any(|&server| model.is_new(server)) {
-            acquire(model, &mut layout, shard, |server| model.is_new(server));
+            swap_in(model, &mut layout, shard, |server| model.is_new(server));
         }
     }
     layout
@@ -56,7 +61,9 @@ fn fill_shards(model: &Model<'_>) -> Vec<PlacedShard> {
     let ranked = model.rank_shards();
     let (kept, drained) = ranked.split_at(model.shard_count.min(ranked.len()));
     let mut layout = model.start_layout(kept);
-    // Surplus replicas come first, so that they fill the existing shards and new servers start the new ones.
+    // `free` has the servers without a shard, in the order of preference: replicas that do not fit into their own
+    // shard, new servers, and the members of drained shards. The existing shards are filled first, which leaves the new
+    // servers for the new shards.
     let mut free = Vec::new();
     for shard in &mut layout {
         let Some(existing) = shard.existing else { continue };
@@ -74,9 +81,12 @@ fn fill_shards(model: &Model<'_>) -> Vec<PlacedShard> {
     layout
 }
 
-/// Moves the servers that best spread `shard` out of `free`. Takes from the fullest zone and host, so that the last
-/// shards are spread too. Among equals, takes the first: shards then consist of consecutive servers, and shortening the
-/// list removes entire shards.
+/// Moves servers from `free` into `shard` until it is full or `free` is empty. Prefers, in this order:
+///
+/// 1. A host, and then a zone, in which the shard has the fewest servers.
+/// 2. The zone, and then the host, with the most free servers, so that the last shard is not left with only one.
+/// 3. The first in `free`. Shards then consist of consecutive servers, so a user who shortens the list of servers
+///    removes entire shards.
 fn fill(model: &Model<'_>, shard: &mut PlacedShard, free: &mut Vec<usize>) {
     let Model { hosts, zones, .. } = model;
     while shard.servers.len() < model.input.shard_size {
@@ -94,8 +104,8 @@ fn fill(model: &Model<'_>, shard: &mut PlacedShard, free: &mut Vec<usize>) {
     }
 }
 
-/// Brings a wanted server into `shard` by the best exchange, if that lowers the cost.
-fn acquire(model: &Model<'_>, layout: &mut [PlacedShard], shard: usize, is_wanted: impl Fn(usize) -> bool) {
+/// Swaps a server of `shard` for one that `is_wanted` accepts. Makes the best such swap, if it lowers the cost.
+fn swap_in(model: &Model<'_>, layout: &mut [PlacedShard], shard: usize, is_wanted: impl Fn(usize) -> bool) {
     let offered = list_offers(model, layout, shard);
     let mut wanted = Vec::new();
     for (other, placed) in layout.iter().enumerate() {
@@ -112,7 +122,8 @@ fn acquire(model: &Model<'_>, layout: &mut [PlacedShard], shard: usize, is_wante
     }
 }
 
-/// Returns the servers that `shard` can give away: at most one of its own, one from another shard and one new server.
+/// Returns the servers that `shard` can give away in a swap. Of those that are in this shard today, those that are in
+/// another one today, and the new ones, it returns at most one each.
 pub(super) fn list_offers(model: &Model<'_>, layout: &[PlacedShard], shard: usize) -> Vec<Position> {
     let placed = &layout[shard];
     let mut origins = Vec::new();
@@ -135,7 +146,8 @@ pub(super) fn can_leave(model: &Model<'_>, shard: &PlacedShard, server: usize) -
         // The server is only planned for this shard, so the shard loses nothing.
         return true;
     }
-    // `may_rearrange` says whether a member may change its shard only to make the cluster safer.
+    // Taking a working replica out of its shard only to spread the servers needs `may_rearrange`. The controller sets
+    // it if the user has listed the whole cluster, and no listed server is declared dead or in maintenance.
     model.input.may_rearrange && !model.input.servers[server].is_primary && model.count_members(shard) > 1
 }
 

@@ -13,8 +13,18 @@
 //! 3. `check_certificate` checks the plan's proof that no plan reaches those bands with fewer moves.
 //!
 //! The plan's *certificate* is that proof. It has the bands, and the total number of slots above them (the *surplus*)
-//! and below them (the *deficit*). In `Expected`, `assigns` says that the plan must give every unassigned slot an
-//! owner. `fixed_slots` says that it matters which slots move, so that the fewest moves do not follow from the counts.
+//! and below them (the *deficit*). For example, an empty fourth shard joins three full ones, and the goal is exact
+//! balance. Every band is then `4096..=4096`, the surplus and the deficit are both 4096, and the plan must move exactly
+//! 4096 slots.
+//!
+//! `Expected` is the result of step 2. Besides the bands, it has two flags:
+//!
+//! - `assigns`: the plan must give every unassigned slot an owner.
+//! - `fixed_slots`: the plan must move particular slots, as a revert or a balance by load does. The fewest moves then
+//!   do not follow from the slot counts.
+//!
+//! `Expected::counts` takes the plan's own final counts as the bands. It is for plans whose result is verified in
+//! another way.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -40,9 +50,10 @@ mod waves;
 
 /// Verifies a plan against the input, goal and limits that it was created for.
 ///
-/// Each slot must move at most once and from its owner, pinned slots must stay, and every shard must end with a slot
-/// count that the goal accepts. The lower bound, certificate, summary and waves must match their recomputed values.
-/// Actions that move no slots must not share a wave with actions that do.
+/// Each slot must move at most once and from its owner, slots that an operator has pinned to a shard must stay, and
+/// every shard must end with a slot count that the goal accepts. The lower bound, certificate, summary and waves (the
+/// groups of actions that run concurrently) must match their recomputed values. Actions that move no slots must not
+/// share a wave with actions that do.
 ///
 /// # Errors
 /// Returns one message per violation.
@@ -70,7 +81,8 @@ pub fn check(input: &Input<'_>, goal: Goal, limits: &Limits, body: &PlanBody) ->
     violations.into_result()
 }
 
-/// Verifies a plan from [`plan_scoped`](super::plan_scoped). No plan for its scope may take fewer moves, or be
+/// Verifies a plan from [`plan_scoped`](super::plan_scoped), which serves a request without a goal, such as "add this
+/// server". `scope` names the shards that must grow or shrink. No other plan that does so may take fewer moves, or be
 /// more even with as many. The goal-independent rules of [`check`] also apply.
 ///
 /// # Errors
@@ -79,7 +91,8 @@ pub fn check_scoped(input: &Input<'_>, scope: &Resizes, limits: &Limits, body: &
     let mut violations = Violations::default();
     if let Some((replay, shares)) = check_common(input, limits, body, &mut violations) {
         scope::check(input, scope, &replay, &shares, &mut violations);
-        // The certificate is either for the counts that were just verified, or for exact balance.
+        // The planner returns its plan for exact balance if the scope needs every move of it. Otherwise it chooses one
+        // count per shard, so that each band is a single number. `scope::check` has just verified those counts.
         let expected = if body.certificate.bands.iter().all(|band| band.lo == band.hi) {
             Expected { assigns: true, ..Expected::counts(&replay) }
         } else {
@@ -260,6 +273,7 @@ fn check_shards(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &Pla
         if (change.state, &change.bounds) != (shard.state, &shard.into()) {
             violations.add(format_args!("{id}: state or bounds do not match the cluster"));
         }
+        // The quota is the share in the form that a plan stores: a fraction in lowest terms.
         violations.compare(format_args!("{id}: quota"), change.quota, shares[i].quota());
     }
 }
@@ -277,8 +291,8 @@ fn check_summary(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &Pl
     ] {
         let worst: Vec<i64> = share::farthest(shares, counts);
         // Accept any value in `worst`, because one shard can be as far above its ideal count as another is below.
-        let true_without_shards = worst.is_empty() && claimed == 0;
-        if !worst.contains(&claimed) && !true_without_shards {
+        let is_zero_without_shards = worst.is_empty() && claimed == 0;
+        if !worst.contains(&claimed) && !is_zero_without_shards {
             violations.add(format_args!("{field}: the plan has {claimed}, expected one of {worst:?}"));
         }
     }

@@ -36,7 +36,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// Returns whether this stands for the unknown address of a node.
+    /// Returns whether this is either kind of placeholder, and thus no address that can be connected to.
     #[must_use]
     pub fn is_placeholder(&self) -> bool {
         self.host.as_str().ends_with(PLACEHOLDER_SUFFIX)

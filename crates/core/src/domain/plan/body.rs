@@ -8,9 +8,16 @@
 //! the results of its checks, and its limits. People review and approve that. Nothing changes in the cluster until the
 //! plan starts.
 //!
-//! *Drift* is a difference between the servers and the recorded topology, which *repair* actions end. A shard is *lost*
-//! once its primary is declared dead. The *desired state* is what operators have set for the shards, such as their
-//! weights. The *driver* executes the actions, for example on Redis servers or on caches.
+//! Other terms in this file:
+//!
+//! - A *rollout* is the execution of a plan, and the *driver* sends its commands to Redis Cluster, to standalone cache
+//!   servers or to another kind of node.
+//! - The *topology* is the controller's record of the nodes and the slot owners. *Drift* is a difference between it and
+//!   the servers, such as a slot that was left `MIGRATING`. *Repair* actions end drift.
+//! - A shard is *lost* once its primary is declared dead.
+//! - The *desired state* is what operators have set for the shards, such as their weights.
+//! - A *check* is one result of examining the plan. If it finds a risk, such as too little memory on a target, the
+//!   approver must name that check to *acknowledge* it.
 
 use std::collections::BTreeMap;
 
@@ -143,7 +150,7 @@ pub enum NodeRepair {
 }
 
 impl NodeRepair {
-    /// Returns whether the repair takes stray keys off its node.
+    /// Returns whether the repair takes stray keys off its node. A key is stray if the node does not own its slot.
     #[must_use]
     pub const fn clears_keys(self) -> bool {
         matches!(self, Self::CollectKeys | Self::DiscardKeys)
@@ -453,9 +460,9 @@ pub struct Plan {
     pub approvals_required: u8,
     /// Whether the author's approval counts.
     pub author_may_approve: bool,
-    /// Whether the approval of a token counts.
+    /// Whether an approval that is made with an API token counts.
     pub tokens_may_approve: bool,
-    /// The principal that proposed the plan.
+    /// The user, API token or controller that proposed the plan.
     pub author: Principal,
     /// Creation time.
     pub created_at: Instant,
@@ -477,7 +484,8 @@ impl Plan {
         self.checks.iter().any(|check| check.name == name)
     }
 
-    /// Whether the plan implements the desired state, which a repair, a removal or a switchover does not.
+    /// Whether the plan is meant to bring the shards to their desired state. That is false for a plan that only repairs
+    /// drift, only removes nodes, or only swaps running primaries with their replicas (a *switchover*).
     #[must_use]
     pub fn implements_desired_state(&self) -> bool {
         !self.body.is_repair() && !self.body.is_removal() && !self.intent.switchover
@@ -487,6 +495,7 @@ impl Plan {
     /// and the plan moves just the slots that those need.
     #[must_use]
     pub fn requested_goal(&self) -> Option<super::Goal> {
+        // `goal` always has a value. `scope` lists the shards to resize, and is set only if the user gave no goal.
         self.intent.scope.is_none().then_some(self.intent.goal)
     }
 
@@ -513,7 +522,8 @@ impl Plan {
     #[must_use]
     pub fn migrates_keys(&self) -> bool {
         let abandons_keys = |action: &Action| matches!(action.kind, ActionKind::AssignSlots { from: Some(_), .. });
-        // A cache moves no data with its actions, but this check passes if the controller moves the values afterwards.
+        // Redis Cluster moves the keys as part of each action (`moves_data`). Standalone caches do not, but the
+        // controller can move their values afterwards. The check `CacheValues` is `Ok` if it will.
         let keeps_values = |check: &Check| check.name == FindingCode::CacheValues && check.level == CheckLevel::Ok;
         let can_migrate = self.driver.capabilities().moves_data || self.checks.iter().any(keeps_values);
         can_migrate && !self.body.actions.iter().any(abandons_keys)
@@ -551,6 +561,7 @@ impl PlanBody {
     /// Whether the plan reaches its goal with a move count that is proven to be the minimum.
     #[must_use]
     pub fn is_minimal(&self) -> bool {
+        // A plan that balances load, such as memory, can fall short of its goal, and then sets `unreached`.
         self.summary.slots == self.summary.lower_bound
             && self.figures.load.as_ref().is_none_or(|load| load.unreached.is_none())
     }
@@ -561,7 +572,8 @@ impl PlanBody {
         self.has_repairs() && self.actions.iter().all(|action| action.kind.is_repair())
     }
 
-    /// Whether any action repairs drift. A plan that gives up a primary also repairs what its failure has left.
+    /// Whether any action repairs drift. Unlike `is_repair`, this allows other actions too. For example, a plan that
+    /// replaces a dead primary also closes the slots that its crash has left open.
     #[must_use]
     pub fn has_repairs(&self) -> bool {
         self.actions.iter().any(|action| action.kind.is_repair())
@@ -632,6 +644,7 @@ impl PlanBody {
     /// Redis cluster, where every action waits for a round of gossip, so small actions would only add delay.
     #[must_use]
     pub fn allows_large_actions(&self, driver: DriverKind) -> bool {
+        // Only the Redis Cluster driver has `observes_nodes`. Only a new cluster has no owner for any slot.
         let unowned = self.actions.iter().filter(|action| action.kind.source().is_none());
         let assigns_all_slots = unowned.map(|action| action.kind.slots()).sum::<usize>() == SLOT_COUNT;
         self.is_unpaced(driver) || (driver.capabilities().observes_nodes && assigns_all_slots)

@@ -1,12 +1,13 @@
 //! Decides whether a slot repair may finish an interrupted move before it returns the slot to its recorded owner.
 //!
-//! A *half-moved* slot has keys on its owner and on a *receiver*. The owner accepts the moved keys back only once it
-//! has stopped redirecting clients, and they are unreadable until they arrive. The repair therefore first moves the
-//! rest of the slot to the receiver, and the slot then returns by an ordinary migration. This *detour* keeps every key
-//! readable.
+//! Suppose that a move of slot 7 from A (the *owner*) to B (the *receiver*) stopped halfway. Both have keys of this
+//! *half-moved* slot, and A answers `ASK` for those on B. The repair must get all keys back to A. But A accepts them
+//! only once it has left the `MIGRATING` state, and from then on, clients read nil for each key that has not arrived
+//! yet. The repair therefore first moves the rest of the slot to B, and then the whole slot back to A by an ordinary
+//! migration. This *detour* keeps every key readable.
 //!
 //! The repair simply tries the detour. This file checks only for harm that the servers would not refuse: a receiver
-//! that runs out of memory or evicts keys, and a key so large that it blocks them.
+//! that runs out of memory or evicts keys, and a key so large that its `MIGRATE` blocks both servers.
 
 use std::sync::OnceLock;
 
@@ -22,13 +23,15 @@ use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::throttle::BatchLimits;
 use crate::{Job, Reason};
 
-/// Detours may fill this share of the receiver's free memory. The rest covers the error of the sample, and clients.
+/// Detours may fill half of the receiver's free memory. The rest is a margin for writes of clients, and for the error
+/// in a slot's size, which is estimated from a sample of its keys.
 const FREE_MEMORY_DIVISOR: u64 = 2;
 
 /// Checks that the rest of `slot` may move from `owner` to `receiver`.
 ///
 /// # Errors
-/// Fails if it may not, or if a fact cannot be read.
+/// Returns `NodeError::Permanent` if it may not, and passes on the error if a server cannot be read. The caller can
+/// then offer the operator to return the keys directly, although that hides them for a moment.
 pub(super) async fn check(
     pool: &ConnectionPool,
     job: &Job,
@@ -41,6 +44,8 @@ pub(super) async fn check(
         return Err(NodeError::Permanent(format!("the rollout ended while slot {slot} was half-moved").into()));
     }
     let (staying, moved) = futures::try_join!(list(pool, job, owner, slot), list(pool, job, receiver, slot))?;
+    // There is no limit if the operator has acknowledged `big-key`. The `false` says that this is no rollback, which
+    // would have no limit either. The keys on the receiver count too, because they must move back afterwards.
     if let Some(limit) = key_size_limit(pool, job, false)
         && let Some(reason) = find_big_key(&staying, limit).or_else(|| find_big_key(&moved, limit))
     {
@@ -51,14 +56,16 @@ pub(super) async fn check(
         return Ok(());
     }
     let slots = [slot].into_iter().collect();
-    // A receiver that evicts keys at its `maxmemory` gets the same check as before an atomic migration. For any other,
-    // compare a pessimistic estimate of the slot's size with the free memory. An unknown size does not fit.
+    // A receiver with an eviction policy would silently delete other keys at its `maxmemory`. `TransferSizer` checks
+    // for that, and returns a reason if the slot does not fit.
     if receiver.may_evict() {
         let shortage =
             TransferSizer::default().check(pool, job, (&owner.node, receiver), &slots, &OnceLock::new()).await?;
         return shortage
             .map_or(Ok(()), |reason| Err(NodeError::Permanent(reason.context(format_args!("slot {slot}")))));
     }
+    // For any other receiver, compare a pessimistic estimate of the remaining keys with the free memory. An unknown
+    // size does not fit.
     let needed_bytes = sample(pool, &owner.node, &slots, Effort::Thorough).await?.worst_bytes_in(&slots);
     if needed_bytes.unwrap_or(u64::MAX) > read_room_bytes(pool, job, receiver).await? {
         let message = format!("{} has no room for the rest of the half-moved slot {slot}", receiver.node);
@@ -67,13 +74,16 @@ pub(super) async fn check(
     Ok(())
 }
 
+/// Lists the first keys of `slot` on `server`, with their sizes. The `true` below sends `ASKING`, without which the
+/// receiver would redirect the queries.
 async fn list(pool: &ConnectionPool, job: &Job, server: &NodeProbe, slot: Slot) -> Result<Listing, NodeError> {
     let conn = pool.shared(&job.cluster, &server.node).await?;
     let mut listings = list_keys(&conn, &[slot], BatchLimits::of(pool, job), true).await?;
     Ok(listings.remove(&slot).unwrap_or_default())
 }
 
-/// Returns the memory that one detour may use. All half-moved slots of `receiver` may take one at the same time.
+/// Returns the bytes that one detour may use on `receiver`. Each of its open (`IMPORTING` or `MIGRATING`) slots that
+/// has keys may be on a detour at the same time, so they all get an equal part.
 async fn read_room_bytes(pool: &ConnectionPool, job: &Job, receiver: &NodeProbe) -> Result<u64, NodeError> {
     let conn = pool.shared(&job.cluster, &receiver.node).await?;
     let reply = conn.call(&command(&["INFO", "memory"])).await?;

@@ -1,19 +1,23 @@
-//! Moves the keys of `MIGRATING` or `IMPORTING` slots with `MIGRATE`, and resolves conflicts if a key exists on both
-//! nodes. The caller opens the slots before, and hands them over afterwards.
+//! Moves the keys of slots with `MIGRATE`, and resolves conflicts if a key exists on both nodes. The caller sets the
+//! slots to `MIGRATING` and `IMPORTING` before, and sends `CLUSTER SETSLOT NODE` afterwards.
 //!
 //! [`KeyMigrator::run`] works in rounds: it lists some keys of each slot and sends them, until no slot has keys left. A
-//! *batch* is the keys of one `MIGRATE`, and a *group* is the batches of one pipeline. Each group waits for:
+//! *batch* is the keys of one `MIGRATE`, and a *group* is the batches of one pipeline. Each group must get past:
 //!
 //! - The plan's limit of bytes per second.
-//! - *Headroom*: free memory on the target, so that it evicts no keys.
-//! - Room in the target's *window*, which limits the keys that its replicas have not confirmed. A failover of the
-//!   target would lose those. A batch's *share* is the room that it takes.
+//! - A check of the target's free memory (`headroom`), so that the target evicts no keys.
+//! - The target's *window*, a limit on the keys that it has received and its replicas have not. `MIGRATE` has deleted
+//!   those on the source, so a failover of the target would lose them. A key is *confirmed* once the replicas have it,
+//!   which frees its room in the window. `window_share` is the room that a batch takes, counted in keys.
 //! - The leader's *lease*. `lease.held()` returns only while no other leader can have been elected, so it comes last.
 //!
-//! `MIGRATE` runs inside the *guard*, a Lua script. If the outcome is unknown, the guard keeps clients away from the
-//! copies that the target may have (see `in_doubt`).
+//! If `MIGRATE` fails with `IOERR`, both nodes may have the key. A client could then delete it on the source, and the
+//! next one would follow `ASK` to the stale copy on the target. `MIGRATE` therefore runs inside a Lua script, the
+//! *guard*. On such an error, the guard at once sets the slot to `MIGRATING` to a third primary, which sends clients
+//! back to the source. The slot is then *in doubt* until the module `in_doubt` has deleted the stale copies.
 //!
-//! The handling of error replies follows `migrateCommand` in Redis 7.0.
+//! A *probe* is a reading of one node's state. A *failpoint* is a place at which tests can pause the driver. The
+//! handling of error replies follows `migrateCommand` in Redis 7.0.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -82,6 +86,7 @@ impl SlotOutcome {
 /// Migrates keys from one node to another.
 pub(crate) struct KeyMigrator<'a> {
     pub(crate) pool: &'a Arc<ConnectionPool>,
+    /// The state that concurrent actions share, such as locks and the slots that are in doubt.
     pub(crate) migrations: &'a MigrationState,
     pub(crate) window: &'a Window,
     /// Remembers the unconfirmed keys, so that they can be looked up after a failover of the target.
@@ -90,9 +95,12 @@ pub(crate) struct KeyMigrator<'a> {
     pub(crate) source: &'a NodeProbe,
     pub(crate) target: &'a NodeProbe,
     pub(crate) limiter: &'a ByteRateLimiter,
-    /// Used to decide whether the source's copy of a duplicate key is newer. For each slot, holds the source's
-    /// `NodeProbe::history` from a probe in which the target had no keys in the slot, or `None` if the source has since
-    /// left the `MIGRATING` state. The history is a token that changes when the server restarts or is promoted.
+    /// Helps to decide whether the source's copy of a duplicate key is the newer one. For each slot:
+    ///
+    /// - `Some(history)`: the source's `NodeProbe::history` at a time when the target had no keys in the slot. That
+    ///   token changes when the server restarts or is promoted, which can bring back keys that had already moved.
+    /// - `None`: the source has left the `MIGRATING` state while the target had keys, so its copies cannot be trusted.
+    /// - No entry: nothing is known, for example because another leader began the migration.
     pub(crate) trusted: &'a BTreeMap<Slot, Option<String>>,
     /// Whether the keys are moving back to the owner of the slots. If so, `source` is a node that only imports the
     /// slots.
@@ -166,6 +174,7 @@ impl KeyMigrator<'_> {
                 listings
                     .extend(list_keys(conn, &unlisted, BatchLimits::of(self.pool, self.job), self.returns_keys).await?);
             }
+            // This repair collects the keys that a node has in slots that it does not own.
             if matches!(self.job.action.kind, ActionKind::RepairNode { .. }) {
                 self.drop_redundant(conn, listings).await?;
             }
@@ -220,28 +229,30 @@ impl KeyMigrator<'_> {
         sizer: &mut BatchSizer,
         answered: &Notify,
     ) -> Result<(), NodeError> {
-        // Only a large key gets a timeout that is long enough for the node timeout to matter.
+        // A `MIGRATE` may take at most half of `cluster-node-timeout`. The setting is read from the server only for a
+        // key above `BYTES_MAX` (1 MiB), because any other batch gets just `MIGRATE_TIMEOUT_MS`.
         let largest = batches.iter().flat_map(|batch| &batch.keys).map(|key| key.bytes).max();
         let node_timeout_ms = match largest {
             Some(bytes) if bytes > BYTES_MAX => node_timeout_ms(conn).await?.unwrap_or(NODE_TIMEOUT_MS),
             _ => NODE_TIMEOUT_MS,
         };
         let limits = BatchLimits::of(self.pool, self.job);
-        // One half of the window moves while the other is confirmed.
-        let share_max = if self.replicas().is_empty() { u64::MAX } else { limits.pace.window_keys() / 2 };
+        // A group takes at most half of the window, so that it can be sent while the previous one is being confirmed.
+        let window_keys_max = if self.replicas().is_empty() { u64::MAX } else { limits.pace.window_keys() / 2 };
         while !batches.is_empty() {
             let bytes_max = self.migrations.headroom(&self.target.id).batch_bytes_max(self.job, self.target);
-            let group = next_group(&mut batches, outcomes, sizer, limits, share_max, bytes_max);
+            let group = next_group(&mut batches, outcomes, sizer, limits, window_keys_max, bytes_max);
             if group.is_empty() {
                 break;
             }
             let replies = self.send_group(conn, target, &group, node_timeout_ms, sizer).await?;
             answered.notify_one();
-            // `unresponsive` is the reason if the target did not answer. `rejected` has the slots that the guard
-            // redirected because the target refused the login. `unguarded` has those with an unknown outcome that no
-            // guard covered.
+            // Set if the target did not answer. The remaining batches are then not sent.
             let mut unresponsive = None;
+            // The slots that the guard has pointed to a third primary because the target refused `AUTH` or `SELECT`.
+            // `resume` below deletes any stale copies and points them to the target again.
             let mut rejected = BTreeSet::new();
+            // The slots that had an `IOERR` without the guard. Clients may see stale copies, so the operator is warned.
             let mut unguarded = SlotSet::new();
             for (mut batch, reply) in group.into_iter().zip(replies) {
                 let error_reply = match reply {
@@ -313,6 +324,8 @@ impl KeyMigrator<'_> {
         self.limiter.take(bytes, self.job.limits.bytes_per_second).await;
         let headroom = self.migrations.headroom(&self.target.id);
         let key_bytes: Vec<u64> = group.iter().flat_map(|batch| &batch.keys).map(|key| key.bytes).collect();
+        // `memory`, `reservation` and `exclusive` hold other senders back, and must live until the replies have
+        // arrived. Before that, the target's memory usage and replication offset may not include these keys.
         let memory = headroom.reserve(self.pool, self.job, self.target, group[0].slot, &key_bytes).await?;
         let reservation = self.reserve(group).await?;
         let exclusive = self.exclude_other_repairs().await;
@@ -387,9 +400,9 @@ impl KeyMigrator<'_> {
     async fn reserve(&self, batches: &[KeyBatch]) -> Result<Option<Reservation<'_>>, NodeError> {
         let replicas = self.replicas();
         let pace = self.job.limits.pace;
-        let share = batches.iter().map(|batch| window_share(pace, batch.keys.len() as u64, batch.bytes())).sum();
+        let room = batches.iter().map(|batch| window_share(pace, batch.keys.len() as u64, batch.bytes())).sum();
         let reservation =
-            if replicas.is_empty() { None } else { Some(self.window.reserve(&replicas, pace, share).await?) };
+            if replicas.is_empty() { None } else { Some(self.window.reserve(&replicas, pace, room).await?) };
         let confirmed = reservation.as_ref().map(|reservation| &*reservation.confirmed);
         self.transit.record(self.job, self.target, confirmed, batches);
         Ok(reservation)
@@ -409,9 +422,9 @@ impl KeyMigrator<'_> {
         if text(reply) != Some("NOKEY") {
             self.sent.fetch_add(1, Ordering::Relaxed);
             self.transit.record_reply(self.job, self.target, batch);
-            // After a restart of the target, the keys that it received last show whether it has kept all others. That
-            // does not hold in a rollback or an abort: a returning key was on that server moments ago, so an outdated
-            // file could have it too.
+            // `last_keys` remembers the keys that the target has received last. If it restarts and still has those, it
+            // has kept the earlier ones too. That proves nothing in a rollback or an abort: a returning key was on that
+            // server moments ago, so an outdated RDB or AOF file could have it too.
             if self.job.direction == Direction::Back || self.job.is_ending() {
                 self.pool.last_keys.forget(Some(&self.target.id));
             } else {
@@ -494,7 +507,7 @@ fn classify(error_reply: &ErrorReply) -> MigrateErrorKind {
 }
 
 /// Takes the keys for the next `MIGRATE` pipeline from the front of `batches`: either some keys of one slot, or the
-/// keys of several small slots that together take at most `share_max` of the window.
+/// keys of several small slots that together take at most `window_keys_max` of the window.
 ///
 /// The group also stays within `bytes_max`, and within the *weight* (estimated blocking time) that `sizer` allows for
 /// its number of commands. Its first batch is taken regardless, so that the migration always advances.
@@ -503,13 +516,13 @@ fn next_group(
     outcomes: &BTreeMap<Slot, SlotOutcome>,
     sizer: &BatchSizer,
     limits: BatchLimits,
-    share_max: u64,
+    window_keys_max: u64,
     bytes_max: u64,
 ) -> Vec<KeyBatch> {
     let mut group = Vec::new();
     let mut commands = 0;
     let mut group_weight = 0;
-    let mut group_share = 0;
+    let mut group_window_keys = 0;
     let mut group_bytes = 0;
     while let Some(batch) = batches.front_mut() {
         // Skip the remaining keys of a slot that has failed.
@@ -522,8 +535,9 @@ fn next_group(
         group_weight += weight;
         let bytes: u64 = batch.keys[..count].iter().map(|key| key.bytes).sum();
         group_bytes += bytes;
-        group_share += window_share(limits.pace, count as u64, bytes);
-        let is_full = group_weight > sizer.weight_max(commands) || group_share > share_max || group_bytes > bytes_max;
+        group_window_keys += window_share(limits.pace, count as u64, bytes);
+        let is_full =
+            group_weight > sizer.weight_max(commands) || group_window_keys > window_keys_max || group_bytes > bytes_max;
         if is_full && !group.is_empty() {
             break;
         }
@@ -575,7 +589,8 @@ impl KeyMigrator<'_> {
         self.pool.settings().failpoints.reach("before-compare").await;
         let Duplicates { equal: mut redundant, different } = self.compare(conn, &batch.keys).await?;
         if redundant.is_empty() && different.is_empty() && self.source_is_newer(batch.slot).await?.is_err() {
-            // One copy has vanished since the `BUSYKEY`, and it may have been the newer one.
+            // No key is on both nodes any more, so one copy was deleted or has expired since the `BUSYKEY`. It may have
+            // been the newer one, so record a conflict without key names.
             self.commit_conflict(batch.slot, &different).await?;
         }
         // By default, the target's copy stays only if clients are already served from it.
@@ -633,7 +648,8 @@ impl KeyMigrator<'_> {
         })
     }
 
-    /// Records that keys of `slot` are on both nodes, and that either copy may be newer. `names` has the known ones.
+    /// Commits a report to the Raft log that keys of `slot` are on both nodes, and that either copy may be newer.
+    /// `names` has the known ones.
     async fn commit_conflict(&self, slot: Slot, names: &BTreeSet<Vec<u8>>) -> Result<(), NodeError> {
         let message = format!(
             "keys had a value on both {} and {}; if one value is deleted or expires, clients read the other",

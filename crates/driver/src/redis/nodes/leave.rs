@@ -6,8 +6,9 @@
 //!
 //! Every step can be repeated after a crash. The `check` functions at the end also serve the checks of a plan.
 //!
-//! The *topology* has the recorded nodes, and a *survey* has the reply (*report*) of each. A node is *lost* if an
-//! operator has declared that it will not return.
+//! The *topology* is the controller's record of the nodes. A *survey* asks all of them for `INFO` and `CLUSTER NODES`
+//! (`Depth::Views`). It has one *report* per node that has replied, and each line of `CLUSTER NODES` in a report is an
+//! *entry*. A node is *lost* if an operator has declared that it will not return.
 //!
 //! A *member* is a recorded node that replies with its ID and still knows the cluster. `has_expected_id(id, report)`
 //! says that the report comes from node `id`, and not from another server at its address or from the node after its
@@ -34,7 +35,8 @@ use crate::redis::wait::{Interval, PollTimer};
 const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a removal waits for handshakes to end, and for every node to hear of new roles. Gossip has no time limit.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a removal waits for the news that the node has no slots. A peer that forgets an owner stops serving.
+/// The longer wait while a peer still lists slots or replicas for the node. A peer that forgot the owner of a slot
+/// would see that slot as unserved, and answer `CLUSTERDOWN`.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Interval =
     Interval::Growing { divisor: 4, min: Duration::from_millis(200), max: Duration::from_secs(2) };
@@ -76,6 +78,7 @@ impl Removal<'_> {
             // Only the same process under a new ID can have met the cluster again.
             let is_reset = |now: &&Reading| now.facts.run_id == before.facts.run_id && !has_expected_id(id, now);
             let Some(server) = survey.report(id).filter(is_reset) else { break };
+            // The server is out if no member lists it, it lists no member, and no handshake is under way.
             let entries = self.list_entries_at_address(&survey);
             let knows_member = topology.nodes().any(|node| server.knows(&node.id));
             let mut related = server.entries().chain(entries.iter().copied());
@@ -114,7 +117,10 @@ impl Removal<'_> {
     }
 }
 
-/// Resets a node that owns no slots, if it is reachable. Refuses a lost node that is running. Idempotent.
+/// Waits until the node can be removed, and resets it if it is reachable. Refuses a lost node that is running.
+/// Idempotent.
+///
+/// A reset that fails or is skipped only adds a warning. Call `forget` and then `confirm` on the result.
 pub(in crate::redis) async fn start_removal<'a>(
     servers: &'a Servers,
     guard: &'a LeaseGuard,
@@ -125,14 +131,16 @@ pub(in crate::redis) async fn start_removal<'a>(
     let mut survey = wait_until_removable(servers, topology, id).await?;
     let mut warnings = Vec::new();
     if is_member(topology, &survey, id) {
-        // The mark lets a later shutdown recognize the server after the reset has changed its ID. A failure is ignored
-        // here, because the shutdown reports a missing mark.
+        // Leave a note with the node's ID in the server's script cache. If the user has asked to shut the server down,
+        // that step recognizes it by the note after the reset has changed its ID. A failure is ignored here, because
+        // the shutdown reports a missing note.
         drop(marks::write_removal(&servers.links, &address, id).await);
         // Reset the node so that it gets a new ID and can be added again immediately: `CLUSTER FORGET` bans the old ID
         // for a minute, and Redis 7.2 and later gossip the ban. If the reset fails, the node keeps its keys and is
         // still removed.
         let reset = servers.client(&address).execute(guard, &RESET, "before-reset").await;
         if let Err(error) = reset {
+            // If the reset has failed because this controller is no longer the leader, stop here.
             guard.confirm().await?;
             // The reset may have failed because the node was just promoted, so check again that it can be removed.
             survey = servers.survey_cluster(topology, Depth::Views).await;
@@ -175,8 +183,9 @@ async fn wait_until_removable(servers: &Servers, topology: &Topology, id: &NodeI
     loop {
         let mut survey = servers.survey_cluster(topology, Depth::Views).await;
         check_still_lost(topology, &survey, id)?;
-        // There are two deadlines. `GOSSIP_TIMEOUT` applies in general. The longer `OWNER_TIMEOUT` applies only while
-        // the check fails and some node is *lagging*, which means that it may not have heard the latest news.
+        // A node is *lagging* if it may not have heard the latest news: it still lists slots, replicas or a handshake
+        // for the leaving node. The wait normally ends after `GOSSIP_TIMEOUT`. It goes on until `OWNER_TIMEOUT` only
+        // while the check fails and some node is lagging.
         let is_late = timer.has_lasted(GOSSIP_TIMEOUT);
         let mut lagging = list_lagging(&survey, id);
         let result = check(topology, &survey, id);
@@ -260,7 +269,8 @@ impl Servers {
         removal.confirm().await
     }
 
-    /// Like [`Self::forget`], but refuses a primary that holds keys. A replica may hold keys, because they are copies.
+    /// Takes a newly added node out again when its plan is rolled back. Like [`Self::forget`], but refuses a primary
+    /// that holds keys. A replica may hold keys, because they are copies.
     pub(in crate::redis) async fn undo_join(
         &self,
         guard: &LeaseGuard,
@@ -278,8 +288,8 @@ impl Servers {
         self.forget(guard, topology, &node.id).await
     }
 
-    /// Sends `CLUSTER FORGET` for a dead node that the servers still list but the topology does not. Fails if the node
-    /// is running again or still in use.
+    /// Sends `CLUSTER FORGET` for a *ghost*: a dead node that the servers still list but the topology does not. Fails
+    /// if the node is running again or still in use.
     pub(crate) async fn forget_ghost(
         &self,
         guard: &LeaseGuard,
@@ -287,8 +297,9 @@ impl Servers {
         id: &NodeId,
     ) -> Result<(), NodesError> {
         let survey = self.survey_cluster(topology, Depth::Views).await;
-        // If no node knows the ID, an earlier attempt has finished. Otherwise the repair must still be advisable, as it
-        // was when it was planned. A node is in use if another replicates it or has a slot open with it.
+        // If no node knows the ID, an earlier attempt has finished. Otherwise `node_repairs`, which has proposed this
+        // step for the plan, must still propose it for the fresh survey. A node is in use if another replicates it or
+        // migrates a slot to or from it.
         let is_known = survey.reports().any(|(node, report)| has_expected_id(node, report) && report.knows(id));
         let is_in_use = survey.reports().any(|(_, report)| report.depends_on(id));
         if is_in_use || is_known && !node_repairs(topology, &survey).contains(&(NodeRepair::Forget, id.clone())) {
@@ -365,7 +376,8 @@ pub(super) fn check_others(
     Ok(())
 }
 
-/// Like [`check`], for a node that leaves after the nodes in `removed`.
+/// Like [`check`], but takes `survey` as it is. `removed` has the nodes that the same plan removes earlier, which
+/// therefore need not be reachable and do not count as replicas.
 pub(super) fn check_after(
     topology: &Topology,
     survey: &Survey,

@@ -1,19 +1,23 @@
-//! Stores small notes, called *marks*, on the Redis servers themselves. See decision 0017.
+//! Stores small notes, called *marks*, on the Redis servers themselves.
 //!
-//! A run of `apply --seed` can be killed, and the next run has none of its state. That run must still tell what its
-//! predecessor left unfinished from what an operator set up on purpose. There are three marks:
+//! `slotkeeper apply --seed` runs without a controller group. If it is killed, the retry may run on another machine and
+//! have none of its state. The retry must still tell a half-filled new shard from one that is small on purpose. There
+//! are three marks:
 //!
-//! - A shard is being resized ([`read`] and [`write`](fn@write)).
-//! - slotkeeper has turned `cluster-allow-replica-migration` off on a node ([`write_suspension`]).
-//! - A server that has been reset was a certain node before ([`write_removal`]).
+//! - A shard is being resized, so that a retry finishes the job ([`read`] and [`write`](fn@write)).
+//! - slotkeeper has turned `cluster-allow-replica-migration` off on a node, and must turn it on again
+//!   ([`write_suspension`]).
+//! - A server had a certain node ID before `CLUSTER RESET HARD`, so that it can still be recognized and shut down
+//!   ([`write_removal`]).
 //!
-//! The script cache is the only store that needs no key and outlasts a connection. A single script cannot be deleted,
-//! so each mark is a counter: scripts 1 to N exist, and N selects the state. To change the state, a writer loads more
-//! scripts.
+//! Applications would see a key, and a connection name ends with the process, so the marks are in the script cache.
+//! `SCRIPT LOAD "return 'slotkeeper scope NODE_ID 1'"` writes one, and `SCRIPT EXISTS` reads it. The scripts never run.
+//! A single script cannot be deleted, so each mark is a counter that only rises: it is N if scripts 1 to N exist, and 0
+//! means no mark.
 //!
-//! The counter starts at 0, which means no mark, and only rises. A resize mark takes it modulo 5 (see [`STATES`]), the
-//! mark for replica migration is set while it is odd, and a removal mark is 1. A *holder* is a server that stores a
-//! mark.
+//! A resize mark takes the counter modulo 5 (see [`STATES`]). For example, script 1 marks a shard as growing, scripts 2
+//! to 5 clear the mark, and script 6 sets it again. The mark for replica migration is set while its counter is odd, and
+//! a removal mark is 1. A *holder* is a server that stores a mark.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +35,10 @@ use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, list, number};
 
 /// The states of a resize mark. Its counter selects one, modulo their number. Counters on running servers depend on
-/// this order. A [`Resize`] says whether the shard gains or releases slots, and how many.
+/// this order.
+///
+/// A growing or shrinking shard moves toward the slot count that its weight calls for. An inheriting one takes the
+/// slots that others give up until it has that count, and a replacing one takes them regardless of that count.
 const STATES: [Option<Resize>; 5] =
     [None, Some(Resize::Growing), Some(Resize::Shrinking), Some(Resize::Inheriting), Some(Resize::Replacing)];
 /// The number of other primaries that hold a shard's mark, because a restart empties the script cache.
@@ -41,7 +48,8 @@ const SCRIPTS_PER_QUERY: usize = 12;
 /// Ends the queries to a server that claims to have every script.
 const COUNTER_MAX: usize = 12_000;
 const CONCURRENT_SHARDS: usize = 16;
-/// The topics of two marks, which appear in their scripts. That of the third is the name of the setting.
+/// The word that names a kind of mark in its scripts. The third kind uses `REPLICA_MIGRATION`, the name of the setting.
+/// Another word would not find the marks on running servers.
 const RESIZE: &str = "scope";
 const REMOVAL: &str = "removal";
 
@@ -60,7 +68,8 @@ pub(crate) async fn write_suspension(pool: &ConnectionPool, node: &Node, is_susp
     load_scripts(pool, &address, mark, counter + 1).await
 }
 
-/// Returns those of `nodes` that show the mark of [`write_suspension`]. One that does not reply keeps it for later.
+/// Returns those of `nodes` that show the mark of [`write_suspension`]. A node that is declared lost or does not reply
+/// is left out. Its mark stays, so a later call can still find it.
 pub(crate) async fn list_suspended<'n>(pool: &ConnectionPool, nodes: Vec<&'n Node>) -> Vec<&'n Node> {
     let mut queries = Vec::new();
     for node in nodes.into_iter().filter(|node| node.state != NodeState::Lost) {
@@ -98,8 +107,10 @@ pub(super) async fn read(
     found.into_iter().filter_map(Result::transpose).collect()
 }
 
-/// Sets or clears the resize marks of shards. An import renames a shard after a failover, so the mark is written for
-/// each node of the shard.
+/// Sets the resize marks of shards, or clears those that map to `None`.
+///
+/// A retry reads the mark under the node ID of the shard's primary. A failover can make any replica the primary before
+/// then, so the mark is written under the ID of each node.
 pub(super) async fn write(
     servers: &Servers,
     topology: &Topology,
@@ -152,7 +163,7 @@ fn list_holders(topology: &Topology, shard: &TopologyShard) -> BTreeSet<Address>
     shard.nodes().chain(others.take(OTHER_HOLDERS)).map(Address::from).collect()
 }
 
-/// Returns the highest counter among the holders. Fails if none of them replies.
+/// Returns the highest counter among the holders, because a restart resets a holder to 0. Fails if none replies.
 async fn read_counter(servers: &Servers, holders: &BTreeSet<Address>, node: &NodeId) -> Result<usize, NodesError> {
     let results = join_all(holders.iter().map(|holder| count_scripts(&servers.links, holder, (RESIZE, node)))).await;
     // An error has the key `None`, which is less than any counter.

@@ -4,8 +4,8 @@
 //! plan's review and again at its start. A *route* is a pair of a source shard and a target shard. For each route, the
 //! driver has chosen a method (atomic, or key by key) or reported why none works.
 //!
-//! *Drift* is a difference between what the nodes report and the recorded topology. A *lost* shard has been declared
-//! dead.
+//! `Facts` is what the controller has read, and a `Finding` is one result for the reviewer, which can also be good
+//! news. `if_any` makes a finding from a list unless the list is empty. A *lost* shard has been declared dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,14 +51,19 @@ fn methods(routes: &BTreeSet<Route>, facts: &Facts) -> Vec<Finding> {
     choices.into_iter().map(report).collect()
 }
 
-/// Reports whether clients that read from replicas could get nil for existing keys during the rollout.
+/// Reports whether clients that read from replicas (`READONLY`) could get nil for existing keys during the rollout. Two
+/// kinds of server can cause that:
 ///
-/// `sources` has the replicas that do not redirect reads of keys that have moved. `emptied` has the servers that may
-/// start to copy another shard once theirs is empty. `has_readers` is `None` if it is unknown whether any client reads
-/// from replicas.
+/// - `sources`: replicas of a source shard that do not redirect a read of a key that has moved. They have replicated
+///   its deletion, and answer nil.
+/// - `emptied`: servers that may become replicas of another shard once theirs has no slots. They lack its keys until
+///   their sync has ended.
+///
+/// `has_readers` is `None` if it is unknown whether any client reads from replicas.
 fn replica_reads(facts: &Facts) -> Option<Finding> {
     let reads = &facts.replica_reads;
     if reads.has_readers == Some(false) {
+        // Tell the reviewer that the risk exists on these servers, but that no client is exposed to it.
         return (!reads.sources.is_empty()).then_some(Finding::NoReplicaReaders);
     }
     if reads.sources.is_empty() && reads.emptied.is_empty() {
@@ -70,7 +75,11 @@ fn replica_reads(facts: &Facts) -> Option<Finding> {
     Some(Finding::ReplicaReads { has_readers, sources: names(&reads.sources), emptied: names(&reads.emptied) })
 }
 
-/// Finds the subscriptions on a source that depend on its slots. No migration takes them along.
+/// Finds the clients of a source whose subscriptions a move disturbs:
+///
+/// - With `CLIENT TRACKING`, a cached nil for a key of a moved slot is never invalidated.
+/// - Keyspace notifications can report the moved keys as deleted.
+/// - An `SSUBSCRIBE` ends when the slot of its channel moves.
 fn subscribers(routes: &BTreeSet<Route>, shards: &[Shard], facts: &Facts) -> Vec<Finding> {
     let sources: BTreeSet<_> = routes.iter().map(|(from, _)| from).collect();
     let ids = shards.iter().filter(|shard| sources.contains(&shard.id)).flat_map(Shard::nodes);
@@ -111,8 +120,9 @@ fn rollback(routes: &BTreeSet<Route>, facts: &Facts) -> Vec<Finding> {
     errors.into_iter().map(Finding::NoWayBack).collect()
 }
 
-/// Requires an acknowledgement if the plan can trigger redis#12564. With that bug, a node can delete the keys of a slot
-/// that it has owned or imported before, and now gets back.
+/// Warns if the plan can trigger redis#12564, in which case the approver must accept the risk. In Redis 7.0.13 to
+/// 7.0.15 and 7.2.0 to 7.2.3, a delayed cluster bus message can make a node delete the keys of a slot that it has owned
+/// or imported before, and now gets back.
 fn slot_loss_bug(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
     let mut returning = SlotSet::new();
     // First case: a slot moves again after an aborted move, in which a node has already imported it. This does not
@@ -123,8 +133,9 @@ fn slot_loss_bug(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Fin
             returning.insert(slot);
         }
     }
-    // Second case: a repair takes a slot from a foreign claimant and returns it to its recorded owner. Only the
-    // release of that owner matters, because it is the node that would delete the keys.
+    // Second case: a node outside the slot's recorded shard says that it owns the slot (`ForeignClaim` in
+    // `facts.drift`), and a repair returns the slot to the recorded owner. Only the server version (`release`) of that
+    // owner matters, because it is the node that would delete the keys.
     let mut repaired = SlotSet::new();
     for action in &body.actions {
         let ActionKind::RepairSlot { slot, owner } = &action.kind else { continue };

@@ -5,8 +5,8 @@
 //! *lost* primary, which has been declared dead. The checks ask whether the replica has all writes, whether the other
 //! primaries can elect it, whether clients can log in to it, and whether it is ready.
 //!
-//! *Drift* is a difference between what the nodes report and the recorded topology. A node has an *outage* if it does
-//! not run the controller's commands. A replica is *linked* while its connection to its primary is up.
+//! `Facts` is what the controller has read, and a `Finding` is one result for the reviewer. A node has an *outage* if
+//! it does not run the controller's commands. A replica is *linked* while its connection to its primary is up.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -22,6 +22,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     let mut findings = stale_replicas(body, facts);
     findings.extend(takeovers(body, shards, facts));
     for (from, to) in list_promotions(body) {
+        // Here and below, a promotion is skipped if `facts` has no entry for one of its nodes.
         let (Some(primary), Some(replica)) = (facts.nodes.get(from), facts.nodes.get_key_value(to)) else { continue };
         let primary_stays = body.removed_nodes().all(|removed| removed != from);
         findings.extend(find_lockout(primary, replica, primary_stays, true));
@@ -49,7 +50,8 @@ fn stale_replicas(body: &PlanBody, facts: &Facts) -> Vec<Finding> {
         let missed = match new.missed_s {
             // The replica was in sync.
             None => continue,
-            // The time is unknown.
+            // `u64::MAX` means that the replica has had no link since it started. Without keys, it has missed
+            // everything. With keys, their age is unknown.
             Some(u64::MAX) if new.is_empty() => MissedWrites::All,
             Some(u64::MAX) => MissedWrites::Unknown,
             Some(seconds) => MissedWrites::Seconds(seconds),
@@ -60,7 +62,8 @@ fn stale_replicas(body: &PlanBody, facts: &Facts) -> Vec<Finding> {
     found.into_iter().map(|(_, finding)| finding).collect()
 }
 
-/// Finds the replicas that replace lost primaries although the other primaries cannot elect them.
+/// Finds the replicas that replace lost primaries although the other primaries cannot elect them. They need
+/// `CLUSTER FAILOVER TAKEOVER`, which skips the vote. If the lost primary is only cut off, both then accept writes.
 fn takeovers(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
     let minority = find_minority(body, shards, facts);
     // Even a majority does not vote on replacing a primary that it has forgotten.
@@ -88,7 +91,8 @@ fn find_minority(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<(us
 
 /// Returns whether the nodes know no owner for any slot of the shard, which shows that they have forgotten its primary.
 fn is_forgotten(shard: &ShardChange, facts: &Facts) -> bool {
-    // `Uncovered` drift lists the slots of a shard for which the nodes report no owner.
+    // `drift` has the differences between the nodes and the recorded topology. An `Uncovered` one lists the slots of a
+    // shard for which the nodes report no owner. `before` is the number of slots that the shard has now.
     let mut uncovered = facts.drift.iter().filter(|drift| drift.code() == FindingCode::Uncovered);
     uncovered.any(|drift| drift.shard.as_ref() == Some(&shard.id) && drift.slots.len() == shard.before as usize)
 }

@@ -1,8 +1,12 @@
 //! Detects which atomic migration protocol, or *dialect*, two shards have in common: that of Valkey 9, that of Redis
 //! 8.4, or none.
 //!
-//! Each attempt at a move asks this first. With a common dialect, it goes on to `AtomicMigration`, which also adopts a
-//! migration that an earlier leader has started. Without one, it moves the slots key by key.
+//! An atomic migration is one that the servers run themselves, with `CLUSTER MIGRATESLOTS` on Valkey or
+//! `CLUSTER MIGRATION IMPORT` on Redis. Each attempt to move slots calls `DialectCache::dialect` first. With a common
+//! dialect, it goes on to `AtomicMigration`, which also adopts a migration that an earlier Raft leader has started.
+//! Without one, it uses *classic* migration: `CLUSTER SETSLOT`, and `MIGRATE` for the keys.
+//!
+//! A *probe* is a fresh reading of one server, and a `Job` is the action that is being executed.
 
 use std::collections::BTreeMap;
 
@@ -25,14 +29,15 @@ const CACHE_CAPACITY: usize = 4096;
 
 /// Caches which atomic migration protocol a server supports, if any.
 ///
-/// Entries keyed by `run_id` avoid repeating `CLUSTER HELP`. Entries keyed by node id provide the last known value
-/// while a node is unreachable.
+/// The map has two kinds of key. The `run_id` from `INFO` changes with each restart, and thus with each upgrade, so
+/// such an entry is always right and saves a `CLUSTER HELP`. A node ID survives a restart, so such an entry is only the
+/// last known value, for use while the node is unreachable.
 #[derive(Debug, Default)]
 pub(crate) struct DialectCache(Mutex<BTreeMap<String, Option<Dialect>>>);
 
 impl DialectCache {
-    /// Returns the atomic migration protocol (Redis or Valkey) that both shards support. Retries for a limited time if
-    /// a primary is unreachable.
+    /// Returns the dialect that both `shards` (source and target) support. `slots` must be sorted. If a primary is
+    /// unreachable, this retries until the stall timeout, the time for which an action may make no progress.
     ///
     /// Returns `None` if they have no protocol in common, if the retries time out, or if one of `slots` is already
     /// marked as migrating or importing. The caller then falls back to classic migration with `MIGRATE`.
@@ -43,14 +48,18 @@ impl DialectCache {
         shards: (&TopologyShard, &TopologyShard),
         slots: &[Slot],
     ) -> Option<Dialect> {
+        // The timeout counts from the start of the outage, so that many actions do not each wait for all of it. Each
+        // pause is a quarter of the time since then, within `POLL_INTERVAL`.
         let since =
             pool.outages.unreachable_since(&shards.0.primary).min(pool.outages.unreachable_since(&shards.1.primary));
         let interval = Interval::Growing { divisor: 4, min: POLL_INTERVAL.0, max: POLL_INTERVAL.1 };
         let mut timer = PollTimer::start_at(since, interval);
         loop {
+            // Wait until this controller is sure to be the leader, because `common` can cancel a migration.
             job.lease.held().await;
             match self.common(pool, job, shards, slots).await {
                 Ok(dialect) => {
+                    // Clear the reason for waiting that `report_wait` has shown to the operator.
                     job.progress.set_waiting(job.action.id, None);
                     return dialect;
                 }
@@ -63,7 +72,7 @@ impl DialectCache {
         }
     }
 
-    /// Makes one attempt to determine the common protocol.
+    /// Makes one attempt to determine the common dialect. `Ok(None)` means that classic migration must be used.
     async fn common(
         &self,
         pool: &ConnectionPool,
@@ -137,7 +146,7 @@ impl DialectCache {
         let help = match conn.request(&command(&["CLUSTER", "HELP"]), conn.timeout()).await? {
             Ok(help) => help,
             Err(reply) if reply.is_transient() => return Err(conn.reply_error(reply).into()),
-            // The driver starts no task on a server that refuses the command.
+            // A server that refuses `CLUSTER HELP`, for example through an ACL, gets classic migration.
             Err(_) => return Ok(None),
         };
         let dialect = parse_dialect(&help);

@@ -1,13 +1,23 @@
-//! Makes the target the owner of the slots whose keys a classic (key-by-key) migration has moved. `advance` calls this
-//! with a *probe*, a fresh reading, of both nodes. The steps are:
+//! The last part of a classic (key-by-key) migration, the *hand-over*: the keys have moved with `MIGRATE`, and the
+//! target now becomes the owner of the slots. The steps are:
 //!
 //! 1. Check that no other node has keys in the slots, because it would delete them.
-//! 2. Take the lock that lets one action at a time claim slots on the target.
-//! 3. Place the *veto*, which keeps a replica of the source that misses the claim from being elected (see `veto`).
-//! 4. *Claim* the slots: send `SETSLOT NODE` to the target.
-//! 5. *Release* them: send the same command to the source.
+//! 2. Take the target's *claim lock*, which lets one action at a time do steps 3 and 4 for that target.
+//! 3. Place the *veto*: send `CLUSTER SETSLOT slot NODE target` for one of the slots to other primaries.
+//! 4. *Claim* the slots: send that command for each slot to the target.
+//! 5. *Release* them: send the same commands to the source.
 //!
-//! If a step is not possible yet, the slots are postponed until the next probe.
+//! The veto prevents this loss: the source dies just after step 4, and a replica that has missed the claim is elected.
+//! It announces all slots of the source with a higher config epoch, and the target deletes the keys that it has just
+//! received. A primary refuses its vote if the replica asks for a slot whose owner has a higher epoch than the source.
+//! It must therefore know both the new owner and its epoch.
+//!
+//! The migration loop in `advance` calls this with a *probe*, a fresh reading, of both nodes. A claim needs a probe
+//! that is at most `MAX_PROBE_AGE` (1 s) old, so that no failover can have happened since. If a step is not possible
+//! yet, the slots are postponed, and the loop probes and calls again.
+//!
+//! An action that always probed first and then waited for the claim lock might never have a fresh probe. After such a
+//! wait, it calls `EarlyLock::request`, and the loop takes the lock before its next probe.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,9 +41,11 @@ use crate::redis::setslot::{SetSlot, set_slot};
 /// gossip.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// One hand-over. The caller has confirmed the keys and committed the claim.
+/// One hand-over. The caller has waited until the target's replicas have the keys, and has recorded the coming claim in
+/// the Raft log.
 ///
-/// The next turn can run at the same time, so a hand-over owns the state that it changes.
+/// The loop may move the keys of the next slots at the same time. It therefore lends `early_lock` to the hand-over, and
+/// gets it back from `finish`.
 pub(super) struct HandOver<'a> {
     context: Context<'a>,
     source: &'a NodeProbe,
@@ -52,6 +64,8 @@ impl<'a> HandOver<'a> {
         Self { context, source, target, early_lock, rejections: Rejections::default() }
     }
 
+    /// Releases the claim lock if it was taken before the probe and no claim has used it, so that other actions can
+    /// claim.
     pub(super) fn release_early_lock(&mut self) {
         self.early_lock.release();
     }
@@ -61,14 +75,15 @@ impl<'a> HandOver<'a> {
         (self.early_lock, self.rejections)
     }
 
-    /// Makes the target claim `own`, and the source release those slots and `release`, which the target has claimed
-    /// earlier. Returns how many slots were claimed now.
+    /// Runs all steps for the slots in `own`, and only step 5 for those in `release`, which the target has claimed in
+    /// an earlier attempt. Returns how many slots were claimed now. `rejections` gets the reason for each other slot.
     pub(super) async fn run(&mut self, own: &[Slot], release: Vec<Slot>) -> Result<usize, NodeError> {
         let Self { source, target, .. } = *self;
         let Context { pool, job, .. } = self.context;
         authorize_claim(pool, job, target, &[source], &[own, &release].concat()).await?;
         let owned = self.claim(own).await?;
-        // The target broadcasts a new claim itself, so the other primaries need to be told only of the slots below.
+        // The target broadcasts a new claim itself. The other primaries need to be told only of earlier claims that
+        // they may have ignored because of a low epoch.
         let mut unannounced = Vec::new();
         if !release.is_empty() && target.config_epoch() <= source.config_epoch() {
             // The target has claimed the slots, but its config epoch is not higher than the source's. Raise the
@@ -88,25 +103,29 @@ impl<'a> HandOver<'a> {
         Ok(owned.len())
     }
 
-    /// Makes the target the owner of `slots` under a veto, and returns those that it has taken.
+    /// Runs steps 2 to 4, and returns the slots that the target has taken. `postpone` records why slots must wait and
+    /// returns an empty list, so each early exit means that nothing was claimed.
     async fn claim(&mut self, slots: &[Slot]) -> Result<Vec<Slot>, NodeError> {
         let Self { source, target, .. } = *self;
         let Context { pool, migrations, job, from, .. } = self.context;
         // A veto on one slot is enough. It uses the last, because a replica that knows of that claim knows of all.
         let Some(&last) = slots.last() else { return Ok(Vec::new()) };
+        // A failpoint is a place at which tests can pause the driver.
         let failpoints = &pool.settings().failpoints;
         // If the source has just replaced a primary that does not know it yet, that node must forget these slots. It
         // could otherwise become a replica of the target instead of the source.
         former_primary::forget_leaving_slots(pool, job, from, source, slots).await;
-        // This guard is the claim lock. Its value records how long the target's claims have waited for the other nodes
-        // to learn its config epoch.
+        // `epoch_wait` is the guard of the claim lock, and is held until the claim has been answered. The value inside
+        // records since when the target has waited for the other nodes to learn its config epoch.
         let Some(mut epoch_wait) = self.lock_claims(target).await else {
             return Ok(self.rejections.postpone(slots, &"waiting for the hand-overs of other actions".into()));
         };
         let veto = match Veto::prepare(pool, job, (source, target), last).await {
             Ok(veto) => veto,
             Err(unready) => {
-                // A veto needs the target's config epoch to be high enough and known. Help that along.
+                // The other primaries must know that the target's config epoch exceeds the source's. Raise and spread
+                // it for the next attempt. That would not help with `Unready::Node`, which means that a node cannot be
+                // read or that the source is failing over.
                 if !matches!(unready, Unready::Node(_)) {
                     require_recent(target)?;
                     epoch::announce(pool, job, (source, target), &unready, &mut epoch_wait).await?;
@@ -116,11 +135,13 @@ impl<'a> HandOver<'a> {
         };
         *epoch_wait = None;
         failpoints.reach("before-veto").await;
-        // A failpoint is a place at which tests can pause the driver. `place_early` covers the primaries that drop a
-        // veto by themselves if no claim follows. The others get it from `accompany`, together with the claim.
+        // Some primaries drop a veto by themselves if no claim follows, so `place_early` can tell them before the
+        // claim. The others would block the source's failovers for good if this controller died now, so `accompany`
+        // tells them only while the claim is being sent.
         let mut placed = veto.place_early().await;
         if placed.is_ok() {
             failpoints.reach("before-own").await;
+            // Wait until this controller is sure to be the leader. That can take time, so check the probe afterwards.
             job.lease.held().await;
             placed = require_recent(target);
             // The probe has become too old. Make the next one under the lock, so that no wait follows it.
@@ -146,8 +167,9 @@ impl<'a> HandOver<'a> {
         Ok(owned)
     }
 
-    /// Waits for the other claims of `target`. Returns `None` if its probe would then expire during the claim. Actions
-    /// that tried anyway would keep each other waiting forever.
+    /// Takes the claim lock of `target`. Returns `None` if the wait has left the probe less than half of its lifetime,
+    /// and then asks for the next probe to be made under the lock. Actions that tried anyway would keep each other
+    /// waiting forever.
     async fn lock_claims(&mut self, target: &NodeProbe) -> Option<ClaimGuard> {
         let lock = self.context.migrations.claim_lock(&target.id);
         if let Some(guard) = self.early_lock.take_guard(&lock) {

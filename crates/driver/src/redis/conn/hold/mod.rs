@@ -1,20 +1,23 @@
-//! Takes and keeps the *hold*: the right of one slotkeeper to change a cluster. See decision 0012.
+//! Takes and keeps the *hold*: the right of one slotkeeper to change a cluster.
 //!
-//! Two slotkeepers that move slots at once delete each other's keys. Each is a controller group or a CLI command such
-//! as `apply`, and they share nothing but the servers. The hold therefore consists of one named connection to each
-//! server, called a *link*, which any *rival* sees in `CLIENT LIST`. No key is written.
+//! Two slotkeepers that move slots at once delete each other's keys. Each is a controller group or a CLI process such
+//! as `slotkeeper apply` (a *command*), and they share nothing but the servers. A lock in a key would not do, because
+//! its slot can move or be down, and a failover can lose it. The hold therefore consists of one named connection to
+//! each server, called a *link*, which any other slotkeeper (a *rival*) sees in `CLIENT LIST`.
 //!
-//! 1. A *bidder* names its connections first and lists the clients afterwards, so of two bidders at least one sees the
-//!    other. A bidder that sees a rival withdraws and tries again after a random delay.
-//! 2. The winner renames its connections to mark the hold. It then *fences* all other slotkeepers, which means that it
-//!    closes their connections.
-//! 3. The holder sends a heartbeat on each link. Rivals ignore a holder that is silent for `SILENCE_MAX_S`.
+//! 1. A *bidder* sends `CLIENT SETNAME slotkeeper-bid:...` and then `CLIENT LIST`, so of two bidders at least one sees
+//!    the other. A bidder that sees a rival withdraws and tries again after a random delay.
+//! 2. The winner renames its connections to `slotkeeper-hold:...`. It then *fences* all other slotkeepers, which means
+//!    that it closes their connections with `CLIENT KILL`.
+//! 3. The holder sends a heartbeat on each link every second. Rivals ignore a holder that is silent for more than
+//!    `SILENCE_MAX_S` (10 s).
 //!
-//! The hold lasts while at least one link has been open without a break. A new connection for commands is used only
-//! after a link has replied. A holder that was only stalled thus finds its links closed and stops, without reliance on
-//! a clock.
+//! Suppose that holder A stalls for a minute, and B takes over and closes all of A's connections. When A wakes up, it
+//! must not simply reconnect and send its next `MIGRATE`. It therefore uses a new connection only after one of its old
+//! links has replied. None does, so A stops, without reliance on a clock. One link is enough, and no majority is
+//! needed, because a repair may have to work while most servers are down.
 //!
-//! [`Holds`] is the pool's interface, and runs one `Keeper` task per cluster. `name` has the format of the names.
+//! The connection pool calls [`Holds`], which runs one `Keeper` task per cluster. `name` has the format of the names.
 
 pub(crate) mod name;
 
@@ -67,7 +70,9 @@ impl Holds {
 
     /// Begins to hold `cluster`, or updates the hold that exists.
     ///
-    /// The result reports the state of the hold. A group releases the hold when all results have been dropped.
+    /// This returns at once, and the `Hold` reports whether the bid has succeeded. Keep it for as long as the cluster
+    /// is being changed: a group releases the cluster when its last `Hold` is dropped. A command never releases it
+    /// before it exits.
     pub(super) fn request(
         &self,
         settings: &Arc<ArcSwap<RedisSettings>>,
@@ -113,8 +118,8 @@ impl Holds {
         Hold::new(receiver)
     }
 
-    /// Returns whether this process has asked for the hold of `cluster` and does not have it, even if it has not
-    /// noticed that yet. Asks the server at `address` first.
+    /// Returns whether this process has asked for the hold of `cluster` and does not have it. This sends a fresh
+    /// heartbeat, first to the server at `address`, so it also finds a loss that the keeper has not noticed yet.
     pub(crate) async fn is_lost(&self, cluster: &ClusterId, address: &str) -> bool {
         let keeper = self.keepers.lock().values().find(|keeper| keeper.request.borrow().cluster == *cluster).cloned();
         match keeper {
@@ -123,8 +128,8 @@ impl Holds {
         }
     }
 
-    /// Checks that the hold of `cluster`, if one is requested, covers a new connection. `clients` is what the server
-    /// listed after the connection was named.
+    /// The pool calls this before it uses a new connection. Fails if a rival holds that server, or if none of our links
+    /// replies. Passes if no hold is requested. `clients` is the reply to `CLIENT LIST` on `conn`, after it was named.
     pub(super) async fn admit(
         &self,
         cluster: &ClusterName,
@@ -151,7 +156,8 @@ struct Keeper {
     state: watch::Sender<HoldState>,
     /// The connections that carry the hold. Empty while this process does not have it.
     links: Mutex<BTreeMap<NodeId, Arc<Connection>>>,
-    /// Stays false, because a hold outlasts leader terms.
+    /// `Connection::dial` takes a signal that the Raft term has ended. This one stays false, because the links must
+    /// stay open across an election.
     term_ended: watch::Sender<bool>,
 }
 
@@ -236,14 +242,14 @@ impl Keeper {
         let mut requests = self.request.subscribe();
         let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // A *visit* is one heartbeat or one attempt to connect. `visited` has the nodes whose visit is running, so that
+        // A *visit* is one heartbeat or one attempt to connect. `in_flight` has the nodes with a running visit, so that
         // a slow server gets no second one and does not delay the others.
         let mut visits = FuturesUnordered::<BoxFuture<'_, _>>::new();
-        let mut visited = BTreeSet::new();
+        let mut in_flight = BTreeSet::new();
         loop {
             tokio::select! {
                 Some((id, rival)) = visits.next() => {
-                    visited.remove(&id);
+                    in_flight.remove(&id);
                     if Option::is_some(&rival) || self.links.lock().is_empty() {
                         return;
                     }
@@ -256,7 +262,7 @@ impl Keeper {
             let ids: BTreeSet<&NodeId> = nodes.iter().map(|node| &node.id).collect();
             self.links.lock().retain(|id, _| ids.contains(id));
             for node in nodes {
-                let is_due = visited.insert(node.id.clone());
+                let is_due = in_flight.insert(node.id.clone());
                 if is_due {
                     visits.push(Box::pin(async move { (node.id.clone(), self.visit(&node).await) }));
                 }
@@ -264,7 +270,8 @@ impl Keeper {
         }
     }
 
-    /// Sends a heartbeat to `node`, or connects to it. Returns the rival that holds it, if any.
+    /// Sends a heartbeat to `node`, or tries to open a link if it has none. Returns the rival that holds the server, if
+    /// one was seen. `None` does not mean success: `self.links` shows whether the node has a link now.
     async fn visit(&self, node: &Node) -> Option<Holder> {
         let link = self.links.lock().get(&node.id).cloned();
         if let Some(link) = link {
@@ -274,8 +281,9 @@ impl Keeper {
             self.links.lock().remove(&node.id);
         }
         let conn = self.connect(node).await?;
-        // A rival may have taken over unnoticed. It would take a connection with the name of a hold for a new holder,
-        // and give up. If no link replies, `keep` ends once the visits have removed them all.
+        // A rival may have taken over unnoticed. If we then named this connection `slotkeeper-hold`, the rightful
+        // holder would see it and give up. So first check that we still have the hold. If we do not, `keep` ends once
+        // the failed heartbeats have removed all links.
         if !self.is_unbroken(conn.address()).await {
             return None;
         }

@@ -1,9 +1,16 @@
-//! The connection names with which a slotkeeper bids for a cluster and holds it: `STAGE:CLUSTER:PLAN:COMMAND`.
+//! Formats and parses the connection names by which two slotkeepers find each other on a Redis server.
 //!
-//! Only one slotkeeper, the *holder*, may change a Redis cluster. It keeps a named connection to each server, and the
-//! others, its *rivals*, find that name in `CLIENT LIST`. `CLUSTER` is the cluster ID in the slotkeeper's own state, so
-//! two slotkeepers usually have different IDs for the same servers. `PLAN` is empty during maintenance. `COMMAND`
-//! identifies a CLI process such as `apply`, and is empty for a controller group.
+//! Only one slotkeeper may change a cluster at a time. A slotkeeper is either a Raft group of controllers or a
+//! *command*, which in this file means a CLI process such as `slotkeeper apply --seed`. It asks for that right (it
+//! *bids*) by naming one connection to each server. If `CLIENT LIST` shows no other slotkeeper (no *rival*), it renames
+//! the connections and now *holds* the cluster.
+//!
+//! A name is `slotkeeper-bid:CLUSTER:PLAN:COMMAND` or `slotkeeper-hold:CLUSTER:PLAN:COMMAND`:
+//!
+//! - `CLUSTER` is the cluster ID in the slotkeeper's own state. Redis has no such ID, so two slotkeepers usually have
+//!   different IDs for the same servers.
+//! - `PLAN` is the ID of the running plan. It is empty if the cluster is held for the maintenance of a node.
+//! - `COMMAND` describes the CLI process and ends with a random part, such as `#1f3a9c07`. It is empty for a group.
 //!
 //! Different releases must recognize each other, so the format may only gain fields at its end.
 
@@ -34,7 +41,8 @@ impl Stage {
     }
 }
 
-/// Returns a unique and valid name for the command that `description` describes.
+/// Returns the `COMMAND` field for a CLI process. `CLIENT SETNAME` rejects spaces and special characters, so these
+/// become `_`, as do the two separators.
 pub(super) fn name_command(description: &str) -> String {
     let valid = description.replace(|c: char| !c.is_ascii_graphic() || [':', NONCE_SEPARATOR].contains(&c), "_");
     format!("{valid}{NONCE_SEPARATOR}{:08x}", rand::random::<u32>())
@@ -57,7 +65,7 @@ pub(crate) struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// Parses a line of `CLIENT LIST`.
+    /// Parses a line of `CLIENT LIST`. Returns `None` for any client that neither bids nor holds.
     pub(crate) fn parse(line: &'a str) -> Option<Self> {
         let mut fields = client_field(line, "name")?.split(':');
         let prefix = fields.next()?;
@@ -89,7 +97,9 @@ impl<'a> Entry<'a> {
 /// nobody. Its state directory, and thus its cluster ID, can have been copied, so only its unique name counts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HolderIdentity<'a> {
+    /// Our cluster ID. With `None`, no cluster ID counts as ours.
     pub(super) cluster: Option<&'a ClusterId>,
+    /// Our `COMMAND` field, or `None` if this process is a member of a group.
     pub(super) command: Option<&'a str>,
 }
 
@@ -108,13 +118,14 @@ impl HolderIdentity<'_> {
         self.find_rival(clients).filter(|(stage, _)| *stage == Stage::Hold).map(|(_, holder)| holder)
     }
 
-    /// Returns the client IDs that a new holder closes: the holds of others, and every connection on which another
-    /// slotkeeper could send a change.
+    /// Returns the client IDs that a new holder closes with `CLIENT KILL` (it *fences* them), so that a stalled former
+    /// holder can neither go on nor believe that it still holds the cluster.
     pub(super) fn list_fenced(self, clients: &str) -> Vec<&str> {
         let parse_hold = |line| self.parse_rival(line).filter(|entry| entry.stage == Stage::Hold);
-        // A *twin* is a rival with our own cluster ID. The connections on which a leader sends changes are named
-        // `slotkeeper:CLUSTER:TERM`, so those of a twin look like ours. If there is a twin, all of them are closed.
-        // Otherwise only those with another cluster ID are.
+        // Besides its hold, a slotkeeper has working connections for `MIGRATE` and the like, named
+        // `slotkeeper:CLUSTER:TERM`. Normally we close those whose cluster ID is not ours. But a rival that runs on a
+        // copy of our state directory (a *twin*) has our cluster ID. Its working connections look like ours, so we then
+        // close all of them, including our own.
         let has_twin = clients.lines().filter_map(parse_hold).any(|entry| self.has_cluster(entry.cluster));
         let fenced = clients.lines().filter(|line| {
             let cluster = client_field(line, "name").and_then(parse_cluster_id);
