@@ -3,14 +3,15 @@
 //! Unlike Redis Cluster, such servers have no failover of their own, so the Raft leader performs it. The executor runs
 //! one [`HealthChecker`] per cluster while this member leads. Each round has these steps:
 //!
-//! 1. Complete the promotions of Redis caches: send `REPLICAOF` to the servers that still follow a former primary.
+//! 1. Complete the promotions of Redis caches. A promotion only changes the primary in the recorded topology, so the
+//!    servers still need their `REPLICAOF` commands.
 //! 2. *Probe* every node, which means to send it one small request.
 //! 3. Commit the changes of health that `tracker` derives from consecutive probes.
-//! 4. Let `failover` propose a plan that *ejects* dead primaries, or that returns recovered ones to service.
+//! 4. Let `failover` propose a plan that takes dead primaries out of service, or that returns recovered ones to it.
 //! 5. Record which memcached servers have restarted.
 //!
-//! An ejected node is marked as *lost*: clients no longer use it, and a replica or the other shards take its slots. See
-//! decisions 0020 and 0025 in `docs/decisions/`.
+//! A node that is taken out of service becomes *lost*: clients no longer use it, and a replica or the other shards take
+//! its slots. A *draining* node is one that an operator is removing. All other nodes are *active*.
 //!
 //! A probe *fails* if the server does not reply, and only that counts towards a failover. It is *inconclusive* if the
 //! server runs but is set up wrongly. `manages_replication` means that the cache consists of Redis servers, and that
@@ -47,7 +48,8 @@ pub struct HealthChecker {
     cluster: ClusterName,
     term: u64,
     tracker: HealthTracker,
-    /// Unhealthy nodes for which this leader has proposed a failover. It asks for a review only once per outage.
+    /// Unhealthy nodes for which this leader has proposed a failover. If that plan needs a person's approval, it is
+    /// proposed only once per outage.
     proposed: BTreeSet<NodeId>,
 }
 
@@ -65,6 +67,8 @@ impl HealthChecker {
         while let Ok(cluster) = self.controller.cluster(&self.cluster) {
             let next_round = Instant::now() + Duration::from_millis(cluster.policy.health.interval_ms);
             // Complete promotions first, or the probes would report their new primaries as read-only.
+            // An error means that the cluster is gone or that the leadership could not be confirmed. The next round
+            // tries again.
             let replication_errors = Box::pin(self.redirect_replicas()).await.unwrap_or_default();
             let results = Box::pin(self.probe_nodes(&cluster, replication_errors)).await;
             let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -112,8 +116,9 @@ impl HealthChecker {
 
         let mut servers: Vec<_> =
             cluster.nodes.values().map(|node| (&node.value, ServerRole::of(cluster, &node.value))).collect();
-        // All servers of a cache must speak the protocol of the first one that passes. That should be a server that
-        // has been running all along, so healthy servers go first, and then those with the fewest failed probes.
+        // A cache must not mix Redis and memcached. `check_servers` takes the protocol of the first server that passes
+        // as the right one. That should be a server that has been running all along, so healthy servers go first, and
+        // then those with the fewest failed probes.
         servers.sort_by_key(|(node, _)| {
             let is_suspect = cluster.health_status(&node.id) != HealthStatus::Healthy;
             (is_suspect, self.tracker.failures(node))
@@ -126,6 +131,8 @@ impl HealthChecker {
             // All links go down when the primary fails. A replica that was healthy until then has missed nothing.
             let is_primary_running = passed.contains(&primary_of(cluster, replica).id);
             let was_healthy = cluster.health_status(&replica.id) == HealthStatus::Healthy;
+            // But a replica misses writes if its primary runs without it. And one that was not healthy before stays
+            // unfit when the primary dies.
             if is_primary_running || !was_healthy {
                 let message = format!("the replica may have missed writes and cannot be promoted: {error}");
                 errors.entry(replica.id.clone()).or_insert(ProbeError::Inconclusive(message));
@@ -161,7 +168,8 @@ impl HealthChecker {
         results.into_iter().flatten().collect()
     }
 
-    /// Commits the changes of health that one round of probes shows, and then acts on them.
+    /// Commits the changes of health that one round of probes shows, and then proposes a failover or a return if one is
+    /// due. `now_ms` is the time since this checker started.
     pub(super) async fn handle_round(&mut self, results: Vec<ProbedNode>, now_ms: u64) -> Result<(), ControlError> {
         let before = self.controller.cluster(&self.cluster)?;
         let reports = self.tracker.record(&before, results, now_ms);
@@ -186,7 +194,8 @@ impl HealthChecker {
     /// empties a server, and can be too quick for a probe to fail. `nodes` have just passed their probes.
     async fn notice_restarts(&self, mut nodes: Vec<Node>) -> Result<(), ControlError> {
         let cluster = self.controller.cluster(&self.cluster)?;
-        // The leader copies a shard's values to a restarted replica only in a memcached fleet. Others need no run IDs.
+        // memcached has no replication, so the leader itself copies a shard's values to a replica that has restarted
+        // (`fills_replicas`). Other clusters need no run IDs.
         if !cluster.fills_replicas() {
             return Ok(());
         }
@@ -212,22 +221,26 @@ impl HealthChecker {
         self.submit(&Caller::system("health-check"), Op::ReportRunIds { cluster: self.cluster.clone(), run_ids }).await
     }
 
-    /// Sends `REPLICAOF` to Redis servers that still replicate from a lost or draining node after a promotion, because
-    /// a replica rejects writes and deletes. Runs before every round of probes, so that a new leader completes an
-    /// interrupted promotion. Returns the errors to record in each node's health.
+    /// Sends `REPLICAOF` to Redis servers that still replicate from a former primary. Returns the errors to record in
+    /// each node's health.
+    ///
+    /// Suppose that primary A has died, and the topology now has B as the primary, with the replicas A (lost) and C. B
+    /// and C still replicate from A, so B rejects writes. This sends `REPLICAOF NO ONE` to B, and points C at B. It
+    /// runs before every round of probes, so that a new leader completes an interrupted promotion.
     async fn redirect_replicas(&self) -> Result<BTreeMap<NodeId, ProbeError>, ControlError> {
         let cluster = self.controller.cluster(&self.cluster)?;
         let mut errors = BTreeMap::new();
         if !cluster.manages_replication() {
             return Ok(errors);
         }
+        // The changes that the running plan has made to the topology, such as added nodes.
         let edits = cluster.list_edits();
         let shards: Vec<&Shard> = cluster.shards.values().map(|shard| &shard.value).collect();
         let departed = list_departed_servers(&cluster);
         for shard in shards {
             let (mut leaving, remaining) = split_leaving_nodes(&cluster, shard, &edits);
-            // `leaving` has the servers that may have been the primary before. Only a node that replicates from one of
-            // them is redirected.
+            // `leaving` has the servers that may have been the primary before: the shard's lost and draining replicas,
+            // and the nodes that have already left it. Only a node that replicates from one of them is redirected.
             for (former_shard, node) in &departed {
                 if **former_shard == shard.id {
                     leaving.push(node);
@@ -301,8 +314,9 @@ fn split_leaving_nodes<'c>(cluster: &'c Cluster, shard: &Shard, edits: &[Edit]) 
     (leaving, remaining)
 }
 
-/// Returns the servers that drains have removed, each with its former shard. A plan can promote a replica and remove
-/// the former primary between two rounds of probes.
+/// Returns the servers that were removed from the cluster, each with its former shard, unless a present node has the
+/// same address. A plan can promote a replica and remove the former primary between two rounds of probes. The other
+/// servers then still replicate from a node that the topology no longer has.
 fn list_departed_servers(cluster: &Cluster) -> Vec<(&ShardId, Node)> {
     let mut servers = Vec::new();
     for (shard, node) in cluster.list_departed() {

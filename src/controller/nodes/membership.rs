@@ -21,17 +21,22 @@ impl From<NodesError> for ControlError {
     }
 }
 
-/// Refuses a request that adds a server that cannot join.
+/// Refuses a request that adds a server that cannot join, for example because it has keys or belongs to another
+/// cluster. Reports only the first such server.
+///
+/// `before` is the cluster as it is recorded now, and `difference` lists the changes that the request would make to it.
 pub(in crate::controller) async fn check_request(
     controller: &Controller,
     before: &Cluster,
     difference: &Difference,
 ) -> Result<(), ControlError> {
     let changes = &difference.changes;
+    // The driver checks actions, but no plan exists yet. So build the `Join` actions that the plan would have.
     let mut actions = Vec::new();
     for change in changes {
         let Change::AddNode { node, place } = change else { continue };
-        // A server that a repair takes back joins with its keys, which the check for a new server would refuse.
+        // A *returning* server was a node of this cluster under another ID, for example before it lost its
+        // `nodes.conf`. It joins with its keys, which the check for a new server would refuse.
         if difference.node_actions.returning.contains(&node.id) {
             continue;
         }
@@ -41,9 +46,12 @@ pub(in crate::controller) async fn check_request(
     if actions.is_empty() {
         return Ok(());
     }
-    // Only a driver that queries its nodes has this check.
+    // The *inspector* is the part of a driver that queries servers. Other kinds of cluster than Redis Cluster have
+    // none, and their servers need not join anything.
     let Some(inspector) = controller.nodes().inspector(before.driver) else { return Ok(()) };
     let after = before.with_changes(changes)?;
+    // `topology` has only the nodes that have joined, and `planned_topology` also has the new ones. The *survey* is the
+    // present state of the former, against which the driver checks each new server.
     let topology = after.topology();
     let survey = inspector.nodes().survey(&topology, Depth::Full).await;
     let errors = inspector.nodes().check_membership(&topology, &after.planned_topology(), &survey, &actions).await;

@@ -11,11 +11,18 @@
 //! 5. Add what the review needs: the author, the number of approvals and the expiry time.
 //!
 //! A plan can be drafted while a rollout is unfinished (`cluster.has_rollout()`). Such a plan interrupts that rollout
-//! for urgent work, such as replacing a dead node, and must leave the rollout's own work alone.
+//! for urgent work, such as replacing a dead node, and must leave the rollout's own work alone. Other requests wait:
+//! their task has `follows_rollout`, and is drafted for the cluster as the rollout will leave it.
 //!
-//! A *lost* node has been given up as dead. In a *cache*, whose driver lacks the capability `moves_data`, a slot
-//! changes its owner without a migration of keys. A plan is *urgent* if it restores service or redundancy, or changes a
-//! primary.
+//! Terms:
+//!
+//! - A *draining* node or shard is to be emptied and removed. A *lost* node has been given up as dead.
+//! - A shard's *share* is the number of slots that its weight entitles it to.
+//! - A *move* takes slots from a live owner. An *assignment* gives an owner to slots that nobody serves.
+//! - In a *cache*, whose driver lacks the capability `moves_data`, a slot changes its owner without a migration of
+//!   keys.
+//! - A plan is *urgent* if it restores service or redundancy, or changes a primary.
+//! - The plan's `body` has the actions, and its `intent` says what they are meant to achieve.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,10 +88,11 @@ pub fn draft(
     let facts = observations.map(|observations| &observations.facts);
     let scope = find_scope(cluster, &input, task)?;
 
-    // `slots_per_move` keeps an action small, so that a rollout can be paced. A plan that only assigns slots which
-    // nobody serves should end that outage at once, so it gets the largest actions, unless the user has set limits.
-    // Only the finished actions show whether it is such a plan, but the planner needs the size first. So begin with a
-    // guess, and check it below.
+    // `slots_per_move` keeps an action small, so that a rollout can be slowed down or paused between actions. Two kinds
+    // of plan gain nothing from that: one that only assigns the unserved slots of a cache, and the first assignment of
+    // all slots of a Redis cluster. They get the largest actions, unless the user has set limits. Only the planned
+    // actions show whether this is such a plan, but the planner needs the size first. So begin with a guess, and check
+    // it below.
     let has_default_limits = task.limits.is_none();
     let uses_large_actions = has_default_limits && may_be_unpaced(cluster, &task.strategy, &lost);
     if uses_large_actions {
@@ -92,7 +100,8 @@ pub fn draft(
     }
     let mut body = plan_actions(cluster, input, task, &scope, &limits, observations)?;
 
-    // Some nodes leave without an action, because no server has to be told. The plan lists them in its intent instead.
+    // A Redis Cluster node leaves through an action, because the other nodes must forget it. For a cache server, no
+    // server has to be told. `remove` keeps only such nodes, which leave the topology when the plan succeeds.
     let node_actions = &task.difference.node_actions;
     let mut remove = order_removals(cluster, &body, &node_actions.removals, &task.strategy)?;
     remove.retain(|node| !cluster.needs_plan_to_remove(node));
@@ -158,6 +167,7 @@ fn run_checks(
     let mut checks = planner::checks(&ReviewInput {
         input,
         nodes: &nodes,
+        // The number of slot ranges that an earlier rollout is still migrating.
         moving: cluster.moving.len(),
         notes: scope.note.as_slice(),
         driver: cluster.driver,
@@ -176,7 +186,8 @@ fn run_checks(
         checks.retain(|check| !matches!(check.name, FindingCode::OffBalance | FindingCode::NotEmptied));
     }
     if !task.follows_rollout && cluster.is_urgent(body) && !body.has_moves() {
-        // Urgent work does not wait for the time windows to which the policy confines rollouts.
+        // The policy can confine rollouts to certain hours. An urgent plan that neither moves slots nor waits for a
+        // rollout ignores those hours, so the note about them would mislead.
         checks.retain(|check| check.name != FindingCode::TimeWindows);
     }
     if let Some(facts) = facts
@@ -190,7 +201,8 @@ fn run_checks(
 /// Returns how many approvals the plan needs. A small plan of a user needs none, unless it has a risk to acknowledge.
 fn count_required_approvals(cluster: &Cluster, author: &Principal, body: &PlanBody, checks: &[Check]) -> u8 {
     if author.is_system() {
-        // No person has asked for this plan, so one must approve it unless the setting `healing` lets the leader.
+        // The leader has proposed this plan itself, so it needs an approval even if users' plans need none. The
+        // policy's `healing` setting decides whether the leader may go ahead without a person.
         cluster.policy.approvals.max(1)
     } else if cluster.is_small_plan(body) && !checks.iter().any(|check| check.needs_ack) {
         0
@@ -201,8 +213,9 @@ fn count_required_approvals(cluster: &Cluster, author: &Principal, body: &PlanBo
 
 /// Returns the shards as the planner should see them.
 ///
-/// A plan that interrupts a rollout hands out the slots of the `lost` shards. A shard that the rollout has yet to join,
-/// or that its rollback is about to remove, must not get any of them, so its weight counts as zero.
+/// A plan that interrupts a rollout hands out the slots of the `lost` shards. Two kinds of shard must not get any of
+/// them, so their weight counts as zero: a new shard whose primary the interrupted rollout has yet to add to the
+/// cluster, and an empty one that its rollback is about to remove.
 fn list_shards(cluster: &Cluster, strategy: &Strategy, lost: &BTreeSet<ShardId>) -> Vec<Shard> {
     let mut shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
     if cluster.has_rollout() && !lost.is_empty() {
@@ -226,7 +239,8 @@ fn list_shards(cluster: &Cluster, strategy: &Strategy, lost: &BTreeSet<ShardId>)
     shards
 }
 
-/// Describes the state for which the plan is made, so that a later change of the cluster makes the plan stale.
+/// Records the state for which the plan is made. The start compares it with the cluster, and refuses a plan that a
+/// change in between has made *stale*.
 fn describe_base(cluster: &Cluster, body: &PlanBody) -> Base {
     let fingerprint = cluster.fingerprint(&body.moved_slots());
     Base { cluster_id: cluster.id.clone(), version: cluster.version(), fingerprint }
@@ -253,6 +267,7 @@ fn has_its_share(shard: &ShardChange) -> bool {
 }
 
 /// Tells the user why `body` has no actions. Adds a warning if one zone or host has too many of the primaries.
+/// `keeps_slots` means that no slot may move, because the shards that need moves are not part of this request.
 fn describe_no_plan(
     cluster: &Cluster,
     strategy: &Strategy,
@@ -275,8 +290,8 @@ fn describe_no_plan(
     }
 }
 
-/// Predicts whether the plan will run without throttling: the cluster is a cache, and some slots have no live owner.
-/// See [`PlanBody::is_unpaced`].
+/// Guesses whether the plan will only assign the unserved slots of a cache. Such slots have no cached values to
+/// protect, so the plan runs without the rollout's speed limits. [`PlanBody::is_unpaced`] gives the real answer later.
 fn may_be_unpaced(cluster: &Cluster, strategy: &Strategy, lost: &BTreeSet<ShardId>) -> bool {
     let changes_owners = matches!(strategy, Strategy::Resize | Strategy::Rebalance(_) | Strategy::MoveSlots(_));
     if cluster.driver.capabilities().moves_data || !changes_owners {

@@ -3,15 +3,21 @@
 //! There are two ways to get here:
 //!
 //! - An API route calls `Requests::change` with changes that never need a plan.
-//! - The controller has tried to plan a request, and the plan had no actions. `apply_at_once` then commits the changes
-//!   of the *task*, which is what remained to be done for the request. `end_without_plan` reports whether the request
-//!   is fulfilled, and closes the earlier plan that it replaces.
+//! - The controller has tried to plan a request, and the plan had no actions. For example, removing a cache's replica
+//!   moves no slot and sends no command to any server. `apply_at_once` then commits the changes. `end_without_plan`
+//!   reports whether the request is fulfilled, and closes the earlier plan that it replaces.
 //!
 //! Much of the code makes sure that this shortcut cannot be used to avoid a review.
 //!
-//! A *rollout* executes a plan. A task with `follows_rollout` was derived for the cluster as the unfinished rollouts
-//! will leave it. A plan is *open* until it starts, and a *refresh* plans its request again. A *follow-up*
-//! (`Previous::Finished`) does what an earlier rollout of the same request has left.
+//! Terms:
+//!
+//! - A `Task` is what remains to be done for a request. Its `difference` has the changes to the recorded cluster, and
+//!   its `strategy` is the kind of plan. An `Attempt` is one try at planning a request.
+//! - To *drain* a node is to mark it for removal. Plans then move its slots away.
+//! - A plan is *open* until it starts. Its execution is a *rollout*.
+//! - `task.previous` names an earlier plan, if there is one. The same request may be planned again because the cluster
+//!   has changed (a *refresh*), or because its finished rollout has left work (a *follow-up*, `Previous::Finished`). Or
+//!   the author has replaced the request with another one (`Previous::Amended`).
 
 use std::sync::Arc;
 
@@ -44,6 +50,8 @@ impl Requests<'_> {
         self.commit_changes(caller, cluster, changes, dry_run).await
     }
 
+    /// Marks each change of a node's address as verified if the same server answers at the new address. The state
+    /// machine decides whether the caller may make an unverified change.
     pub(super) async fn verify_addresses(
         self,
         caller: &Caller,
@@ -68,6 +76,9 @@ impl Requests<'_> {
             return Ok(ChangeResult::uncommitted(cluster, None));
         }
         let op = Op::Change { cluster: cluster.name.clone(), changes: changes.clone() };
+        // Validate and authorize first, because the checks below connect to the new addresses and can send a password.
+        // They refuse a server that is already listed under another name, a new server that does not answer, and a
+        // running node that is to be declared dead.
         self.controller.dry_run_op(caller, op.clone())?;
         self.controller.nodes().refuse_second_names(&cluster, &changes).await?;
         self.controller.nodes().probe_new_addresses(&cluster, &changes).await?;
@@ -82,13 +93,16 @@ impl Requests<'_> {
 }
 
 impl Attempt<'_> {
-    /// Applies the changes of a task that needs no action, and removes the nodes that it drains, such as a cache's
-    /// replica. `drafted` has the cluster for which no plan was needed, and the reason.
+    /// Applies the changes of a task that needs no action, and removes the nodes that it drains.
+    ///
+    /// `drafted` is the result of planning: the unchanged cluster, and the reason why no plan is needed. It is returned
+    /// as it is if nothing is to be applied.
     pub(super) async fn apply_at_once(self, task: &Task, drafted: ChangeResult) -> Result<ChangeResult, ControlError> {
         if task.follows_rollout {
-            // The task says that no action will be needed after the unfinished rollouts. But without a plan, a request
-            // cannot wait for them, and its author could take a success to mean that a node is ready or can be stopped.
-            // It is therefore refused, unless it changes nothing and is a follow-up or a plain rebalance.
+            // A rollout is unfinished, and the task was planned for the cluster as that rollout will leave it. For
+            // example, the request adds a node that the rollout is still adding. Only a plan can wait for a rollout,
+            // and a success now would tell the author that the node is ready. The request is therefore refused, unless
+            // it changes nothing and is a follow-up, or a rebalance that names no node.
             let is_follow_up = matches!(task.previous, Some(Previous::Finished(_)));
             let only_balances = matches!(task.strategy, Strategy::Rebalance(_)) && task.difference.named.is_empty();
             if (is_follow_up || only_balances) && task.difference.changes.is_empty() {
@@ -97,8 +111,8 @@ impl Attempt<'_> {
             // This is the refusal. It does not apply if the rollouts have ended in the meantime.
             drafted.cluster.ensure_no_rollout()?;
         }
-        // A revert undrains nodes only so that they can take slots or roles back. With nothing to take back, they stay
-        // as they are.
+        // A revert undoes an earlier plan. Its changes make drained nodes active again, but only so that they can take
+        // slots or roles back. With nothing to take back, they stay as they are.
         if let Strategy::Revert(_) = task.strategy {
             return Ok(drafted);
         }
@@ -107,7 +121,7 @@ impl Attempt<'_> {
         let after = cluster.with_changes(&changes)?;
         check_no_move_is_due(&after, task, no_plan_reason.as_deref().unwrap_or_default())?;
         let nodes = list_removable(&after, task);
-        // Try the changes and the removals on a copy, to list their effect for the user.
+        // Try the changes and the removals on a copy. The resulting `edits` show the user what really differs.
         let removals: Vec<_> =
             nodes.iter().map(|node| Change::RemoveNode { node: node.clone(), if_match: None }).collect();
         let edits = cluster.with_changes(&[changes.clone(), removals].concat())?.list_edits_since(&cluster);
@@ -119,6 +133,7 @@ impl Attempt<'_> {
         let dry_run = self.commit == Commit::Nothing;
         let mut result = self.controller.requests().commit_changes(self.caller, cluster, changes, dry_run).await?;
         if !nodes.is_empty() && !dry_run {
+            // The request's idempotency key belongs to its first command, so `for_later_command` omits it.
             let op = Op::RemoveDrained { cluster: name.clone(), nodes };
             let receipt = self.controller.submit(&self.caller.for_later_command(), op).await?;
             result = ChangeResult::committed(self.controller.cluster(&name)?, receipt);
@@ -131,8 +146,11 @@ impl Attempt<'_> {
         Ok(result)
     }
 
-    /// Refuses to apply the rest of a plan at once while that plan waits for its review, unless the caller is its
-    /// author. Anyone else could otherwise get around the review with a refresh.
+    /// Refuses a refresh that would apply the changes of a plan which still waits for its review.
+    ///
+    /// Suppose that Alice proposes a plan, and the cluster then changes so that her request needs no action. If Bob
+    /// refreshed the plan, her changes would apply at once without any approval. Only Alice may do that, since she
+    /// could also send the request anew. The leader's own plans are exempt.
     fn check_no_review_is_skipped(self, cluster: &Cluster, task: &Task) -> Result<(), Rejection> {
         let Some(old) = cluster.find_predecessor(task.previous.as_ref()) else { return Ok(()) };
         let author = &old.plan.author;
@@ -146,9 +164,14 @@ impl Attempt<'_> {
         )))
     }
 
-    /// Judges a request that needs no plan, and closes the plan that it supersedes.
+    /// Checks whether a request that needs no plan is fulfilled, and closes the open plan that it replaces.
+    ///
+    /// A request can match the recorded cluster while one of its servers is down. `result.shortfalls` gets such reasons
+    /// why it is not fulfilled.
     pub(super) async fn end_without_plan(self, task: &Task, result: &mut ChangeResult) -> Result<(), ControlError> {
         let cluster = result.cluster.name.clone();
+        // The *expectation* lists the nodes that must work. No plan has run, so `Scope::Servers` asks only about the
+        // state of the servers, and not about other differences from the recorded topology.
         let expectation = Self::derive_expectation(&result.cluster, &task.difference);
         let requests = self.controller.requests();
         let assessment = Box::pin(requests.find_shortfalls(&cluster, expectation.as_ref(), Scope::Servers)).await?;
@@ -162,7 +185,7 @@ impl Attempt<'_> {
             return Ok(());
         }
         // If the user has replaced the request with another one, its plan is withdrawn. A refresh is the same request,
-        // which ends here, so its plan gets the verdict.
+        // which ends here, so `Op::Conclude` records on its plan whether it was fulfilled.
         let op = match task.previous {
             Some(Previous::Amended(_)) => Op::Withdraw { cluster, plan },
             _ => Op::Conclude { cluster, plan, shortfalls: result.shortfalls.clone() },
@@ -171,8 +194,8 @@ impl Attempt<'_> {
     }
 }
 
-/// Refuses changes that would need moves, if only the request's goal or a pinned slot has prevented those. `after` is
-/// the cluster with the changes.
+/// Refuses changes that need slots to move, when the plan was empty only because something forbade the moves: the
+/// request's own limit, or a *pin*, which ties a slot to its shard. `after` is the cluster with the changes.
 ///
 /// For example, a user could drain a shard with a budget of zero moves. That needs no action and thus no review, but
 /// the next plan of another user would then empty the shard.
@@ -182,7 +205,8 @@ fn check_no_move_is_due(after: &Cluster, task: &Task, no_plan_reason: &str) -> R
         Strategy::MoveSlots(_) => true,
         _ => false,
     };
-    // The undo log has an entry for each added node, new node state and new shard setting.
+    // `with_changes` notes in `undo` each added node, new node state and new shard setting. A change that cannot affect
+    // the slot counts, such as a zone, is not noted.
     let has_changes = !after.undo.is_empty();
     if after.has_unfinished_drain() || (limits_moves && has_changes) {
         let reason = format!("nothing was changed, because the goal or a pin lets no slot move: {no_plan_reason}");
@@ -209,8 +233,11 @@ fn list_removable(cluster: &Cluster, task: &Task) -> Vec<NodeId> {
     nodes
 }
 
-/// For the controller inside an `apply` command, reports new weights and zones as a note instead of as changes. The
-/// servers do not store them, so every run on a new machine would otherwise claim to change the cluster.
+/// Reports new weights and zones as a note instead of as changes.
+///
+/// This is for the temporary controller that `slotkeeper apply --seed` runs on the user's machine (`is_local`). It
+/// learns the cluster from the servers, which store neither weights nor zones. Every run on a new machine would
+/// otherwise claim to change the cluster.
 fn omit_local_settings(result: &mut ChangeResult) {
     let count = result.edits.len();
     result.edits.retain(|edit| !matches!(edit, Edit::SetZone { .. } | Edit::SetShard { .. }));

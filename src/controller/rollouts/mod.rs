@@ -5,7 +5,12 @@
 //! query servers, so this module does that before it submits a start or a rollback. In particular, it repeats the
 //! plan's *preflight checks*, because the servers can have changed during the review.
 //!
-//! The executor then runs the plan's actions, and `eta` estimates the remaining time.
+//! The checks depend on the kind of cluster. For Redis Cluster, the driver has an *inspector*, which reads the state of
+//! all nodes. For a cluster with health checks, such as a cache, each server that the plan adds must answer a test
+//! request.
+//!
+//! A cluster runs one rollout at a time. A plan that cannot start yet can be *queued* with `Op::ScheduleStart`, and the
+//! leader then starts it when it can. The executor runs the plan's actions, and `eta` estimates the remaining time.
 
 pub(super) mod eta;
 
@@ -22,18 +27,21 @@ use crate::state::Transitions;
 #[derive(Clone, Copy)]
 pub struct Rollouts<'a> {
     pub(super) controller: &'a Controller,
+    /// The speed measurements of the running rollouts, for `eta`.
     pub(super) meters: &'a eta::Meters,
 }
 
 /// Why a plan has not started.
 pub(super) struct StartFailure {
     pub error: ControlError,
-    /// Whether the cause can go away by itself, as the stall of a server does.
+    /// Whether the cause can go away by itself. That is assumed of an unreachable server, and of a failed preflight
+    /// check, because the same check passed when the plan was proposed.
     pub may_pass: bool,
 }
 
 impl StartFailure {
-    /// Returns whether the leader can still start the plan, after a wait for the servers, a rollout or a refresh.
+    /// Returns whether queueing the plan can help. The leader waits for the servers to recover, or for the active
+    /// rollout to end. If the cluster has changed since the plan was made (`PlanStale`), it plans the request again.
     const fn can_start_later(&self) -> bool {
         self.may_pass
             || matches!(
@@ -86,9 +94,11 @@ impl Rollouts<'_> {
             && self.has_preflight_checks(&current)
             && self.is_new_and_valid(caller, cluster, &op)?
         {
+            // `derivation.changes` are the changes of the topology that the start applies, such as added nodes.
             nodes.probe_new_addresses(&current, &record.derivation.changes).await?;
             if nodes.inspector(current.driver).is_some() {
-                // The hold keeps other controllers off the servers, and must last until the start is committed.
+                // The checks take the *hold*, a lock that keeps any other slotkeeper from changing the servers. Keep
+                // the guard until the start is committed. From then on, the rollout keeps the lock.
                 let _hold = nodes.repeat_preflight(&current, record).await?;
                 return Ok(self.controller.submit(caller, op).await?);
             }
@@ -102,13 +112,14 @@ impl Rollouts<'_> {
     }
 
     /// Returns whether the state machine would execute `op`. If not, there is no need to query the servers: `submit`
-    /// returns the earlier result of a retry, or the rejection of an invalid command.
+    /// returns the earlier result for a repeated idempotency key, or the rejection of an invalid command.
     fn is_new_and_valid(self, caller: &Caller, cluster: &ClusterName, op: &Op) -> Result<bool, ControlError> {
         let is_retry = self.controller.previous_receipt(caller, cluster)?.is_some();
         Ok(!is_retry && self.controller.dry_run_op(caller, op.clone()).is_ok())
     }
 
-    /// Starts an approved plan, or has the leader start it after its approval, in its turn. Returns the updated record.
+    /// Starts the plan now if it can, and otherwise queues it, even if it is not approved yet. Returns the updated
+    /// record.
     ///
     /// # Errors
     /// Fails if the plan was closed or a check fails, and with the errors of [`Self::start`].
@@ -133,6 +144,7 @@ impl Rollouts<'_> {
                     Err(failure) => Err(failure.error),
                 }
             }
+            // A plan that has failed a check cannot start, so it is not queued.
             PlanState::Proposed if !record.plan.list_failures().is_empty() => {
                 Err(Rejection::ChecksFailed { plan: id.to_string(), failed: record.plan.list_failures() }.into())
             }
@@ -146,7 +158,8 @@ impl Rollouts<'_> {
         if current.rollout.is_some() { Ok(current) } else { result.map(|_| current) }
     }
 
-    /// Submits a rollout command. A rollback is refused if the slots that have moved cannot move back.
+    /// Submits `op`, a command such as a pause or an abort. A rollback is refused if the slots that have moved cannot
+    /// move back, for example because the older Redis that they came from cannot read the newer one's data.
     ///
     /// # Errors
     /// [`Rejection::Conflict`] if the rollback cannot work, and any error of [`Controller::submit`].
@@ -165,6 +178,7 @@ impl Rollouts<'_> {
     }
 
     /// Returns the leader lease for `term`. It is valid while a quorum has recently confirmed this member's leadership.
+    /// The driver waits for it before it changes a server, so that a leader which is cut off stops by itself.
     #[must_use]
     pub fn lease(self, term: u64) -> Lease {
         let controller = self.controller.clone();
@@ -173,7 +187,7 @@ impl Rollouts<'_> {
         Lease::new(term, move || *leading.borrow() == Some(term) && controller.standing().stale_ms == Some(0))
     }
 
-    /// Returns the recent plan and rollout transitions from the locally applied state.
+    /// Returns the recent changes of state of plans and rollouts, as far as this member has applied them.
     #[must_use]
     pub fn transitions(self) -> Transitions {
         self.controller.read(|state| state.transitions.clone())

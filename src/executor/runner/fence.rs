@@ -1,14 +1,16 @@
-//! Makes sure that nobody else changes the servers before the runner executes its first action.
+//! Makes sure that nobody else changes the servers before the runner executes its first action. The runner is the
+//! leader's task that executes a plan, and that execution is a *rollout*.
 //!
 //! Two other parties could be doing so:
 //!
-//! - Another slotkeeper, such as a second controller group. The *hold* excludes it: only one slotkeeper at a time holds
-//!   a cluster, by means of a named connection to each server.
+//! - Another slotkeeper, such as a second controller group. A lock, called the *hold*, excludes it. The holder keeps a
+//!   named connection to each server, which the others see in `CLIENT LIST`.
 //! - A former leader of this group, whose commands may still be on their way. The driver *fences* such a leader by
 //!   closing its connections.
 //!
-//! The runner calls `fence` until it succeeds. Meanwhile, it records the obstacle as the rollout's *cause*, which is
-//! the explanation that operators see.
+//! The runner calls `fence` until it succeeds. Meanwhile, it commits the obstacle as the rollout's *cause*, which is
+//! the explanation that operators see, with a *remedy* as advice. Each `RunnerStep` here is one such commit: `Block`
+//! halts the rollout with a cause, `Retry` resumes it, and `SetCause` changes only the explanation.
 
 use std::time::Duration;
 
@@ -27,6 +29,7 @@ use crate::executor::scheduler::RunnerStep;
 /// after the report.
 const FENCE_REPORT_AFTER: Duration = Duration::from_secs(2);
 const FENCE_REPORT_ATTEMPTS: u32 = 3;
+/// The longest pause between two attempts.
 const FENCE_RETRY_MS_MAX: u64 = 2_000;
 
 impl RolloutRunner {
@@ -57,11 +60,12 @@ impl RolloutRunner {
     async fn find_interference(&self, hold: Option<&HoldState>, record: &PlanRecord) -> Option<Cause> {
         let (message, remedy) = match hold? {
             HoldState::Refused(holder) => (holder.to_string(), Remedy::AwaitHolder),
-            // This slotkeeper has the hold now, but somebody else may have had it in between. An abort skips the check,
-            // because it is the remedy for such a change.
+            // This slotkeeper has the hold now, but somebody else may have had it since the request, and may have moved
+            // slots. The plan would then be outdated. The operator is told to abort it, so an abort must not be stopped
+            // by this check.
             HoldState::Held { was_interrupted: true } if !is_aborting(record) => {
-                // A node that claims another shard's slots shows that somebody has moved them. That is expected for the
-                // slots which this plan repairs.
+                // `ForeignClaim` means that a node owns slots which the recorded topology gives to another shard, so
+                // somebody has moved them. That is no news for the slots which this plan is meant to repair.
                 let is_planned = |slot| record.plan.body.actions.iter().any(|action| is_repair_of(action, slot));
                 // *Drift* is any difference between the servers and the recorded topology. If it cannot be read, no
                 // interference is reported.
@@ -72,7 +76,8 @@ impl RolloutRunner {
                 let message = format!("the cluster changed while this rollout did not hold it: {change}");
                 (message, Remedy::AbortAndReplan)
             }
-            // This includes unreachable servers. The driver's own fencing or its actions then fail with the reason.
+            // The hold is intact, or the rollout is aborting, or no server can be asked. In the last case, the driver's
+            // own fencing or its actions fail with the reason.
             _ => return None,
         };
         Some(Cause::new(CauseCode::FencingFailed, message).with_remedy(remedy))
@@ -119,8 +124,9 @@ fn list_interference_steps(record: &PlanRecord, cause: Cause) -> Vec<RunnerStep>
     match &rollout.cause {
         // The operator already sees this message.
         Some(reported) if cause.is_stored_as(reported) => Vec::new(),
-        // The rollout is already blocked, by something that ends without an operator, and no loss of data awaits one.
-        // Replacing that cause hides nothing. A blocked rollout accepts no new cause, so it is resumed first.
+        // The rollout is already blocked for another reason, and a blocked rollout accepts no new cause. So resume it
+        // and block it again. That is done only for these three causes, which can end without an operator, and only if
+        // no loss of data awaits an acknowledgement. Any other cause must stay visible.
         Some(Cause { code: CauseCode::FencingFailed | CauseCode::Outage | CauseCode::ActionIncomplete, .. })
             if may_resume_by_itself(rollout) =>
         {
@@ -139,11 +145,12 @@ fn report_step(rollout: &Rollout, cause: Cause) -> Option<RunnerStep> {
     match rollout.state {
         // During an abort or a rollback, this step records the cause without changing the state.
         RolloutState::Running | RolloutState::Aborting | RolloutState::RollingBack => Some(RunnerStep::Block(cause)),
-        // Report the failure even during a pause, because the actions in flight still affect clients. If there is none,
-        // nothing is reported.
+        // An action *in flight* has begun and not ended, so it can have left slots half migrated. That affects clients
+        // even during a pause, so report the failure. Without such an action, there is nothing to report.
         RolloutState::Pausing | RolloutState::Paused => {
             Some(RunnerStep::SetCause(Some(cause.for_action(rollout.in_flight().next()?))))
         }
+        // The rollout is already blocked, or has ended.
         _ => None,
     }
 }

@@ -21,8 +21,16 @@
 //! - The `manual` driver, for which `is_executor_driven` is false: external programs execute the actions, so the runner
 //!   never calls the driver for them.
 //!
-//! A *cause* is the message that tells operators why a rollout waits or is blocked. A rollout is *ending* during an
-//! abort or a rollback. It is *restored* if it comes from a backup, and then does nothing until an operator resumes it.
+//! Terms:
+//!
+//! - The *hold* is a lock on the servers that keeps any other slotkeeper from changing them.
+//! - A `PlanRecord` (`record`) is a plan with its approvals and its rollout, as Raft has committed them.
+//! - An action is *in flight* from the commit of its beginning to the commit of its result.
+//! - A *cause* is the message that tells operators why a rollout waits, or why it is *blocked* (halted by a fault).
+//! - A rollout is *ending* during an abort or a rollback.
+//! - A rollout is *restored* if it comes from a backup. It then does nothing until an operator resumes it.
+//! - A *checkpoint* is a primary's replication offset. After a failover, a check compares the new primary with it, to
+//!   tell whether moved keys were lost.
 
 mod begin;
 mod calls;
@@ -67,17 +75,16 @@ const MOVING_CHECK_MS: u64 = 500;
 const MIGRATED_INTERVAL_MS: u64 = 2_000;
 
 impl RolloutRunner {
-    /// Runs until the cluster has no unfinished rollout, the term ends or the hold changes hands. The hold is the lock
-    /// on the servers that keeps another slotkeeper from changing them.
+    /// Runs until the cluster has no unfinished rollout, the term ends or the hold changes hands.
     ///
     /// Returning cancels the driver calls. If a rollout remains, the next runner reads the nodes afresh.
     pub async fn run(mut self) {
         let Ok(cluster) = self.controller.cluster(&self.cluster) else { return };
-        // No hold is requested if the driver has none, or if the rollout is restored and the cluster has no
-        // maintenance.
+        // Only some drivers have a hold. A restored rollout does not request it either, unless nodes are reserved for
+        // maintenance, which needs the hold too.
         let Some(mut hold) = hold_if_busy(&self.controller, &cluster) else { return self.run_steps(None).await };
-        // The answer may be a refusal. The main loop then runs too, but only to report the other holder; see `fence`.
-        // Any later change of the answer ends this runner, so `state` is true for as long as the loop runs.
+        // The answer may be a refusal. The main loop then runs too, but gets no further than `fence`, which reports the
+        // other holder. Any later change of the answer ends this runner, so `state` stays accurate while the loop runs.
         let state = hold.wait_for_answer().await;
         tokio::select! {
             biased;
@@ -212,8 +219,8 @@ impl RolloutRunner {
 
     /// Checks the shards of the interrupted rollouts if that is due, and then waits for a change.
     ///
-    /// The check commits a new checkpoint for each shard whose primary has changed. A *checkpoint* is a position in a
-    /// primary's writes, from which a later check can tell whether moved keys were lost.
+    /// An interrupted rollout has no driver calls, but a failover can still lose the keys that it has moved. The check
+    /// looks for that, and commits a new checkpoint for each shard whose primary has changed.
     async fn watch_interrupted(&mut self, cluster: &Arc<Cluster>, applied: &mut watch::Receiver<u64>) {
         if self.now_ms() >= self.idle_check_ms {
             if let Some(driver) = self.drivers.get(&cluster.driver) {
@@ -233,7 +240,7 @@ impl RolloutRunner {
         }
     }
 
-    /// Returns once a rollout has the turn, the cluster is deleted or the Raft group has shut down.
+    /// Returns once a rollout is active, the cluster is deleted or the Raft group has shut down.
     async fn wait_for_active_rollout(&self, applied: &mut watch::Receiver<u64>) {
         let is_idle = || self.controller.cluster(&self.cluster).is_ok_and(|cluster| cluster.active.is_none());
         while is_idle() && applied.changed().await.is_ok() {}
@@ -241,23 +248,25 @@ impl RolloutRunner {
 
     /// Passes the replicated state to `local` and to the running actions, and their reports to `local`.
     fn update_progress(&self, cluster: &Cluster, record: &PlanRecord, local: &mut LocalProgress) {
-        // A rollout *yields* if urgent work waits for it to stop. If that work is a repair, it will also close the
-        // slots of a stuck move, so the runner may give that move up.
+        // A rollout *yields* if an urgent plan waits to interrupt it. Normally it first finishes the slots that are
+        // half migrated. If the urgent plan is a repair, that plan will finish them, so the runner may give up a move
+        // that is stuck.
         local.must_yield = cluster.must_yield();
         local.yields_to_repair = cluster.yields_to_repair();
         if let Some(rollout) = &record.rollout {
-            // `observe` drops the local results that are committed by now. It must come first, because it also drops
-            // the stop signals of ended moves, and resets the waits that `request_stops` reads.
+            // `observe` drops from `local` what the replicated state has made obsolete: results that are committed by
+            // now, the stop signals of ended moves, and old timers. `request_stops` reads those timers, so it comes
+            // second. `now_ms` is this runner's own clock, and `controller.now()` is the time of day.
             local.observe(rollout, self.now_ms(), self.controller.now());
             // Signal the running moves to stop early if the rollout is pausing, ending, yielding or out of its window.
             request_stops(record, rollout, local, self.now_ms(), self.controller.now());
             if rollout.is_ending() {
                 // Tell the driver calls that began before the abort or the rollback.
                 self.progress.mark_ending();
-                // While a rollout is ending, the scheduler clears only a cause that it finds in `local.reported`. A
-                // former leader or `fence` may have committed the present cause, which would then stay forever, so copy
-                // it there. Do not copy it while commits fail: the cause may then be `CommitRejected`, which the
-                // operator must keep seeing.
+                // `local.reported` is the cause that this runner has committed. While a rollout is ending, the
+                // scheduler clears only that cause. One that a former leader or `fence` has committed would stay
+                // forever, so treat it as this runner's own. The exception is while commits fail: the cause may then be
+                // `CommitRejected`, which the operator must keep seeing.
                 if local.reported.is_none() && self.commit_failures == 0 {
                     local.reported.clone_from(&rollout.cause);
                 }
@@ -271,7 +280,8 @@ impl RolloutRunner {
         local.waiting = self.progress.wait_cause();
         local.warning = self.progress.pending_warning();
         local.data_loss = self.progress.pending_data_loss();
-        // The limit on concurrent actions that query every primary falls as the cluster grows.
+        // Some actions read `CLUSTER NODES` from every primary, and each reply has a line per node. The larger the
+        // cluster, the fewer of them may run at once.
         local.surveys_max = surveys_max(cluster.shards.len(), cluster.nodes.len());
         local.followed_primaries = list_followed_primaries(cluster, record);
         if cluster.driver.capabilities().caches_values {
@@ -290,8 +300,9 @@ impl RolloutRunner {
         if migrated.bytes == 0 {
             migrated = Migrated::default();
         }
-        // Through this object, the driver commits which slots a target is about to take, so that a later leader knows
-        // them.
+        // Through `claims`, the driver commits which slots a target is about to take. A failover of the source can take
+        // such slots back, and the target then deletes their keys. The servers keep no trace of that, so only this
+        // record lets a leader notice the loss.
         let claims = ReplicatedClaims {
             controller: self.controller.clone(),
             cluster: self.cluster.clone(),
@@ -345,8 +356,8 @@ impl RolloutRunner {
         }
     }
 
-    /// Passes the node addresses to the driver. If an address has changed, starts the `REJOIN_MS` grace period, during
-    /// which failures do not count against the retry limits.
+    /// Passes the node addresses to the driver. A node whose address has changed needs time to find its peers again, so
+    /// for the next `REJOIN_MS`, failures do not count against the retry limits.
     fn update_addresses(&mut self, cluster: &Arc<Cluster>, driver: &dyn Driver, local: &mut LocalProgress) {
         // `is_same` compares pointers, so this is cheap in the usual case that no node has changed.
         if self.addresses.as_ref().is_some_and(|previous| previous.nodes.is_same(&cluster.nodes)) {

@@ -10,8 +10,10 @@
 //!    directory) is not the original one. This member then stops.
 //! 4. It checks in turn that the peer still uses its original store (see `identity`).
 //!
-//! Each check keeps Raft safe from a member that has forgotten its votes or its log, or that runs twice. `auth` does
-//! the comparing: it remembers the store and the latest process start that each peer has reported.
+//! Steps 3 and 4 keep Raft safe from a member that has forgotten its votes or its log, or that runs twice. A store gets
+//! a random ID when it is created, and records another random ID at each start of the process. Every message has these
+//! IDs in its headers, and `auth` compares them with those that the sender reported before. An emptied directory has a
+//! new store ID, and an old copy lacks the later starts.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -72,7 +74,8 @@ pub(crate) struct PeerClient {
     pub(crate) auth: Arc<PeerAuthenticator>,
     /// The last log entry that each follower has acknowledged.
     acknowledged: Arc<AckTracker>,
-    /// The highest command version that this member and each peer can apply.
+    /// The highest version of the Raft commands that this member and each peer can apply. The versions differ during a
+    /// rolling upgrade.
     pub(crate) levels: Arc<FeatureLevels>,
     transport: Arc<dyn PeerTransport>,
     /// The snapshots being sent, and the log entries that are about to be deleted.
@@ -136,9 +139,11 @@ impl PeerClient {
                 Err(_) => false,
             }
         };
-        // `origin` selects how strict the check below is. With `Origin::Request`, it accepts only the process that is
-        // already recorded, and reports any other start of the store as `Unverified`. With `Origin::Response`, it also
-        // accepts and records a restart, which is how a member normally arrives at a new address.
+        // `origin` serves here only to select how strict the last check is. Suppose that the new address reports the
+        // right store, but a start of the process that this member has not seen yet:
+        //
+        // - If the old process still runs, the new one must be a copy. `Origin::Request` reports it as `Unverified`.
+        // - Otherwise the member has restarted at the new address. `Origin::Response` accepts and records that.
         let origin = if at_old_address { Origin::Request } else { Origin::Response };
         // Skip steps 3 and 4 of `call`. An operator may have typed any address, so a rejection must have no effect.
         let request = self.request(Lane::Forwards, (id, address), "identity", b"null".to_vec());
@@ -248,9 +253,9 @@ impl PeerClient {
             let reason = String::from_utf8_lossy(&body).into_owned();
             let status = head.status.as_u16();
             // The peer says that this member's store is not the original, which normally stops this member for good.
-            // But the peer may be the one with the wrong store, for example a leftover of an earlier group at the same
-            // address. If its store also differs from this member's record, its verdict counts only once a majority has
-            // given the same.
+            // But the peer may be the one with the wrong store, for example if it still runs on the disk of an earlier
+            // group with the same addresses. So if the peer's own store is not the one that this member knows, the
+            // rejection is ignored until a majority of the members has sent one.
             if status == OTHER_STORE
                 && self.auth.should_ignore_rejection(target, &head.headers, self.group_size()).await
             {
@@ -327,8 +332,9 @@ impl Peer {
         pause.is_active(unconfirmed.unwrap_or_else(|| millis(self.created.elapsed())))
     }
 
-    /// Records that `batch` is about to be sent, and returns the value to pass to `after_append`. Fails if log
-    /// compaction is purging the batch's entries, or if the batch is a heartbeat during a [`HeartbeatPause`].
+    /// Notes how much of the log the follower has acknowledged before `batch` is sent, so that `after_append` can tell
+    /// whether it has lost entries. Fails if log compaction is purging the batch's entries, or if the batch is a
+    /// heartbeat during a [`HeartbeatPause`].
     pub(crate) fn before_append(&self, batch: &AppendEntriesRequest<Types>) -> Result<AppendAttempt, RPCError<Types>> {
         if self.lane == Lane::Heartbeats && self.pauses_heartbeats() {
             return Err(NetworkError::from_string("heartbeats are paused, because the leader has no quorum").into());
@@ -384,8 +390,8 @@ impl From<PeerError> for RPCError<Types> {
     }
 }
 
-/// Returns the timeout for an `AppendEntries` request. `budget` is sized for a heartbeat. It is extended for
-/// requests with entries, or a large batch would time out on every retry.
+/// Returns the timeout for an `AppendEntries` request whose body has this many `bytes`. `budget` is the timeout of a
+/// heartbeat. It is extended for requests with entries, or a large batch would time out on every retry.
 pub(crate) fn append_timeout(batch: &AppendEntriesRequest<Types>, bytes: usize, budget: Duration) -> Duration {
     if batch.entries.is_empty() { budget } else { budget.max(replication_timeout(bytes)) }
 }

@@ -1,12 +1,14 @@
 //! Handles the passing of time. The state machine has no clock, so the leader submits `Op::Expire` when something is
 //! due:
 //!
-//! - an idempotency key;
-//! - a plan that has not started in time;
-//! - an *overlap*, the time after a cache move in which clients also read from the previous owner;
-//! - a *claim*, the lease that an external program holds on an action of the `manual` driver.
+//! - An idempotency key, under which the result of a request is kept for its retries.
+//! - A plan that has not started in time.
+//! - An *overlap*. When the slots of a cache get a new owner, clients that miss there also ask the previous owner for a
+//!   while. The overlap is that time.
+//! - A *claim*. With the `manual` driver, external programs execute a plan's actions. A program claims an action for a
+//!   limited time, so that another can take over if it dies.
 //!
-//! Expired tokens remain listed until the leader revokes them.
+//! `Op::Expire` does not remove expired tokens. They remain listed until the leader revokes them.
 
 use slotkeeper_core::domain::{Instant, PlanVerb};
 
@@ -23,15 +25,18 @@ impl Cluster {
             || !self.find_expired_claims(now).is_empty()
     }
 
-    /// Whether the overlap's time is up. It lasts longer while the leader is still moving the values of its slots.
+    /// Whether the overlap has ended. The leader copies cached values to the new owner in the background. Until it has
+    /// done so, some exist only on the previous owner, so the overlap outlasts `until`.
     fn has_expired(&self, overlap: &Overlap, now: Instant) -> bool {
         overlap.until <= now && !self.awaits_values(overlap.moving.range)
     }
 }
 
 impl State {
-    /// Moves the state's time back. Other commands only advance it, so one from a member whose clock is far ahead would
-    /// otherwise leave it in the future.
+    /// Moves the state's time back to `to`.
+    ///
+    /// All other commands can only advance that time, so one command from a member whose clock is far ahead would leave
+    /// it in the future. The leader submits this command when the time is far ahead of most voters' clocks.
     pub(super) fn set_time_back(&mut self, to: Instant) -> Outcome {
         let by_ms = self.now.since_ms(to);
         if by_ms == 0 {
@@ -50,8 +55,9 @@ impl State {
             let key = key.clone();
             self.idempotency.remove(&key);
         }
-        // An audit record names one cluster. Moves therefore expire only if no plan has, and only in one cluster. The
-        // others wait for the next command.
+        // An `Outcome` can name only one cluster for the audit log. Each `PlanExpired` event also names its own, so the
+        // plans of all clusters can expire together. Overlaps and claims expire only if no plan has, and only in one
+        // cluster. The others wait for the next `Op::Expire`.
         let outcome = self.expire_plans(context);
         if !outcome.audit.is_empty() {
             return outcome;
@@ -87,6 +93,7 @@ impl State {
             outcome.events.extend(ended.events);
             outcome.audit.extend(ended.audit);
         }
+        // The outcome has room for one cluster and one plan, so it names none if several have expired.
         if let [(cluster, plan)] = expired.as_slice() {
             outcome.cluster = Some(cluster.clone());
             outcome.subject = Some(plan.to_string());

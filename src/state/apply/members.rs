@@ -58,6 +58,8 @@ impl State {
         {
             return Err(Rejection::conflict(format!("member {id} was already added with the address {address}")));
         }
+        // `above` is the highest ID in Raft's own membership. The command carries it because the initial members were
+        // never added through this state machine, so `highest` can be lower.
         let member = self.members.highest.max(*above) + 1;
         if member > MEMBERS_EVER_MAX {
             return Err(Rejection::LimitExceeded { what: "member ids allocated".to_owned(), limit: MEMBERS_EVER_MAX });

@@ -1,8 +1,12 @@
 //! Implements [`CacheServer`] for the standalone Redis servers of a cache, so that the leader can move their values
 //! when slots get a new owner.
 //!
-//! Strings move with `GET` and `SET NX`, and other types with `DUMP` and `RESTORE`. Redis has nothing like the CAS
-//! numbers of memcached, so every [`Version`] is 0.
+//! The leader finds keys on the previous owner with `scan`. It then calls `lock` on the new owner, `read` on the
+//! previous one and `add` on the new one. Each of these three sends its commands as a pipeline, and returns one result
+//! per key. Strings move with `GET` and `SET NX`, and other types with `DUMP` and `RESTORE`.
+//!
+//! The trait also serves memcached, where a [`Version`] is the CAS number of a write. Redis has nothing like that, so
+//! every version is 0 here.
 
 use std::time::Duration;
 
@@ -19,7 +23,8 @@ const SCAN_COUNT: usize = 500;
 
 pub(super) struct Redis {
     connection: Connection,
-    /// A connection fails once this sender is dropped.
+    /// `Connection` watches this channel for the end of a Raft term, and also fails if the sender is dropped. Nothing
+    /// is ever sent. The field only keeps the connection usable.
     _term: watch::Sender<bool>,
 }
 
@@ -50,7 +55,8 @@ impl Redis {
     /// Names only the code of the reply, because its text can quote a key.
     fn describe_error(&self, name: &str, error: &ErrorReply) -> ValueError {
         let message = format!("{} refuses {name} ({})", self.connection.address(), error.code());
-        // A replica that has just been promoted is read-only until the leader's `REPLICAOF` arrives.
+        // `Unavailable` is for errors that can pass. `READONLY` is one: the topology may already name a replica as the
+        // new primary, while the leader's `REPLICAOF NO ONE` has not reached it yet.
         if error.is_transient() || error.code() == "READONLY" {
             ValueError::Unavailable(message)
         } else {
@@ -67,6 +73,7 @@ impl Redis {
         Ok(text(&reply).ok_or_else(|| self.invalid_reply("INFO"))?.to_owned())
     }
 
+    /// Returns the numeric field `name` of an `INFO` section.
     async fn read_figure(&self, section: &str, name: &str) -> Result<u64, ValueError> {
         let info = self.read_info(section).await?;
         field(&info, name).and_then(|figure| figure.parse().ok()).ok_or_else(|| self.invalid_reply("INFO"))
@@ -83,7 +90,7 @@ impl Redis {
         Ok(reads)
     }
 
-    /// Passes those of `keys` that still exist to `sink`, with their sizes.
+    /// Passes those of `keys` that still exist to `sink`, the receiver of a scan, with their sizes in bytes.
     async fn measure(&self, keys: &[&[u8]], sink: &mut impl KeySink) -> Result<(), ValueError> {
         let commands = keys.iter().map(|key| with_key(&["MEMORY", "USAGE"], key)).collect();
         for (key, reply) in keys.iter().zip(self.send(commands).await?) {
@@ -143,6 +150,10 @@ impl CacheServer for Redis {
         self.read_figure("server", "uptime_in_seconds").await.map(Duration::from_secs)
     }
 
+    /// Tries to create each of the keys `locks`. Returns `None` for a lock that somebody else has.
+    ///
+    /// A lock is a short-lived key that stands for one value. Cache clients take it too, so that only one party moves
+    /// or changes that value at a time.
     async fn lock(&mut self, locks: &[&[u8]]) -> Result<Vec<Option<Version>>, ValueError> {
         let mut commands = Vec::new();
         for lock in locks {
@@ -157,6 +168,7 @@ impl CacheServer for Redis {
         Ok(versions)
     }
 
+    /// Reads each value together with its TTL. Returns `None` for a key that does not exist.
     async fn read(&mut self, keys: &[&[u8]]) -> Result<Vec<Option<Item>>, ValueError> {
         let reads = self.choose_reads(keys).await?;
         // One transaction per key lets the server's other clients run in between.
@@ -172,6 +184,7 @@ impl CacheServer for Redis {
         let mut replies = self.send(commands).await?.into_iter();
         let mut items = Vec::new();
         for read in reads {
+            // The first three replies are `OK` and `QUEUED`. The last, that of `EXEC`, has the value and the TTL.
             let mut last = Value::Nil;
             for (name, reply) in ["MULTI", read, "PTTL", "EXEC"].into_iter().zip(&mut replies) {
                 last = self.check(name, reply)?;
@@ -179,11 +192,13 @@ impl CacheServer for Redis {
             items.push(match list(&last) {
                 Some([Value::Nil, _]) => None,
                 Some([Value::BulkString(data), Value::Int(ttl_ms)]) => {
-                    // `PTTL` is -1 for a value that does not expire.
+                    // `PTTL` is -1 for a value that does not expire. A TTL of 0 becomes 1 ms, because `RESTORE` takes 0
+                    // to mean no expiry. Only memcached has `flags`.
                     let ttl = (*ttl_ms != -1).then(|| Duration::from_millis((*ttl_ms).max(1).unsigned_abs()));
                     Some(Item { data: data.clone(), is_dump: read == "DUMP", flags: 0, ttl, version: 0 })
                 }
-                // A writer without the lock can have changed the key's type.
+                // The read has failed, for example because a client that ignores the lock has changed the key's type
+                // since `choose_reads`.
                 _ => {
                     return Err(ValueError::Unavailable(format!("{} failed to run {read}", self.connection.address())));
                 }
@@ -192,6 +207,7 @@ impl CacheServer for Redis {
         Ok(items)
     }
 
+    /// Stores each value unless its key exists. An existing value is the newer one, so the result is `Superseded`.
     async fn add(&mut self, items: &[(&[u8], &Item)]) -> Result<Vec<Storage>, ValueError> {
         let commands = items.iter().map(|(key, item)| build_add(key, item)).collect();
         let mut results = Vec::new();
@@ -210,6 +226,8 @@ impl CacheServer for Redis {
         Ok(results)
     }
 
+    /// Deletes the keys, and returns whether each existed. Unlike on memcached, a key is deleted even if it has
+    /// changed.
     async fn delete(&mut self, keys: &[(&[u8], Version)]) -> Result<Vec<bool>, ValueError> {
         let commands = keys.iter().map(|(key, _)| with_key(&["UNLINK"], key)).collect();
         let mut deleted = Vec::new();

@@ -1,13 +1,19 @@
 //! Confirms that a move would survive the loss of its target.
 //!
-//! A key is *confirmed* once the target's replicas have it. The driver reads the target's replication offset and waits
-//! until each replica reports that offset. `WAIT` cannot do this, because it covers only the writes of its own
-//! connection. Ownership is confirmed once the replicas and a majority of the primaries attribute the slots to the
-//! target. A replica then takes the slots over in a failover, and no replica of the source can win them back.
+//! `MIGRATE` deletes a key on the source as soon as the target has it. If the target then fails, the key survives only
+//! if the promoted replica has it too. A move therefore waits for two things:
 //!
-//! Moves and repairs create [`Replicas`] from a *probe*, a fresh reading, of the target. They confirm writes after each
-//! batch of keys, and ownership at the end of the action. A *checkpoint* is a position in a server's replication
-//! stream.
+//! - After each batch of keys, `confirm_writes` reads the target's `master_repl_offset`, and polls each replica until
+//!   it reports that offset. `WAIT` cannot do this: it covers only the writes of its own connection, and these keys
+//!   arrive on the source's connection.
+//! - At the end, `confirm_ownership` checks that the replicas and a majority of the primaries list the target as the
+//!   owner in `CLUSTER NODES`. A promoted replica claims the slots that it believes its primary had. So a replica of
+//!   the target must know of the new slots. A replica of the source that has missed the move would claim them too, but
+//!   primaries that know the new owner do not vote for it.
+//!
+//! Below, `primary` is the target, given as a *probe*: its replies to `CLUSTER NODES` and `INFO` from a moment ago. A
+//! *checkpoint* is a replication ID with an offset. A *remedy* is the advice that operators see with an error. The
+//! *topology* is the controller's record of the shards and their nodes, which can lag behind the servers.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -38,11 +44,13 @@ pub(crate) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const SILENCE_MAX: Duration = Duration::from_millis(100);
 /// A healthy replica needs about one round trip, so the first polls follow each other without a delay.
 const IMMEDIATE_POLLS: u32 = 8;
+/// Later polls pause for an eighth of the time waited so far, within these bounds.
 const POLL_INTERVAL: Interval =
     Interval::Growing { divisor: 8, min: Duration::from_millis(1), max: Duration::from_millis(50) };
 
-/// A distant controller first asks a replica this fraction of its round trip later than the primary. The replica then
-/// usually has the primary's offset, and a second round trip is saved.
+/// The primary and its replicas are asked for their offsets concurrently, but the replicas later by the round-trip time
+/// divided by this number: 5 ms for a round trip of 80 ms. In that head start, a replica usually receives all that the
+/// primary has reported, which saves a second round trip.
 const HEAD_START_DIVISOR: u32 = 16;
 /// Tokio cannot sleep for less than this, so a shorter head start is skipped.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
@@ -53,16 +61,20 @@ pub(crate) struct Replicas<'a> {
     job: &'a Job,
     primary: &'a NodeProbe,
     nodes: Vec<Cow<'a, Node>>,
-    /// Whether the plan relies on a replica, so that one must confirm even if none could be elected now.
+    /// Whether the topology records one of the replicas in the primary's shard. The plan was then reviewed with a
+    /// second copy of the keys in mind, so one replica must confirm even if none could be elected now.
     needs_copy: bool,
 }
 
 impl<'a> Replicas<'a> {
-    /// Selects the replicas that `primary` lists, except those whose loss an operator has acknowledged.
+    /// Selects the replicas in the `CLUSTER NODES` output of `primary`, except those that an operator has given up.
     ///
     /// A replica that the cluster marks as failed could return and be promoted with old data, so the move normally
-    /// waits for it. It is left out if it is not in the topology, if another replica is running, or if the plan's
-    /// reviewers have accepted that risk for the shard or for this replica.
+    /// waits for it. It is left out in these cases:
+    ///
+    /// - It is not in the topology.
+    /// - Another replica is running, and will thus have the keys.
+    /// - The plan's reviewers have accepted that the shard has no replica, or that this one is unreachable.
     pub(crate) fn of(pool: &'a ConnectionPool, job: &'a Job, primary: &'a NodeProbe) -> Self {
         let entries = primary.replicas_of(&primary.id);
         let locate = |entry: &NodeEntry| match find_node(job, &entry.id) {
@@ -72,7 +84,6 @@ impl<'a> Replicas<'a> {
         let mut nodes: Vec<_> = entries.filter_map(locate).collect();
         nodes.retain(|node| !is_loss_acknowledged(job, &node.id));
         let shard = job.topology.shards.iter().find(|shard| members(shard).any(|node| node.id == primary.id));
-        // The plan counts on a copy only if the topology records one of these replicas in the shard.
         let needs_copy = shard.into_iter().flat_map(members).any(|own| nodes.iter().any(|node| node.id == own.id));
         let is_running = |node: &Cow<'_, Node>| primary.sees_as_running(&node.id);
         if nodes.iter().any(is_running) || shard.is_some_and(|shard| job.accepts(&Risk::NoReplica(shard.id.clone()))) {
@@ -140,7 +151,8 @@ impl<'a> Replicas<'a> {
     /// Polls `node` until it has `checkpoint`, for at most [`CONFIRM_TIMEOUT`]. Unless `is_required`, does not wait for
     /// a node that cannot be elected.
     ///
-    /// The pair is the replica's first reply, and the time from which the wait counts.
+    /// `position` is the replica's first reply, which the caller has already fetched. The timeout counts from
+    /// `asked_at`.
     async fn wait_for_offset(
         &self,
         node: &Node,
@@ -188,7 +200,8 @@ impl<'a> Replicas<'a> {
         Ok(can_be_elected(&self.read_replication(node).await?, &settings))
     }
 
-    /// Sends one query. A timeout closes the connection, so that a healed network is not hidden by TCP retransmission.
+    /// Sends one query. A timeout closes the connection, and the next query opens a new one. After a network outage,
+    /// that is faster than waiting for TCP to retransmit on the old one.
     async fn query(&self, node: &Node, words: &[&str]) -> Result<Value, ConnectionError> {
         let conn = self.pool.shared(&self.job.cluster, node).await?;
         conn.request(&command(words), CONFIRM_TIMEOUT).await?.map_err(|reply| conn.reply_error(reply))
@@ -282,8 +295,8 @@ impl<'a> Replicas<'a> {
     }
 }
 
-/// Runs `queries` in order until `needed` of them have succeeded. Only a failure or a silence starts more than that
-/// many.
+/// Runs the first `needed` queries concurrently, and returns once that many have succeeded. Each failure starts the
+/// next query. After `SILENCE_MAX` without any result, as many more start as successes are missing.
 ///
 /// # Errors
 /// Returns the failures if too few queries are left.
@@ -309,7 +322,8 @@ pub(crate) async fn gather_quorum<T, E>(
     Ok(successes)
 }
 
-/// Returns a running node that the topology does not have, at the address that its primary lists.
+/// Describes a replica that is not in the topology, with the address from its primary's `CLUSTER NODES` line. Returns
+/// `None` if that line has no host or marks the replica as failed.
 fn locate_unrecorded(entry: &NodeEntry) -> Option<Node> {
     let host = entry.host.clone().filter(|_| !entry.has_failed())?;
     Some(Node { id: entry.id.clone(), host, port: entry.port, zone: None, state: NodeState::Active, announced: None })

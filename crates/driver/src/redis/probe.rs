@@ -1,11 +1,12 @@
 //! Reads the state of a node for an action, and finds the current primary of a shard.
 //!
-//! Actions store no progress. Before each step they take a *probe*: one pipeline that reads a node's `CLUSTER NODES`
-//! output, its replication position and its key counts in the action's slots. A [`NodeProbe`] dereferences to the
+//! An *action* is one step of a plan, such as a move of slots. It stores no progress, so that a new leader can repeat
+//! it. Instead it takes a *probe* before each step: one pipeline that reads a node's `CLUSTER NODES` output, its
+//! replication offset and its key counts in the action's slots. A [`NodeProbe`] dereferences to `Reading`, which is the
 //! parsed output, and adds the questions that only actions ask, such as whether the node has been replaced.
 //!
-//! The recorded topology can lag behind a failover, so actions get their probes from [`probe_primary`], which finds the
-//! node that is the shard's primary now.
+//! The *topology* is the controller's record of the shards, their nodes and their slots. It can lag behind a failover,
+//! so actions get their probes from [`probe_primary`], which finds the node that is the shard's primary now.
 //!
 //! A *config epoch* is the number by which Redis decides between two claims for a slot: the higher one wins. A promoted
 //! replica gets a new one. *Recorded* slots are those that the controller's topology assigns to a shard.
@@ -64,7 +65,7 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// Returns the message and the remedy.
+    /// Returns the message and the *remedy*, which is the advice that operators see with it.
     #[must_use]
     pub const fn reason(&self) -> &Reason {
         match self {
@@ -100,7 +101,8 @@ pub struct NodeProbe {
     /// It consists of `run_id` and `second_repl_offset`, which changes on promotion (see `shiftReplicationId` in Redis
     /// 7.0). The replication id is unsuitable, because it also changes when the first replica attaches.
     pub history: String,
-    /// Where the sequence of the server's writes stood after it had reported `reading`.
+    /// The server's replication ID and offset. They are read after `CLUSTER NODES`, so the offset covers every write
+    /// that the server had made by then. A later checkpoint shows whether the shard still has those writes.
     pub checkpoint: Checkpoint,
     /// Whether the server connects to other nodes with TLS, if it reports `tls-cluster`.
     pub has_tls_bus: Option<bool>,
@@ -198,8 +200,8 @@ impl NodeProbe {
         })
     }
 
-    /// Rejects a server with several databases (`cluster-databases`, Valkey 9 and later). Classic migration covers only
-    /// database 0 and would lose the other keys.
+    /// Rejects a server with several databases (`cluster-databases`, Valkey 9 and later). The driver's migration with
+    /// `MIGRATE` covers only database 0 and would lose the other keys.
     pub(crate) async fn check_single_database(&self, conn: &Connection) -> Result<(), NodeError> {
         if !self.is_valkey() {
             return Ok(());
@@ -230,7 +232,7 @@ impl NodeProbe {
     }
 
     /// Returns whether the server reports zero keys for slots that it neither owns nor imports, as Redis 8.4 and later
-    /// do.
+    /// do. A server of unknown version is assumed to, so that its zero is not trusted.
     pub(crate) fn hides_unowned_keys(&self) -> bool {
         self.facts.release().is_none_or(|release| !release.is_valkey && release.number >= (8, 4, 0))
     }
@@ -262,7 +264,7 @@ impl NodeProbe {
         }
     }
 
-    /// Returns whether this node owns `slot`, and sends clients elsewhere for the keys that it lacks.
+    /// Returns whether this node owns `slot` and has marked it `MIGRATING`, so that it replies `ASK` for missing keys.
     pub(crate) fn redirects(&self, slot: Slot) -> bool {
         self.owns(slot) && self.migrates(slot)
     }
@@ -276,8 +278,8 @@ impl NodeProbe {
     /// Returns the node that has replaced this one according to `witness`, the `CLUSTER NODES` output of any node. That
     /// is another primary of `shard` with a higher config epoch.
     ///
-    /// A replica that was reset also appears as a primary, and can have such an epoch. It has no slots, however, and
-    /// `witness` still attributes to this node all the slots that it claims. Such a node is no successor.
+    /// `CLUSTER RESET` also turns a replica into a primary, and that one can have a higher epoch too. So a primary
+    /// without slots does not count if `witness` still attributes to this node all the slots that it claims.
     fn successor<'v>(&self, witness: &'v Reading, shard: &TopologyShard) -> Option<&'v NodeEntry> {
         let keeps_slots = || {
             let entries = witness.entry(&self.id).zip(self.own_entry());
@@ -292,9 +294,12 @@ impl NodeProbe {
         })
     }
 
-    /// Returns whether this node knows that it was replaced: it sees another primary of `shard` with a higher config
-    /// epoch and at least as many of the shard's recorded slots. Other slots do not count, because a former primary
-    /// keeps the new slots that its replica had not learned of.
+    /// Returns whether this node's own `CLUSTER NODES` output shows that it was replaced, although it is still a
+    /// primary.
+    ///
+    /// Suppose that primary A has just received slot 7 when its replica B is promoted. B has not learned of slot 7, and
+    /// takes only the other slots. A keeps slot 7, and thus stays a primary. A counts as replaced if B has at least as
+    /// many of the shard's recorded slots as A. Slots that the topology does not assign to the shard yet do not count.
     fn is_former_primary(&self, topology: &Topology, shard: &TopologyShard) -> bool {
         let recorded_slots = |node: &NodeEntry| count_recorded_slots(node, topology, &shard.id);
         self.successor(self, shard)
@@ -306,8 +311,8 @@ impl NodeProbe {
         members(shard).any(|node| self.knows(&node.id))
     }
 
-    /// Returns whether this node was reset or joined another cluster: it owns none of its assigned slots and knows at
-    /// most half of the shards that have slots.
+    /// Returns whether this node was reset or joined another cluster: it owns none of its shard's recorded slots, and
+    /// knows at most half of the shards that have slots.
     pub(crate) fn has_left_cluster(&self, topology: &Topology) -> bool {
         let own_shard = topology.shards.iter().find(|shard| member_ids(shard).contains(&self.id));
         if own_shard.is_some_and(|own_shard| self.owned().any(|slot| topology.table.owner(slot) == Some(&own_shard.id)))
@@ -319,7 +324,8 @@ impl NodeProbe {
         !known.is_empty() && 2 * known.iter().filter(|known| **known).count() <= known.len()
     }
 
-    /// Returns the error for a source and a target that are no longer in the same cluster.
+    /// Returns the error for a source and a target that are no longer in the same cluster. The advice is to abort,
+    /// unless the plan is already being aborted or rolled back (`ending`).
     pub(crate) fn separation_error(&self, other: &Self, ending: bool) -> NodeError {
         let reason =
             format!("{} and {} do not know each other: one was removed from the cluster", self.node, other.node);
@@ -379,14 +385,18 @@ impl NodeProbe {
         if let Some(newer) = self.successor(other, shard) {
             return Some(format!("{} reports that {} took over from {}", other.node, newer.id, self.node));
         }
+        // A `fail` flag matters only if the shard has another node that could be promoted.
         let fails_over = entry.health == FlagHealth::Failed && members(shard).count() > 1;
         fails_over.then(|| format!("{} reports that {} failed", other.node, self.node))
     }
 }
 
-/// Returns where the sequence of a server's writes stands, from its facts and its `INFO replication`.
+/// Returns the server's replication position, from its parsed `INFO` reply. Returns `None` if a required field is
+/// missing.
 fn build_checkpoint(facts: &NodeFacts, info: &Info<'_>) -> Option<Checkpoint> {
-    // `second_repl_offset` is -1 without a fork. Otherwise it is the first byte that the server does not share.
+    // A promoted replica begins a new replication stream. The *fork* says how much it has of its former primary's
+    // stream, `master_replid2`. `second_repl_offset` is the first byte that it lacks, or -1 without a fork, which
+    // `number` reads as `None`.
     let fork = info.get("master_replid2").zip(info.number("second_repl_offset"));
     Some(Checkpoint {
         node: facts.id.clone()?,
@@ -441,8 +451,11 @@ pub fn member_ids(shard: &TopologyShard) -> Vec<NodeId> {
     members(shard).map(|node| node.id.clone()).collect()
 }
 
-/// The cluster in which to look for a shard's primary. A [`Job`] converts to a scope with fenced connections, and a
-/// [`Topology`] to one without.
+/// The cluster in which to look for a shard's primary.
+///
+/// An action passes its [`Job`], which sets `cluster`. The probes then use the same connections as the action's
+/// commands. Opening one also closes the connections of former Raft leaders to that server. A caller that only reads
+/// passes a [`Topology`], and gets plain connections.
 #[derive(Clone, Copy, Debug)]
 pub struct ProbeScope<'a> {
     cluster: Option<&'a ClusterName>,
@@ -492,7 +505,8 @@ pub async fn probe_primary(
     newest.ok_or_else(|| explain_missing_primary(topology, shard, preferred, rest))
 }
 
-/// Probes a node at its current address, and records whether it is reachable.
+/// Probes a node, and records in `pool.outages` whether it is reachable. `pool.locate` supplies the latest address,
+/// because that can change while an action runs.
 async fn probe_member(
     pool: &ConnectionPool,
     cluster: Option<&ClusterName>,
@@ -508,8 +522,9 @@ async fn probe_member(
             let expected = node.id.clone();
             return Err(ConnectionError::OtherNode { address, expected, found: probe.id }.into());
         }
-        // If the server has restarted, look for the keys that were last moved to it, and note in the checkpoint whether
-        // it has kept them.
+        // A restart can lose the keys that were moved to this server. `last_keys` remembers the names of the latest
+        // ones. If those exist after a restart, the append-only file has kept all earlier ones too, and `examine` notes
+        // that in the checkpoint.
         if probe.is_primary {
             pool.last_keys.examine(&conn, &mut probe.checkpoint).await?;
         }
@@ -604,8 +619,9 @@ pub(crate) async fn probe_topology<'a>(
     results
 }
 
-/// Returns whether `target` owns all `slots` with no migration flag left, and all nodes of the shard `from` have become
-/// replicas. With `cluster-allow-replica-migration`, that happens when a shard loses its last slot.
+/// Returns whether a move has completed and has dissolved its source shard, `from`: `target` owns all `slots` with no
+/// migration flag left, and all nodes of `from` have become replicas. With `cluster-allow-replica-migration`, Redis
+/// does that to a shard that loses its last slot. A search for the primary of `from` then fails, but that is no fault.
 pub(crate) fn has_absorbed(target: &NodeProbe, from: &TopologyShard, mut slots: impl Iterator<Item = Slot>) -> bool {
     let arrived = |slot: Slot| {
         let state = target.slot_state(slot);

@@ -1,9 +1,12 @@
 //! Renders a comparison as an SVG chart of moved keys, node load and misses over time. Uses the Okabe-Ito palette, with
 //! light and dark themes.
 //!
-//! A comparison has one outcome per *hash family* (an algorithm that maps keys to nodes). The two upper panels have a
-//! row for each, and `curves` draws the lower panel. The first argument of each drawing call is a CSS class of
-//! `CHART_STYLE`. All coordinates are in pixels, with y growing downwards, and ratios are in millionths.
+//! A comparison simulates one *scaling event*, such as adding a node, and has one outcome per *hash family* (an
+//! algorithm that maps keys to nodes). The two upper panels have a row for each, and `curves` draws the lower panel. A
+//! node's *fair share* is the load that it would have with perfect balance.
+//!
+//! The first argument of each drawing call is a CSS class of `CHART_STYLE`. All coordinates are in pixels, with y
+//! growing downwards. Ratios are in millionths, so 1,000,000 stands for 100%.
 
 mod curves;
 mod svg;
@@ -167,6 +170,7 @@ fn moves(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
     svg.line("least", (line, TOP - 4), (line, bottom));
 }
 
+/// Formats a ratio as a number of percent, without the sign.
 fn percent(millionths: u64, decimals: usize) -> String {
     format!("{:.decimals$}", Millionths(millionths.saturating_mul(100)))
 }

@@ -25,7 +25,11 @@ pub(crate) struct Step {
     pub sub_ranges: Vec<SubRange>,
 }
 
-/// Returns the steps that turn `before` into `after`. Steps that reduce the imbalance fastest come first.
+/// Returns the steps that turn `before` into `after`, with the highest gain first.
+///
+/// `counts` has each shard's number of slots in `before`. `scale` has what a gain is measured against: each shard's
+/// ideal slot count, its weight, and how urgently it must give up slots. Exact gains are too slow for more than
+/// `EXACT_PAIRS_MAX` pairs of source and target, so such plans are ordered by an approximation.
 pub(crate) fn steps(
     before: &[u16],
     after: &[u16],
@@ -49,7 +53,8 @@ fn is_same_pair(a: &Step, b: &Step) -> bool {
 /// Orders `steps` greedily: repeatedly takes the next step of the (source, target) pair that improves the balance most.
 /// Ties go to the pair that comes first in `steps`.
 fn order_by_gain<G: Gains>(mut steps: Vec<Step>, mut gains: G) -> Vec<Step> {
-    // The heap stores indexes instead of steps because entries are reordered far more often than they are read.
+    // The heap has one entry per pair: its gain, and the index of its next step. `Reverse` lets the lower index win a
+    // tie.
     let mut queue: BinaryHeap<(G::Gain, Reverse<usize>)> = BinaryHeap::new();
     let mut first = 0;
     for pair in steps.chunk_by(is_same_pair) {
@@ -60,8 +65,9 @@ fn order_by_gain<G: Gains>(mut steps: Vec<Step>, mut gains: G) -> Vec<Step> {
     while let Some((cached, Reverse(at))) = queue.pop() {
         let from = steps[at].from;
         let to = steps[at].to;
-        // Queued gains can be stale, but only too high, because gains decrease as the shards approach balance. If the
-        // top entry's gain is still accurate, no other entry can be better. Otherwise, requeue it.
+        // Steps of other pairs may have changed this pair's shards since it was queued. That can only lower its gain,
+        // because gains decrease as the shards approach balance. So if the top entry's gain is still accurate
+        // (`is_fresh`), no other entry can be better. Otherwise, requeue it.
         let current = gains.of(from, to);
         if !G::is_fresh(cached, current) {
             queue.push((current, Reverse(at)));
@@ -77,7 +83,8 @@ fn order_by_gain<G: Gains>(mut steps: Vec<Step>, mut gains: G) -> Vec<Step> {
     ordered
 }
 
-/// Returns the steps grouped by (source, target) pair.
+/// Returns the steps grouped by (source, target) pair, without ordering them by gain. Plans that balance load instead
+/// of slot counts use this, and apply their own order.
 pub(crate) fn pairs(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<Vec<Step>> {
     let mut pairs: Vec<Vec<Step>> = Vec::new();
     for step in split_into_steps(before, after, slots_per_step) {
@@ -100,6 +107,7 @@ fn split_into_steps(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<S
             capacity = 0;
         }
         while first <= last {
+            // Fill the last step if it has room, and otherwise begin a new one. A long range thus spans several steps.
             let count = if capacity == 0 { slots_per_step } else { capacity }.min(last - first + 1);
             let sub_range = (first, first + count - 1);
             if capacity > 0
@@ -122,6 +130,7 @@ fn changes(before: &[u16], after: &[u16]) -> Vec<(u16, u16, SubRange)> {
     let number = |slot: usize| u32::try_from(slot).expect("a slot number is below 16384");
     let mut changes = Vec::new();
     let mut next = 0;
+    // `differing_owners` yields the positions at which the slices differ. The first is the number of slots to skip.
     while let Some(unchanged) = differing_owners(&before[next..], &after[next..]).next() {
         let first = next + unchanged;
         let pair = (before[first], after[first]);

@@ -1,9 +1,10 @@
 //! Moves slots back to their previous owners without adding moves, so that a drained shard regains its old slots when
 //! it becomes active again.
 //!
-//! The controller builds an [`OwnerHistory`] from finished plans. The goal of a new plan usually leaves some freedom in
-//! how many slots each *donor* gives and each *receiver* takes, for example in how it rounds. [`owners`] uses that
-//! freedom:
+//! The controller builds an [`OwnerHistory`] from finished plans. A *donor* is a shard that gives slots in the new
+//! plan, and a *receiver* one that takes slots. The planner usually has some freedom in their counts. For example,
+//! 16,384 slots on three shards leave one of them with 5,462 instead of 5,461, and it can be any of them. [`owners`]
+//! uses that freedom:
 //!
 //! 1. Compute how many slots each shard may give or take in a plan with the fewest moves.
 //! 2. List the slots that could return to their previous owners.
@@ -39,7 +40,8 @@ impl OwnerHistory {
     /// Records a past move. Call this in reverse chronological order.
     ///
     /// A slot's previous owner is the source of its latest move. The exception is a round trip: if the slot moved from
-    /// A to B and back to A, then B held it only temporarily and the slot has no previous owner.
+    /// A to B and back to A, then B held it only temporarily and the slot has no previous owner. The same applies to a
+    /// longer trip that ends at A.
     pub fn record_move(&mut self, from: &ShardId, to: &ShardId, ranges: &[SlotRange]) {
         for slot in ranges.iter().flat_map(|range| range.slots()) {
             let is_latest_move = self.recorded.insert(slot);
@@ -55,8 +57,10 @@ impl OwnerHistory {
         }
     }
 
-    /// Like [`Self::record_move`], for slots that were reassigned because shard `from` was lost. Older moves of these
-    /// slots are then ignored, so they cannot remove `from` as the previous owner.
+    /// Like [`Self::record_move`], for slots that were reassigned because all nodes of shard `from` were dead.
+    ///
+    /// This never counts as a round trip. If a slot moved from A to B, and fell back to A only because B died, then B
+    /// remains its previous owner and regains it after a recovery.
     pub fn record_loss(&mut self, from: &ShardId, to: &ShardId, ranges: &[SlotRange]) {
         self.record_move(from, to, ranges);
         for range in ranges {
@@ -81,8 +85,11 @@ impl OwnerHistory {
     }
 }
 
-/// Chooses the new owner of every slot so that as many slots as possible move back to their previous owners. Updates
-/// `desired` to the resulting slot counts. Returns `None` if no slot can move back.
+/// Chooses the new owner of every slot so that as many slots as possible move back to their previous owners.
+///
+/// `desired` has the slot count that the planner intends for each shard, and is updated to the counts chosen here. The
+/// result has one shard index per slot, where the number of shards stands for "unassigned". A slot in `indexed.pinned`
+/// keeps its owner. Returns `None`, and leaves `desired` unchanged, if no slot can move back.
 pub(crate) fn owners(
     indexed: &IndexedInput<'_>,
     desired: &mut TargetCounts,
@@ -116,7 +123,8 @@ pub(crate) fn owners(
     Some(ranges::choose(&owners, |slot| indexed.pinned.contains(Slot::at(slot)), &Transfers { give, take }))
 }
 
-/// `[minimum, preferred, maximum]` slots that each shard gives and receives. The last entry is for unassigned slots.
+/// `[minimum, preferred, maximum]` slots that each shard gives and receives. The preferred number is the planner's
+/// choice without a history. After the shards comes one more entry: the unassigned slots, which act as a donor.
 struct TransferBounds {
     give: Vec<[u32; 3]>,
     take: Vec<[u32; 3]>,
@@ -152,8 +160,12 @@ impl TransferBounds {
         let donor = |shard: usize| 3 + shard;
         let receiver = |shard: usize| 3 + entries + shard;
         let total: u32 = self.give.iter().map(|[_, preferred, _]| preferred).sum();
-        // Scale the costs so that mandatory transfers always outweigh returning slots to previous owners, which in turn
-        // outweighs keeping the preferred slot counts.
+        // The costs rank three aims. Each cost exceeds all that the lower ones can add up to in `total` slots:
+        //
+        // 1. Every shard gives and takes its minimum. Each slot beyond that costs `optional_cost`.
+        // 2. Slots return to their previous owners. Each other slot costs `non_return_cost`.
+        // 3. Shards keep their preferred counts. Each slot beyond those costs 1 at its donor and 1 at its receiver,
+        //    hence the factor 2.
         let non_return_cost = 2 * (i64::from(total) + 1);
         let optional_cost = non_return_cost * (i64::from(total) + 1);
         let mut network = Network::new(3 + 2 * entries);

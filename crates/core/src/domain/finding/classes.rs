@@ -4,7 +4,11 @@
 //! plan may start. Several variants can share a code.
 //!
 //! Some findings let a plan start only after a reviewer has *acknowledged* (accepted) them. A second table lists the
-//! [`Risk`]s that such an acknowledgement covers, so that it does not extend to the same problem on another node.
+//! [`Risk`]s that such an acknowledgement covers. For example, a reviewer accepts that shard A has no replica. If shard
+//! B loses its replica before the start, that is a new risk with the same code, and the start is refused.
+//!
+//! The meaning of each variant is documented at [`Finding`]. To add one, give it a row in `classify`. If it has the
+//! severity `Ack` and depends on the state of the servers, also give it a row in `risks`.
 
 use super::{Absence, Finding, FindingCode as Code, Risk};
 use crate::domain::ValueHandling;
@@ -19,8 +23,8 @@ pub enum Severity {
     Warn,
     /// The plan can start once a reviewer has acknowledged the finding.
     Ack,
-    /// The plan cannot start. All drift has this severity, but [`Drift::blocks`](super::Drift::blocks) decides which
-    /// plans it affects.
+    /// The plan cannot start. Every difference between the servers and the recorded topology (*drift*) has this
+    /// severity too, but [`Drift::blocks`](super::Drift::blocks) decides which plans it really stops.
     Fail,
 }
 
@@ -42,12 +46,14 @@ impl Finding {
         use Severity::{Ack, Fail, Note, Warn};
         let ack_if = |needs_ack: bool| if needs_ack { Ack } else { Warn };
         match self {
+            // A finding that was deserialized. Its variant is lost, but its code and level were stored with it.
             Self::Recorded(check) => match check.level {
                 CheckLevel::Ok => (check.name, Note),
                 CheckLevel::Warn => (check.name, ack_if(check.needs_ack)),
                 CheckLevel::Fail => (check.name, Fail),
             },
 
+            // How few slots the plan moves, and how well it balances the shards.
             Self::Minimal { .. } | Self::LoadBound { .. } | Self::ToleranceBound { .. } | Self::Revert { .. } => {
                 (Code::Minimal, Note)
             }
@@ -61,6 +67,7 @@ impl Finding {
             Self::NoLoad { .. } | Self::UnlistedSlots { .. } => (Code::PartialStatistics, Warn),
             Self::InputNote(_) => (Code::Nodes, Warn),
 
+            // How the plan will be executed.
             Self::DriverSupports(_) => (Code::Driver, Note),
             Self::UnsupportedAction { .. } => (Code::Driver, Fail),
             Self::UnenforcedLimits { .. } => (Code::UnenforcedLimit, Warn),
@@ -75,6 +82,7 @@ impl Finding {
             Self::Distance { .. } => (Code::Distance, Warn),
             Self::CrowdedSlots { .. } => (Code::CrowdedSlot, Warn),
 
+            // What happens to the values of a cache.
             Self::EmptyCache { .. } => (Code::DataLoss, Warn),
             Self::CacheValues(ValueHandling::Moved) | Self::FilledReplicas(_) => (Code::CacheValues, Note),
             Self::CacheValues(_) | Self::UnfilledReplicas(_) => (Code::CacheValues, Warn),
@@ -82,6 +90,7 @@ impl Finding {
             Self::StaleAfterRevert | Self::StaleAfterOutage(_) => (Code::StaleCache, Ack),
             Self::PlainKeys(_) => (Code::StaleCache, Warn),
 
+            // Keys that the plan gives up, and failures that the shards would not survive.
             Self::AbandonedKeys { .. } | Self::MovedKeysLost(_) | Self::EmptyHeirs(_) => (Code::DataLoss, Ack),
             Self::UnknownOwner(_) => (Code::UnknownOwner, Ack),
             Self::LostNodesRunning(_) => (Code::LostNodeRunning, Fail),
@@ -96,6 +105,7 @@ impl Finding {
             }
             Self::SlotLossBug { returning, .. } => (Code::SlotLossBug, ack_if(!returning.is_empty())),
 
+            // Whether the servers are ready for the plan.
             Self::AllReachable => (Code::Reachable, Note),
             Self::UnavailableReplicas(_) => (Code::Reachable, Warn),
             Self::UnavailablePrimaries { .. } => (Code::Reachable, Fail),
@@ -115,6 +125,7 @@ impl Finding {
             Self::DifferentSettings { .. } | Self::LeftoverSetting(_) => (Code::ServerSettings, Warn),
             Self::MissingModule { .. } => (Code::MissingModule, Ack),
 
+            // Whether the server versions can exchange keys.
             Self::CompatibleVersions { .. } => (Code::Versions, Note),
             Self::OlderTarget { .. } => (Code::Versions, Warn),
             Self::UnsupportedVersions { .. } | Self::UnreadableKeys { .. } => (Code::Versions, Fail),
@@ -123,12 +134,14 @@ impl Finding {
             Self::NoMethod(_) => (Code::MigrationMethod, Fail),
             Self::NoWayBack(_) => (Code::NoRollback, Warn),
 
+            // Clients that a move can disturb.
             Self::NoReplicaReaders => (Code::ReplicaReads, Note),
             Self::ReplicaReads { .. } => (Code::ReplicaReads, Warn),
             Self::CachingClients(_) | Self::KeyspaceSubscribers(_) | Self::ShardedChannels(_) => {
                 (Code::Subscribers, Warn)
             }
 
+            // Key sizes and memory.
             Self::NoBigKeys { .. } | Self::NoKeysSampled { .. } => (Code::BigKey, Note),
             Self::UnknownKeySizes { .. } | Self::BigKeys { .. } => (Code::BigKey, Ack),
             Self::SampleErrors(_) | Self::UnexplainedMemory(_) => (Code::Unsampled, Warn),
@@ -137,6 +150,7 @@ impl Finding {
             Self::Eviction { .. } | Self::ReturningKeysEvict(_) => (Code::Memory, Ack),
             Self::OutOfMemory(_) | Self::ReplicaTooSmall { .. } => (Code::Memory, Fail),
 
+            // Replicas and their promotion.
             Self::ReplicaSynchronizing(_) | Self::ReplicaUnlinked(_) | Self::ReplicaBehind { .. } => {
                 (Code::ReplicaLag, Warn)
             }
@@ -147,6 +161,7 @@ impl Finding {
             Self::OrphanedPrimaries(_) => (Code::ReplicaMigration, Warn),
             Self::EmptiedNodesFollow { .. } => (Code::ReplicaMigration, Note),
 
+            // Repairs, and *stray keys*: keys on a node that does not own their slot.
             Self::StrayKeysOnSources(_) | Self::CollectedKeys(_) => (Code::StrayKeys, Ack),
             Self::Fault(_) | Self::Restarted(_) | Self::GivenUp(_) => (Code::Fault, Note),
             Self::UncountedStrayKeys(_) | Self::StrayKeysOnReplica(_) | Self::StrayKeys { .. } => {
@@ -156,12 +171,14 @@ impl Finding {
             Self::NewIdentities { are_empty, .. } => (Code::NewIdentity, if *are_empty { Note } else { Ack }),
             Self::ReplicaAhead { .. } | Self::UnreadReplica { .. } => (Code::ReplicaAhead, Ack),
 
+            // Warnings about the cluster as it is.
             Self::InMaintenance(_) => (Code::Maintenance, Warn),
             Self::Volatile(_) => (Code::Durability, Warn),
             Self::UnknownReplica { .. } => (Code::UnknownReplica, Warn),
             Self::PrimariesConcentrated { .. } => (Code::PrimariesConcentrated, Warn),
             Self::HeldByOther(_) => (Code::OtherMigration, Warn),
 
+            // Drift in the ownership of slots.
             Self::Uncovered { .. } => (Code::Uncovered, Fail),
             Self::TwoOwners { .. } => (Code::TwoOwners, Fail),
             Self::ForeignClaim { .. } | Self::SecondPrimary { .. } | Self::ThirdPartyClaim { .. } => {
@@ -172,7 +189,8 @@ impl Finding {
             Self::OpenAtReplica { .. } => (Code::OpenAtReplica, Fail),
             Self::ClusterDown { .. } => (Code::ClusterDown, Fail),
 
-            // A lost owner counts as unreachable, even if another server now replies at its address.
+            // Drift in the nodes. A slot owner that was declared dead (`LostOwner`) counts as unreachable, even if
+            // another server now replies at its address.
             Self::Absent { absence: Absence::NoReply(_) | Absence::NoAddress, .. } | Self::LostOwner { .. } => {
                 (Code::Unreachable, Fail)
             }
@@ -189,7 +207,8 @@ impl Finding {
         }
     }
 
-    /// Returns what an acknowledgement of this finding covers. It is empty if the finding follows from the plan alone.
+    /// Returns what an acknowledgement of this finding covers. It is empty if the finding needs no acknowledgement, or
+    /// if it follows from the plan alone and thus cannot change between the review and the start.
     #[must_use]
     pub fn risks(&self) -> Vec<Risk> {
         match self {
@@ -224,7 +243,8 @@ impl Finding {
                 .iter()
                 .map(|(node, keys, slots)| Risk::DiscardedKeys(node.id.clone(), slots.clone(), *keys))
                 .collect(),
-            // These risks also tell the driver which servers return, so empty servers have them too.
+            // The plan takes back servers that have lost their node IDs. Empty ones need no acknowledgement, but get a
+            // risk all the same, because the driver reads from these risks which servers it is taking back.
             Self::NewIdentities { servers, .. } => {
                 servers.iter().map(|(node, _)| Risk::NewIdentity(node.id.clone())).collect()
             }

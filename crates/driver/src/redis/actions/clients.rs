@@ -1,13 +1,18 @@
 //! Moves the clients off a node that is being removed from the cluster. `membership` calls this during a `Remove`
 //! action.
 //!
-//! Some client libraries reload their slot map only after `MOVED` or an outage. A reset server causes neither: it
-//! replies `CLUSTERDOWN` for good. The removal therefore has these steps:
+//! The removal ends with `CLUSTER RESET` on the node. Some client libraries reload their slot map only after `MOVED` or
+//! an outage. A reset server causes neither: it replies `CLUSTERDOWN` for good, so its clients are *stranded*. The
+//! removal therefore has these steps:
 //!
 //! 1. Before the reset, [`wait_for_departure`] gives the node time to redirect its clients with `MOVED`.
-//! 2. After the reset, [`shut_down`] stops the server if the request says so.
+//! 2. After the reset, [`shut_down`] stops the server if the user has asked for that.
 //! 3. Otherwise [`report_stranded`] warns of the clients that remain, and [`imitate_outage`] disconnects them for a few
 //!    seconds, which makes some libraries reload their map.
+//!
+//! A `Job` is the action with its context. `job.is_ending()` means that the plan is being aborted or rolled back.
+//! `job.lease.held()` waits until a quorum has recently confirmed this Raft leader, so that a deposed leader disturbs
+//! no server.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,6 +35,7 @@ use crate::{DriverError, Job};
 const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(500));
 /// By default, node-redis 6 reloads its slot map after it has failed to reconnect for 5 s.
 const OUTAGE_DURATION: Duration = Duration::from_secs(6);
+/// The most client hosts that one message lists.
 const HOSTS_NAMED_MAX: usize = 10;
 /// A connection whose last command was one of these belongs to a controller, a monitoring agent or another server.
 const ADMINISTRATIVE_COMMANDS: [&str; 14] = [
@@ -72,7 +78,7 @@ pub(super) async fn wait_for_departure(
                 timer.pause().await;
                 continue;
             }
-            // The removal reports why the node cannot be used.
+            // Stop waiting. If the error persists, the next step of the removal meets it too, and reports it.
             Err(_) => break,
         };
         let connections = describe_connections(&hosts);
@@ -91,8 +97,10 @@ pub(super) async fn wait_for_departure(
     Ok(())
 }
 
-/// Warns if the server at the address of `node` was reset and still has applications, and returns a connection to it.
-/// The server itself is the evidence, so the retry of an interrupted removal finds them too.
+/// Warns if the server at the address of `node` was reset and still has applications, and returns a connection to it
+/// for [`imitate_outage`]. Returns `None` if it has none, was not reset or cannot be queried.
+///
+/// This relies only on what the server reports, so it also works when a new leader repeats an interrupted removal.
 pub(super) async fn report_stranded(pool: &ConnectionPool, job: &Job, node: &Node) -> Option<Connection> {
     let conn = pool.connect(&job.cluster, node).await.ok()?;
     let hosts = list_application_hosts(&conn).await.ok()?;
@@ -122,7 +130,7 @@ pub(super) async fn imitate_outage(job: &Job, stranded: Option<Connection>) {
     // the pause delays. It therefore closes the connections that were opened meanwhile before any gets a reply.
     let commands = [&close[..], &pause, &close].concat();
     job.lease.held().await;
-    // The warning already says what to do if this fails.
+    // A failure is only logged, because `report_stranded` has already told the operator to stop the server.
     let error = match conn.pipeline(commands, OUTAGE_DURATION + conn.timeout()).await {
         Ok(replies) => replies.into_iter().find_map(Result::err).map(|reply| conn.reply_error(reply)),
         Err(error) => Some(error),
@@ -136,7 +144,7 @@ pub(super) async fn imitate_outage(job: &Job, stranded: Option<Connection>) {
 pub(super) async fn shut_down(pool: &ConnectionPool, job: &Job, node: &Node) {
     let reason = match try_shut_down(pool, job, node).await {
         Ok(true) => return,
-        // An earlier attempt has stopped it.
+        // This action has run before (`resumed`), so assume that the earlier attempt has stopped the server.
         Err(ConnectionError::Unreachable { .. }) if job.resumed => return,
         Ok(false) => "the server at that address is in use, or is not known to be the one that was reset".to_owned(),
         Err(error) => error.to_string(),
@@ -147,9 +155,10 @@ pub(super) async fn shut_down(pool: &ConnectionPool, job: &Job, node: &Node) {
 
 /// Sends `SHUTDOWN`, or returns `false` if the server must keep running.
 ///
-/// Another server may have taken the address. The removal has left a mark in the process that it reset, and only a
-/// process with that mark that is still unused is stopped. The checks share the connection of `SHUTDOWN`, so they apply
-/// to the same process.
+/// Another server may have taken the address. The removal has therefore marked the process that it reset, by loading a
+/// script that is specific to the node ID into its script cache. Only a process that has this script, and has not
+/// joined a cluster since, is stopped. The checks share the connection of `SHUTDOWN`, so they apply to the same
+/// process.
 async fn try_shut_down(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<bool, ConnectionError> {
     let conn = pool.connect(&job.cluster, node).await?;
     if !marks::has_removal(&conn, &node.id).await? || !is_reset(&conn, node).await? {
@@ -158,6 +167,7 @@ async fn try_shut_down(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<
     job.lease.held().await;
     // The server is empty, and a full disk would make it refuse to stop with a save.
     match conn.call(&command(&["SHUTDOWN", "NOSAVE"])).await {
+        // A successful `SHUTDOWN` closes the connection without a reply.
         Ok(_) | Err(ConnectionError::Lost { .. }) => Ok(true),
         Err(error) => Err(error),
     }
@@ -175,7 +185,8 @@ async fn list_application_hosts(conn: &Connection) -> Result<Vec<String>, Connec
 fn is_application(line: &str) -> bool {
     let field = |name| client_field(line, name).unwrap_or_default();
     let is_replication_link = field("flags").contains(['M', 'S']);
-    // A slotkeeper process names its connections after the cluster, or after the hold that it keeps on the cluster.
+    // A slotkeeper process has two kinds of connection names: one with the cluster's ID for its commands, and one
+    // (`Entry`) for its lock on the cluster. `client|list` is this very query.
     let is_controller =
         parse_cluster_id(field("name")).is_some() || Entry::parse(line).is_some() || field("cmd") == "client|list";
     let last_command = field("cmd").split('|').next().unwrap_or_default();

@@ -44,7 +44,8 @@ pub struct Connection {
     inner: MultiplexedConnection,
     /// The task that reads replies. It is aborted on drop.
     reader: AbortHandle,
-    /// Counts the received bytes against the reply size limit.
+    /// Counts the bytes received since the last complete reply. The stream fails if they exceed the reply size limit,
+    /// so that a faulty server cannot exhaust this process's memory.
     budget: Arc<Budget>,
     socket_addr: SocketAddr,
     tls: bool,
@@ -238,6 +239,7 @@ impl Connection {
     /// Fails if no reply arrives. The server may still have executed the command.
     pub async fn request(&self, command: &Cmd, time_limit: Duration) -> Result<Reply, ConnectionError> {
         let mut connection = self.inner.clone();
+        // Log the command if it changes the server. `changes` also logs when such a command fails or gets no reply.
         let changes = Changes::log(&self.address, std::slice::from_ref(command));
         let result = self.await_reply(time_limit, connection.send_packed_command(command)).await;
         let value = result.inspect_err(|_| changes.log_no_reply(&self.address))?;

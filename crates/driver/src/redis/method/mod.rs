@@ -4,9 +4,13 @@
 //! the driver moves the keys with `MIGRATE`. Neither works if, for example, the target cannot read the source's data
 //! format.
 //!
-//! `probe` reads each server's capabilities, and `select` has the pure rules that compare them. This file combines the
-//! two for each caller: the checks of a plan, an action that is about to start, a repair and a join. A *route* is a
-//! pair of a source shard and a target shard.
+//! `probe` reads each server's *capabilities*, such as its version and the commands that it permits. `select` has the
+//! pure rules that compare them. This file combines the two for each caller:
+//!
+//! - `select_for_routes`, while a plan is checked. A *route* is a pair of a source shard and a target shard.
+//! - `select_for_action`, just before a move starts.
+//! - `check_repair`, for a plan that sends misplaced keys to the owner of their slot.
+//! - `check_join`, for a server that is to be added.
 
 mod probe;
 mod select;
@@ -35,11 +39,14 @@ struct ProbedServer {
 }
 
 impl ProbedServer {
+    /// Reads the capabilities on `conn`, without testing whether the server accepts writes.
     async fn read(pool: &ConnectionPool, conn: &Connection, address: Address) -> Result<Self, ConnectionError> {
         Ok(Self { address, capabilities: probe::capabilities(conn, &pool.capabilities).await? })
     }
 
-    /// Probes a server on a dedicated connection, including whether it accepts writes.
+    /// Probes a server, including whether it accepts writes. That test blocks while writes are paused, so it needs a
+    /// connection of its own. `dial_unfenced` opens one without closing those of former leaders, which is enough
+    /// because nothing is changed.
     async fn connect(pool: &ConnectionPool, address: &Address) -> Result<Self, ConnectionError> {
         let conn = pool.dial_unfenced(&address.host, address.port).await?;
         let mut server = Self::read(pool, &conn, address.clone()).await?;
@@ -47,7 +54,8 @@ impl ProbedServer {
         Ok(server)
     }
 
-    /// Probes the primary of `shard` as it will be once the shard's new replicas have joined.
+    /// Like [`Self::connect`], for the primary of `shard`. A new primary with `min-replicas-to-write` rejects writes
+    /// until its replicas have joined. That does not count as an error if `shard` lists enough replicas.
     async fn connect_to_primary(pool: &ConnectionPool, shard: &TopologyShard) -> Result<Self, ConnectionError> {
         let conn = pool.dial_unfenced(&shard.primary.host, shard.primary.port).await?;
         let mut server = Self::read(pool, &conn, Address::from(&shard.primary)).await?;
@@ -81,7 +89,8 @@ pub(super) async fn select_for_action(
     Ok(source?.select_method(setting, &target?))
 }
 
-/// Selects the migration method for each `(source shard, target shard)` pair in `routes`.
+/// Selects the migration method for each `(source shard, target shard)` pair in `routes`. Omits a route if `topology`
+/// lacks one of its shards.
 pub(super) async fn select_for_routes(
     pool: &ConnectionPool,
     topology: &Topology,
@@ -109,7 +118,9 @@ pub(super) async fn check_repair(
     routes: &BTreeSet<Route>,
 ) -> Vec<String> {
     let servers = probe_primaries(pool, topology, shards).await;
-    // A repair counts and migrates keys only in database 0, so one unfit primary rules out the whole repair.
+    // A repair counts and migrates keys only in database 0, so one primary with several databases rules out the whole
+    // repair. The operator must finish the slots by hand, and then *adopt* the cluster again, which means to record the
+    // servers' present slot owners as the topology.
     for server in servers.values() {
         let server = match server {
             Ok(server) => &server.capabilities,
@@ -126,8 +137,9 @@ pub(super) async fn check_repair(
     let error = |(from, to): &Route| {
         let (holder, owner) = (capabilities(from)?, capabilities(to)?);
         let reason = select::check_repair(holder, owner).err()?;
-        // `holder` has keys that must return to `owner`. If they could only move in the other direction, the operator
-        // has a second option: a new import makes the holder their owner.
+        // `holder` has keys of slots that belong to `owner`, and cannot send them there. For example, a move to a newer
+        // Redis was interrupted, and the older one cannot read the newer format. If keys can move in the other
+        // direction, the operator has a second option: to adopt the cluster with `holder` as the owner.
         if !select::is_one_way(owner, holder) {
             return Some(reason);
         }
@@ -136,7 +148,8 @@ pub(super) async fn check_repair(
     routes.iter().filter_map(error).collect()
 }
 
-/// Returns whether keys can migrate from `source` to `target`, and are known to be unable to return.
+/// Returns whether keys can migrate from `source` to `target`, and are known to be unable to return. Returns `false` if
+/// a server cannot be probed.
 pub(super) async fn is_one_way(pool: &ConnectionPool, source: &Address, target: &Address) -> bool {
     let servers = futures::try_join!(ProbedServer::connect(pool, source), ProbedServer::connect(pool, target));
     servers.is_ok_and(|(source, target)| select::is_one_way(&source.capabilities, &target.capabilities))
@@ -169,8 +182,9 @@ pub(super) async fn check_join(
     }
     let compatible = select::check_membership(&candidate.capabilities, &peers);
     let (Some(primary), Ok(())) = (primary, &compatible) else { return Ok(compatible) };
-    // Reject the candidate only if the primary is known to refuse its replication credentials. If they cannot be
-    // checked, no data is at risk, because plan checks later report a replica that has no link to its primary.
+    // A replica logs in to its primary with `masterauth`. Reject the candidate only if the primary is known to refuse
+    // that login. If it cannot be tested, no data is at risk, because plan checks later report a replica that has no
+    // link to its primary.
     let conn = pool.dial_unfenced(&candidate.address.host, candidate.address.port).await?;
     if let Some(reason) = probe::find_login_error(&pool.settings(), &conn, &candidate.address, primary).await {
         return Ok(Err(reason));
