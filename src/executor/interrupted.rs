@@ -1,12 +1,14 @@
-//! Keeps watching for lost keys on behalf of interrupted rollouts. See decision record 0010.
+//! Keeps watching for lost keys on behalf of interrupted rollouts.
 //!
-//! An urgent plan, such as a switchover to a replica, *interrupts* the running rollout, which is set aside until that
-//! plan has ended. The interrupted rollout has committed a *checkpoint* for each shard that received its keys: a
-//! position in the primary's writes, from which the driver can tell whether they were lost.
+//! A *rollout* is the execution of a plan. An urgent plan, such as a switchover to a replica, *interrupts* the running
+//! rollout, which is set aside until that plan has ended. The interrupted rollout has committed a *checkpoint* for each
+//! shard that received its keys: the primary's replication ID and offset. The driver compares a later primary with the
+//! checkpoint to tell whether the keys were lost.
 //!
-//! A primary can prove that it has the writes of its predecessor, but not those of earlier primaries. After two
-//! switchovers, as in a rolling restart, the moved keys would therefore seem lost. To commit a new checkpoint in
-//! between, the runner calls `check_interrupted` before each rollout ends, and periodically while no rollout is active.
+//! A promoted replica remembers only one earlier replication ID (`master_replid2` in `INFO`). Suppose that the
+//! checkpoint was taken on A, and a rolling restart promotes B and then C. C can prove that it has the writes of B, but
+//! not those of A, so the moved keys would seem lost. `check_interrupted` prevents that by committing a checkpoint on B
+//! in between. The executor calls it before each rollout ends, and periodically while no rollout is active.
 
 use slotkeeper_driver::{Driver, ProgressReporter};
 use tracing::warn;
@@ -33,16 +35,16 @@ async fn check_rollout(
     driver: &dyn Driver,
 ) -> Result<(), ControlError> {
     let rollout = record.rollout.as_ref().expect("an interrupted plan has a rollout");
-    // The record of a rollout that was restored from a backup may be outdated. A rollout without evidence has no
-    // checkpoint and has moved no keys.
+    // The record of a rollout that was restored from a backup may be outdated. `evidence` has the checkpoints and the
+    // counts of moved keys, so without any there is nothing to compare.
     if rollout.restored || rollout.evidence.is_empty() {
         return Ok(());
     }
     let progress = &ProgressReporter::default();
     let nodes = controller.nodes();
     let shards = RolloutShards { driver, nodes, cluster, topology: cluster.topology(), record, rollout, progress };
-    // The empty list means that no action is about to begin. The check queues each loss in `progress`, and returns the
-    // checkpoints of the shards that have had a failover or a restart.
+    // The argument lists the actions that are about to begin, and there are none. The check queues each loss in
+    // `progress`, and returns new checkpoints for the shards that have had a failover or a restart.
     let checkpoints = shards.check(&[]).await.checkpoints;
 
     let name = &cluster.name;

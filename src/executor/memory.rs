@@ -1,19 +1,22 @@
-//! Keeps slot moves from making their targets evict keys. See `docs/decisions/0011-memory.md`.
+//! Keeps slot moves from making their targets evict keys.
 //!
-//! A Redis server at its `maxmemory` accepts moved keys without an error, and silently drops others. The runner
-//! therefore calls `Reservations::admit` just before it begins moves. That estimates the size of each move, and
-//! reserves that much of the target's free memory until the move has ended. A move that does not fit waits for the
-//! others, or blocks the rollout.
+//! A Redis server at its `maxmemory` accepts moved keys without an error, and silently drops others. While a plan is
+//! executed (a *rollout*), the scheduler proposes *steps* such as "begin moves 4 and 5". Each step passes through
+//! `Reservations::admit`. That estimates the size of each move, and reserves that much of the target's free memory
+//! until the move has ended. A move that does not fit waits for the others, or *blocks* the rollout, which stops it
+//! with a message for the operator.
 //!
-//! - The *growth* is the ratio between the memory that the same keys take on the target and on the source. It is
-//!   unknown at first, and is measured after a move.
-//! - Memory is *ample* for a move if the keys would fit even at several times that growth. Only then may moves run
-//!   concurrently, or be *merged* into one transfer. A single move only has to fit at the measured growth.
-//! - A *full cache* is a server that has evicted keys and is still close to its `maxmemory`. Clients keep it full, so
-//!   its free memory means nothing.
-//! - A *payload* is the memory that keys will take on the target, with the size of the largest key. A *cautious*
-//!   payload assumes three times the measured growth, or 16 times the size while the growth is unknown.
-//! - A *route* is the pair of source and target shard. A rollback swaps the two.
+//! The same keys can take more memory on the target, for example because of other encoding settings. The ratio is the
+//! *growth*. It is unknown at first, and is measured after a move. Suppose that a move has 100 MB of keys:
+//!
+//! - Its *payload* is what they will take on the target. At a growth of 120%, that is 120 MB. A move that runs alone
+//!   needs only that much room, plus some overhead.
+//! - Its *cautious* payload assumes three times the growth, which gives 360 MB. While the growth is unknown, it assumes
+//!   16 times the size. Memory is *ample* if this fits. Only then may moves run concurrently, or be *merged*, which
+//!   sends the slots of several moves in one atomic migration.
+//!
+//! A *full cache* is a server that has evicted keys and is still close to its `maxmemory`. Clients keep it full, so its
+//! free memory means nothing. A *route* is the pair of source and target shard. A rollback swaps the two.
 //!
 //! Measuring keys loads the source. The check therefore tries three estimates in turn, and stops at the first that
 //! shows ample memory: all data of the source, a quick sample of the moved keys, and a thorough measurement.
@@ -50,7 +53,7 @@ pub struct Reservations {
     moves: BTreeMap<ActionId, Reservation>,
     /// The target on which the last checked move did not fit beside the moves in flight. Remembering it avoids
     /// measuring the same keys again each time the scheduler proposes that move.
-    crowded: Option<ShardId>,
+    target_without_room: Option<ShardId>,
     /// The most slots that the next merged transfer may have, for each route whose target could fill up.
     transfer_slots: BTreeMap<Route, u64>,
 }
@@ -86,7 +89,7 @@ impl Room {
 
 impl Reservations {
     pub const fn new() -> Self {
-        Self { moves: BTreeMap::new(), crowded: None, transfer_slots: BTreeMap::new() }
+        Self { moves: BTreeMap::new(), target_without_room: None, transfer_slots: BTreeMap::new() }
     }
 
     /// Returns the most slots that a merged transfer on `route` should have.
@@ -113,8 +116,11 @@ impl Reservations {
         }
     }
 
-    /// Reduces a step that begins actions to those for which the targets have room. Returns another step if the rollout
-    /// must block or has a finding to commit first, and `None` if it must wait for the moves in flight.
+    /// Checks a step that the scheduler has proposed, and returns the step to commit. That is one of these:
+    ///
+    /// - The same step, reduced to the moves for which the targets have room. Other kinds of step pass unchanged.
+    /// - A step that blocks the rollout, or that records a fact about a target.
+    /// - `None`, if the moves must wait for those in flight.
     ///
     /// # Errors
     /// Fails if a server cannot be queried.
@@ -123,7 +129,8 @@ impl Reservations {
         step: RunnerStep,
         shards: &RolloutShards<'_>,
     ) -> Result<Option<RunnerStep>, NodesError> {
-        // An operator has accepted that keys may be evicted.
+        // An operator has acknowledged the plan's `memory` warning, and thus accepts evictions. That turns all checks
+        // off.
         if shards.record.acks.contains(&FindingCode::Memory.into()) {
             *self = Self::new();
             return Ok(Some(step));
@@ -218,10 +225,11 @@ impl Reservations {
         let mut other_moves = running.to_vec();
         other_moves.retain(|id| find_route(*id).is_some_and(|(_, target)| target == *to));
         // An earlier check has found no room beside the other moves. Do not measure again until they have ended.
-        if self.crowded.as_ref() == Some(to) && !other_moves.is_empty() {
+        if self.target_without_room.as_ref() == Some(to) && !other_moves.is_empty() {
             return Ok(Room::OnlyAlone);
         }
-        self.crowded = None;
+        self.target_without_room = None;
+        // The limit on merged transfers is set again below if the target could still fill up.
         self.transfer_slots.remove(&route);
 
         // A target cannot evict if it has no `maxmemory`, or has the policy `noeviction`. If either server does not
@@ -247,8 +255,8 @@ impl Reservations {
             return Ok(Room::unrestricted());
         }
 
-        // A target that merely `was_full` goes on to the size checks. Its evictions are excused, but the move must
-        // still fit.
+        // A target that is itself a full cache, but relieves none, goes on to the size checks. Its evictions do not
+        // block the rollout, but the move must still fit.
         let candidate = Candidate {
             slots: list_remaining_slots(job, shards),
             to,
@@ -265,9 +273,9 @@ impl Reservations {
         let slots_max = candidate.transfer_slots_max(shards.topology.table.count_of(from).into());
         self.transfer_slots.insert(route.clone(), slots_max);
         let room = Box::pin(candidate.check_by_measuring(shards)).await?;
-        // If a merged transfer does not fit, `admit` tries its first move next, so the target is not crowded yet.
+        // Remember only a single move that does not fit. After a merged transfer, `admit` tries its first move next.
         if matches!(room, Room::OnlyAlone) && job.len() == 1 {
-            self.crowded = Some(to.clone());
+            self.target_without_room = Some(to.clone());
         }
         Ok(room)
     }
@@ -339,8 +347,8 @@ impl Candidate<'_> {
             return Ok(Room::Fits(Reservation { payload, measurement: Some(quick), growth_check: None }));
         }
         // A sample can miss a rare large key, so `size` counts all data of the source that the sample does not explain
-        // as one more key. A thorough measurement can only remove that allowance. If memory is not ample even without
-        // it, the result is already clear, and the source is spared the load.
+        // as one more key. `without_large_keys` leaves that key out, and is the least that a thorough measurement is
+        // likely to find. If memory is not ample even for that, the source is spared the measurement.
         if !self.is_alone && !self.is_ample(size.without_large_keys()) {
             return Ok(Room::OnlyAlone);
         }

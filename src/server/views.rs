@@ -10,10 +10,11 @@
 //! - The *status* of Redis nodes comes from the leader's polls and is not replicated, so the caller passes it in as a
 //!   `ClusterStatus`. It includes *drift*, which is a difference between the servers and the recorded topology.
 //!
-//! Several branches depend on the cluster's *driver*, which says who moves its data. With `moves_data`, a move takes
-//! the keys along, unlike in a cache. With `external_movers`, the user's own programs perform the moves. A node is
-//! *lost* if it has been declared dead, and has not *joined* while it waits for a plan to add it to the servers'
-//! cluster.
+//! A cluster's *driver* says who moves its data. `capabilities()` describes it with flags. With `moves_data`, a move
+//! takes the keys along, unlike in a cache. With `external_movers`, the user's own programs perform the moves.
+//!
+//! A node is *lost* if it has been declared dead. It is *unjoined* if it is recorded, but still waits for a plan to add
+//! it to the servers' cluster. `generation` and `epoch` together are the version of a cluster's topology.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -129,7 +130,8 @@ fn describe_recovered_nodes(cluster: &Cluster) -> impl Iterator<Item = String> {
         if cluster.driver.capabilities().external_movers {
             return format!("node {node} is healthy but still lost; it has its data from before the outage");
         }
-        // If keys are stored without ownership numbers, clients would read the values from before the outage again.
+        // Cache clients normally put a number into each key that changes with the slot's owner, which hides old values.
+        // `can_revive_values` is true if they do not, and would read the values from before the outage again.
         let flush = if cluster.can_revive_values() { "flush it and " } else { "" };
         format!("node {node} is healthy but still lost; remove it, or {flush}return it to service")
     })
@@ -201,8 +203,8 @@ pub fn node_with_status(cluster: &Cluster, id: &NodeId, status: Option<&ClusterS
     Some(view)
 }
 
-/// Like [`shard`], with what the leader's polls have found, and the shard's exposure to the failure of one node or
-/// zone.
+/// Like [`shard`], with what the leader's polls have found. It adds the shard's *exposure*, which says whether the
+/// failure of one node or one zone would take down all copies of its keys.
 pub fn shard_with_status(cluster: &Cluster, id: &ShardId, status: Option<&ClusterStatus>) -> Option<ShardView> {
     let view = shard(cluster, id)?;
     let nodes = cluster.shards.get(id)?.value.nodes().filter_map(|id| Some(&cluster.nodes.get(id)?.value));
@@ -256,7 +258,8 @@ fn ended(record: &PlanRecord) -> Option<EndedView> {
     })
 }
 
-/// Returns the reasons why the plan's request was not fulfilled, if its rollout has ended with any.
+/// Returns the *shortfalls*: the parts of the user's request that the plan has left undone, with the reasons. The
+/// leader records them in the plan's `verdict` after the rollout has ended.
 fn shortfalls(record: &PlanRecord) -> Vec<ShortfallView> {
     let Some(Verdict::Ended(shortfalls)) = &record.verdict else { return Vec::new() };
     shortfalls.iter().map(Into::into).collect()
@@ -274,13 +277,16 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
         approvals: record.approvals.iter().map(approval).collect(),
         acks: record.acks.iter().cloned().collect(),
         ended: ended(record),
+        // `edits` are the plan's changes to nodes and shards, such as adding a node. `discarded` has those that were
+        // undone when the plan ended.
         changes: describe_changes(&record.plan, &record.edits),
         discarded: describe_changes(&record.plan, &record.discarded),
         superseded_by: record.superseded_by.clone(),
         rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
         revision: Some(record.revision),
     };
-    // After the rollout, the leader gives its verdict on the request. If work remains, that names a follow-up plan.
+    // After the rollout, the leader checks whether the user's request is fulfilled. If work remains, it can make a
+    // follow-up plan, which `Verdict::Continued` names.
     let continued_by = if let Some(Verdict::Continued(next)) = &record.verdict { Some(next.clone()) } else { None };
     let PlanItem { href, review_url, title, urgent, waiting_for, .. } = plan_item(config, cluster, record, now);
     PlanView {
@@ -363,7 +369,8 @@ fn wait(cluster: &Cluster, record: &PlanRecord, now: Instant) -> Option<WaitView
     Some(wait.into())
 }
 
-/// Builds the rollout view with the actions that match `filter`.
+/// Builds the rollout view with the actions that match `filter`. `eta_seconds` is the minimum and the maximum remaining
+/// time, or `None` if there is no estimate.
 pub fn rollout(
     cluster: &Cluster,
     record: &PlanRecord,
@@ -409,6 +416,7 @@ pub fn rollout(
     }
 }
 
+/// Builds the view of a slot: its shard, that shard's primary, and its move if clients have been told of one.
 pub fn slot(cluster: &Cluster, slot: Slot) -> SlotView {
     let shard = cluster.table.owner(slot).cloned();
     let primary = shard.as_ref().and_then(|id| cluster.shards.get(id)).map(|shard: &Arc<Versioned<Shard>>| {
@@ -457,7 +465,7 @@ pub fn audit(record: AuditRecord) -> AuditView {
     }
 }
 
-/// Lists the members from local state, without replication progress.
+/// Lists the members of the controller's Raft group from local state, without replication progress.
 pub fn known_members(status: &Status) -> Vec<MemberView> {
     let member = |(id, address): &(u64, String)| MemberView {
         id: *id,

@@ -1,19 +1,22 @@
-//! The channel between the running actions of a rollout and the executor that has started them.
+//! Carries reports from the driver, which sends commands to the servers, to the executor, which commits to Raft.
 //!
-//! Each `Job` has a clone of the rollout's [`ProgressReporter`]. Through it, the driver reports:
+//! A *rollout* is the execution of a plan, and consists of *actions* such as one move of slots. All of its running
+//! actions share one [`ProgressReporter`]. Reports reach the executor in three ways:
 //!
-//! - why an action is waiting, which the API shows;
-//! - warnings and evidence of lost keys, which are queued until the executor commits them to the Raft log;
-//! - results that the executor commits with the outcome of an action, such as an *arrival*: the key counts and the
-//!   replication position of the shard that has received slots;
-//! - *claims*, which record in the same form that a target is taking slots. These are committed at once through the
-//!   [`ClaimLog`], because a later leader needs them to detect a loss.
+//! - The executor reads them whenever `changed` wakes it: why an action waits, warnings, and evidence of lost keys.
+//! - The executor takes them when the action ends, with the `take_` methods. One is the *arrival*: how many keys each
+//!   moved slot had on the target, and the target's replication offset at that moment.
+//! - The driver commits them through the [`ClaimLog`] and waits, because they must survive a crash of the leader.
 //!
-//! In the other direction, the executor passes on the operator's acknowledgements, and that the rollout is ending.
+//! A *claim* is of the third kind. It has the same fields as an arrival, but is written while the move is still
+//! running. For example, before the target takes slot 7 with `CLUSTER SETSLOT 7 NODE`, the driver commits "slot 7 has
+//! 500 keys on the target". If the target then fails over to a replica that lacks them, any leader can detect the loss.
 //!
-//! For example, a target may take a slot and then fail over before its replica has the keys. The committed claim says
-//! how many keys the slot had, so any leader can compare that with what the new primary holds. A *conflict* is a milder
-//! report: a node holds values that clients cannot read, and the action waits for the operator's decision.
+//! A *conflict* is also committed at once. It says that a node holds values which clients cannot read, as when a key
+//! has different values on the source and the target. The action then waits for an operator to choose one.
+//!
+//! In the other direction, the executor tells the actions which risks an operator has accepted (the *acks*), and that
+//! the rollout is aborting or rolling back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -80,9 +83,11 @@ pub(crate) struct SyncWait {
     pub seen_at: Instant,
     /// When the sync last advanced.
     pub progressed_at: Instant,
-    /// How far loading, transfer and snapshot have come. The last phase is first, so that a later position is greater.
+    /// The bytes that the replica has loaded, the bytes that it has received, and the keys that the primary has saved.
+    /// Each is `None` if `INFO` does not report it. The last phase of a sync is first, so that a later position
+    /// compares as greater.
     pub position: [Option<u64>; 3],
-    /// The primary's count of full syncs at the beginning of the wait.
+    /// The primary's `sync_full` counter at the beginning of the wait. It reveals syncs that keep starting over.
     pub full_syncs_before: Option<u64>,
 }
 
@@ -140,10 +145,11 @@ impl Loss {
 struct Reports {
     warnings: Vec<Cause>,
     warnings_committed: usize,
-    /// Data loss reports, oldest first.
+    /// Data loss reports, oldest first. The direction says whether the action ran as planned or was being rolled back.
+    /// It only keeps a report of the rollback from counting as a duplicate.
     data_loss: Vec<(Direction, DataLossReport)>,
     data_loss_committed: usize,
-    /// The committed conflicts. Each retry of a blocked action finds them again.
+    /// The committed conflicts. Each retry of a blocked action finds them again, and must not commit them twice.
     conflicts: Vec<DataLossReport>,
 }
 
@@ -212,7 +218,8 @@ impl ProgressReporter {
         self.0.arrivals.lock().remove(&action)
     }
 
-    /// Records that a move has stopped, and that `slots` are closed and entirely on their old owner.
+    /// Records that a move has stopped early, for example for a pause. `slots` are entirely on their old owner, and are
+    /// neither `MIGRATING` nor `IMPORTING`.
     pub fn record_unmoved(&self, action: ActionId, slots: SlotSet) {
         self.0.claims.lock().remove(&action);
         self.0.unmoved.lock().insert(action, slots);
@@ -296,7 +303,8 @@ impl ProgressReporter {
         }
     }
 
-    /// Commits a loss that an operator has chosen. The driver deletes only afterwards, so that no crash hides the loss.
+    /// Commits that the driver is about to delete values, because an operator has chosen that to resolve a conflict.
+    /// The driver deletes only afterwards, so that no crash hides the loss.
     pub(crate) async fn commit_loss(&self, direction: Direction, report: DataLossReport) -> Result<(), Reason> {
         let report = DataLossReport { kind: LossKind::Chosen, ..report };
         let Some(log) = &self.0.claim_log else {
@@ -306,7 +314,8 @@ impl ProgressReporter {
         log.commit_loss(report).await
     }
 
-    /// Commits a [`LossKind::Conflict`] once. A delete, an expiry or a restart can remove its evidence at any moment.
+    /// Commits a [`LossKind::Conflict`], unless the same one is already committed. It is not queued, because one of the
+    /// two values can be deleted or expire at any moment, and a later leader would then find no trace of it.
     pub(crate) async fn commit_conflict(&self, report: DataLossReport) -> Result<(), Reason> {
         let report = DataLossReport { kind: LossKind::Conflict, ..report };
         if self.0.reports.lock().conflicts.contains(&report) {

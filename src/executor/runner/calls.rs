@@ -1,7 +1,12 @@
 //! Passes actions to the driver, and notes the results of those calls.
 //!
-//! The runner calls the driver only after Raft has committed the intent to execute an action. Each call gets a `Job`,
-//! which has all that the driver needs to know about the action and the cluster. The calls run concurrently.
+//! An *action* is one step of a plan, such as a move of slots. The *runner* is the leader's loop that executes a plan
+//! (a *rollout*), and the *driver* sends the commands to the servers. The runner calls the driver only after Raft has
+//! committed that the action begins. Each call gets a `Job`, which has all that the driver needs to know about the
+//! action and the cluster. The calls run concurrently.
+//!
+//! Several moves between the same two shards can be *merged* into one atomic slot migration, or *transfer*. They then
+//! share one call, under the ID of one of them.
 //!
 //! A result is not committed here. It goes into `LocalProgress`, the leader's in-memory view of the rollout. The
 //! scheduler finds it there, and decides whether to commit a success, commit a failure or retry.
@@ -37,19 +42,22 @@ impl RolloutRunner {
         // The acknowledgements are the risks that an operator has accepted.
         let acks = Arc::new(cluster.list_acks(record));
         for id in ids {
-            // A join cannot stop halfway as a move can. If it is stuck while an urgent plan waits for this rollout to
-            // stop (`must_yield`), the driver is told to undo it as in an abort. The urgent plan can then begin.
+            // A join adds a server to the cluster, and cannot stop halfway as a move can. Suppose that it is partly
+            // applied and keeps failing (`incomplete`), while an urgent plan waits for this rollout to stop
+            // (`must_yield`). The driver is then told to undo the join as in an abort, so that the urgent plan can
+            // begin.
             let is_join = record.plan.body.action(*id).is_some_and(|job| matches!(job.kind, ActionKind::Join { .. }));
             let must_undo_join = is_join && local.must_yield && local.incomplete.contains_key(id);
             let direction = if is_reverting(record, *id) { Direction::Back } else { Direction::Forward };
             let job = Job {
                 cluster: self.cluster.clone(),
                 plan: record.plan.id.clone(),
+                // The action, with the slots of all moves that were merged into it.
                 action: merged_action(record, *id),
                 direction,
                 topology: Arc::clone(&topology),
                 planned: Arc::clone(&planned),
-                // For the revert of a replica's move, the shard to which it returns.
+                // If a rollback undoes the move of a replica to another shard, the shard to which it returns.
                 came_from: record.rollout.as_ref().and_then(|rollout| rollout.actions.get(id)?.came_from.clone()),
                 // The action's shards that have had a failover since it began.
                 failed_over: cluster.failovers_during(record, *id),
@@ -57,15 +65,21 @@ impl RolloutRunner {
                 primary_replaced_ago: cluster
                     .find_last_replacement(record, *id)
                     .map(|at| Duration::from_millis(self.controller.now().since_ms(at))),
+                // Whether the removal of a node ends with a shutdown of its server.
                 shutdown: record.plan.intent.shutdown,
-                // An earlier call, possibly by a former leader, may already have done a part of the action.
+                // `undispatched` has the actions that this leader has begun and not yet passed to the driver. For any
+                // other action, an earlier call, possibly by a former leader, may already have done a part of the work.
                 resumed: !local.undispatched.contains(id),
                 checkpoint: checkpoint_at_start(record, *id),
+                // What the driver needs to check that the target has room for the keys.
                 memory: local.reservations.describe_move(record, &topology.table, *id, direction),
                 limits: record.plan.limits.clone(),
                 acks: Arc::clone(&acks),
+                // The plan's warnings and notes, as its reviewers saw them.
                 checks: record.plan.checks.as_slice().into(),
+                // True in an abort or a rollback. The driver then undoes an action that it cannot complete.
                 ending: is_ending(record) || must_undo_join,
+                // The signal that asks a move to stop early, for example for a pause. The default is never raised.
                 stop: local.stops.get(id).cloned().unwrap_or_default(),
                 // The lease is valid while a quorum confirms this leader. It keeps a deposed one from changing servers.
                 lease: self.controller.rollouts().lease(self.term),
@@ -99,6 +113,8 @@ impl RolloutRunner {
         let arrival = self.progress.take_arrival(id);
         let unmoved = self.progress.take_unmoved(id);
         let Err(error) = result else {
+            // The call has succeeded. That includes a move that has stopped early, which is the only one with
+            // `unmoved`.
             local.arrivals.extend(arrival.iter().flat_map(|arrival| split_arrival(record, id, arrival)));
             local.transfers.extend(transfer.map(|transfer| (transfer.route.clone(), transfer)));
             local.unmoved.extend(unmoved.map(|slots| (id, slots)));
@@ -116,12 +132,13 @@ impl RolloutRunner {
                 local.retry_later(id, cause(CauseCode::ActionFailed), self.now_ms());
                 "action failed with a transient error"
             }
-            // Despite its name, this error blocks the rollout.
+            // Despite its name, this error makes the rollout `Blocked`, not `Paused`. An operator must intervene.
             DriverError::Pause(_) => {
                 local.block = Some(cause(CauseCode::ActionFailed));
                 local.failed.insert(id, cause(CauseCode::ActionFailed));
                 "action failed and needs an operator"
             }
+            // The servers are as they were before the action, so the other actions can continue.
             DriverError::Failed(_) => {
                 local.failed.insert(id, cause(CauseCode::ActionFailed));
                 "action failed"
@@ -146,8 +163,8 @@ impl RolloutRunner {
     }
 }
 
-/// Divides the arrival of a transfer, which lists the keys that have reached the target, among the actions that were
-/// merged into `id`.
+/// Divides the *arrival* of a transfer among the actions that were merged into `id`. An arrival says how many keys each
+/// slot had on the target. It is committed with each action's outcome, so that a later loss can be detected.
 fn split_arrival(record: &PlanRecord, id: ActionId, arrival: &Arrival) -> Vec<(ActionId, Arrival)> {
     let actions = with_merged(record, id).into_iter().filter_map(|id| record.plan.body.action(id));
     let share = |action: &Action| {
@@ -157,8 +174,9 @@ fn split_arrival(record: &PlanRecord, id: ActionId, arrival: &Arrival) -> Vec<(A
     actions.map(share).collect()
 }
 
-/// Returns the checkpoint that the receiving shard had when move `id` began. A checkpoint is a position in the writes
-/// of a primary, from which the driver can tell whether a failover or a restart has lost any.
+/// Returns the *checkpoint* that the receiving shard had when move `id` began: its primary's replication ID and offset.
+/// The driver can tell from them whether a failover or a restart has lost writes. Returns `None` if `id` is no move, or
+/// no checkpoint is recorded.
 fn checkpoint_at_start(record: &PlanRecord, id: ActionId) -> Option<Checkpoint> {
     let rollout = record.rollout.as_ref()?;
     let (_, target) = route_of(record.plan.body.action(id)?, is_reverting(record, id))?;

@@ -1,9 +1,13 @@
 //! What only the leader knows about a rollout: driver results, retry timers and reports that are not committed yet.
 //!
-//! The runner writes to `LocalProgress`, and the scheduler reads it to choose the next step. Before each step,
-//! `observe` drops what the replicated rollout has made obsolete. A new leader starts with an empty value, and calls
-//! the driver again for each action that is *in flight*, which means that its intent is committed but its outcome is
-//! not.
+//! A *rollout* is the execution of a plan, which consists of *actions* such as one move of slots. The *runner* is the
+//! leader's loop that executes it. For each action, the runner commits through Raft that it begins, calls the *driver*
+//! to change the servers, and commits the outcome. Between the two commits, the action is *in flight*. Its ID then
+//! passes through `undispatched` and `executing`, and ends in `executed` or `failed`.
+//!
+//! The runner writes to `LocalProgress`. The *scheduler*, a pure function, reads it to choose the runner's next step.
+//! Before each step, `observe` drops what has been committed meanwhile. A new leader starts with an empty value, and
+//! calls the driver again for each action in flight.
 //!
 //! An action that does not succeed is retried in one of three ways:
 //!
@@ -58,7 +62,7 @@ pub struct LocalProgress {
     pub undispatched: BTreeSet<ActionId>,
     /// Actions with a pending driver call.
     pub executing: BTreeSet<ActionId>,
-    /// Actions whose success is not committed yet, with the time they finished.
+    /// Actions whose driver call has succeeded but whose success is not committed yet, with the time they finished.
     pub executed: BTreeMap<ActionId, u64>,
     /// For each move in `executed` that has stopped early, for example for a pause, the slots that are still on its
     /// source.
@@ -66,8 +70,8 @@ pub struct LocalProgress {
     /// For each move in flight, the signal with which the runner asks the driver to stop it early. A retry of the move
     /// gets the same signal, so a request is not lost.
     pub stops: BTreeMap<ActionId, StopSignal>,
-    /// The operator's limit in slots per second when `request_stops` last ran. If the rollout's limit is now lower,
-    /// that function stops the running moves.
+    /// The operator's limit in slots per second when the scheduler's `request_stops` last ran. If the operator has
+    /// lowered it since, that function stops the running moves. `None` means no limit.
     pub(super) throttle: Option<u32>,
     /// Actions in flight whose last driver call failed and will be retried.
     pub retries: BTreeMap<ActionId, Backoff>,
@@ -75,17 +79,17 @@ pub struct LocalProgress {
     pub failed: BTreeMap<ActionId, Cause>,
     /// Actions whose failure the driver has reported while the rollout was blocked or paused.
     ///
-    /// A resume retries only the actions whose failure is committed by then. If an operator resumes just before such a
-    /// commit, the action would stay failed, and would block the rollout again. The scheduler therefore commits another
-    /// retry when it finds an action of this set failed in a running rollout.
+    /// A resume retries only the actions whose failure is committed by then. Suppose that action 7 fails, the operator
+    /// resumes, and only then is the failure committed. Action 7 would stay failed, and would block the rollout again.
+    /// The scheduler therefore commits another retry when it finds an action of this set failed in a running rollout.
     pub failed_before_resume: BTreeSet<ActionId>,
     /// Actions that could not begin or could not be reverted, each with the time of its next attempt and its last
     /// error.
     pub deferred: BTreeMap<ActionId, (Backoff, Cause)>,
     /// Actions that the driver left partly applied, each with its last error. Their timers are in `retries`.
     pub incomplete: BTreeMap<ActionId, Cause>,
-    /// Whether an attempt has left an action incomplete since the runner last handled a `Block` step. The scheduler
-    /// then updates the cause of the blocked rollout, so that operators see the latest error.
+    /// Whether `mark_incomplete` was called since the runner last handled a `Block` step, which commits that the
+    /// rollout is blocked and why. The scheduler then updates that cause, so that operators see the latest error.
     pub has_new_stall: bool,
     /// The driver's request to block the rollout.
     pub block: Option<Cause>,
@@ -102,21 +106,25 @@ pub struct LocalProgress {
     pub warning: Option<Cause>,
     /// The oldest uncommitted data loss report.
     pub data_loss: Option<DataLossReport>,
-    /// Whether urgent work waits for the rollout to stop.
+    /// Whether more urgent work, such as a failover plan, waits for the rollout to stop.
     pub must_yield: bool,
-    /// Whether that work closes the slots of a move that cannot finish, so that the move may be left as it is.
+    /// Whether that work is a plan that repairs or assigns slots. It will also close the slots that a stuck move has
+    /// left `MIGRATING`, so the runner may give that move up.
     pub yields_to_repair: bool,
-    /// The promotions in a cache that must not begin yet, because values are still being copied to or from their shard.
+    /// The promotions of replicas that must not begin yet, because the leader is still copying values to or from their
+    /// shard. Only a *cache* has these, whose standalone servers cannot migrate keys themselves.
     pub held_promotions: BTreeSet<ActionId>,
     /// The replicas that the plan has added to a cache, and to which the leader is still copying their primary's
     /// values. The rollout does not complete before this is empty.
     pub filling: BTreeSet<NodeId>,
-    /// The limit on concurrent actions that query every primary.
+    /// The limit on concurrent *surveys*, which are actions that query every primary, such as joins and promotions. It
+    /// falls as the cluster grows.
     pub surveys_max: usize,
-    /// The nodes to remove that are primaries and still have replicas. The scheduler removes them last.
+    /// The nodes to remove that are primaries and still have replicas, for example after a failover. A primary cannot
+    /// leave before its replicas, so the scheduler removes these last.
     pub followed_primaries: BTreeSet<NodeId>,
-    /// The size and duration of the last successful atomic transfer between each source and target shard. They decide
-    /// how many moves are merged into the next transfer between those shards, which removes the entry.
+    /// The size and duration of the last successful atomic slot migration between each source and target shard. The
+    /// scheduler uses them to decide how many moves to combine into the next one, and the entry is then removed.
     pub transfers: BTreeMap<Route, Transfer>,
     /// Delays moves while their servers seem overloaded. Only the `apply` command without a controller group has this.
     pub automatic_backoff: Option<AutomaticBackoff>,
@@ -126,13 +134,15 @@ pub struct LocalProgress {
     pub recovery_wait: Option<RecoveryWait>,
     /// Set while no move may begin because a shard is down, or because a target has too little free memory for now.
     pub outage: Option<OutageWait>,
-    /// The keys that the actions in `executed` have brought to their targets. They are committed with the outcome.
+    /// For each move in `executed`, how many keys its slots had on the target. The counts are committed with the
+    /// outcome, so that a later loss can be detected.
     pub arrivals: BTreeMap<ActionId, Arrival>,
     /// The state of the rollout at the previous call of `observe`.
     last_state: Option<RolloutState>,
     /// When this leader first saw `last_state`.
     state_since_ms: u64,
-    /// When each action in flight began. A cache move must stay in flight for a set time from then.
+    /// When each action in flight began. A move in a cache stays in flight for a set time from then, during which
+    /// clients can still read from the previous owner.
     starts: BTreeMap<ActionId, ActionStart>,
 }
 

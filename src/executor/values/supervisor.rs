@@ -1,8 +1,14 @@
 //! Starts and stops the jobs that copy values between the servers of one cache, and commits their results.
 //!
-//! A job either *moves* the values of slots from their previous owner to the new one, or *fills* a replica with the
-//! values of its primary. A move is possible only during the slots' *overlap*, which is the time in which clients still
-//! look for values on the previous owner.
+//! A *cache* is a set of standalone memcached or Redis servers, among which the clients route keys by slot. A
+//! *rollout*, the execution of a plan, first gives slots a new owner, and their values follow afterwards. There are
+//! three kinds of work:
+//!
+//! - A *move* scans the previous owner, and sends the values of those slots to the new one. It is possible only during
+//!   the slots' *overlap*, which is the time in which clients still look for values on the previous owner.
+//! - Slots are *stranded* if their overlap has ended early, because one of the two servers has failed. Their values
+//!   cannot move, so the only work is to commit a warning.
+//! - A *fill* copies the values of a primary to a replica that is new or has restarted.
 //!
 //! The leader runs one `Supervisor` for each cache that has such work. In each round, it does the following:
 //!
@@ -48,6 +54,7 @@ pub(super) struct Supervisor {
     directory: PathBuf,
     id: ClusterId,
     name: ClusterName,
+    /// The Raft term of this leader. Its commits count only in that term.
     term: u64,
     /// The current owner of each slot. The running jobs follow its changes.
     routes: watch::Sender<Arc<Routes>>,
@@ -55,7 +62,7 @@ pub(super) struct Supervisor {
     limiter: Arc<ByteRateLimiter>,
     /// One permit for each job that may copy values at a time.
     permits: Arc<Semaphore>,
-    /// Since when each piece of work has been waiting for more slots.
+    /// When `start_jobs` first postponed each move because more slots were about to leave the same server.
     waiting: BTreeMap<Subject, Instant>,
     jobs: BTreeMap<Subject, JobHandle>,
     tasks: JoinSet<(Subject, JobResult)>,
@@ -70,7 +77,7 @@ struct JobHandle {
     slots: SlotSet,
     stop: StopSignal,
     counters: Arc<MigrationCounters>,
-    /// The part of `counters` that the rollout has on record.
+    /// The part of `counters` that has already been added to the rollout's total.
     committed: Migrated,
     /// When this supervisor first saw that the job's rollout is aborting.
     aborting_since: Option<Instant>,
@@ -81,7 +88,7 @@ struct JobHandle {
 /// What a job has returned.
 enum JobResult {
     Move(MoveResult),
-    /// A successful fill can have a description of the few values that it left out.
+    /// `Ok(None)` is a complete fill. `Ok(Some(reason))` also counts as complete, but has left out a few values.
     Fill(Result<Option<String>, ValueError>),
 }
 
@@ -164,7 +171,9 @@ impl Supervisor {
                 continue;
             }
             self.waiting.remove(subject);
-            // Clients need up to `LEARNING_TIME` to learn of the new owners. A shorter overlap shortens that delay.
+            // A client with an outdated slot table can change a value on the previous owner while the job copies it.
+            // The job therefore waits `LEARNING_TIME`, within which clients learn of the new owners, but no longer than
+            // the overlap.
             self.start_job(cluster, subject.clone(), work, limits.bytes_per_second, overlap.min(LEARNING_TIME));
         }
     }
@@ -189,6 +198,7 @@ impl Supervisor {
         };
         let job = ValueJob {
             routes: self.routes.subscribe(),
+            // The lease expires when no quorum confirms this leader, so that a deposed leader stops writing.
             lease: self.controller.rollouts().lease(self.term),
             stop: handle.stop.clone(),
             limiter: Arc::clone(&self.limiter),
@@ -202,6 +212,7 @@ impl Supervisor {
             cluster: Arc::clone(cluster),
             job,
             permits: Arc::clone(&self.permits),
+            // No attempt of this job has failed yet.
             outage: None,
         };
         let (key, slots) = (subject.clone(), work.slots.clone());
@@ -209,6 +220,7 @@ impl Supervisor {
             Subject::Move { source, .. } => {
                 let source = cluster.nodes[&cluster.shards[source].value.primary].value.clone();
                 info!(cluster = %self.name, %source, slots = slots.len(), "moving values");
+                // The job uses this time to find the servers that have restarted during the rollout.
                 let started = work.rollout().expect("a move belongs to a rollout").started_at;
                 self.tasks.spawn(async move {
                     (key, JobResult::Move(runner.move_values(source, slots, delay, started).await))
@@ -300,6 +312,8 @@ impl Supervisor {
                     Ok(Some(reason)) => warnings.push(format!("replica {replica} lacks a few values: {reason}")),
                     Err(error) => warnings.push(format!("replica {replica} could not be filled: {error}")),
                 }
+                // `number` is the replica's *ownership number*, which is part of each key that it stores. If it has
+                // changed meanwhile, the state machine ignores this result.
                 Some(Op::EndFill { cluster, node: replica.clone(), number: *number, is_complete: result.is_ok() })
             }
             _ => unreachable!("a job that has ended has a result of its own kind"),
@@ -316,8 +330,9 @@ impl Supervisor {
         ops
     }
 
-    /// Returns the slots of a move whose values have moved, and those whose values are left to the clients. The slots
-    /// of a job that was stopped are in neither set, so that a later job takes them.
+    /// Returns two sets of the slots of a move: those whose values have moved, and those that are given up with a
+    /// warning. `remainders` has the slots that the job did not complete, with the reasons. The slots of a job that was
+    /// stopped are in neither set, so that a later job takes them.
     fn split_moved_and_left(
         &self,
         subject: &Subject,

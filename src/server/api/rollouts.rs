@@ -27,6 +27,7 @@ use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Rea
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
 use crate::server::{App, Shared, views};
 
+/// The most unhealthy nodes that a response lists as possible reasons why a rollout waits.
 const UNHEALTHY_NODES_MAX: usize = 10;
 
 /// The actions to include in a rollout response.

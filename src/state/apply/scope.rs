@@ -1,14 +1,18 @@
-//! Enforces the *scope* of a grant: a token can have its role for only some clusters. `State::authorize` calls
-//! [`State::check_scope`] for each command of a token.
+//! Keeps an API token that is limited to some clusters away from all others. A token's *grant* has a role and a
+//! *scope*, which lists the clusters for which the role holds. `State::authorize` calls [`State::check_scope`] for each
+//! command of a token.
 //!
-//! It is not enough to compare the cluster's name. The controller uses the same Redis credentials for all clusters, so
-//! a scoped user who could enter any address could make it change or erase another tenant's servers. A scoped role may
-//! therefore add only servers whose identity the driver has verified, and that belong to no other cluster.
+//! It is not enough to compare the cluster's name. The controller uses the same Redis credentials for all clusters. A
+//! user of the cluster `shop` could enter the address of a server of `billing`, and make the controller change or erase
+//! it. A scoped token is therefore also refused if it tries to:
 //!
-//! The capability `observes_nodes` is true only for the driver `redis`.
+//! - Add a server that belongs to a Redis cluster outside its scope.
+//! - Give a Redis node an *unverified* address, which is one at which the controller has not found the same server.
+//! - Adopt existing servers or a whole topology, or select the `redis` driver.
+//! - Turn on the health probe `redis`, which sends the credentials to each node of a cache.
+//! - Turn on `flush_on_return`, which erases a cache node when it recovers, or choose addresses while that is on.
 //!
-//! The leader's health *probe* of kind `redis` sends those credentials to the nodes of a cache. With the setting
-//! `flush_on_return`, the leader erases a cache node when it recovers.
+//! A cluster's *driver* says what kind of servers it has. `observes_nodes` is true only for Redis Cluster.
 
 use slotkeeper_core::domain::{Grant, Policy, ProbeKind, Rejection};
 
@@ -24,6 +28,8 @@ impl State {
             let action = format!("{action}: the role is limited to clusters {scope}");
             Err(Rejection::Forbidden { role: role.to_string(), action })
         };
+        // `op.cluster()` is `None` for an operation on the controllers themselves, such as the creation of a token.
+        // Only the scope of all clusters allows that.
         if !scope.allows_resource(op.cluster()) {
             return forbidden(op.name());
         }
@@ -46,7 +52,8 @@ impl State {
         Ok(())
     }
 
-    /// Describes the part of `op` that would make a driver connect to servers that it has not verified.
+    /// Returns the part of `op` that would make the controller connect to servers that it has not verified, in words
+    /// for the error message. Returns `None` if there is no such part.
     fn find_unverified_servers(&self, op: &Op) -> Option<&'static str> {
         let existing = self.clusters.get(op.cluster()?);
         if let Op::CreateCluster { policy, .. } | Op::ConfigureCluster { policy: Some(policy), .. } = op

@@ -1,13 +1,16 @@
-//! Interrupts the active rollout for urgent work, and continues it afterwards. See decision 0026.
+//! Interrupts the active rollout for urgent work, and continues it afterwards.
 //!
-//! A *rollout* is the execution of a plan, and only one may act on a cluster at a time: it *has the turn*. An *urgent*
-//! plan, such as a failover, does not wait for hours behind a rebalance. [`take_turns`] runs after every command that
-//! has changed a cluster, and `state::turns` tells it which work goes first:
+//! A *rollout* is the execution of a plan. Only one may act on a cluster at a time: it is *active*, or *has the turn*.
+//! An *urgent* plan, such as a failover, must not wait for hours behind a rebalance. Neither must a *maintenance*, in
+//! which an operator stops a node that the rollout still needs. [`take_turns`] runs after every command that has
+//! changed a cluster:
 //!
-//! 1. When urgent work is ready, the active rollout begins no more actions.
+//! 1. An urgent plan is approved and ready to start. `must_yield` becomes true, and the active rollout begins no more
+//!    actions.
 //! 2. When its last action has stopped, it is set aside on the stack `Cluster::interrupted`. Its *undo log*, which has
-//!    the values that a rollback would restore, goes with it.
-//! 3. When nothing goes before it any more, it becomes active again, and skips the actions that have become impossible.
+//!    the values that a rollback would restore, goes with it. The urgent plan can now start.
+//! 3. When no work goes before it any more, the rollout becomes active again. It skips the actions that the urgent work
+//!    has made impossible.
 //!
 //! The same steps, applied to a copy, predict the cluster that a new plan will find when it starts.
 
@@ -17,13 +20,15 @@ use super::active::{active_rollout, active_rollout_mut, end_when_idle};
 use super::{Context, Outcome, actions, remainder, rollout};
 use crate::state::{AuditEvent, Cluster, Interruption};
 
-/// Gives the turn to the work that has precedence. Runs after every command that has changed the cluster.
+/// Interrupts the active rollout if other work must go first, and continues an interrupted one once none does. Starting
+/// the urgent plan is a separate command. The returned `Outcome` has the events for the audit log.
 pub(super) fn take_turns(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let mut outcome = Outcome::default();
     if cluster.must_yield() {
         outcome.append(interrupt(cluster, context)?);
     }
-    // A rollout that was aborted meanwhile can end as soon as it continues, and the next one then has its turn.
+    // This is a loop because a rollout that was aborted meanwhile can end as soon as it continues. No rollout is active
+    // here, so `first_rollout` is the one that was interrupted last.
     while cluster.active.is_none() {
         let Some(next) = cluster.first_rollout() else { break };
         // An urgent plan or a maintenance still goes before this rollout.
@@ -37,7 +42,9 @@ pub(super) fn take_turns(cluster: &mut Cluster, context: &Context<'_>) -> Result
 
 /// Sets the active rollout aside, unless data is still moving.
 fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
-    // The moves of a cache have nothing to stop, so they finish here. Other actions in flight are left alone.
+    // In a cache, a move in flight has already given its slots to the new owner, and only waits while clients may still
+    // read from the old one. That wait can go on without the action, so such moves finish here. If the servers move the
+    // data, as in Redis Cluster, this does nothing.
     let mut outcome = actions::finish_early(cluster, context)?;
     // Finishing the last actions of an abort or a rollback can have ended the rollout.
     let Some(id) = cluster.active.clone() else { return Ok(outcome) };
@@ -46,8 +53,8 @@ fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Re
     if rollout.in_flight().next().is_some() {
         return Ok(outcome);
     }
-    // The cause says what the rollout waits for, and nobody would update it during the interruption. A blocked rollout
-    // keeps its cause, which decides later whether it may resume by itself.
+    // `cause` tells operators what the rollout waits for, and nobody would update it during the interruption. A rollout
+    // that an error has blocked keeps its cause, because `rollout::retry` decides by it whether to resume.
     if rollout.state != RolloutState::Blocked {
         active_rollout_mut(cluster, &id)?.cause = None;
     }
@@ -60,6 +67,7 @@ fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Re
 fn continue_next(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let id = cluster.take_interrupted().expect("the caller has found an interrupted rollout");
     let mut audit = vec![AuditEvent::RolloutContinued { plan: id.clone() }];
+    // Mark the remaining actions that can no longer run, so that the rollout skips them.
     audit.extend(remainder::adapt(cluster, context, &id)?);
     let mut outcome = Outcome { audit, ..Outcome::default() };
     // The urgent plan may have removed what had blocked the rollout.
@@ -76,7 +84,7 @@ impl Cluster {
     #[must_use]
     pub fn at_interruption(&self) -> Self {
         let mut copy = self.clone();
-        // A rollout yields only when none of its slots is being migrated.
+        // `moving` lists the slots that are being migrated. A rollout yields only when there are none.
         copy.moving.clear();
         copy.set_active_aside();
         copy
@@ -87,6 +95,7 @@ impl Cluster {
     pub fn after_rollouts(&self) -> Self {
         let mut copy = self.at_interruption();
         while let Some(id) = copy.take_interrupted() {
+            // Apply the rollout's remaining actions to the copy.
             remainder::predict_end(&mut copy, &id);
         }
         copy

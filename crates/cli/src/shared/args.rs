@@ -28,7 +28,7 @@ pub struct MoveArgs {
 }
 
 impl MoveArgs {
-    /// Returns the flags that ask for the same move, each after a space.
+    /// Returns the flags that ask for the same move, each after a space, or `None` if no move was requested.
     pub fn flags(&self) -> Option<String> {
         let ranges: Vec<String> = self.move_slots.iter().map(ToString::to_string).collect();
         Some(format!(" --move-slots {} --to {}", ranges.join(","), self.to.as_ref()?))
@@ -126,6 +126,7 @@ impl HealthArgs {
             http_path: self.http_path.clone(),
             interval_ms: self.interval_ms,
             timeout_ms: self.timeout_ms,
+            // This setting has no flag.
             failures: None,
             recovery_ms: self.recovery_ms,
             max_ejected_percent: self.max_ejected_percent,
@@ -172,6 +173,7 @@ impl PolicyArgs {
             ttl_ms: self.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
             auto_approve_max_slots: self.auto_approve_max_slots.map(|bound| bound.0),
             limits: limits_patch(&self.limits),
+            // This setting has no flag.
             max_transfer_bytes: None,
             max_node_latency_ms: self.max_node_latency.map(|bound| bound.0),
             max_target_memory_percent: self.max_target_memory_percent.map(|bound| bound.0),
@@ -194,6 +196,7 @@ pub fn limits_patch(args: &LimitArgs) -> Option<LimitsPatch> {
         return None;
     }
     Some(LimitsPatch {
+        // This setting has no flag.
         moves_per_source: None,
         moves_per_target: args.moves_per_target,
         slots_per_move: args.slots_per_move,
@@ -263,6 +266,7 @@ impl LimitArgs {
             && self.window.is_empty()
     }
 
+    /// Overwrites the limits for which a flag was passed.
     pub fn apply(&self, limits: &mut Limits) {
         limits.pace = self.pace.unwrap_or(limits.pace);
         if let Some(value) = self.moves_per_target {

@@ -7,8 +7,9 @@
 //!   *seed*. The servers can change between two commands, so this controller *imports* the topology from them in each
 //!   run. Its *state* directory keeps what they do not know: an unfinished rollout, weights and zones.
 //!
-//! A *rollout* is the execution of a plan, and a shard's *weight* sets its share of the slots. The local controller
-//! lives in another crate, so `main` passes in a `StartLocal` function that starts it.
+//! A *rollout* is the execution of a plan, and a shard's *weight* sets its share of the slots. A *cluster file* is the
+//! user's description of the desired cluster, with a list of its servers. The local controller lives in another crate,
+//! so `main` passes in a `StartLocal` function that starts it.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -25,6 +26,7 @@ use crate::settings::{EndpointSource, Settings};
 use crate::shared::seed::SeedArg;
 
 const PASSWORD_VARIABLES: [&str; 2] = ["REDISCLI_AUTH", "VALKEYCLI_AUTH"];
+/// The progress message while the servers are queried.
 const READING: &str = "reading the cluster";
 
 /// How to reach the Redis or Valkey servers without a controller group.
@@ -58,14 +60,15 @@ pub struct ServerArgs {
     state_dir: Option<PathBuf>,
 }
 
-/// What a command does with the user's state of the cluster.
+/// How a command uses the local controller's state directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StateUse {
-    /// Changes the cluster, and creates the state.
+    /// The command changes the cluster, and creates the directory if it is missing.
     Write,
-    /// Shows what a change would do, and uses the state if there is one.
+    /// The command shows what a change would do, and uses the directory if there is one.
     Preview,
-    /// Works without it, and therefore while another command holds it.
+    /// The command uses a temporary state, as `check` does. It therefore works while another one has the directory
+    /// open.
     Ignore,
 }
 
@@ -75,12 +78,14 @@ pub struct Session {
     pub settings: Settings,
     /// The controller, if it runs in this process.
     pub local: Option<Box<dyn LocalController>>,
-    /// The servers that the user has named. An import also asks these, because the seed may not lead to them.
+    /// The addresses from `--seed` and the cluster file. An import also asks these servers, because the seed may not
+    /// know them.
     pub named: Vec<Address>,
     /// The servers that the user has declared lost. An import records them even if they have no slots, so that a plan
     /// can remove them.
     pub lost: Vec<Address>,
-    /// Whether an import takes a primary without slots for the missing replica of a shard.
+    /// Whether an import records a running primary without slots as the replica of a shard that lacks one, so that a
+    /// repair attaches it. `check` and `apply --repair` set this.
     pub infers_replicas: bool,
 }
 
@@ -114,7 +119,8 @@ impl Session {
         // `choose_seeds` returns no seed if the command uses a group.
         let Some(first) = seeds.first() else { return Self::open_group(args, settings) };
         let mut settings = settings.clone();
-        // Hints use these flags to suggest commands that reach the same servers.
+        // Error messages suggest further commands, and add these flags so that they reach the same servers. They are
+        // set before the start, which can already fail.
         settings.seed_flags = Some(args.flags(first, &settings));
         let options = args.options(seeds, state, pace, &settings)?;
         let local = settings.output.while_waiting(READING, || start(&options))?;
@@ -157,7 +163,8 @@ impl Session {
         })
     }
 
-    /// Adds the log file of a local controller to the error that ends a command.
+    /// Adds the path of a local controller's log file to the error that ends a command. An error without a message
+    /// stays as it is, and so does `Declined`, which only says that a prompt was not confirmed.
     pub fn name_log(&self, error: CliError) -> CliError {
         match (error, self.local.as_ref().and_then(|local| local.log_path())) {
             (CliError::Exit(exit, message), Some(path)) if !message.is_empty() && exit != Exit::Declined => {
@@ -167,7 +174,8 @@ impl Session {
         }
     }
 
-    /// Fails early if the controller is local and another slotkeeper is changing the cluster.
+    /// Fails early if the controller is local and another slotkeeper, the *holder*, is changing the cluster. Any plan
+    /// would then be outdated.
     pub fn require_no_holder(&self) -> Result<(), CliError> {
         if let Some(local) = &self.local {
             local.require_no_holder()?;
@@ -252,8 +260,8 @@ fn choose_seeds(args: &ServerArgs, listed: Vec<Address>, state: StateUse, endpoi
         return Vec::new();
     }
     let mut seeds = vec![seed.address.clone()];
-    // The file may move the seed to another shard. The seed is then removed and joined again, and knows no other node
-    // in between. If a run is interrupted at that point, the other listed servers still lead to the cluster.
+    // The cluster file may move the seed to another shard. The seed is then removed and joined again, and knows no
+    // other node in between. If a run is interrupted at that point, the other listed servers still lead to the cluster.
     if listed.contains(&seed.address) {
         seeds.extend(listed.into_iter().filter(|address| *address != seed.address));
     }

@@ -1,7 +1,13 @@
-//! Compares slot ownership on the nodes with the recorded slot table.
+//! Compares slot ownership on the nodes with the slot table that the controller has recorded.
+//!
+//! The input is a *survey*: the `CLUSTER NODES` output of each node that has replied, which `SurveyIndex` makes
+//! searchable. Each difference becomes a `Drift`. That has a *finding*, which says what is wrong, and a *remedy*, which
+//! is the advice to the operator. A *repair* changes the servers to match the table, and an *import* changes the table
+//! to match the servers.
 //!
 //! A node *claims* a slot if it lists itself as the owner, or, if it did not reply, if most primaries list it so. A
-//! slot is *busy* while an action of a rollout moves it. `drift` runs three checks on each survey of the nodes:
+//! slot is *busy* while the controller itself is moving it, so that either shard of the move may claim it. The parent
+//! module runs three checks on each survey:
 //!
 //! - [`claims`] finds slots that are claimed by no node, by several, or by a node of the wrong shard.
 //! - [`third_party_claims`] finds busy slots that are claimed outside their move.
@@ -23,6 +29,7 @@ const NO_OWNER: u32 = 0;
 pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
     // The key is the nodes that claim the slots, and the shard that has them in the slot table.
     let mut groups: BTreeMap<(&[&NodeId], Option<&ShardId>), SlotSet> = BTreeMap::new();
+    // A run is a range of slots with the same claimants. `runs_in` splits it further by recorded owner.
     for (run, claimants) in index.claims.runs() {
         for (owner, part) in index.topology.table.runs_in(run) {
             let slots = part.slots().filter(|slot| !expected_changes.busy.contains_key(slot));
@@ -32,19 +39,22 @@ pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges
             }
         }
     }
-    // Most surveys find nothing, and need not compute this.
+    // The slots whose keys a repair would miss, such as those of a node outside the topology. They are computed lazily,
+    // because most surveys find nothing.
     let unrepairable = LazyCell::new(|| index.unrepairable_slots());
     let mut found = Vec::new();
     for ((claimants, owner), slots) in groups.into_iter().filter(|(_, slots)| !slots.is_empty()) {
         let Some(finding) = compare_claims(index, expected_changes, claimants, owner, &slots) else { continue };
-        // A repair needs a primary to give the slots to. There is none if the recorded shard replicates a node of
-        // another shard, or if the slots have no recorded shard and no claimant has replied.
+        // A repair needs a primary to give the slots to. There is none if the recorded shard has no primary and
+        // replicates a node of another shard (`foreign_replication`). Nor is there one if the slots have no recorded
+        // shard and no claimant has replied, in which case `role` is `None`.
         let is_out_of_reach = match owner {
             Some(owner) => index.foreign_replication(owner).is_some(),
             None => claimants.iter().all(|node| index.role(node).is_none()),
         };
         // Many slots on another shard suggest that another tool has resharded the cluster. A repair would return them
-        // one by one. It is far quicker to import the new layout, and to rebalance afterwards if that is wanted.
+        // one by one. It is far quicker to import the new layout, and to rebalance afterwards if that is wanted. The
+        // threshold is `COVERED_MAX`, which also limits how many unassigned slots a repair handles one by one.
         let is_reshard = matches!(finding, Finding::ForeignClaim { .. })
             && slots.len() > COVERED_MAX
             && claimants.iter().all(|node| index.shard_of(node) != owner);
@@ -91,7 +101,8 @@ fn compare_claims(
             owner: name_owner(),
         });
     };
-    // The shard is right, but the claimant is a promoted replica while the shard's primary still owns other slots.
+    // The shard is right, but the claimant is a promoted replica while the shard's primary still owns other slots. That
+    // happens if the replica was promoted before it had learned of its primary's newest slots.
     if others.is_empty() && index.is_second_primary(shard, first, expected_changes) {
         let owner = index.name_shard(shard);
         return Some(Finding::SecondPrimary { slots: slots.ranges(), claimants: index.names(claimants), owner });
@@ -121,8 +132,9 @@ pub(super) fn third_party_claims(index: &SurveyIndex<'_>, expected_changes: &Exp
 /// Finds primaries whose `CLUSTER NODES` output has the wrong owner for a slot. Checks only slots that exactly one node
 /// claims.
 pub(super) fn disagreement(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
-    // Nodes are compared by number, because this loop runs for every slot and every primary. A slot whose entry in
-    // `owners` is `NO_OWNER` is not checked.
+    // Nodes are compared by number instead of by ID, because this loop runs for every slot and every primary. `numbers`
+    // maps a node's ID to its number, and `owners` has the number of each slot's only claimant. A slot whose entry is
+    // `NO_OWNER` is not checked.
     let (numbers, mut owners) = index.sole_owners();
     for slot in expected_changes.busy.keys() {
         owners[slot.index()] = NO_OWNER;
@@ -134,6 +146,7 @@ pub(super) fn disagreement(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
     }
     let mut found = Vec::new();
     for (observer, reading) in index.primaries().filter(|(node, _)| !index.is_alone(node)) {
+        // The owner of each slot according to the `CLUSTER NODES` output of `observer`.
         let mut reported = vec![NO_OWNER; owners.len()];
         for line in reading.slot_owners() {
             let number = numbers.get(&line.id).copied().unwrap_or(NO_OWNER);
@@ -149,6 +162,7 @@ pub(super) fn disagreement(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
         };
         let slots: SlotSet = Slot::all().filter(differs).filter(|slot| !cannot_know(slot)).collect();
         if !slots.is_empty() {
+            // `serves` says whether the node reports `cluster_state:ok`.
             let is_down = index.serves(observer) == Some(false);
             let finding = Finding::StaleView { slots: slots.ranges(), node: index.name(observer), is_down };
             found.push(Drift { slots, ..node_drift(index, observer, finding) });

@@ -183,6 +183,7 @@ impl Prober {
         let mut settings = RedisSettings::clone(&self.0.load());
         if policy.probe == ProbeKind::Auto {
             // Only the probe `redis` entrusts the servers with the controller's credentials.
+            // Keep just the list of the networks to which the controller may connect.
             settings = RedisSettings { networks: settings.networks, ..RedisSettings::default() };
         }
         Ok(CacheAccess::new(server.protocol, settings))
@@ -327,8 +328,9 @@ impl Prober {
         Ok(connection.call(command).await?)
     }
 
-    /// Connects with the controller's credentials. The connection closes when the sender of `term_ended` is dropped, so
-    /// the caller must keep that sender.
+    /// Connects with the controller's credentials. `term_ended` normally closes a connection when the leader's Raft
+    /// term ends. Probes pass a channel of their own that never signals. The connection also closes when its sender is
+    /// dropped, so the caller must keep that sender until the last reply.
     async fn dial_redis(&self, node: &Node, term_ended: watch::Receiver<bool>) -> Result<Connection, ConnectionError> {
         let settings = self.0.load_full();
         let (credentials, _) = settings.access(&node.host, node.port);

@@ -1,9 +1,12 @@
-//! Computes each shard's *band* (its range of acceptable slot counts), the minimum number of moves that brings all
-//! shards into their bands, and target counts that need only that many moves.
+//! Decides how many slots each shard should own after a rebalance, so that as few slots as possible move.
 //!
-//! The bands lie around the shards' *shares*, their ideal fractional slot counts. Every slot above a band must leave
-//! its shard, and every slot missing from a band must arrive. One move can do both, so the larger of the two totals is
-//! the minimum. [`choose`] always meets it, which is why plans that balance slot counts are provably minimal.
+//! A shard's *share* is its ideal slot count, which can be a fraction. Its *band* is the range of acceptable counts
+//! around that share. Every slot above a band must leave its shard, and every slot missing from a band must arrive. One
+//! move can do both, so the larger of the two totals is the minimum number of moves. [`choose`] always meets it.
+//!
+//! For example, three equal shards own 8, 3 and 1 of 12 slots. Each share is 4, and a tolerance of 25% gives the band
+//! `3..=5`. The first shard has a *surplus* of 3, and the last has a *deficit* of 2, so 3 moves are needed. The counts
+//! 5, 4 and 3 need no more than that.
 
 use std::cmp::Reverse;
 
@@ -11,7 +14,7 @@ use slotkeeper_core::domain::Tolerance;
 
 use super::quota::{Bounds, Shares};
 
-/// Each shard's minimum and maximum slot count under a goal.
+/// The minimum (`lo`) and the maximum (`hi`) slot count of each shard, by shard index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Bands {
     pub lo: Vec<u32>,
@@ -37,15 +40,18 @@ impl Bands {
         Self { lo: all.clone().map(|i| shares.floor(i)).collect(), hi: all.map(|i| shares.ceil(i)).collect() }
     }
 
-    /// Returns limits that let each shard deviate from its ideal slot count `q` by the fraction ε (`tolerance`), and
-    /// always allow rounding `q`: `min(⌈(1−ε)q⌉, ⌊q⌋) ..= max(⌊(1+ε)q⌋, ⌈q⌉)`, clamped to the shard's `bounds`.
+    /// Returns bands that let each shard deviate from its share by `tolerance`, which is in parts per million. The
+    /// share rounded down or up is always allowed. The shard's own minimum and maximum, `lb` and `ub` in `bounds`,
+    /// narrow the band. A shard of weight 0 gets no tolerance.
     pub fn tolerant(shares: &Shares, bounds: &[Bounds], tolerance: Tolerance) -> Self {
         const MILLION: i128 = 1_000_000;
         let ppm = i128::from(tolerance.0).min(MILLION);
+        // Shard `i` has the share `shares.nums[i] / shares.unit`. Integer arithmetic keeps the rounding exact.
         let unit = i128::from(shares.unit) * MILLION;
         let slots = |count: i128| u32::try_from(count).expect("a slot limit is at most twice the total slot count");
         let band = |(i, b): (usize, &Bounds)| {
             let share = i128::from(shares.nums[i]);
+            // Both limits are rounded towards the share. Adding `unit - 1` makes the first division round up.
             let lo = slots((share * (MILLION - ppm) + unit - 1) / unit).min(shares.floor(i)).max(b.lb);
             let hi = slots(share * (MILLION + ppm) / unit).max(shares.ceil(i)).min(b.ub);
             if b.weight == 0 { (shares.floor(i), shares.floor(i)) } else { (lo, hi) }
@@ -59,17 +65,24 @@ impl Bands {
         Self { lo: counts.to_vec(), hi: counts.to_vec() }
     }
 
+    /// Returns the fewest moves that bring the present `counts` into the bands. Assigning one of the `unassigned` slots
+    /// does not count as a move.
     pub fn lower_bound(&self, counts: &[u32], unassigned: u32) -> LowerBound {
         let surplus = counts.iter().zip(&self.hi).map(|(c, hi)| c.saturating_sub(*hi)).sum();
         let deficit: u32 = counts.iter().zip(&self.lo).map(|(c, lo)| lo.saturating_sub(*c)).sum();
         LowerBound { surplus, deficit, moves: deficit.saturating_sub(unassigned).max(surplus) }
     }
 
-    /// Narrows each shard's limits to the slot counts that a plan with the fewest moves can reach. If the surplus and
-    /// unassigned slots cover all deficits, shards give only the slots above their maximum. Otherwise, shards take only
-    /// the slots that they need to reach their minimum.
+    /// Narrows the bands to the counts that a plan with the fewest moves can reach. Any counts within the result that
+    /// add up to the total need only that many moves.
     ///
-    /// `counts` has the present slot counts. `nearest` is the count closest to that within each band.
+    /// `counts` has the present slot counts, and `nearest` the count closest to that within each band. There are two
+    /// cases:
+    ///
+    /// - The surplus and unassigned slots cover all deficits. No shard then needs to give more than its surplus, so
+    ///   `nearest` is the minimum.
+    /// - They do not, and other shards must give slots too. No shard then takes more than its deficit, so `nearest` is
+    ///   the maximum.
     pub fn optimal_box(&self, counts: &[u32], unassigned: u32) -> Self {
         let nearest: Vec<u32> =
             counts.iter().zip(self.lo.iter().zip(&self.hi)).map(|(c, (lo, hi))| *c.clamp(lo, hi)).collect();
@@ -85,10 +98,14 @@ impl Bands {
 /// Returns a target slot count for each shard, within `bands`. The counts sum to `total` and need the fewest moves.
 /// Among such counts, they are the closest to the ideal `shares`.
 ///
-/// This is the largest remainder method with bounds. Each shard gets its share rounded down plus a common offset (the
-/// level), clamped to `Bands::optimal_box`. Binary search finds the highest level at which the sum is at most `total`.
-/// Leftover slots go to the shards with the largest remainders. Ties follow the table position `place`, so that
-/// adjacent donors can give one contiguous range.
+/// This is the largest remainder method with bounds:
+///
+/// 1. Give each shard its share rounded down, plus an offset that is the same for all, called the *level*. Clamp the
+///    result to the narrowed bands of `Bands::optimal_box`.
+/// 2. Find the highest level at which the sum is at most `total`. In the example at the top of this file, level 0 gives
+///    5 + 4 + 4, which is too much, and level -1 gives 5 + 3 + 3.
+/// 3. Give the leftover slots to the shards whose shares have the largest fractional parts. Ties go by `place(shard)`,
+///    the shard's position in the slot table, so that adjacent shards can give one contiguous range.
 pub(crate) fn choose(
     counts: &[u32],
     bands: &Bands,
@@ -99,8 +116,8 @@ pub(crate) fn choose(
 ) -> Vec<u32> {
     let bounds = bands.optimal_box(counts, unassigned);
     let counts_at = |level: i32| {
-        let boxes = shares.floors.iter().zip(bounds.lo.iter().zip(&bounds.hi));
-        boxes.map(move |(floor, (lo, hi))| floor.saturating_add_signed(level).max(*lo).min(*hi))
+        let shards = shares.floors.iter().zip(bounds.lo.iter().zip(&bounds.hi));
+        shards.map(move |(floor, (lo, hi))| floor.saturating_add_signed(level).max(*lo).min(*hi))
     };
     let sum = |level: i32| counts_at(level).sum::<u32>();
     let farthest = i32::try_from(total).expect("the total slot count is at most 16384") + 1;

@@ -1,15 +1,18 @@
 //! Chooses the primary of each shard, so that a majority of the primaries survives the loss of any zone or host.
 //!
-//! This is the second step in grouping a list of servers into shards. A *layout* says which servers form each shard,
-//! with the primary first. A *domain* is a host or a zone. Redis Cluster can elect a replica only while a majority of
-//! the primaries is up, so a domain is *crowded* if it has more than `primaries_max` of them.
+//! This is the second step in grouping a list of servers into shards. The first has produced a *layout*, which lists
+//! the servers of each shard by index, with the primary first. A *domain* is a host or a zone.
+//!
+//! Redis Cluster can elect a replica only while a majority of the primaries is up. With 5 shards, for example, a zone
+//! may have at most 2 primaries, because the loss of 3 would stop all elections. That limit is `primaries_max`, and a
+//! domain with more is *crowded*.
 //!
 //! 1. Keep the present primaries, and spread the others evenly.
 //! 2. Use the fewest promotions that relieve the crowded domains as far as possible.
 //! 3. If a domain is still crowded, exchange two servers between shards, and repeat step 2.
 //!
-//! To *promote* is to make a server the primary that is not so today. A server *can leave* its shard unless the shard
-//! needs it to keep its keys, as it needs its present primary.
+//! A *promotion* makes a server the primary that is not so today. A *member* is a server that is already in its shard
+//! today, and thus has the shard's keys.
 
 use super::PlacedShard;
 use super::members::{Position, can_leave, exchange, find_exchange, list_offers};
@@ -23,14 +26,18 @@ const FIRST_SHARD: usize = 2;
 /// Moves the primary of each shard to the front. Exchanges servers between shards only if promotions do not suffice.
 pub(super) fn choose(model: &Model<'_>, layout: &mut [PlacedShard]) {
     spread_evenly(model, layout);
-    // `limited` has the zones if they can meet the limit, and otherwise the hosts. It is `None` if neither can, or if
-    // the limit does not apply, for example in a cluster without elections.
+    // `limited` has the domains to which the limit applies: the zones if they can meet it, and otherwise the hosts. It
+    // is `None` if neither can, or if the cluster has no elections. `domains.of[server]` is the index of a server's
+    // domain, and `domains.count` returns how many of the given servers each domain has.
     let Some(domains) = &model.limited else { return };
-    // Each exchange lets one more primary leave a crowded domain.
+    // Each exchange lets one more primary leave a crowded domain, so one round per shard is enough.
     for _ in 0..layout.len() {
         limit_primaries(model, domains, layout);
         let counts = domains.count(layout.iter().map(|shard| shard.servers[0]));
-        // Shards with a primary in a crowded domain offer a server, in exchange for one in a domain with room.
+        // A shard whose primary is still in a crowded domain has no server in a domain with room, and must get one.
+        // `offered` has the servers that such shards can give away. `wanted` has those that they could get in return.
+        // For example, a shard with both servers in the crowded zone A trades one for a replica in zone B, which the
+        // next round makes its primary.
         let mut offered = Vec::new();
         let mut wanted = Vec::new();
         for (shard, placed) in layout.iter().enumerate() {
@@ -39,7 +46,9 @@ pub(super) fn choose(model: &Model<'_>, layout: &mut [PlacedShard]) {
             }
             for (index, &server) in placed.servers.iter().enumerate().skip(1) {
                 if counts[domains.of[server]] < model.primaries_max {
-                    // If this replica must stay, it can take over from the chosen primary, which leaves instead.
+                    // `can_leave` is false for a member that has to stay, such as the only one that has the shard's
+                    // keys. This replica then becomes the primary of its own shard, and the server at index 0 leaves
+                    // instead.
                     let index = if can_leave(model, placed, server) { index } else { 0 };
                     wanted.push(Position { shard, index });
                 }
@@ -65,6 +74,8 @@ fn spread_evenly(model: &Model<'_>, layout: &mut [PlacedShard]) {
             let needs_sync = !model.is_member(shard, server);
             (model.needs_promotion(shard, server), needs_sync, in_zone[zones.of[server]], on_host[hosts.of[server]])
         });
+        // The first criterion that differs has decided. `false` sorts first, so a server wins if it needs no promotion,
+        // and then if it needs no full sync.
         shard.servers.swap(0, best.unwrap_or(0));
         on_host[hosts.of[shard.servers[0]]] += 1;
         in_zone[zones.of[shard.servers[0]]] += 1;
@@ -76,13 +87,14 @@ fn spread_evenly(model: &Model<'_>, layout: &mut [PlacedShard]) {
 fn limit_primaries(model: &Model<'_>, domains: &Domains, layout: &mut [PlacedShard]) {
     let [demand, limit] =
         [layout.len(), model.primaries_max].map(|count| u32::try_from(count).expect("a list has at most 4096 servers"));
-    // Each cost exceeds the largest possible sum of the lesser ones.
+    // The costs are spaced so that one primary above the limit outweighs all promotions, and one promotion outweighs
+    // all other changes. Such a change, which is any choice but index 0, costs 1 for each of the `demand` shards.
     let promotion_cost = i64::from(demand) + 1;
     let excess_cost = promotion_cost * promotion_cost;
     let first_domain = FIRST_SHARD + layout.len();
     let mut network = Network::new(first_domain + domains.sizes.len());
-    // Each shard sends one unit of flow through the domain of its primary. A domain passes `limit` units for free, and
-    // further ones at the highest cost.
+    // Each shard sends one unit of flow: `SOURCE` -> shard -> the domain of its primary -> `SINK`. A domain passes
+    // `limit` units for free, and further ones at the highest cost. `arc` takes `(from, to, capacity, cost)`.
     for domain in 0..domains.sizes.len() {
         network.arc(first_domain + domain, SINK, limit, 0);
         network.arc(first_domain + domain, SINK, demand, excess_cost);

@@ -1,7 +1,14 @@
 //! Looks for a cheaper way to group a list of servers into shards, by branch and bound.
 //!
-//! A *layout* says which servers form each shard, with the primary first. A *domain* is a host or a zone. The [`Cost`]
-//! of a layout counts first the shards within one domain, and then the servers that change their shard or role.
+//! A *layout* says which servers form each shard, with the primary first. A *domain* is a host or a zone. A *member* of
+//! an existing shard is a server that is in it today. A *new* server is in no shard yet.
+//!
+//! The [`Cost`] of a layout has four counts, which are compared in this order:
+//!
+//! 1. The shards that have all servers on one host.
+//! 2. The shards that have all servers in one zone.
+//! 3. The *arrivals*: servers that are not members of the shard in which the layout puts them.
+//! 4. The *promotions*: shards whose primary has to change its role first.
 //!
 //! The earlier steps choose the shards to keep, their servers and their primaries one after another, so a tie in one
 //! step can cost a change in the next. This search makes the three choices together. It tries each set of shards to
@@ -14,6 +21,8 @@ use super::model::{Cost, Domains, Model};
 /// Longer lists are not searched, because the search would use up its steps on their last few shards. This also bounds
 /// the recursion.
 const SERVERS_MAX: usize = 128;
+/// The most calls of `choose_shards` and `choose_server`. Unlike a time limit, a count gives the same layout in every
+/// run.
 const STEPS_MAX: usize = 500_000;
 
 /// Returns the cheapest layout that the search finds, or `layout` if none is cheaper.
@@ -27,6 +36,7 @@ pub(super) fn improve(model: &Model<'_>, layout: Vec<PlacedShard>) -> Vec<Placed
         model,
         shards_on_one_host_min: count_unavoidable(model, &model.hosts),
         shards_in_one_zone_min: count_unavoidable(model, &model.zones),
+        // `rate` returns the cost of one shard. The 1 says that only its first server can be the primary.
         best_cost: layout.iter().fold(Cost::default(), |sum, shard| sum + model.rate(shard, 1)),
         best: layout,
         layout: Vec::new(),
@@ -37,7 +47,8 @@ pub(super) fn improve(model: &Model<'_>, layout: Vec<PlacedShard>) -> Vec<Placed
     search.best
 }
 
-/// Returns the number of shards for which no server outside the largest domain is left.
+/// Returns how many shards must lie within one domain in any layout. Each other shard needs a server outside the
+/// largest domain, so with 5 shards and only 3 such servers, the result is 2.
 fn count_unavoidable(model: &Model<'_>, domains: &Domains) -> isize {
     let outside = domains.of.len() - domains.sizes.iter().max().unwrap_or(&0);
     model.shard_count.saturating_sub(outside).cast_signed()
@@ -59,11 +70,12 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Tries each way to complete `kept` from `ranked[first..]` that moves no more slots than keeping the highest
-    /// ranks.
+    /// Chooses which existing shards to keep, and searches the layouts for each choice. The others are drained, which
+    /// moves their slots away. `kept` has the shards chosen so far, and the next one comes from `ranked[first..]`.
     ///
-    /// `ranked` has the existing shards, the most expensive to drain first. Only shards of equal rank, such as two with
-    /// the same number of slots, can therefore stand in for each other.
+    /// `ranked` has the existing shards, the most expensive to drain first. A shard's *rank* is that expense, mainly
+    /// its number of slots. The search must not move more slots, so it varies only shards of equal rank. To keep two of
+    /// the shards A (6,000 slots), B (5,000) and C (5,000), it tries A with B and A with C.
     fn choose_shards(&mut self, ranked: &[usize], first: usize, kept: &mut Vec<usize>) {
         self.steps += 1;
         if kept.len() == self.model.shard_count.min(ranked.len()) {
@@ -115,12 +127,14 @@ impl Search<'_> {
         let model = self.model;
         let placed = &self.layout[shard];
         // The order of the replicas means nothing, so only the ascending one is tried.
+        // The pattern matches once the shard has its primary and at least one replica.
         let first = if let [_, .., last] = placed.servers[..] { last + 1 } else { 0 };
         let mut candidates: Vec<usize> = (first..self.is_used.len()).filter(|&server| !self.is_used[server]).collect();
         if let Some(domains) = &model.limited
             && placed.servers.is_empty()
         {
-            // The first server becomes the primary, so its domain must have room for one more.
+            // The first server becomes the primary. A domain may have only `primaries_max` primaries, so that the
+            // others keep a majority if it fails. `limited` has the domains to which that applies, if any.
             let counts = domains.count(self.layout[..shard].iter().map(|earlier| earlier.servers[0]));
             candidates.retain(|&server| counts[domains.of[server]] < model.primaries_max);
         }
@@ -145,6 +159,7 @@ impl Search<'_> {
             let vacancies = size - shard.servers.len();
             let primary = shard.existing.and_then(|existing| model.find_primary(existing));
             // The most of the shard's present members that it can keep. All of its other servers are arrivals.
+            // The bound is optimistic: it lets each shard count on all of its members that are still unused.
             let mut staying = 0;
             if let Some(existing) = shard.existing {
                 let unused = model.members[existing].iter().filter(|&&server| !self.is_used[server]).count();
@@ -161,7 +176,7 @@ impl Search<'_> {
             let needs_promotion = match (shard.servers.first(), shard.existing) {
                 (Some(&chosen), _) => model.needs_promotion(shard, chosen),
                 (None, Some(_)) => primary.is_none(),
-                // A new shard avoids a promotion only if a new server is left for it.
+                // A new server starts as a primary, so a new shard avoids a promotion if one is left for it.
                 (None, None) => new_servers.next().is_none(),
             };
             cost.promotions += isize::from(needs_promotion);

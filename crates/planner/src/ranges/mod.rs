@@ -3,21 +3,27 @@
 //! The planner calls [`choose`] once it knows each shard's new slot count. Any choice of slots then takes the same
 //! number of moves, but clients read every range on each refresh of the table, so fewer ranges are better.
 //!
-//! *Donors* are the shards that give slots, and *receivers* take them. A *run* is a range of consecutive slots with one
-//! owner. A *junction* is the boundary between the runs of two donors. With several receivers the problem is strongly
-//! NP-hard, so this is a greedy heuristic:
+//! *Donors* are the shards that give slots, and *receivers* take them. A donor's *surplus* is the number of slots that
+//! it has yet to give. A *run*, or *range*, is a stretch of consecutive slots with one owner. A *junction* is the
+//! boundary between the runs of two donors.
 //!
-//! 1. Receivers take the donor slots next to their own ranges. This step repeats after every later transfer.
-//! 2. Entire donor ranges move, longest first, each to the receiver that it fits best.
-//! 3. A receiver takes the surplus slots of two adjacent donors as one range that spans their boundary.
-//! 4. The remaining slots are cut from the ends of donor ranges.
+//! With several receivers the problem is strongly NP-hard, so this is a greedy heuristic. In the examples, each letter
+//! is the owner of one slot, and each donor gives 2 slots:
+//!
+//! 1. `absorb`: receivers take the donor slots next to their own ranges. If A gives to B, `AAAABBBB` becomes
+//!    `AABBBBBB`. This step repeats after every later transfer.
+//! 2. `assign_whole_runs`: entire donor ranges move, longest first, each to the receiver that it fits best. If A gives
+//!    to C, `AABBAAAA` becomes `CCBBAAAA`.
+//! 3. `bridge_junctions`: a receiver takes the surplus of two adjacent donors as one range. If A and B give to C,
+//!    `AAAABBBB` becomes `AACCCCBB`.
+//! 4. `cut_ends`: the remaining slots are cut from the ends of donor ranges. If only A gives to C, `AAAABBBB` becomes
+//!    `CCAABBBB`.
 //!
 //! On small tables, the heuristic runs in four variants: from both ends of the table, and with either of the first two
 //! steps first. [`local_search`] then improves the results.
 //!
-//! Shards are identified by index, and runs by their index in the linked list [`Runs`]. The comments below also call a
-//! run a *range*. Slots that are `fixed` (pinned) may not move. A donor's *surplus* is the number of slots that it has
-//! yet to give.
+//! A shard is a `u16` index, and a `run: u32` is an index into the linked list [`Runs`]. A run that was merged into its
+//! neighbour keeps its index, with a length of 0. An operator can *pin* slots, which are then `fixed` and may not move.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -35,8 +41,10 @@ const MULTI_START_RUNS_MAX: usize = 256;
 /// size.
 const LOCAL_SEARCH_RUNS_MAX: usize = 64;
 
-/// Chooses the slots to move and returns the new owner of every slot. The last index of `transfers.give` is the
-/// pseudo-owner of unassigned slots.
+/// Chooses the slots to move and returns the new owner of every slot.
+///
+/// `owners` has the present shard of each slot. `transfers.give[shard]` and `transfers.take[shard]` say how many slots
+/// a shard must give and take. Unassigned slots are treated as those of one more donor, which has the last index.
 ///
 /// Requires that `give` and `take` have equal sums, that no shard does both, and that each donor has enough unpinned
 /// slots.
@@ -55,7 +63,8 @@ pub(crate) fn choose(owners: &[u16], pinned: impl Fn(usize) -> bool, transfers: 
 
 /// Runs as many variants of the heuristic as the size of the table allows, and returns the best result.
 ///
-/// `before` is the present table, split wherever the owner or the pin state changes.
+/// `before` is the present table, split wherever the owner or the pin state changes. The result lists
+/// `(owner, number of slots)` in slot order.
 fn fewest_ranges(before: &[Segment], transfers: &Transfers) -> Vec<OwnerRun> {
     let mut candidates = vec![lay_out(before.iter(), transfers.clone(), Order::AbsorbFirst)];
     let runs = before.chunk_by(|a, b| a.owner == b.owner).count();
@@ -149,13 +158,13 @@ impl Layout {
     }
 
     /// Returns how many slots the owner of `run` has yet to give, or 0 if the range is pinned or no longer exists.
-    fn give_of(&self, run: u32) -> u32 {
+    fn surplus_of(&self, run: u32) -> u32 {
         let run = self.runs.get(run);
         if run.len == 0 || run.fixed { 0 } else { self.transfers.give[usize::from(run.owner)] }
     }
 
     /// Returns how many slots the owner of `run` still needs.
-    fn take_of(&self, run: u32) -> u32 {
+    fn need_of(&self, run: u32) -> u32 {
         self.transfers.take[usize::from(self.runs.get(run).owner)]
     }
 
@@ -163,14 +172,14 @@ impl Layout {
     /// needs none.
     fn receiver(&self, run: u32, side: Side) -> Option<(u16, u32)> {
         let neighbour = self.runs.neighbour(run, side)?;
-        let take = self.take_of(neighbour);
+        let take = self.need_of(neighbour);
         (take > 0).then_some((self.runs.get(neighbour).owner, take))
     }
 
     /// Rates what an adjacent receiver could take of `run`. Returns `None` if the run has nothing to give, or borders
     /// no shard that needs slots.
     fn absorption(&self, run: u32) -> Option<Absorption> {
-        let give = self.give_of(run);
+        let give = self.surplus_of(run);
         if give == 0 {
             return None;
         }
@@ -211,7 +220,7 @@ impl Layout {
                 [None, right] => (right.expect("the slot range borders a shard that needs slots"), Side::Right),
             };
             // The range grows until the donor, the receiver or the run has no slots left for it.
-            let count = self.give_of(cached.run).min(take).min(self.runs.get(cached.run).len);
+            let count = self.surplus_of(cached.run).min(take).min(self.runs.get(cached.run).len);
             self.transfer(cached.run, side, count, owner);
         }
     }
@@ -253,7 +262,7 @@ impl Layout {
 
     /// Moves entire slot ranges, longest first. Each goes to the shard that needs the fewest slots but has room for it.
     fn assign_whole_runs(&mut self) {
-        let is_whole = |&run: &u32| self.runs.get(run).len <= self.give_of(run);
+        let is_whole = |&run: &u32| self.runs.get(run).len <= self.surplus_of(run);
         let mut whole: Vec<u32> = self.runs.alive().filter(is_whole).collect();
         whole.sort_by_key(|&run| (Reverse(self.runs.get(run).len), self.runs.get(run).first));
         for run in whole {
@@ -261,7 +270,7 @@ impl Layout {
             // Check the range again, because earlier transfers may have merged it into a neighbour, which leaves it a
             // length of 0, or have used up its owner's surplus.
             if len > 0
-                && self.give_of(run) >= len
+                && self.surplus_of(run) >= len
                 && let Some(to) = self.best_fit(len)
             {
                 self.transfer(run, Side::Left, len, to);
@@ -278,8 +287,8 @@ impl Layout {
     fn bridge_junctions(&mut self) {
         let mut junctions = Junctions::new(self);
         while let Some((left, right)) = junctions.next(self) {
-            let left_give = self.give_of(left);
-            let Some(to) = self.best_fit(left_give + self.give_of(right)) else { continue };
+            let left_give = self.surplus_of(left);
+            let Some(to) = self.best_fit(left_give + self.surplus_of(right)) else { continue };
             self.transfer(left, Side::Right, left_give, to);
             // The second donor is now adjacent to the receiver, so `absorb` transfers its slots.
             self.absorb();
@@ -289,8 +298,8 @@ impl Layout {
     /// Returns whether one new range across the boundary of `left` and `right` could take all slots that their owners
     /// have yet to give.
     fn bridgeable(&self, left: u32, right: u32) -> bool {
-        let left_give = self.give_of(left);
-        let right_give = self.give_of(right);
+        let left_give = self.surplus_of(left);
+        let right_give = self.surplus_of(right);
         // Each donor must have a surplus that is shorter than its run. Step 2 is the one that moves entire runs.
         if !(1..self.runs.get(left).len).contains(&left_give) || !(1..self.runs.get(right).len).contains(&right_give) {
             return false;
@@ -304,13 +313,14 @@ impl Layout {
     fn cut_ends(&mut self) {
         // Each donor's unpinned runs.
         let mut owned: Vec<Vec<u32>> = vec![Vec::new(); self.transfers.give.len()];
-        for run in self.runs.in_order().filter(|&run| self.give_of(run) > 0) {
+        for run in self.runs.in_order().filter(|&run| self.surplus_of(run) > 0) {
             owned[usize::from(self.runs.get(run).owner)].push(run);
         }
-        let left = (0_u16..).zip(&self.transfers.give).filter(|(_, give)| **give > 0);
+        let surpluses = (0_u16..).zip(&self.transfers.give).filter(|(_, give)| **give > 0);
         // `(slots still to give, shard)` for each donor. The counts can become stale, because `absorb` also takes slots
         // from these shards.
-        let mut donors: BTreeSet<(u32, Reverse<u16>)> = left.map(|(shard, &give)| (give, Reverse(shard))).collect();
+        let mut donors: BTreeSet<(u32, Reverse<u16>)> =
+            surpluses.map(|(shard, &give)| (give, Reverse(shard))).collect();
         while let Some(&(take, Reverse(to))) = self.receivers.last() {
             // A donor whose surplus equals the need finishes both shards at once.
             let fitting = donors.range((take, Reverse(u16::MAX))..=(take, Reverse(0))).next_back();
@@ -322,9 +332,9 @@ impl Layout {
                 self.cut(&mut owned[usize::from(from)], give, take, to);
                 self.absorb();
             }
-            let left = self.transfers.give[usize::from(from)];
-            if left > 0 {
-                donors.insert((left, Reverse(from)));
+            let surplus = self.transfers.give[usize::from(from)];
+            if surplus > 0 {
+                donors.insert((surplus, Reverse(from)));
             }
         }
     }
@@ -332,8 +342,8 @@ impl Layout {
     /// Gives shard `to` up to `min(give, take)` consecutive slots from one of the donor's slot ranges, listed in
     /// `owned`.
     fn cut(&mut self, owned: &mut Vec<u32>, give: u32, take: u32, to: u16) {
-        // Drop the runs that the donor no longer owns. `give_of` returns 0 for them, because receivers give no slots.
-        owned.retain(|&run| self.give_of(run) == give);
+        // Drop the runs that the donor no longer owns. Receivers own them now, so `surplus_of` returns 0 for them.
+        owned.retain(|&run| self.surplus_of(run) == give);
         let count = give.min(take);
         // Cut from the shortest range that is long enough. If none is, take the longest range entirely.
         let long_enough = owned.iter().filter(|&&run| self.runs.get(run).len >= count);
@@ -341,10 +351,14 @@ impl Layout {
         let longest = || owned.iter().max_by_key(|&&run| self.runs.get(run).len);
         let run = *choice.or_else(longest).expect("a shard that must give slots owns an unpinned range");
         let count = count.min(self.runs.get(run).len);
-        let other_donor = |side| self.runs.neighbour(run, side).is_some_and(|neighbour| self.give_of(neighbour) > 0);
-        // If the receiver needs more slots, it should cut at an end that borders another donor, so that the new range
-        // can grow into that donor. Otherwise it should leave such an end for another receiver. Only the left end is
-        // tested, and the right end is the fallback.
+        let other_donor = |side| self.runs.neighbour(run, side).is_some_and(|neighbour| self.surplus_of(neighbour) > 0);
+        // Choose the end to cut from:
+        //
+        // - If the receiver needs more slots, an end that borders another donor lets the new range grow into that
+        //   donor.
+        // - Otherwise, such an end should be left for another receiver.
+        //
+        // The left end is taken if it suits the case. If not, the right end is taken without a test.
         let needs_more = take > count;
         let side = if other_donor(Side::Left) == needs_more { Side::Left } else { Side::Right };
         self.transfer(run, side, count, to);
@@ -359,7 +373,7 @@ struct Junctions {
     /// `(degree, donor)`, the lowest degree first. A degree can be outdated, so `next` checks it again.
     queue: BinaryHeap<Reverse<(usize, u16)>>,
     /// The donors whose boundaries must be recounted, because an adjacent donor has just been paired.
-    fewer: Vec<u16>,
+    to_recount: Vec<u16>,
 }
 
 impl Junctions {
@@ -375,13 +389,13 @@ impl Junctions {
             }
         }
         let queue = (0_u16..).zip(&of).filter(|(_, j)| !j.is_empty()).map(|(d, j)| Reverse((j.len(), d))).collect();
-        Self { of, queue, fewer: Vec::new() }
+        Self { of, queue, to_recount: Vec::new() }
     }
 
     /// Returns the next boundary to span: that between the donor with the fewest boundaries and its neighbour with the
     /// fewest. Pairing those first leaves the most choices for the others.
     fn next(&mut self, layout: &Layout) -> Option<(u32, u32)> {
-        for donor in std::mem::take(&mut self.fewer) {
+        for donor in std::mem::take(&mut self.to_recount) {
             let degree = self.refresh(layout, donor);
             if degree > 0 {
                 self.queue.push(Reverse((degree, donor)));
@@ -399,7 +413,8 @@ impl Junctions {
                 // neighbours.
                 for run in [chosen.0, chosen.1] {
                     let leaving = std::mem::take(&mut self.of[usize::from(layout.runs.get(run).owner)]);
-                    self.fewer.extend(leaving.iter().flat_map(|&(l, r)| [l, r]).map(|run| layout.runs.get(run).owner));
+                    self.to_recount
+                        .extend(leaving.iter().flat_map(|&(l, r)| [l, r]).map(|run| layout.runs.get(run).owner));
                 }
                 return Some(chosen);
             }

@@ -1,14 +1,15 @@
 //! Finds the *standing risks* of a cluster: those that it has without any plan, such as a shard without a replica.
 //!
-//! The controller calls [`standing_warnings`] for `slotkeeper check` and the cluster page. The review of a plan applies
-//! the same [`RiskRules`] to the cluster before and after the plan (see `result`), and shows only the risks that are
-//! new.
+//! The controller calls [`standing_warnings`] for `slotkeeper check` and the cluster page. Each risk becomes a
+//! `Finding`, and a `Check` is the form in which users see it. The sibling module `result` reviews plans: it applies
+//! the same [`RiskRules`] to the cluster before and after the plan, and shows only the risks that are new.
 //!
 //! Only shards that own slots count. A *copy* is a node that has a shard's keys, which is its primary or a replica. A
 //! node is *reserved* while it is in maintenance, and may then be stopped at any time.
 //!
-//! The *facts* are the live state of the nodes. A node has an *outage* if it does not run the controller's commands,
-//! and is *lost* if it has been declared dead.
+//! The `Topology` is what the controller has recorded. The *facts* are what it has read from the nodes, for example
+//! with `INFO`. A node has an *outage* if it does not run the controller's commands, and is *lost* if it has been
+//! declared dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,7 @@ use super::if_any;
 use super::preflight::{LAG_MAX_BYTES, find_lockout, list_slot_loss_nodes, unknown_facts};
 use crate::{Facts, Roles};
 
-/// A rebalance by memory helps only if every shard could still grow by one part in this many afterwards.
+/// A rebalance is suggested for a full shard only if every shard could still grow by a tenth afterwards.
 const HEADROOM_DIVISOR: u64 = 10;
 
 /// Returns a warning for each risk of the shards that own slots. `reserved` has the nodes in maintenance.
@@ -33,16 +34,20 @@ pub fn standing_warnings(topology: &Topology, facts: &Facts, reserved: &BTreeSet
 
     let mut findings: Vec<Finding> = find_full_shards(topology, nodes).into_values().collect();
     findings.extend(find_shard_risks(topology, &shards, nodes, reserved));
+    // One zone or host has so many primaries that the others could not elect their replicas.
     findings.extend(Roles { topology, facts: Some(facts), reserved }.check_concentration());
     for shard in &shards {
         findings.extend(unknown_replica(shard, nodes));
     }
     let in_maintenance = topology.nodes().filter(|node| reserved.contains(&node.id));
+    // `if_any` makes one finding of a list, and none if the list is empty.
     findings.extend(if_any(in_maintenance.map(ToString::to_string), Finding::InMaintenance));
     for replica in topology.shards.iter().flat_map(|shard| &shard.replicas) {
         findings.extend(facts.find_available(&replica.id).and_then(lag));
     }
+    // Some server releases can drop a slot that returns to them. Without a plan, no slots are `returning`.
     findings.extend(if_any(list_slot_loss_nodes(facts), |nodes| Finding::SlotLossBug { nodes, returning: Vec::new() }));
+    // Settings and `INFO` fields that could not be read.
     findings.extend(unknown_facts(nodes));
     Check::list(&findings)
 }
@@ -67,6 +72,7 @@ fn find_shard_risks(
     let mut findings = Vec::new();
     for risk in ShardRisk::ALL {
         let affected: Vec<_> = layouts.iter().filter(|shard| rules.reports(risk, shard)).collect();
+        // `needs_ack` is false, because there is no plan that a reviewer could approve.
         findings.extend(rules.describe(risk, &affected, false));
     }
     findings
@@ -182,7 +188,8 @@ impl<'a> RiskRules<'a> {
         let nodes = shard.copies.iter().map(|id| self.nodes.get(id).copied());
         match risk {
             ShardRisk::NoReplica => shard.copies.len() <= 1,
-            // `Exposure::of` assumes that a node without a zone could be anywhere, so such a node rules this risk out.
+            // `Exposure::of` is `Some` if there is only one copy, or all copies have the same zone. A node without a
+            // zone could be anywhere, so it rules the second case out.
             ShardRisk::OneZone => Exposure::of(nodes.map(|node| node?.zone.as_ref())).is_some(),
             ShardRisk::OneHost => has_one_host(nodes.flatten()),
             ShardRisk::Lockout => !self.find_lockouts(shard).is_empty(),
@@ -199,7 +206,8 @@ impl<'a> RiskRules<'a> {
         }
     }
 
-    /// Returns the findings for `shards`, which have `risk`. `needs_ack` applies to the risks of losing every copy.
+    /// Returns the findings for `shards`, which have `risk`. With `needs_ack`, a reviewer must acknowledge the finding
+    /// to approve a plan. That applies only to `NoReplica`, `OneZone` and `OneHost`.
     pub fn describe(&self, risk: ShardRisk, shards: &[&ShardLayout<'_>], needs_ack: bool) -> Vec<Finding> {
         if shards.is_empty() {
             return Vec::new();
@@ -221,6 +229,7 @@ impl<'a> RiskRules<'a> {
     fn find_lockouts(&self, shard: &ShardLayout<'_>) -> Vec<Finding> {
         let Some(primary) = self.facts.get(shard.primary) else { return Vec::new() };
         let replicas = shard.copies.iter().filter(|id| **id != shard.primary);
+        // The flags say that the old primary stays as a replica (`true`), and that no plan promotes this one (`false`).
         replicas.filter_map(|id| find_lockout(primary, self.facts.get_key_value(*id)?, true, false)).collect()
     }
 
@@ -239,11 +248,12 @@ fn has_one_host<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> bool {
 fn unknown_replica(shard: &TopologyShard, nodes: &BTreeMap<NodeId, NodeFacts>) -> Option<Finding> {
     let replicas = shard.replicas.len();
     let primary = nodes.get(&shard.primary.id).filter(|node| node.downstream.len() > replicas)?;
-    // Redis can turn the servers of an emptied shard into replicas of this primary. Those guests are known nodes.
+    // `downstream` lists the replicas that are connected to the primary. Redis can turn the servers of an emptied shard
+    // into replicas of this primary. They are known nodes, although they are recorded in another shard.
     let follows = |node: &NodeFacts| node.is_linked_replica() && node.replication_id == primary.replication_id;
-    let is_guest = |id: &NodeId| shard.replicas.iter().all(|replica| replica.id != *id);
-    let guests = nodes.iter().filter(|(id, node)| follows(node) && is_guest(id)).count();
-    if primary.downstream.len() <= replicas + guests {
+    let is_from_other_shard = |id: &NodeId| shard.replicas.iter().all(|replica| replica.id != *id);
+    let known_outsiders = nodes.iter().filter(|(id, node)| follows(node) && is_from_other_shard(id)).count();
+    if primary.downstream.len() <= replicas + known_outsiders {
         return None;
     }
     Some(Finding::UnknownReplica { primary: primary.address.clone(), replicas, downstream: primary.downstream.clone() })

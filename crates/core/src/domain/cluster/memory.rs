@@ -4,8 +4,8 @@
 //! to warn about a plan, the executor before it begins each move, and the driver while it sends keys. They are in one
 //! place so that all three agree.
 //!
-//! A *full cache* is a server that evicts all the time by design, so further evictions there are no harm done by a
-//! move. See `docs/decisions/0011-memory.md`.
+//! A *full cache* is a server that clients keep at its `maxmemory`, so that it evicts all the time by design. Its free
+//! memory therefore says nothing about whether a move is safe. A *rollout* is the execution of a plan.
 
 use serde::{Deserialize, Serialize};
 
@@ -130,12 +130,16 @@ impl MemoryFacts {
         self.used_bytes = self.used_bytes.saturating_add(bytes).saturating_add(backlog_bytes);
     }
 
-    /// Returns whether this server is a full cache, and its slots get at least as much memory on `target`. Clients fill
-    /// any server of such a cache, so the rollout does not cause its evictions.
+    /// Returns whether this source of a move is a full cache, and its slots get at least as much `maxmemory` each on
+    /// `target`. Clients fill any server of such a cache, so the rollout does not cause the target's evictions.
+    ///
+    /// For example, a full 8 GB server has 8,000 slots. An 8 GB target that ends up with 4,000 slots relieves it, but
+    /// one that ends up with 12,000 does not.
     #[must_use]
     pub fn is_relieved_by(&self, target: &Self, counts: SlotCounts) -> bool {
         let slots_before = u128::from(counts.source_before);
-        // The rollout itself frees memory on the source, so the usage is scaled to the slots that it had.
+        // Judge whether the source was full before the rollout, whose earlier moves have freed memory. If it has given
+        // away half of its slots, its keys are assumed to have taken twice as much.
         let data_bytes = u128::from(self.data_bytes) * slots_before / u128::from(counts.source_now.max(1));
         // Compares `maxmemory` per slot on the target and on this source, multiplied out to avoid a division.
         let keeps_memory_per_slot =
@@ -169,7 +173,8 @@ impl MemoryFacts {
     }
 }
 
-/// The memory that keys take on a target, relative to what they took on their source.
+/// The memory that keys take on a target, relative to what they took on their source. It can be far above 100%, for
+/// example if the target has a lower `hash-max-listpack-entries`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Growth {
@@ -195,6 +200,7 @@ pub struct TargetMemory {
     pub growth: Option<Growth>,
     /// Whether the shard is part of a full cache, so that its evictions are normal.
     pub is_full_cache: bool,
-    /// The evictions that have blocked the rollout. The server forgets them when it restarts.
+    /// How many keys the shard has evicted during the rollout. Any eviction blocks the rollout. The count is kept here
+    /// because a restart resets it on the server, and must not end the block.
     pub evicted_keys: u64,
 }

@@ -46,7 +46,8 @@ struct Redirect {
 }
 
 impl Redirects {
-    /// Records that `source`, whose replicas `reading` lists, redirects the clients of `slots` to `target`.
+    /// Records that `source` redirects the clients of `slots` to `target`. `reading` is a `CLUSTER NODES` output, which
+    /// gives the replicas of `source`. Slots that were added earlier stay, and get the same `target`.
     pub(crate) fn add(&self, reading: &Reading, source: &NodeId, target: &Node, slots: &[Slot]) {
         if slots.is_empty() {
             return;
@@ -71,12 +72,12 @@ impl Redirects {
         self.by_replica.lock().clear();
     }
 
-    /// Waits until the watch has handled a failover.
+    /// Waits until the watch has handled a failover. A move uses this to retry at once with the new primary.
     pub(crate) async fn wait_for_failover(&self) {
         self.restored.notified().await;
     }
 
-    /// Polls each replica independently, so that a dead one does not delay the others.
+    /// Polls each replica independently, so that a dead one does not delay the others. Runs until the caller drops it.
     pub(crate) async fn watch(&self, pool: &ConnectionPool, job: &Job) -> Infallible {
         let mut polled = BTreeSet::new();
         let mut polls = FuturesUnordered::new();
@@ -106,6 +107,8 @@ impl Redirects {
         &replica.id
     }
 
+    /// Sends `CLUSTER SETSLOT <slot> MIGRATING <target>` to `replica` if `ROLE` shows that it has become a primary, and
+    /// then stops watching it. After an error, the next poll tries again.
     async fn reopen_if_promoted(&self, pool: &ConnectionPool, job: &Job, replica: &Node) -> Result<(), NodeError> {
         let conn = pool.shared(&job.cluster, replica).await?;
         let role = conn.call(&command(&["ROLE"])).await?;
@@ -138,7 +141,8 @@ pub(super) fn warn_of_hidden_keys(job: &Job, source: &Node, target: &Node, slots
     }
 }
 
-/// Warns that the keys of `slots` return from `holder`, to which their owner no longer sends clients.
+/// Warns that a half-done move of `slots` is being undone. The source no longer redirects clients while the keys come
+/// back from `holder`, the former target. A `DEL` in that moment misses the key, which then reappears.
 pub(super) fn warn_of_return(job: &Job, holder: &Node, slots: &SlotSet) {
     if !slots.is_empty() {
         job.warn(&format!(
