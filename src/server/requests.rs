@@ -52,7 +52,8 @@ fn read_kind(body: &PlanRequest) -> Result<RequestKind<NodeRef, ShardRef>, Field
     if body.balance_primaries {
         return Ok(RequestKind::Switchover(Switchover::Balance));
     }
-    // The remaining kinds can change the servers. A repair takes back the added ones, and gives up the drained ones.
+    // The remaining kinds can change the servers. A repair reads two lists differently: `add` has servers that have
+    // dropped out of the cluster and return with their keys, and `drain` has dead nodes.
     let patch = read_patch(body)?;
     if body.repair {
         return Ok(RequestKind::Repair(Repair {
@@ -65,7 +66,7 @@ fn read_kind(body: &PlanRequest) -> Result<RequestKind<NodeRef, ShardRef>, Field
     if let Some(named) = &body.move_slots {
         return Ok(RequestKind::MoveSlots { patch, ranges: named.slots()?.ranges(), to: named.to.clone() });
     }
-    // The departure only says what happens to drained servers, so by itself it changes nothing.
+    // The *departure* says whether drained servers are removed, shut down or kept, so by itself it changes nothing.
     let empty_patch = Patch { departure: patch.departure, ..Patch::default() };
     let is_empty = body.desired.is_none() && patch == empty_patch;
     let goal = match body.rebalance {
@@ -243,7 +244,8 @@ fn show_layout(layout: Layout) -> DesiredState {
     desired
 }
 
-/// Returns the field of `body` that names a node or a shard as `name`.
+/// Returns the field of `body` that names a node or a shard as `name`, such as `drain[2]`. If the controller does not
+/// find `name`, the API uses this to point its error at that field.
 pub fn find_field(body: &PlanRequest, name: &str) -> Option<String> {
     let mut fields: Vec<(String, String)> = Vec::new();
     for (list, nodes) in [("drain", &body.drain), ("undrain", &body.undrain)] {

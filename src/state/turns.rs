@@ -1,11 +1,12 @@
-//! Decides which work goes first in a cluster. See decision 0026.
+//! Decides which work goes first in a cluster, so that a failover does not wait hours for a rebalance to end.
 //!
 //! A *rollout* is the execution of a plan, and can take hours. Only one may act at a time: it is *active*, or *has the
 //! turn*. It *yields* its turn to two kinds of work, and is *interrupted* until they have ended:
 //!
 //! - An *urgent* plan, which restores service or redundancy or changes a primary, once it is *ready*: approved, and
 //!   waiting only for its turn.
-//! - A *maintenance* that may stop a node of a shard which the rollout has yet to change.
+//! - A *maintenance*, which is a request for permission to stop some servers, if the rollout has yet to change one of
+//!   their shards. A maintenance can have a plan of its own, which first switches over the primaries among them.
 //!
 //! This file has only queries, and nothing is stored as a request to stop or to continue. After every command,
 //! `apply::turns` asks [`Cluster::find_precedence`] again and acts on the answer, so a leader can fail between any two
@@ -28,7 +29,8 @@ use slotkeeper_core::domain::{
 
 use super::{Cluster, Edit, PlanRecord, UndoLog};
 
-/// Maximum number of interrupted rollouts. More than one needs urgent rollouts that are paused or blocked themselves.
+/// Maximum number of interrupted rollouts. A second one occurs only if an urgent rollout is paused or blocked, and
+/// yields to another urgent plan. At the limit, the active rollout no longer yields.
 pub(super) const INTERRUPTIONS_MAX: usize = 8;
 
 /// A rollout that has yielded. It has no action in flight.
@@ -83,6 +85,7 @@ impl Cluster {
     /// or resize a shard. The loss of a primary does not count.
     #[must_use]
     pub fn changes_shares(&self) -> bool {
+        // The plan has changed a setting such as the weight or the slot limits of a shard.
         if !self.undo.settings.is_empty() {
             return true;
         }
@@ -170,7 +173,7 @@ impl Cluster {
         Rejection::RolloutActive { cluster: self.name.to_string(), plan: running.plan.id.to_string() }
     }
 
-    /// Returns the open plans in the order in which they would start.
+    /// Returns the *open* plans, which have neither started nor ended, in the order in which they would start.
     #[must_use]
     pub fn list_waiting_plans(&self) -> Vec<&Arc<PlanRecord>> {
         let mut waiting: Vec<_> = self.open_plans().collect();
@@ -181,14 +184,16 @@ impl Cluster {
             // An urgent plan that cannot start lets the next one pass, which may be the one that removes the obstacle.
             let is_delayed = open.is_urgent && open.start_delay.is_some();
             let is_no_repair = !open.request.is_repair();
-            // Otherwise the oldest goes first. A refresh changes the sequence number, but not the expiry time.
+            // Otherwise the oldest goes first. If a request is planned again, the new plan has a new sequence number
+            // but the old expiry time, so it keeps its place.
             let age = (open.plan.expires_at, open.sequence);
             (is_not_ready, is_ordinary, is_delayed, is_no_repair, age)
         });
         waiting
     }
 
-    /// Returns whether the plan is approved, and the leader or its maintenance starts it.
+    /// Returns whether the plan is approved, and will start without a further command from a user: it is queued for the
+    /// leader to start, or it belongs to a maintenance.
     #[must_use]
     pub fn is_ready(&self, record: &PlanRecord) -> bool {
         record.is_queued() || (record.state == PlanState::Approved && self.is_for_maintenance(&record.plan.id))
@@ -204,7 +209,8 @@ impl Cluster {
         self.open_plans().filter(|open| open.is_urgent && self.is_ready(open))
     }
 
-    /// Returns whether the active rollout must stop at its next safe point.
+    /// Returns whether the active rollout must yield. It then begins no further action, and is interrupted once those
+    /// in flight have ended.
     #[must_use]
     pub fn must_yield(&self) -> bool {
         let Some(record) = self.active_plan() else { return false };
@@ -245,8 +251,8 @@ impl Cluster {
         self.find_holding_maintenance(record).map(Precedence::Maintenance)
     }
 
-    /// Returns a maintenance that takes a copy away from a shard which the rollout has yet to change. The checks of
-    /// the start have already allowed for a maintenance that is older than the rollout.
+    /// Returns a maintenance that may stop a server in a shard which the rollout has yet to change. A maintenance that
+    /// is older than the rollout does not count, because the checks at the rollout's start have allowed for it.
     fn find_holding_maintenance(&self, record: &PlanRecord) -> Option<&Maintenance> {
         let started_at = record.rollout.as_ref()?.started_at;
         for maintenance in &self.maintenance {
@@ -298,7 +304,8 @@ impl Cluster {
     }
 
     /// Returns the acknowledgements under which the actions of the active plan `record` run. They include the nodes
-    /// that a waiting urgent plan gives up, because a move that waits for such a node could never stop.
+    /// that a waiting urgent plan declares lost. Otherwise a move could wait forever for such a node, and the urgent
+    /// plan would wait for that move.
     ///
     /// An *acknowledgement* is an operator's acceptance of a risk, such as the loss of a node.
     #[must_use]
@@ -338,7 +345,7 @@ impl PlanRecord {
         })
     }
 
-    /// Returns the time windows to which the next actions are confined.
+    /// Returns the time windows to which the next actions are confined. An empty list means any time.
     #[must_use]
     pub fn windows(&self) -> &[Window] {
         if self.has_urgent_work() { &[] } else { &self.plan.limits.windows }

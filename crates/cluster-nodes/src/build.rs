@@ -42,8 +42,8 @@ pub(super) fn adopt(
         }
         let seed = view(text, default_host)?;
         let views = [&[&seed], others].concat();
-        // The merge also clears open slots and the `orphaned` marks, so the checks for those below can fail only for a
-        // file.
+        // The merge corrects roles and slot owners, and `is_contested` tells whether two nodes claim the same slot. It
+        // also clears open slots and the `orphaned` marks, so the checks for those below can fail only for a file.
         let notes;
         (notes, is_contested) = super::merge::merge(&mut lines, &views);
         corrections.extend(notes);
@@ -241,7 +241,8 @@ fn relocate(lines: &mut Lines, others: &[&View]) -> Option<String> {
     Some(note)
 }
 
-/// Adds or replaces the line of a node that the seed cannot lead to. Returns a note for the operator.
+/// Adds or replaces the line of a node that was found at an address which the seed does not list. The new line is the
+/// `myself` line of that node's own output. Returns a note for the operator, or `None` if there is no such line.
 fn insert_located(lines: &mut Lines, Located { address, text }: &Located) -> Result<Option<String>, ParseError> {
     let own = parse_lines(text, Some(&address.host))?;
     let Some((number, line)) = own.into_values().find(|(_, line)| line.myself) else { return Ok(None) };
@@ -399,7 +400,8 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
     Ok((members, notes))
 }
 
-/// Returns the failed primaries without slots that the import skips, unless another node has their address.
+/// Returns the failed primaries without slots that the import skips, unless another node has their address. The
+/// controller imports such a node after all if the request names its address.
 fn list_failed(lines: &Lines, members: &BTreeMap<&NodeId, Member<'_>>) -> Vec<Node> {
     let mut taken: BTreeSet<(&Host, u16)> =
         members.values().map(|member| (&member.node.host, member.node.port)).collect();

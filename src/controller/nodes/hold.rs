@@ -8,7 +8,7 @@
 //! - [`keep_holds`] runs on every member, and holds each cluster that is *busy*, which means that it has a rollout or a
 //!   maintenance. A leader change therefore leaves no gap.
 //!
-//! See `docs/decisions/0012-hold.md`.
+//! `LINGER` is the short time for which a hold outlasts one step, so that no other slotkeeper gets in before the next.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -78,6 +78,7 @@ pub(crate) struct Store {
     /// Log ID of the latest snapshot saved by this process. The mutex also serializes changes to the snapshot files, so
     /// it can be held for a long time.
     snapshots: Arc<Mutex<Option<LogId>>>,
+    /// Called after an error that leaves the disk contents unknown. In a server, it exits the process.
     on_fatal: FatalHook,
     /// Delays the next election by a multiple of the time that the last vote took to sync.
     pub(crate) election_backoff: Arc<ElectionBackoff>,
@@ -166,7 +167,8 @@ impl Store {
         let mut connection = schema::open_database(dir, sync)?;
         let path = dir.join(DATABASE);
         let loaded = load::load(&mut connection, dir, &path)?;
-        // A file next to the database records the last start. It reveals a database that was emptied or replaced.
+        // A file next to the database records the last start of the process. If `boots`, the database's own history of
+        // starts, lacks it, the database was emptied or replaced.
         marker::check(dir, &path, loaded.identity.as_ref(), &loaded.boots)?;
         Ok((lock, connection, loaded))
     }

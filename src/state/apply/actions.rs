@@ -1,8 +1,11 @@
 //! Records the progress of *actions*. An action is one step of a plan, such as moving a batch of slots.
 //!
-//! The leader's executor commits the beginning of an action before it touches a server, and the result afterwards. With
-//! the `manual` driver, external programs called *movers* do that instead; see `claims`. A new leader may repeat a
-//! begin or a finish, so a repetition is accepted and changes nothing.
+//! The leader's executor commits the beginning of an action before it touches a server, and the result afterwards. A
+//! new leader may repeat a begin or a finish, so a repetition is accepted and changes nothing. Progress is stored in
+//! the *rollout*, which is the execution of one plan.
+//!
+//! With the `manual` driver, external programs called *movers* do the executor's work. A mover *claims* an action by
+//! beginning it. Each claim gets a higher *fencing number*, with which the data nodes can refuse an earlier mover.
 //!
 //! ```text
 //! pending ── begin ──► Begun ── finish ──► Done ── begin ──► Reverting ── finish ──► Reverted
@@ -181,7 +184,8 @@ fn check_may_begin(
     Ok(direction)
 }
 
-/// Notes that the leader must move the values of a cache move that has just begun, if the cluster's settings let it.
+/// Notes that the leader must copy the cached values of a move that has just begun to their new owner. Does nothing
+/// unless the cluster is a cache whose settings allow that.
 fn mark_values_unmoved(cluster: &mut Cluster, id: &PlanId, action: &Action) -> Result<(), Rejection> {
     let overlap_ms = cluster.plans[id].plan.limits.overlap_ms;
     let handling = ValueHandling::of(cluster.policy.plain_keys, cluster.policy.health.probe, overlap_ms);
@@ -248,7 +252,8 @@ pub(super) fn finish_early(cluster: &mut Cluster, context: &Context<'_>) -> Resu
 /// Marks actions in flight, and those that were merged into them, as done or reverted. `arrivals` says how many keys
 /// each move has delivered, so that any later leader can detect their loss.
 ///
-/// `undone` is a mover's statement of the direction in which it has worked. The executor passes `None`.
+/// A mover passes `undone` as `Some(true)` if it has reverted the actions, and `Some(false)` if it has executed them.
+/// The executor passes `None`, which accepts either.
 pub(super) fn finish(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -329,7 +334,8 @@ fn record_arrival(rollout: &mut Rollout, part: &Action, arrivals: &[(ActionId, A
     rollout.evidence.add_arrival(part, arrival);
 }
 
-/// Ends the move `job` and those that were merged into it. All their slots except `unmoved` change their owner.
+/// Ends the move `job`, and those that were merged into it, before all slots have moved. All their slots except
+/// `unmoved` change their owner. `arrivals` is as in `finish`.
 pub(super) fn stop(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -426,9 +432,9 @@ fn fail_one(
         Direction::Reverse if rollout.actions[&action.id].moved.is_empty() => ActionState::Done,
         Direction::Reverse => ActionState::Stopped,
     };
-    // The move is given up half done, so that an urgent repair can run. Its entry in `evidence.claims` says which keys
-    // the target has taken. The repair returns those keys to the source, and the next check would then report them as
-    // lost, so the entry is dropped.
+    // The move is given up half done, so that an urgent repair can run. Its entry in `evidence.claims`, which is
+    // unrelated to the claims of movers, says which keys the Redis target has taken. The repair returns those keys to
+    // the source. The leader's next check for lost keys would then miss them on the target, so the entry is dropped.
     if error.code == CauseCode::ActionIncomplete && rollout.state != RolloutState::Aborting {
         active_rollout_mut(cluster, id)?.evidence.claims.remove(&action.id);
     }

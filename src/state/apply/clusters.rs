@@ -7,8 +7,13 @@
 //! The capability `observes_nodes` is true only for the driver `redis`, `moves_data` for `redis` and `manual`,
 //! `external_movers` for `manual`, and `fences_owners` for `none`.
 //!
+//! In a `cache` or `none` cluster, each slot has an *ownership number*, which increases when the slot gets a new owner.
+//! Cache clients put it into their keys, unless the policy has `plain_keys`, so that they never read an earlier owner's
+//! values. With `none`, the nodes use it as a fencing token.
+//!
 //! A *revision* is the number that the API returns as an `ETag`. The revisions of a new cluster start above those of
-//! all deleted ones, so that an old `ETag` never matches.
+//! all deleted ones, so that an old `ETag` never matches. `revision_high` and `generation_high` remember the highest
+//! values that a new cluster must exceed.
 
 use std::sync::Arc;
 
@@ -190,6 +195,7 @@ fn ensure_no_plan(cluster: &Cluster, setting: &str) -> Result<(), Rejection> {
     Err(Rejection::conflict(format!("{setting} cannot change while plan {plan} is {state}: withdraw it first")))
 }
 
+/// Rejects limits that slow a rollout down when servers are under load, unless the driver can measure that load.
 fn check_backoff_support(policy: &Policy, driver: DriverKind) -> Result<(), Rejection> {
     if policy.backoff == BackoffLimits::NONE || driver.capabilities().observes_nodes {
         return Ok(());

@@ -14,8 +14,13 @@
 //! The capability `observes_nodes` is true only for the driver `redis`.
 //!
 //! An *urgent* plan, such as a failover, interrupts a running rollout (the execution of another plan). Any other plan
-//! waits for its end. The previous plan is `Refreshed` if the same request is planned again, `Amended` if its author
-//! replaces it with another request, and `Finished` if it has succeeded and the new plan is its follow-up.
+//! waits for its end.
+//!
+//! The previous plan is one of these:
+//!
+//! - `Refreshed`: the same request is planned again, for example because the cluster has changed.
+//! - `Amended`: its author replaces it with another request.
+//! - `Finished`: it has succeeded, but the request needs a second plan, the *follow-up*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,8 +60,9 @@ pub(super) fn propose(
     if !record.is_urgent && !derivation.follows_rollout {
         cluster.ensure_no_rollout()?;
     }
-    // The running rollout keeps moving slots, so the slot owners of an urgent plan are checked only at its start. Until
-    // then, the copy gets the owners that the plan expects.
+    // The running rollout keeps moving slots, so an urgent plan would be stale before anyone could approve it. Its slot
+    // owners are therefore checked only at its start. To let `check_plan` pass until then, the copy gets the owners
+    // that the plan expects.
     if cluster.ignores_slot_owners(&record) {
         planned.restore_assigned_slots(plan);
     }
@@ -79,7 +85,8 @@ pub(super) fn propose(
     if let Some(predecessor) = cluster.find_predecessor(derivation.previous.as_ref()) {
         outcome.audit.extend(inherit(&mut record, predecessor, context.now));
     }
-    // The leader's own plans start on approval, and the policy may let it approve the harmless ones itself.
+    // The leader also proposes plans by itself, to heal the cluster. They start as soon as they are approved. If the
+    // policy allows it, a plan that takes no risk is approved here, without a person.
     healing::schedule_leader_plan(&mut record);
     outcome.audit.extend(healing::approve_if_harmless(cluster, &mut record, context.now));
 
@@ -182,7 +189,8 @@ fn close_previous(cluster: &mut Cluster, new: &PlanRecord) -> Result<Option<Plan
     let old = cluster.record(id)?;
     match previous {
         Previous::Refreshed(_) if old.state == PlanState::Aborted => return Ok(None),
-        // The leader has not yet judged whether the old plan has fulfilled the request. The new plan is that judgement.
+        // After a rollout, the leader checks the servers and records a *verdict* on whether the request is fulfilled.
+        // Here the verdict is that the new plan continues the work.
         Previous::Finished(_) if old.awaits_verdict() => {
             cluster.record_mut(id)?.verdict = Some(Verdict::Continued(new.plan.id.clone()));
         }
@@ -280,8 +288,8 @@ fn invalid_actions(reason: &str) -> Rejection {
     Rejection::invalid("plan.actions", &reason)
 }
 
-/// Checks that the author has asked for the changes of the plan. A submitter who named someone else could approve
-/// their own plan.
+/// Checks that the plan names the right author: the submitter, or the original author if the same request is planned
+/// again. A submitter who could name someone else could then approve their own plan.
 fn check_author(cluster: &Cluster, context: &Context<'_>, new: &PlanRecord) -> Result<(), Rejection> {
     let previous = new.derivation.previous.as_ref();
     if new.plan.supersedes.as_ref() != previous.and_then(Previous::superseded) {

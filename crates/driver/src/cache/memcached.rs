@@ -30,7 +30,7 @@ const RELEASE_MIN: [u32; 3] = [1, 6, 10];
 /// Earlier releases hold a lock of the hash table while they wait for the reader of a dump. A leader that hangs would
 /// then block the server's clients.
 const HASH_DUMP_RELEASE_MIN: [u32; 3] = [1, 6, 19];
-/// memcached takes a longer TTL for a Unix time.
+/// memcached interprets a TTL above this as a Unix time.
 const RELATIVE_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 const LINE_BYTES_MAX: u64 = 4096;
 const STATS_MAX: usize = 1000;
@@ -290,6 +290,8 @@ impl CacheServer for Memcached {
     }
 
     async fn lock(&mut self, locks: &[&[u8]]) -> Result<Vec<Option<Version>>, ValueError> {
+        // A *move lock* is a key that is stored only if it is absent, and that expires by itself. The result is `None`
+        // for a lock that a client already has.
         let holder = Item { data: b"1".to_vec(), is_dump: false, flags: 0, ttl: Some(LOCK_TTL), version: 0 };
         let items: Vec<(&[u8], &Item)> = locks.iter().map(|lock| (*lock, &holder)).collect();
         let mut versions = Vec::new();

@@ -8,7 +8,7 @@
 //! 1. Sort the listed servers into *groups*. Each is one desired shard, matched with an existing shard if there is one.
 //! 2. Take the nodes that must *rejoin* out of their groups. No action can move a primary to another shard, or let a
 //!    replica start a shard. This plan therefore drains and removes such a node, and the next comparison finds it as a
-//!    new server. See decision 0013.
+//!    new server.
 //! 3. List the changes: undrains, additions, drains and the settings of shards.
 //!
 //! The result does not depend on which node of a shard is its primary, so a failover makes no difference. The exception
@@ -36,6 +36,9 @@ use crate::controller::{
 };
 
 /// Compares `cluster` with `patch`. `ids` has the ID of each server that the patch lists.
+///
+/// The result has the changes to the records in `changes`, and the removals and replica moves in `node_actions`. Its
+/// fields `named` and `listed_shards` tell the planner which nodes and shards the request is about.
 ///
 /// # Errors
 /// Fails if the patch contradicts itself, or if no plan can form its shards.
@@ -205,14 +208,14 @@ impl<'a> Comparison<'a> {
     /// shard.
     fn check_rejoin_is_allowed(&self, obstacle: &str) -> Result<(), Rejection> {
         // Only Redis Cluster lets nodes rejoin. With another driver, the user must send two requests.
-        let remedy = if !self.cluster.driver.capabilities().changes_membership {
+        let advice = if !self.cluster.driver.capabilities().changes_membership {
             "drain and remove the nodes that change their shard first"
         } else if self.patch.prunes() {
             return Ok(());
         } else {
             "drain and remove the nodes that change their shard first, or list the whole cluster with `prune`"
         };
-        Err(Rejection::conflict(format!("{obstacle}: {remedy}")))
+        Err(Rejection::conflict(format!("{obstacle}: {advice}")))
     }
 
     /// Returns a group for each of `shards`, with the existing shard that it describes.

@@ -2,6 +2,13 @@
 //!
 //! Unknown fields are ignored so that older clients work with newer controllers. Known fields must describe a complete
 //! and consistent slot table.
+//!
+//! The *ownership numbers* are spread over the JSON, whereas `Topology` collects them in its field `keys`:
+//!
+//! - `keys.numbers` has the number of each slot. It is empty if clients store *plain* keys, which contain no number.
+//! - `keys.nodes` has the number of each node.
+//! - `keys.previous` has the former number of each slot that has just moved, or 0 for other slots. A cache client that
+//!   misses on the new owner looks for the value on the previous one, under that number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -268,7 +275,8 @@ fn expect_same<T: PartialEq + Debug + Copy>(field: &'static str, actual: T, expe
     }
 }
 
-/// Parses a shard, and sets or removes the ownership numbers of its nodes in `numbers`.
+/// Parses a shard, and sets or removes the ownership numbers of its nodes in `numbers`. The removal matters for a
+/// delta, which updates the numbers of an earlier topology.
 fn parse_shard(body: ShardChangeBody, numbers: &mut BTreeMap<NodeId, u64>) -> Result<TopologyShard, Invalid> {
     let mut parse = |body: TopologyNodeBody| {
         let number = body.ownership;
@@ -311,6 +319,7 @@ fn parse_moving_ranges(
     for body in bodies {
         let number = body.ownership.filter(|number| *number > 0);
         let parsed = parse_moving_range(body, table)?;
+        // The target serves the range already, so clients need the former number to find values on the source.
         if parsed.serving == Serving::To && !keys.is_plain() {
             let missing = || Invalid::new("moving", format!("{} has no ownership number", parsed.range));
             keys.previous.set(parsed.range, number.ok_or_else(missing)?);

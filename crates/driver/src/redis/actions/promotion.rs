@@ -10,7 +10,11 @@
 //! not. The command is therefore sent only when nothing is known to stand in the way.
 //!
 //! A node is *lost* if an operator has declared that it will not return. `job.accepts` tells whether the plan's
-//! reviewers have acknowledged a risk. `DriverError::Failed` ends the action, whereas `Incomplete` keeps it in flight.
+//! reviewers have acknowledged a risk. `job.lease.held()` waits until this controller's lease as Raft leader is valid,
+//! so that a deposed leader stops sending commands.
+//!
+//! The promotion has *stalled* once it has waited longer than `action_timeouts.stall`. `DriverError::Failed` ends the
+//! action, whereas `Incomplete` keeps it in flight. A *remedy* is the advice to the operator that comes with a reason.
 
 use std::time::Duration;
 
@@ -33,9 +37,10 @@ use crate::{DriverError, Job, Reason};
 /// A replica is promoted only if its replication lag is at most this many bytes, because `CLUSTER FAILOVER` pauses
 /// clients until the replica has caught up.
 const LAG_MAX_BYTES: u64 = 16 << 20;
-/// The server abandons a manual failover after five seconds.
+/// How long a `CLUSTER FAILOVER` may still take effect: the five seconds after which the server abandons it, and a
+/// margin.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(6);
-/// A poll before the request can ask every primary.
+/// The interval grows with the time waited, because each poll before `CLUSTER FAILOVER` can query every primary.
 const POLL_INTERVAL: Interval =
     Interval::Growing { divisor: 4, min: Duration::from_millis(50), max: Duration::from_secs(1) };
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -86,6 +91,8 @@ pub(crate) async fn promote(
         // Do not give up while a request is pending, because the replica may still be promoted.
         if promotion.is_stalled() && !promotion.is_requested() {
             let reason = reason.context(format_args!("{to} did not become the primary of shard {}", shard.id));
+            // `job.ending` means that the job was created during an abort or a rollback. `is_ending()` above also
+            // notices one that has begun since.
             return Err(if job.ending { DriverError::Failed(reason) } else { DriverError::Incomplete(reason) });
         }
         hints::report_wait(job, promotion.timer.started_at(), || reason);
@@ -131,9 +138,9 @@ enum Step {
     /// `CLUSTER FAILOVER` has just been sent.
     Requested,
     Wait(Reason),
-    /// Replica migration has moved the node to another shard.
+    /// Redis has moved the replica to another shard by itself (`cluster-allow-replica-migration`).
     Migrated,
-    /// An earlier election is too recent.
+    /// An earlier election is too recent. Redis lets a replica start a new one only four node timeouts after its last.
     Cooldown(Reason),
 }
 
@@ -147,7 +154,8 @@ impl Promotion<'_> {
         self.timer.elapsed() > self.pool.settings().action_timeouts.stall
     }
 
-    /// A cooldown is no fault, so it gets no remedy and does not count as a stall, unless an earlier request failed.
+    /// Sleeps for one poll of a cooldown. That wait is expected, so it does not count toward a stall unless this
+    /// attempt has already sent a `CLUSTER FAILOVER` without success.
     async fn wait_for_cooldown(&mut self, reason: Reason) {
         self.job.progress.set_waiting(self.job.action.id, Some(reason));
         delay(COOLDOWN_POLL_INTERVAL).await;
@@ -179,6 +187,7 @@ impl Promotion<'_> {
         let (obstacle, mode) = match probe_primary(pool, job.into(), &candidates, &shard.primary.id, &[]).await {
             Ok(primary) => (self.find_switchover_obstacle(&replica, &primary).await?, Mode::Switchover),
             Err(error) => {
+                // The primary does not reply. If no failover is allowed yet either, report that error.
                 let mode = self.choose_failover(&replica).await.ok_or(error)?;
                 (self.find_failover_obstacle(&replica).await?.map(Step::Wait), mode)
             }
@@ -208,8 +217,9 @@ impl Promotion<'_> {
         }
         job.lease.held().await;
         if matches!(mode, Mode::Takeover) && may_delete_keys_on_promotion(job, &replica) {
-            // The server replicates every command that changes its data. The other replicas would therefore take over
-            // too, and crash. An election is not affected, because it ends after the command has returned.
+            // The takeover deletes keys, so the server would treat the command as a write and replicate it. The other
+            // replicas would then take over too, and crash. An election is not affected, because it ends after the
+            // command has returned.
             let result = deadline::exec_unreplicated(conn, &replica, &command(words)).await;
             result.map_err(|error| explain_failed_takeover(error.into()))?;
         } else {

@@ -4,6 +4,9 @@
 //! A server runs such a migration as a *task*, which is an *export* on the source and an *import* on the target. The
 //! two protocols (*dialects*) differ: Redis cancels one task by its ID, normally on the target, and Valkey can only
 //! cancel all exports of a source. No task is cancelled during its *hand-over*, in which the ownership changes.
+//!
+//! A `Job` is the plan action that the driver is executing. `job.lease.held()` waits until this controller's lease as
+//! Raft leader is valid, so that a deposed leader stops sending commands.
 
 use std::slice;
 use std::sync::Arc;
@@ -25,7 +28,8 @@ use crate::redis::wait::{Interval, PollTimer};
 const EXPORT_FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A Lua script that cancels all outgoing slot migrations on a Valkey server, unless one is already handing ownership
-/// over to its target. `ARGV[1]` is the time after which the script refuses to run.
+/// over to its target. `ARGV[1]` is a time on the server's clock after which the script refuses to run. Without it, a
+/// script that was delayed could cancel a later migration.
 ///
 /// Without the hand-over check, Valkey would cancel a migration even after allowing the target to take ownership. The
 /// source would then accept writes and lose them when it learns of the new owner (`clusterCommandCancelSlotMigrations`

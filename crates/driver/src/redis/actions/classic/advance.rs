@@ -11,7 +11,15 @@
 //! 3. Set new slots to `IMPORTING` on the target.
 //! 4. Take a *turn*: set a few slots to `MIGRATING` on the source (`Migrate`), and move their keys (`MoveKeys`).
 //!
-//! If nothing unusual has happened, steps 1 and 4 run at the same time.
+//! If all slots only wait for step 1 or 4 of a forward move, those two steps run at the same time.
+//!
+//! Two fields of the migration serve these steps:
+//!
+//! - `turns` chooses the slots of each turn. To save round trips, it fetches their *listings*, the names and sizes of
+//!   their first keys, during the previous turn.
+//! - `early_lock` concerns the lock that lets only one action at a time claim slots on a target. That lock is normally
+//!   taken just before the claim. If the wait for it has outdated a probe, the loop takes it before the next probe, and
+//!   `early_lock` holds it until the claim.
 //!
 //! A step that is skipped or refused needs no retry here. It leaves a reason in `problems.rejections`, and the
 //! migration loop selects it again from the next probe. Before the hand-over, the keys are *confirmed*: the driver
@@ -44,7 +52,7 @@ impl ClassicMigration<'_> {
         }
         // Claiming slots changes the config epochs that the probe read, so only one node may claim before the next
         // probe.
-        let mut claimed = false;
+        let mut has_claimed = false;
         for mode in [Mode::Forward, Mode::Reverse, Mode::ReturnKeys] {
             let (source, target) = match mode {
                 Mode::Forward | Mode::ReturnKeys => (&pair.source, &pair.target),
@@ -60,12 +68,12 @@ impl ClassicMigration<'_> {
             }
 
             // Step 1. `select` holds back the slots whose claim is not safe yet.
-            let own = if claimed {
+            let own = if has_claimed {
                 Vec::new()
             } else {
                 checks.select(slots_at(SlotStep::Own), &mut self.problems.rejections)
             };
-            claimed |= !own.is_empty();
+            has_claimed |= !own.is_empty();
             // If all slots simply move forward, the next turn can begin during this hand-over.
             let is_routine = steps.keys().all(|key| matches!(key, (Mode::Forward, SlotStep::Own | SlotStep::Migrate)));
             let next = slots_at(SlotStep::Migrate);
@@ -76,7 +84,7 @@ impl ClassicMigration<'_> {
             // Otherwise use the time of the hand-over to list the keys of the next turn.
             let listing = self.turns.list_next_turn(source, next, !own.is_empty());
             let handing_over = self.hand_over((source, target), &own, slots_at(SlotStep::Release));
-            let (owned, listings) = futures::try_join!(handing_over, async { Ok(listing.await) })?;
+            let (claimed_count, listings) = futures::try_join!(handing_over, async { Ok(listing.await) })?;
             self.turns.add_listings(listings.unwrap_or_default());
 
             // Step 2. Closing a slot on the source hides its moved keys, so `ReturnKeys` does that below, a few slots
@@ -110,10 +118,11 @@ impl ClassicMigration<'_> {
             // Step 4.
             let has_reliable_counts = imported.is_empty() || !may_hide_keys;
             // A new turn begins only when the earlier ones have been handed over, which keeps few slots open.
-            let is_idle = slots_at(SlotStep::MoveKeys).is_empty() && owned == slots_at(SlotStep::Own).len();
+            let is_idle = slots_at(SlotStep::MoveKeys).is_empty() && claimed_count == slots_at(SlotStep::Own).len();
             let mut candidates = [imported, slots_at(SlotStep::Migrate)].concat();
-            // Some clients cannot follow `ASK` to a node without slots, so keep the first turn of such a target small.
-            if owned == 0 && !target.has_slots() {
+            // Some clients cannot follow `ASK` to a node without slots. The first turn of such a target is therefore
+            // kept small, so that the target soon owns a slot.
+            if claimed_count == 0 && !target.has_slots() {
                 self.turns.keep_narrowest_turn(source, &mut candidates);
             }
             let may_begin = is_idle && has_reliable_counts && self.may_begin_turn();
@@ -193,10 +202,10 @@ impl ClassicMigration<'_> {
         };
         let migrating = self.turns.choose_migrating(source, next, self.may_begin_turn());
         // An error must not cancel the other half, which may have a claim or a batch in flight.
-        let (owned, moved) =
+        let (claimed_count, moved) =
             futures::join!(handing_over, self.take_turn((source, target), migrating, Vec::new(), Mode::Forward));
-        self.end_hand_over(hand_over, owned == Ok(own.len()));
-        owned.and(moved)
+        self.end_hand_over(hand_over, claimed_count == Ok(own.len()));
+        claimed_count.and(moved)
     }
 
     /// Makes the target claim `own`, and the source release those slots and `release`. Returns how many were claimed.
@@ -216,9 +225,9 @@ impl ClassicMigration<'_> {
             return Ok(0);
         }
         let mut hand_over = HandOver::new(self.context, (source, target), std::mem::take(&mut self.early_lock));
-        let owned = hand_over.run(own, release).await;
-        self.end_hand_over(hand_over, owned == Ok(own.len()));
-        owned
+        let claimed_count = hand_over.run(own, release).await;
+        self.end_hand_over(hand_over, claimed_count == Ok(own.len()));
+        claimed_count
     }
 
     /// Returns the slots whose claim must be committed to the Raft log. A rollback commits none, because the record

@@ -5,6 +5,8 @@
 //! - A *rejection* is a command that failed or was postponed. The next iteration tries again.
 //! - An *obstacle* is a slot state for which no step is safe, such as an unexpected owner. Gossip may resolve it.
 //! - A slot is *blocked* if it needs an operator, or if its obstacle has lasted for [`OBSTACLE_TIMEOUT`].
+//!
+//! Each `Reason` has a message, and can have a *remedy*, which tells the operator what to do about it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,7 +34,7 @@ impl Rejections {
         self.0.insert(slot, reason);
     }
 
-    /// Records why `slots` must wait, and returns no slots.
+    /// Records why `slots` must wait. Returns an empty list, which the caller can return as the slots that may proceed.
     pub(super) fn postpone(&mut self, slots: &[Slot], reason: &Reason) -> Vec<Slot> {
         self.0.extend(slots.iter().map(|slot| (*slot, reason.clone())));
         Vec::new()
@@ -118,6 +120,7 @@ impl Problems {
     }
 
     /// Marks slots as blocked if their unexpected state has lasted too long to be explained by delayed gossip.
+    /// `destination` is where the slots should end up: `Target` normally, and `Source` in a rollback.
     pub(super) fn expire_obstacles(&mut self, destination: Destination) {
         self.obstacles.retain(|slot, entry| {
             if entry.since.elapsed() < OBSTACLE_TIMEOUT {
@@ -136,7 +139,8 @@ impl Problems {
         });
     }
 
-    /// Describes why the blocked slots and `remaining` do not move. `is_waiting` tells which slots wait for their turn.
+    /// Describes why the blocked slots and `remaining` do not move. Only a few slots are `MIGRATING` at a time, and
+    /// `is_waiting` tells which ones merely wait for their turn.
     pub(super) fn describe(
         &self,
         remaining: &[Slot],
