@@ -67,8 +67,8 @@ impl RolloutRunner {
                 // `ForeignClaim` means that a node owns slots which the recorded topology gives to another shard, so
                 // somebody has moved them. That is no news for the slots which this plan is meant to repair.
                 let is_planned = |slot| record.plan.body.actions.iter().any(|action| is_repair_of(action, slot));
-                // *Drift* is any difference between the servers and the recorded topology. If it cannot be read, no
-                // interference is reported.
+                // *Drift* is any difference between the servers and the recorded topology. The survey reports an
+                // unreachable node as drift too, and fails only if the cluster has been deleted.
                 let findings = self.controller.nodes().drift(&self.cluster).await.ok()?.drift;
                 let change = findings
                     .into_iter()

@@ -116,8 +116,8 @@ pub(crate) fn choose(
 ) -> Vec<u32> {
     let bounds = bands.optimal_box(counts, unassigned);
     let counts_at = |level: i32| {
-        let shards = shares.floors.iter().zip(bounds.lo.iter().zip(&bounds.hi));
-        shards.map(move |(floor, (lo, hi))| floor.saturating_add_signed(level).max(*lo).min(*hi))
+        let limits = shares.floors.iter().zip(bounds.lo.iter().zip(&bounds.hi));
+        limits.map(move |(floor, (lo, hi))| floor.saturating_add_signed(level).max(*lo).min(*hi))
     };
     let sum = |level: i32| counts_at(level).sum::<u32>();
     let farthest = i32::try_from(total).expect("the total slot count is at most 16384") + 1;
