@@ -78,8 +78,11 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// The process exit code: 2 for a configuration error, 10 for an unusable store or a full disk, and 11 for a
-    /// member that its group will never accept again.
+    /// The process exit code: 2 for a configuration error, 10 for an unusable store or a full disk, and 11 for a member
+    /// that its group will never accept again.
+    ///
+    /// The systemd unit does not restart the process after 2 or 11. A full disk therefore gets 10, because it can go
+    /// away.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {

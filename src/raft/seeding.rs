@@ -26,6 +26,8 @@ pub fn seeded<F: Future>(seed: u64, future: F) -> impl Future<Output = F::Output
 fn take_seed() -> Option<u64> {
     SEED.try_with(|cell| {
         let seed = cell.get();
+        // The constant is arbitrary. It differs from the one in `child_seed`, so that a task and its child do not get
+        // the same seed.
         cell.set(mix(seed, 0x6a09_e667_f3bc_c908));
         seed
     })

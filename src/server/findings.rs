@@ -1,11 +1,12 @@
 //! Converts findings to the JSON form in which the API shows them.
 //!
 //! A *finding* is a fact that slotkeeper reports about a plan or a cluster. It is either a `Check` from the review of a
-//! plan, or `Drift`, which is a difference between the servers and the recorded topology. A finding can have a
-//! `Remedy`, which says what an operator can do about it.
+//! plan, such as "the target shard has no replica", or `Drift`, a difference between the servers and the recorded
+//! topology, such as a slot that was left `MIGRATING`. A finding can have a `Remedy`, which says what an operator can
+//! do about it, such as running a repair plan.
 //!
-//! The conversion adds what depends on the cluster's present state: the addresses of the nodes that a finding names,
-//! and whether a rollout must end before the remedy can be used.
+//! The conversion adds what depends on the cluster's present state: the IDs of the nodes that a finding names by
+//! address or by shard, and whether a *rollout* (a plan that has started) must end before the remedy can be used.
 
 use slotkeeper_core::domain::{Address, Check, CheckLevel, Drift, Plan, Remedy, RolloutState};
 use slotkeeper_core::wire::{FindingView, NodeNames, RemedyView};
@@ -30,6 +31,8 @@ impl<'a> Findings<'a> {
         Self { cluster, names }
     }
 
+    /// Converts the checks of `plan`. An address stands for the node that had it when the plan was proposed, so this
+    /// changes `names` and consumes `self`.
     pub fn view_plan(mut self, plan: &Plan) -> Vec<FindingView> {
         self.names.add_plan(plan);
         plan.checks.iter().map(|check| self.view_check(check)).collect()
@@ -40,6 +43,8 @@ impl<'a> Findings<'a> {
         FindingView { remedy, ..FindingView::of_check(check, &self.names) }
     }
 
+    /// Converts drift, which always has the level `Fail`. The node on which it was seen comes first in `nodes`,
+    /// followed by the other nodes that are involved.
     pub fn view_drift(&self, drift: &Drift) -> FindingView {
         let mut nodes: Vec<String> = drift.node.iter().map(ToString::to_string).collect();
         nodes.extend(drift.finding.nodes());
@@ -54,8 +59,9 @@ impl<'a> Findings<'a> {
 
     /// Returns `None` if the cause is unknown, so that the remedy has nothing to say.
     fn view_remedy(&self, remedy: &Remedy) -> Option<RemedyView> {
+        // The active rollout, or else the one that continues next.
         let rollout = self.cluster.first_rollout().and_then(|record| record.rollout.as_ref());
-        // The hint then tells the operator to end that rollout first.
+        // If that rollout is in the way, the remedy's text (`hint`) tells the operator to end it first.
         let obstacle = rollout.filter(|rollout| must_end_first(rollout.state, remedy));
         let view = RemedyView::new(remedy, &self.cluster.name, obstacle.map(|rollout| (&rollout.plan, rollout.state)));
         if view.hint.is_empty() { None } else { Some(view) }
@@ -64,8 +70,9 @@ impl<'a> Findings<'a> {
 
 /// Returns whether a rollout in `state` must end before `remedy` can be used.
 ///
-/// That holds for an import of the topology during any rollout, and for every remedy if the rollout is blocked or
-/// aborting. Any other rollout is no obstacle: a repair interrupts it, and other plans wait behind it.
+/// `Remedy::Import` reads the whole topology from the servers again, and needs every rollout to have ended. For other
+/// remedies, only a rollout that is aborting or blocked (stopped at an obstacle) is in the way. Any other rollout can
+/// be left alone: a repair plan interrupts it, and other plans wait behind it.
 const fn must_end_first(state: RolloutState, remedy: &Remedy) -> bool {
     matches!(remedy, Remedy::Import(_)) || matches!(state, RolloutState::Blocked | RolloutState::Aborting)
 }

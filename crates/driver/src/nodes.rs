@@ -1,10 +1,13 @@
-//! The interface through which the controller queries data nodes, outside of any plan action.
+//! The interface through which the controller (the slotkeeper server) queries Redis servers, outside of running a plan.
 //!
-//! A driver offers [`NodeAdmin`] through [`super::Driver::nodes`]. Only the Redis driver has one. The controller uses
-//! it to discover a cluster, to check plans, and to poll the nodes' status.
+//! A *driver* is the code for one kind of data server, and offers [`NodeAdmin`] through [`super::Driver::nodes`]. Only
+//! the Redis driver has one. The controller uses it to discover a cluster, to check plans, and to poll the nodes'
+//! status.
 //!
 //! Most methods take the *topology*, which has the recorded shards, nodes and slot table. A [`Survey`] is the result of
-//! querying all of its nodes, and has a *report* or an error for each.
+//! querying all of its nodes, and has a *report* (the parsed `CLUSTER NODES`, `INFO` and settings) or an error for
+//! each. A *rollout* is the execution of a plan, and a *route* is a source and a target shard between which it moves
+//! slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -42,7 +45,8 @@ pub trait NodeAdmin: Send + Sync {
     /// Returns the IP addresses of a host name, with the port. Opens no connection.
     fn resolve<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<Vec<Address>, NodesError>>;
 
-    /// Returns the node ID that the server at `address` reports. Fails if it is a duplicate of a node in `topology`.
+    /// Returns the node ID that the server at `address` reports. Fails if a node of `topology` is running as another
+    /// process with the same ID.
     fn identify<'a>(
         &'a self,
         topology: &'a Topology,
@@ -55,21 +59,26 @@ pub trait NodeAdmin: Send + Sync {
     /// Checks that the server at `address`, which is no node of the cluster, has no slots, keys or primary.
     fn check_unused<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<(), NodesError>>;
 
-    /// Returns the marks of [`Self::mark_resizes`] that `shards` have.
+    /// Reads back what [`Self::mark_resizes`] has stored for `shards`. Omits the shards without a mark.
     fn read_resizes<'a>(
         &'a self,
         topology: &'a Topology,
         shards: &'a [ShardId],
     ) -> BoxFuture<'a, Result<BTreeMap<ShardId, Resize>, NodesError>>;
 
-    /// Notes on the servers which shards a rollout is resizing. `None` clears a mark. Touches no key and no setting.
+    /// Stores a *mark* on the servers of each shard, which says how a rollout is resizing it. `None` clears a mark.
+    ///
+    /// If `slotkeeper apply` is killed after moving 1000 of 4096 slots to a new shard, the mark tells a run on another
+    /// machine that the shard was growing and is not small on purpose. A mark is an entry in the script cache, so this
+    /// touches no key and no setting.
     fn mark_resizes<'a>(
         &'a self,
         topology: &'a Topology,
         marks: &'a BTreeMap<ShardId, Option<Resize>>,
     ) -> BoxFuture<'a, Result<(), NodesError>>;
 
-    /// Describes each setting that a rollout has changed and not restored, on the nodes that `survey` has reached.
+    /// Describes each setting that a rollout has changed and not restored, such as `cluster-allow-replica-migration`.
+    /// Looks only at the nodes that `survey` has reached.
     fn list_changed_settings<'a>(&'a self, _topology: &'a Topology, _survey: &'a Survey) -> BoxFuture<'a, Vec<String>> {
         Box::pin(std::future::ready(Vec::new()))
     }
@@ -78,8 +87,11 @@ pub trait NodeAdmin: Send + Sync {
     /// just ended. Changes nothing.
     fn find_other_migrations<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, OtherMigrations>;
 
-    /// Returns another slotkeeper that holds the cluster, according to the server at `address`. `own` is the cluster's
-    /// ID in this controller, if it has one. Takes over a second if there is such a holder.
+    /// Returns another slotkeeper that is changing the cluster, according to the server at `address`.
+    ///
+    /// Such a *holder* keeps a named connection open to each server, which shows in `CLIENT LIST`. `own` is the
+    /// cluster's ID in this controller, if it has one, and tells our connections from theirs. The call lasts more than
+    /// a second if there is a holder.
     fn find_holder<'a>(&'a self, own: Option<&'a ClusterId>, address: &'a Address) -> BoxFuture<'a, Option<Holder>>;
 
     /// Queries every node of the cluster. Errors are recorded per node.
@@ -97,8 +109,8 @@ pub trait NodeAdmin: Send + Sync {
     /// slots for which it cannot be read.
     fn read_busy_us<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, BTreeMap<u16, u64>>;
 
-    /// Selects the migration method for each route (a pair of source and target shards) by probing both primaries.
-    /// Changes nothing.
+    /// Selects how each route moves its slots, such as key by key with `MIGRATE`, by asking both primaries what they
+    /// support. Changes nothing.
     fn select_methods<'a>(&'a self, topology: &'a Topology, routes: &'a BTreeSet<Route>)
     -> BoxFuture<'a, RouteMethods>;
 
@@ -107,7 +119,9 @@ pub trait NodeAdmin: Send + Sync {
         Box::pin(std::future::ready(None))
     }
 
-    /// Returns whether the driver may keep the emptied server at `address` from copying another, if that is known.
+    /// Returns whether the server's ACL permits `CONFIG SET cluster-allow-replica-migration no`, or `None` if that is
+    /// unknown. Without that setting, a primary that loses its last slot becomes a replica of the slot's new owner, and
+    /// copies all of its data.
     fn can_suspend_replica_migration<'a>(&'a self, _address: &'a Address) -> BoxFuture<'a, Option<bool>> {
         Box::pin(std::future::ready(Some(true)))
     }
@@ -115,9 +129,12 @@ pub trait NodeAdmin: Send + Sync {
     /// Measures the round trips to the primaries of `shards`. Changes nothing.
     fn measure_timing<'a>(&'a self, topology: &'a Topology, shards: &'a BTreeSet<ShardId>) -> BoxFuture<'a, Timing>;
 
-    /// Makes the source of each route send one key that its target does not store. `sample` has the key counts of the
-    /// slots to move. Returns one message per source that cannot reach a target. Call this only for an approved plan,
-    /// because the target sees the key.
+    /// Tests that the source of each route can reach its target, by copying one small key with `MIGRATE … COPY`.
+    ///
+    /// The target neither owns nor imports the slot, so it replies with a redirection and stores nothing. That reply
+    /// proves that the address and the credentials work. `sample` has the key counts of the slots to move. Returns one
+    /// message per source that cannot reach a target. Call this only for an approved plan, because the target sees the
+    /// key.
     fn rehearse<'a>(
         &'a self,
         topology: &'a Topology,
@@ -143,9 +160,11 @@ pub trait NodeAdmin: Send + Sync {
         together: &'a [Address],
     ) -> BoxFuture<'a, Result<Candidate, NodesError>>;
 
-    /// Checks that the joins and removals among `actions` can run in this order. `planned` is `topology` with the nodes
-    /// that have not joined. After an action of another kind, checks only what that action cannot change. Returns one
-    /// error per server that cannot join or leave. `survey` is a full survey of `topology`. Changes nothing.
+    /// Checks that the joins and removals among `actions` can run in this order. Changes nothing.
+    ///
+    /// `planned` is `topology` plus the nodes that have yet to join, and `survey` is a full survey of `topology`. For a
+    /// join or removal that follows another kind of action, such as a slot move, this checks only what that action
+    /// cannot change. Returns one error per server that cannot join or leave.
     fn check_membership<'a>(
         &'a self,
         topology: &'a Topology,
@@ -154,7 +173,8 @@ pub trait NodeAdmin: Send + Sync {
         actions: &'a [ActionKind],
     ) -> BoxFuture<'a, Vec<NodesError>>;
 
-    /// Asks `peers` to connect to `node` at the address in `survey`. Does not wait for the result. Idempotent.
+    /// Sends `CLUSTER MEET` to `peers`, which have an outdated address for `node`, with the address in `survey`. Does
+    /// not wait for the handshake. Idempotent.
     fn introduce<'a>(
         &'a self,
         guard: &'a LeaseGuard,
@@ -169,7 +189,7 @@ pub trait NodeAdmin: Send + Sync {
 pub struct OtherMigrations {
     /// One message per server that shows a migration.
     pub running: Vec<String>,
-    /// One message per server that did not tell.
+    /// One message per server that could not be checked for a migration.
     pub unknown: BTreeMap<Address, String>,
 }
 
@@ -191,7 +211,8 @@ impl OtherMigrations {
 pub struct LeaseGuard {
     /// The cluster.
     pub cluster: ClusterName,
-    /// Checked before every command that changes a node.
+    /// The time in which this member knows that it is still the Raft leader. It is checked before every command that
+    /// changes a node, so that a deposed leader sends none.
     pub lease: Lease,
 }
 
@@ -262,11 +283,12 @@ impl NodesError {
 pub enum Depth {
     /// Only the facts in `INFO` and `CLUSTER INFO`. The cost per node does not grow with the size of the cluster.
     Status,
-    /// Also `CLUSTER NODES` and the server's endpoints.
+    /// Also `CLUSTER NODES` and the addresses that the server announces.
     Views,
-    /// `CLUSTER NODES` and all facts except for stray keys.
+    /// Also the other settings and the ACL permissions.
     Full,
-    /// Also the stray keys, whose count costs each server thousands of commands.
+    /// Also the number of *stray* keys, which a server holds in slots that it does not own. Counting them costs each
+    /// server thousands of commands.
     Keys,
     /// Like [`Self::Keys`], but reuses the last count of a server that shows no event that could have changed it.
     ChangedKeys,
@@ -281,7 +303,8 @@ pub struct Discovery {
     pub keys: u64,
     /// The nodes that have replied and belong to no other cluster.
     pub running: BTreeSet<NodeId>,
-    /// Those of them that show an earlier role: they have lost their peers, or hold keys without any slot.
+    /// The nodes in `running` that look as if they had another role before: they have forgotten peers that still list
+    /// them, or hold keys without any slot. An import uses this to guess which of them were replicas.
     pub displaced: BTreeSet<NodeId>,
 }
 
@@ -303,6 +326,9 @@ pub struct NodeSurvey {
 
 /// Estimates how many seconds of writes a replica missed. This is how long the primary kept answering the replica's
 /// cluster bus pings after the replication link broke. The true gap can be up to half of `cluster-node-timeout` longer.
+///
+/// `link_lost_ms` is the Unix time at which the link broke, on the replica's clock. It is `None` while the link is up,
+/// and 0 if it never was.
 ///
 /// Returns `None` if no gap is known, and [`u64::MAX`] if the replica has had no link since it started.
 #[must_use]

@@ -1,8 +1,8 @@
 //! What one Redis node says about itself and its peers: its parsed `CLUSTER NODES` output, and facts from `INFO` and
 //! `CONFIG GET`.
 //!
-//! A *survey*, which polls the whole cluster, has one [`Reading`] per node. So does a *probe*, with which an action
-//! reads a node before each step. The rest of the driver asks its questions through these methods instead of
+//! The driver gets one [`Reading`] per node, both when it polls the whole cluster (a *survey*) and when it reads a node
+//! before a step of a migration (a *probe*). The rest of the driver asks its questions through these methods instead of
 //! interpreting the output itself. A node *claims* the slots that it lists as its own.
 
 use std::slice;
@@ -224,6 +224,9 @@ impl Reading {
     }
 
     /// Gives each entry the role and the slots of the one that `find_newer` returns for its ID, if the roles differ.
+    ///
+    /// This anticipates gossip. If B has just been promoted and this node still lists it as a replica, the caller
+    /// supplies B's own entry, so that a check does not fail on an opinion that is about to change.
     pub(crate) fn update_roles<'a>(&mut self, find_newer: impl Fn(&NodeId) -> Option<&'a NodeEntry>) {
         for entry in &mut self.view.nodes {
             if let Some(newer) = find_newer(&entry.id).filter(|newer| newer.role != entry.role) {

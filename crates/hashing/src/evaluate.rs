@@ -31,31 +31,39 @@ fn compute_metrics(
     family: Family,
     clock: &dyn Fn() -> u64,
 ) -> Result<FamilyMetrics, HashingError> {
+    // `before` and `after` are the family's mappings for the two node lists. `scenario.table` is an optional slot table
+    // to start from.
     let before = build(family, &scenario.before, scenario.options.tuning, scenario.table.as_ref())?;
     let after = before.with_members(&scenario.after)?;
-    let old = before.place(&sample.keys);
-    let new = after.place(&sample.keys);
-    let (keys_moved, stray_moves) = measure::moves(scenario, &old, &new);
+    let old_owners = before.place(&sample.keys);
+    let new_owners = after.place(&sample.keys);
+    // A stray move is a needless one, between two nodes that were not added, removed or reweighted.
+    let (keys_moved, stray_moves) = measure::moves(scenario, &old_owners, &new_owners);
     // The fewest keys that any balanced placement would have to move.
     let least = measure::least_moves(scenario, sample.len());
     // The keys and the requests per node after the event.
-    let tally = measure::tally(&new, None, scenario.node_count);
-    let requests = measure::tally(&new, Some(&sample.counts), scenario.node_count);
+    let key_counts = measure::tally(&new_owners, None, scenario.node_count);
+    let requests = measure::tally(&new_owners, Some(&sample.counts), scenario.node_count);
+    // Replica placement and lookup time are measured on only 2000 of the keys.
     let subset = sample.subsample(measure::COPY_KEYS);
+    // The length of one time step in the curve of cache misses.
     let step_ms = misses::step_ms(scenario, sample, least);
     Ok(FamilyMetrics {
         keys_moved,
         moved_to_least: (least > 0).then(|| Millionths::ratio(keys_moved, least)),
         stray_moves,
-        balance: measure::balance(&scenario.after, &tally),
+        balance: measure::balance(&scenario.after, &key_counts),
         heaviest_requests: measure::heaviest(&scenario.after, &requests),
+        // What happens if clients have different node lists.
         views: measure::views(scenario, &*after),
+        // How the other nodes absorb the keys of a removed node.
         takeover: takeover::takeover(scenario, &*before),
+        // How well each key's replicas are spread over nodes and zones.
         copies: measure::copies(scenario, &*before, &*after, &subset),
         lookup_ps: lookup_ps(&*before, &subset, clock),
         memory_bytes: after.memory_bytes(),
         metadata_bytes: list_bytes(&scenario.after) + after.metadata_bytes(),
-        misses: misses::curve(scenario, sample, &old, &new, after.moved_slots(), step_ms),
+        misses: misses::curve(scenario, sample, &old_owners, &new_owners, after.moved_slots(), step_ms),
     })
 }
 

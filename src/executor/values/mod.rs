@@ -1,17 +1,22 @@
-//! Moves the values of each cache and fills its replicas, while this member is the leader. See decision record 0020.
+//! Starts the background jobs that copy cached values between servers, while this Raft member is the leader.
 //!
-//! A cache is a cluster of independent memcached or Redis servers. Its rollouts change the owner of a slot at once, and
-//! clients then fetch a missing value from the previous owner. The leader moves the values that no client asks for. It
-//! also *fills* a new or restarted memcached replica, by copying the values of its primary.
+//! A *cache* is a cluster of independent memcached or Redis servers, among which the clients route keys by slot. Values
+//! are copied in two cases:
 //!
-//! One job scans a server once for all slots that have left it, so the jobs run beside the rollout instead of inside
-//! its actions. The replicated state says what is left to do, so a new leader simply scans again.
+//! - A slot has moved from server A to B. The owner changes at once, and a client that misses on B fetches the value
+//!   from A. A job moves the values that no client asks for.
+//! - A memcached replica is new or has restarted. A job *fills* it with the values of its primary.
+//!
+//! One job scans a server once for all slots that have left it. The jobs therefore run beside the plan that moves the
+//! slots, instead of inside each of its moves. The replicated state says what is left to do, so a new leader simply
+//! scans again.
 //!
 //! | Step | Module |
 //! |---|---|
-//! | Start a supervisor for each cache that has work | this file |
-//! | Find the work in the state | `work` |
-//! | Start and stop the jobs, and commit their results | `supervisor` |
+//! | Start a `Supervisor` task for each cache that has work | this file |
+//! | Find the work in the replicated state | `work` |
+//! | Make a plan wait for values, for example before it promotes a replica | `work::hold_for_values` |
+//! | Start and stop the jobs of one cache, and commit their results | `supervisor` |
 //! | Run one job, with its waits and retries | `job` |
 
 mod job;
@@ -34,9 +39,13 @@ pub(super) use self::work::hold_for_values;
 use super::leadership::run_while_leader;
 use crate::controller::Controller;
 
-const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the leader looks for caches with new work.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs until `stop` becomes true or its sender is dropped. Keeps the keys of a scan in `directory`.
+/// Runs until `stop` becomes true or its sender is dropped.
+///
+/// `prober` is the client for cache servers, with their credentials and the allowed addresses. A job keeps the keys of
+/// its scan in `directory`.
 #[must_use = "the handle is awaited at shutdown"]
 pub fn move_values(
     controller: Controller,
@@ -52,7 +61,8 @@ pub fn move_values(
     })
 }
 
-/// Runs one supervisor for each cache that has work.
+/// Runs one supervisor for each cache that has work. This future is dropped when the Raft term ends, and dropping
+/// `tasks` then aborts all supervisors.
 async fn run_term(controller: &Controller, prober: &Arc<Prober>, directory: &Path, term: u64) {
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::<ClusterId, AbortHandle>::new();
@@ -64,7 +74,8 @@ async fn run_term(controller: &Controller, prober: &Arc<Prober>, directory: &Pat
                 running.insert(cluster.id.clone(), tasks.spawn(supervisor.run()));
             }
         }
+        // Discard the results of finished tasks, which would otherwise pile up in the set.
         while tasks.try_join_next().is_some() {}
-        sleep(SCAN_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

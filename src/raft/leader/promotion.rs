@@ -22,12 +22,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// # Errors
 /// Returns the reason if it cannot, or does not in time.
 pub(super) async fn check_learner(core: &Core, peers: &PeerClient, learner: &MemberStatus) -> Result<(), String> {
+    // `level` is the newest version of the log commands that the learner understands. `needed` is the highest version
+    // among the commands that the group has applied.
     if let Some((level, needed)) = peers.levels.find_shortfall(learner.id) {
         return Err(format!("it supports commands up to version {level}, but the group uses {needed}; upgrade it"));
     }
     let target = core.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
+        // `"applied"` names the peer request that returns the last applied log index. It has no arguments.
         let applied = peers.forward((learner.id, &learner.address), "applied", &(), CATCH_UP_TIMEOUT).await;
         let applied: u64 = applied.map_err(|error| format!("cannot read its progress: {error}"))?;
         if applied >= target {

@@ -1,8 +1,17 @@
-//! The console's form that previews and proposes a plan, such as adding or draining servers.
+//! The web console's form that previews and proposes a plan, such as adding or draining servers.
 //!
 //! This file converts the form's fields to the JSON request of `POST /v1/clusters/{cluster}/plans`. The form field `op`
-//! says which button was pressed. A preview is a dry run, whose plan is shown below the form and is not stored. A
-//! proposal redirects to the review page of the new plan. The repair buttons of other pages post to this form too.
+//! says which button was pressed:
+//!
+//! - `propose` stores the plan, and redirects to the page on which it is reviewed.
+//! - `repair` proposes a plan that brings the servers back in line with the recorded topology.
+//! - `discard-stray-keys` proposes a repair that deletes the keys which a server holds in slots that it does not own. A
+//!   plain repair moves them to the owner.
+//! - `give-up` proposes a repair that declares the nodes in the field `lost` dead, and gives up the keys that only they
+//!   have.
+//! - Any other value is a preview: a dry run whose plan is shown below the form and is not stored.
+//!
+//! The three kinds of repair are buttons of the cluster page, which post to this form.
 
 use serde_json::{Map, Value, json};
 use slotkeeper_core::domain::{Address, SlotRange, Tolerance};
@@ -15,18 +24,20 @@ use super::{PageRequest, Reply, Result, invalid};
 /// so its result is shown here too.
 pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply> {
     let topology = request.rest.topology(cluster).await?;
-    // The other three operations are the repair buttons of the cluster page, which propose their plan at once.
     let dry_run = !matches!(request.form.get("op"), "propose" | "repair" | "discard-stray-keys" | "give-up");
     let mut response = None;
     if request.is_post {
         let result = propose(request, cluster, dry_run).await;
+        // On an error, this returns `None` and stores the error in the form, which shows it beside the input.
         response = request.keep_error(result);
     }
     let response = response.as_ref();
-    let document = response.and_then(|response| response.plan.as_ref());
-    if !dry_run && let Some(plan) = document {
+    let new_plan = response.and_then(|response| response.plan.as_ref());
+    if !dry_run && let Some(plan) = new_plan {
         return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}/plans/{}", plan.id)));
     }
+    // If the request needs no plan, `changes` lists what it changes at once, and `shortfalls` lists why it is still not
+    // fulfilled, such as a node that is down.
     let page = NewPlan {
         notes: response.map_or(&[], |response| &response.notes),
         changes: response.map_or(&[], |response| &response.changes),
@@ -34,7 +45,7 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
         dry_run,
         user: &request.user,
         form: &request.form,
-        preview: document.map(|plan| Review::new(plan, Some(&topology.table), Mode::Preview)),
+        preview: new_plan.map(|plan| Review::new(plan, Some(&topology.table), Mode::Preview)),
         no_plan_reason: response.and_then(|response| response.no_plan_reason.as_deref()),
     };
     Ok(Reply::Page(RenderedPage::new("New plan", &page).under(&[cluster])))
@@ -47,11 +58,14 @@ async fn propose(request: &PageRequest<'_>, cluster: &str, dry_run: bool) -> Res
         if problem.code == "already-exists" {
             problem.field = Some("add".to_owned());
         }
+        // Translate the API's field path, such as `add[0].zone`, to the form field at which to show the error.
         request.locate_error(problem)
     })
 }
 
-/// Returns the nodes to add. The new shards get equal numbers of the replicas, in the order of the two fields.
+/// Returns the nodes to add. Each address in the field `add` becomes the primary of a new shard, and the addresses in
+/// `replicas` are divided equally among those shards. If `replica_of` is set, the addresses in `add` become replicas of
+/// that node instead.
 fn list_new_nodes(request: &PageRequest<'_>) -> Result<Vec<Value>> {
     let form = &request.form;
     let describe = |field, text: &str, mut node: Value| -> Result<Value> {
@@ -107,6 +121,7 @@ fn body(request: &PageRequest<'_>) -> Result<Value> {
         "add": add,
         "drain": form.list("drain"),
         "drain_shards": form.list("drain_shards"),
+        // `drained` says what becomes of the drained nodes. By default, they leave the cluster and keep running.
         "keep": form.get("drained") == "keep",
         "shutdown": form.get("drained") == "shutdown",
         "reweight": reweight,

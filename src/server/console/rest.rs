@@ -33,6 +33,7 @@ pub struct Rest {
 
 impl Rest {
     pub fn new(api: Router, parts: &Parts, token: Option<String>) -> Self {
+        // Take the last header, which comes from the nearest proxy. The client can forge the earlier ones.
         let forwarded_for = parts.headers.get_all(FORWARDED_FOR).iter().next_back().cloned();
         Self { api, context: parts.extensions.get().cloned().unwrap_or_default(), forwarded_for, token }
     }
@@ -92,7 +93,7 @@ async fn parse<T: DeserializeOwned>(response: Response) -> Result<T> {
     let invalid = |error: String| ApiError::internal(format!("invalid API response: {error}"));
     let bytes =
         axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(|error| invalid(error.to_string()))?;
-    // A start that must wait for its turn has no body.
+    // The API answers 202 without a body if a plan is asked to start but has to wait. Parse that as JSON `null`.
     let json: &[u8] = if bytes.is_empty() { b"null" } else { &bytes };
     Ok(serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?)
 }

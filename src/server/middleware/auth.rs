@@ -125,8 +125,8 @@ fn authenticate(app: &App, request: &Request) -> Result<AuthenticatedCaller, Api
     }
 }
 
-/// Returns whether the request's token is well-formed but unknown to this member. Such a token may be new and not yet
-/// replicated here.
+/// Returns whether the token is well-formed, but this member cannot judge it yet. The token may be new and not yet
+/// replicated here, or the member has not yet compared its clock with the others, which it needs for the expiry.
 pub fn has_unknown_token(app: &App, request: &Request) -> bool {
     let bearer = request.headers().get(AUTHORIZATION).and_then(|value| cached_bearer(request, value));
     bearer.is_some_and(|bearer| !app.controller.tokens().can_judge(&bearer))

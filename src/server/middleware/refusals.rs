@@ -1,10 +1,12 @@
 //! Logs the requests that end with 401 or 403.
 //!
 //! Anyone can cause these, so they go to the member's log instead of the Raft log, and repetitions are only counted.
-//! Callers without a token share one allowance of lines, and cannot hide the refusals of a caller who has one.
 //!
 //! The first refusal starts a `Window` of 30 s. In it, the first refusal of each `Series`, such as one caller on one
 //! route, is logged at once. The number of the further ones is logged when the window ends.
+//!
+//! At most 32 series per window are for callers without a valid token. Callers with one have no such limit, so a flood
+//! from many addresses cannot hide their refusals.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

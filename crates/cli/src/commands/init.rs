@@ -112,6 +112,7 @@ fn build_files(args: &InitArgs, hosts: &[Host], dir: &Path) -> Result<Vec<Output
     let certificates = cert::generate_with_new_ca(&names, args.expires_in)?;
     let mut files: Vec<OutputFile> =
         certificates.into_iter().map(|(name, pem)| (Path::new("tls").join(name), pem)).collect();
+    // The members accept an initial admin token only with the prefix `sk_first_`.
     files.push(("admin.token".into(), format!("sk_first_{}\n", hex(&rand::random::<[u8; 32]>()))));
 
     // Every member gets the same secrets, except for the CA's key.

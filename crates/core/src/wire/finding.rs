@@ -1,5 +1,18 @@
-//! A *finding*: a fact that slotkeeper reports. It is a check of a plan, a difference between the nodes and the
-//! recorded topology (*drift*), or a risk that a cluster has without any plan.
+//! The JSON form of a *finding*, which is a fact that slotkeeper reports. There are three sources:
+//!
+//! - A *check* from the review of a plan, such as "the target shard has no replica".
+//! - *Drift*, a difference between the nodes and the recorded topology, such as a slot that was left `MIGRATING`.
+//! - A risk that the cluster has without any plan.
+//!
+//! The approver of a plan must *acknowledge* some warnings by their code. `risks` records what exactly is accepted. If
+//! the warning was about shard A and shard B later loses its replica too, the code is the same but the risk is new, so
+//! the plan does not start.
+//!
+//! A *remedy* says what the operator can do. It has a `hint` in words, the same as structured `data`, and `choices`,
+//! which are API requests that carry it out. If `data` is missing or comes from a newer release that this client cannot
+//! parse, `FindingView::remedy` returns `Remedy::Newer`, which has only the hint.
+//!
+//! A check names a node by its ID, its address or its shard's ID. `NodeNames` converts all three to node IDs.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.

@@ -1,7 +1,9 @@
 //! Consistent hashing with bounded loads (Mirrokni, Thorup and Zadimoghaddam 2016): a node that holds (1 + ε) times its
 //! share passes further keys to the next node on the ring.
 //!
-//! This is one of the key placement algorithms that `slotkeeper compare` measures.
+//! This is one of the key placement algorithms that `slotkeeper compare` measures. Most metrics use `place`, which
+//! inserts a sample of keys one by one. A sample is too coarse to find every node that takes over keys from a removed
+//! one, so `ownership` describes the whole key space instead: the ring, and the moment at which each node fills up.
 
 use crate::circle::Circle;
 use crate::error::HashingError;
@@ -11,8 +13,8 @@ use crate::ownership::{ALL_KEYS, KeySpaceOwners};
 use crate::placement::{ComparedNode, KeyMapping};
 use crate::{Family, FamilyTuning, Millionths};
 
-/// Work limit of [`BoundedLoad::full_at`], in ring points visited.
-const FILL_WORK: usize = 3_000_000;
+/// The most ring points that [`BoundedLoad::full_at`] may visit. This bounds its running time on large rings.
+const POINT_VISITS_MAX: usize = 3_000_000;
 
 /// A ring with virtual nodes. `tuning.epsilon` is ε in millionths, and `weights` is indexed by node id.
 #[derive(Clone, Debug)]
@@ -41,13 +43,17 @@ impl BoundedLoad {
         self.weights.iter().map(|weight| u64::try_from(max(weight)).unwrap_or(u64::MAX)).collect()
     }
 
-    /// Models the insertion of [`ALL_KEYS`] uniformly distributed keys. Returns, for each node, the total number of
-    /// keys inserted when that node reaches its capacity, or `u64::MAX` if it never does. Returns `None` if the
-    /// computation would visit more than [`FILL_WORK`] ring points.
+    /// Calculates when each node fills up while [`ALL_KEYS`] (2³²) uniformly distributed keys are inserted.
+    ///
+    /// No key is actually placed. A node that owns 30% of the ring receives 0.3 keys per insertion, which is its
+    /// *flow*. When it is full, its parts of the ring pass to the next nodes, whose flows rise.
+    ///
+    /// Returns, for each node, the total number of keys inserted when that node reaches its capacity, or `u64::MAX` if
+    /// it never does. Returns `None` if the computation would visit more than [`POINT_VISITS_MAX`] ring points.
     fn full_at(&self) -> Option<Vec<u64>> {
         let total: u128 = self.weights.iter().map(|&weight| u128::from(weight)).sum();
-        // Loads and capacities are in keys times 2⁶⁴, because a node's flow is its part of the 2⁶⁴ hash values. Time is
-        // the number of keys inserted so far.
+        // A flow is stored as the node's number of the 2⁶⁴ hash values, so loads and capacities are also scaled by 2⁶⁴.
+        // Time is the number of keys inserted so far. `capacity` is the formula of `capacities`, for `ALL_KEYS` keys.
         let unit = (u128::from(ALL_KEYS) << 64) / (total * 1_000_000);
         let capacity =
             |node: usize| unit * u128::from(self.weights[node]) * u128::from(Millionths::ONE.0 + self.tuning.epsilon.0);
@@ -55,7 +61,7 @@ impl BoundedLoad {
         let mut loads = vec![0; self.weights.len()];
         let mut time = 0;
         // Each round visits the whole ring, and fills one node.
-        for _ in 0..=FILL_WORK / self.circle.len() {
+        for _ in 0..=POINT_VISITS_MAX / self.circle.len() {
             // Keys flow to each node that is not full, at a rate proportional to its part of the ring. Advance to the
             // time at which the next node is full.
             let flows = self.circle.lengths(|node| full_at[usize::from(node)] == u64::MAX);
@@ -75,6 +81,7 @@ impl BoundedLoad {
 }
 
 impl KeyMapping for BoundedLoad {
+    /// Returns the first node on the ring, even if it is full. Only `place` knows the loads and applies the limits.
     fn owner(&self, key: &Key) -> u16 {
         self.circle.owner(key.hash)
     }
@@ -115,6 +122,7 @@ impl KeyMapping for BoundedLoad {
         self.circle.bytes() + 8 * u64::try_from(self.weights.len()).expect("the node count fits in u64")
     }
 
+    /// Counts what must be sent to clients besides the node list: 8 bytes for the load of each node.
     fn metadata_bytes(&self) -> u64 {
         8 * u64::try_from(self.weights.len()).expect("the node count fits in u64")
     }

@@ -54,6 +54,7 @@ impl Ketama {
 
 impl KeyMapping for Ketama {
     fn owner(&self, key: &Key) -> u16 {
+        // `key.ketama` is the key's precomputed 32-bit position on this ring.
         self.circle.owner(key.ketama.into())
     }
 
@@ -62,10 +63,13 @@ impl KeyMapping for Ketama {
     }
 
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
+        // `all` stops as soon as `visit` returns false.
         let _ = self.circle.clockwise(key.ketama.into()).all(visit);
     }
 
     fn ownership(&self) -> Option<KeySpaceOwners> {
+        // `widened` scales the 32-bit ring to the 64 bits that `KeySpaceOwners` expects. The list is for nodes with a
+        // capacity limit, which ketama does not have.
         Some(KeySpaceOwners::Circle(self.circle.widened(), Vec::new()))
     }
 

@@ -1,9 +1,11 @@
-//! The last step of `slotkeeper apply`: waits until the user's request is fulfilled.
+//! The last step of `slotkeeper apply`: waits until the cluster is in the state that the user has requested.
 //!
 //! A plan can succeed and still leave work, for example because a replica has followed another primary meanwhile. After
-//! each rollout, the controller therefore looks at the servers again. It either gives its *verdict*, with a *shortfall*
-//! for each part of the request that is not fulfilled, or proposes a *follow-up* plan. The command shows, confirms and
-//! runs a follow-up like the first plan.
+//! each plan, the controller therefore looks at the servers again, and does one of two things:
+//!
+//! - It proposes a *follow-up* plan. The command shows, confirms and runs it like the first plan.
+//! - It ends the request as done or failed, which is its *verdict*. A *shortfall* is a part of the request that is not
+//!   fulfilled, such as a listed node that is down.
 
 use std::time::{Duration, Instant};
 
@@ -22,18 +24,20 @@ impl Apply<'_> {
     /// Runs follow-up plans until the request has a verdict, and records its shortfalls.
     pub(super) fn finish_request(&self) -> Result<(), CliError> {
         loop {
-            // `self.outcome` is the command's own report. Its `plan` is the last plan that has run, and `run_plan` sets
-            // it.
+            // `self.outcome` is the report that the command prints at its end. `run_plan` stores each plan in it. If it
+            // has none, no plan has run and there is nothing to verify.
             let Some(id) = self.outcome.borrow().plan.as_ref().map(|plan| plan.id.clone()) else { return Ok(()) };
-            let outcome = wait_for_verdict(self.api, &self.api.cluster.plan(&id))?;
-            // The request is done or has failed. Otherwise, `outcome.plan` is the follow-up.
-            if outcome.status.is_final() {
-                self.outcome.borrow_mut().shortfalls = outcome.shortfalls;
+            let request = wait_for_verdict(self.api, &self.api.cluster.plan(&id))?;
+            // A final status is the verdict. With any other, `request.plan` is the follow-up.
+            if request.status.is_final() {
+                self.outcome.borrow_mut().shortfalls = request.shortfalls;
                 return Ok(());
             }
-            // `rejoining` lists the servers that the first plan removes, so that the follow-up can add them elsewhere.
+            // Some servers must leave the cluster before they can take their new place in it. The report lists them as
+            // `rejoining` while they wait for a second plan. That plan is about to run, so the list is out of date.
             self.outcome.borrow_mut().rejoining.clear();
-            let follow_up = self.api.call(self.api.cluster.plan(&outcome.plan.id).show())?;
+            let follow_up = self.api.call(self.api.cluster.plan(&request.plan.id).show())?;
+            // `None` means that the user has not yet agreed to a preview of this plan.
             self.run_plan(follow_up, None)?;
         }
     }

@@ -12,7 +12,7 @@ use crate::domain::{Condition, Diagnosis, NodeFacts};
 pub struct NodeStatus {
     /// What is wrong with the node, or `None` if it is healthy.
     pub diagnosis: Option<Diagnosis>,
-    /// What the server last reported. It outlasts an outage.
+    /// What the server last reported, or `None` if it has not answered yet. The figures are kept while it is down.
     pub server: Option<ServerFigures>,
 }
 
@@ -43,7 +43,8 @@ pub struct LoadFigures {
     pub keys: u64,
     /// Commands per second.
     pub ops_per_second: u64,
-    /// See [`ReplicaFacts::lag_bytes`](super::ReplicaFacts::lag_bytes).
+    /// How many bytes of its primary's replication stream a replica has not applied, or `None` without a link to a
+    /// primary. For a shard or a cluster, this is the largest lag of its replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_bytes: Option<u64>,
 }
@@ -64,8 +65,10 @@ impl NodeStatus {
         Some(self.server.as_ref()?.load)
     }
 
-    /// Returns the current load of this primary, with the largest lag of its `replicas`. Returns `None` if the server
-    /// is a replica, as a drained primary can be, because its keys then belong to another shard.
+    /// Returns the load of the shard whose recorded primary is this node, with the largest lag of its `replicas`.
+    ///
+    /// Returns `None` if the load is unknown, or if the server calls itself a replica. Redis can turn a primary that
+    /// has lost its last slot into a replica of another shard, whose keys would then be counted twice.
     #[must_use]
     pub fn shard_load<'a>(&self, replicas: impl IntoIterator<Item = &'a Self>) -> Option<LoadFigures> {
         if self.server.as_ref()?.is_replica {

@@ -1,8 +1,8 @@
 //! The *topology*: the part of a cluster's state that clients see, which is its shards, their nodes and the slot table.
 //!
-//! Its version rises with every change. The controller publishes it, and the clients of a cache or of a user's own
-//! service route their keys by it. It also lists the slots that are moving, and how the clients of a cache form their
-//! keys.
+//! The controller (the slotkeeper server) publishes it with a version that rises with every change. Redis Cluster
+//! clients learn the slot owners from Redis itself, but two other kinds of cluster route their keys by this topology: a
+//! *cache*, which is a set of standalone memcached or Redis servers, and a user's own sharded service.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,8 @@ use crate::domain::{ClusterId, Node, NodeId, ShardId, ShardState, SlotNumbers, S
 pub struct Topology {
     /// The cluster id. Clients reject a topology from a different cluster.
     pub cluster_id: ClusterId,
-    /// Generation and epoch.
+    /// The version, `GENERATION.EPOCH`. The epoch counts the changes that clients can see. The generation rises when
+    /// the cluster is created or restored from a backup.
     pub version: Version,
     /// The shards, sorted by id; the same ids as `table.shards()`.
     pub shards: Vec<TopologyShard>,
@@ -27,18 +28,20 @@ pub struct Topology {
     pub keys: KeyLayout,
 }
 
-/// How clients hash and store keys. See `docs/reference/cache-protocol.md`.
+/// How clients hash and store keys. `docs/reference/cache-protocol.md` has the whole protocol.
 ///
-/// An *ownership number* rises whenever a slot gets a new owner. Cache clients put it in front of each key, so that
-/// they never find a value from an earlier ownership. *Plain* keys have no such prefix.
+/// A cache client stores `user:7` as `1798637743:user:7`. The prefix is the *ownership number* of the key's slot, which
+/// rises when the slot gets a new owner. If a slot moves from server A to B and much later back to A, clients therefore
+/// do not find the outdated values that A still has. *Plain* keys have no such prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyLayout {
     /// Whether only the hash tag of a key is hashed.
     pub hash_tags: bool,
     /// The ownership number of every slot. Empty if clients store plain keys.
     pub numbers: SlotNumbers,
-    /// For each range that has just moved, the number under which its previous owner stored it. Clients still look
-    /// there during the *overlap* that follows the move.
+    /// For each range that has just moved, the number under which its previous owner stored it. For a limited time
+    /// after a move, called the *overlap*, a client that misses on the new owner tries the previous one with this
+    /// number.
     pub previous: SlotNumbers,
     /// The ownership number of each cache node on which clients keep a copy of its shard. It rises when the node
     /// returns after an outage.
@@ -71,8 +74,8 @@ impl Topology {
         self.shards.iter().flat_map(TopologyShard::nodes)
     }
 
-    /// Removes the nodes for which `is_excluded` returns true. A shard is removed with its primary, unless it owns
-    /// slots.
+    /// Removes the nodes for which `is_excluded` returns true. An excluded primary takes its whole shard with it. If
+    /// that shard owns slots, it stays with its primary, so that every slot owner remains listed.
     #[must_use]
     pub fn without(mut self, is_excluded: impl Fn(&NodeId) -> bool) -> Self {
         let table = &mut self.table;
@@ -98,7 +101,7 @@ pub struct TopologyShard {
     pub id: ShardId,
     /// Relative share of the slots.
     pub weight: Weight,
-    /// Desired state.
+    /// The state that the operator has asked for, such as draining. The slots may not have moved yet.
     pub state: ShardState,
     /// The node that serves its slots.
     pub primary: Node,
