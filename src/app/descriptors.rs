@@ -7,6 +7,9 @@
 //! 1. A reserve is set aside for the controller's own use, and the rest are for connections to the API.
 //! 2. Five sixths of those are for *clients*, which wait for a new slot table. `--max-clients` can set another number.
 //! 3. Half of the remainder is for other long-lived requests, so that short requests always find room.
+//!
+//! For example, a limit of 4096 gives a reserve of 512 and 3584 connections. Of those, 2986 are for clients and 299 for
+//! other long-lived requests.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
@@ -33,7 +36,7 @@ pub struct Capacity {
     pub clients: usize,
     /// Other long polls and event streams.
     pub watchers: usize,
-    /// Unauthenticated connections to the peer port.
+    /// Unauthenticated connections to the peer port, which serves the other Raft members.
     pub unauthenticated_peers: usize,
 }
 

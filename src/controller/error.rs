@@ -26,13 +26,14 @@ pub enum ControlError {
     /// The write timed out and may or may not have been committed. Retry with the same idempotency key.
     #[error("timed out; the outcome is unknown")]
     Timeout,
-    /// The verifier rejected the planner's output. This is a bug, and nothing was proposed.
+    /// The planner has produced a plan that breaks these invariants. This is a bug, and nothing was proposed.
     #[error("internal error: the plan failed verification: {}", .0.join("; "))]
     PlanDefect(Vec<String>),
 }
 
 impl ControlError {
-    /// Returns whether the operation can succeed once the group has a leader and the cluster has no rollout.
+    /// Returns whether the operation can succeed once the Raft group has a leader and the Redis cluster has no
+    /// rollout (a plan that is being executed).
     pub(super) const fn is_transient(&self) -> bool {
         matches!(self, Self::Unavailable(_) | Self::Timeout | Self::Rejected(Rejection::RolloutActive { .. }))
     }
@@ -59,7 +60,9 @@ impl From<RaftError> for ControlError {
                 Rejection::LimitExceeded { what: "bytes per request".to_owned(), limit: COMMAND_MAX_BYTES as u64 }
                     .into()
             }
+            // A member runs a release that is too old for the command. Retrying cannot help until it is upgraded.
             error @ RaftError::UnsupportedLevel { .. } => Rejection::conflict(error.to_string()).into(),
+            // This process is about to exit, but another member can serve a retry.
             RaftError::Fatal(reason) => Self::Unavailable(reason),
         }
     }

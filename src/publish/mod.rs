@@ -103,7 +103,7 @@ impl Snapshot {
     }
 
     /// Returns the rendered [`wire::TopologyDelta`] from `version`. Returns `None` if the version is unknown, the delta
-    /// is not smaller than the full topology, or the cache is full.
+    /// is not smaller than the full topology, or the cache is full. The client then needs [`Self::full`].
     #[must_use]
     pub fn since(&self, version: Version) -> Option<Arc<Rendered>> {
         if version.generation != self.topology.version.generation {

@@ -28,6 +28,7 @@ pub(crate) const LEVEL_HEADER: &str = "x-slotkeeper-level";
 /// The highest command version (feature level) that this member and each of its peers support.
 pub(crate) struct FeatureLevels {
     own: u16,
+    /// The level that each peer last advertised. A peer that has not responded to this process has no entry.
     peers: Mutex<BTreeMap<MemberId, u16>>,
     state: Arc<AppliedState>,
 }
@@ -41,7 +42,8 @@ impl FeatureLevels {
         self.own
     }
 
-    /// Records the highest command version that `member` supports, from the headers of its response.
+    /// Records the highest command version that `member` supports, from the headers of its response. Without a
+    /// valid header, assumes `BASE_VERSION`, which every member supports.
     pub(crate) fn record(&self, member: MemberId, headers: &HeaderMap) {
         let level = headers.get(LEVEL_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
         self.peers.lock().insert(member, level.unwrap_or(BASE_VERSION));
@@ -55,7 +57,8 @@ impl FeatureLevels {
         (level < in_use).then_some((level, in_use))
     }
 
-    /// Returns whether this leader knows that its group is new: it has no token and has never had a cluster.
+    /// Returns whether this leader knows that its Raft group is new: nobody has created an API token or registered a
+    /// Redis cluster yet. `core` is the handle of the local openraft node.
     fn is_new_group(&self, core: &Core) -> bool {
         // The state of an existing group can also be empty, until its leader has applied the log of earlier terms.
         let has_caught_up = {
@@ -70,7 +73,10 @@ impl FeatureLevels {
     /// Returns the highest command version that all voters and learners support, but at least the one that the
     /// state already uses. A member cannot catch up without that version, so the group gains nothing by avoiding it.
     ///
-    /// A member that has not responded yet counts as that version, or in a new group as this member's level.
+    /// For example, with members at levels 3, 3 and 2, the result is 2 until the last member is upgraded.
+    ///
+    /// A member that has not responded yet could run the old release, so it counts as the version in use. In a new
+    /// group it counts as this member's level instead, so that the group starts at the level of its own release.
     pub(crate) fn group_level(&self, core: &Core) -> u16 {
         let in_use = self.state.read(|state, _| state.version.0);
         let assumed = if self.is_new_group(core) { self.own } else { in_use };
@@ -101,7 +107,8 @@ pub(crate) fn read_entries(body: &[u8], own: u16) -> Result<AppendEntriesRequest
     }
 }
 
-/// Extracts the version of a forwarded command without parsing its operation.
+/// Extracts the version of a command that a follower has forwarded to the leader. Does not parse the rest, which this
+/// release may not know. Returns `None` if the body is not JSON with a version.
 pub(crate) fn read_command_version(body: &[u8]) -> Option<u16> {
     #[derive(Deserialize)]
     struct RawCommand {

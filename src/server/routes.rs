@@ -48,7 +48,7 @@ impl ApiRoute {
             return self.find_cluster(path).is_some_and(|name| scope.allows(&name));
         }
         // Allow `/v1/clusters` here: a new cluster's name is in the body, so the state machine checks it against the
-        // scope.
+        // scope. All other routes without a cluster, such as those for members and tokens, need a role on all clusters.
         matches!(self.access, RouteAccess::Needs(Read | ReadTopology)) || self.path == "/v1/clusters"
     }
 
@@ -83,6 +83,9 @@ const fn open_post(path: &'static str) -> ApiRoute {
     ApiRoute { method: "POST", path, access: RouteAccess::Open, body_max_bytes: 16 * 1024 }
 }
 
+// `ReadTopology` covers only slot owners and node addresses, and `Read` also plans and the audit log. `Operate`
+// proposes and runs plans, and `Review` approves them. `Move` is for a user's own program that moves the data and
+// reports its progress. `Join` lets a new member enter the Raft group.
 use Permission::{Administer, Join, Maintain, Move, Operate, Read, ReadTopology, Review};
 
 /// Every route.

@@ -42,7 +42,8 @@ impl Precondition {
         let (what, id, actual) = match &self.resource {
             Resource::Cluster => ("cluster", cluster.name.as_str(), Some(cluster.revision)),
             Resource::Node(id) => {
-                // A node that a drain has removed still counts as known, with the revision 0.
+                // `departed` lists the nodes that were recently removed by a drain request. Such a node has the
+                // revision 0, so a request with its old `ETag` fails with a mismatch instead of "not found".
                 let departed = || cluster.departed.iter().any(|(_, node)| node.id == *id).then_some(0);
                 ("node", id.as_str(), cluster.nodes.get(id).map(|node| node.revision).or_else(departed))
             }

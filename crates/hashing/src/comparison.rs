@@ -1,5 +1,8 @@
 //! Results of comparing hash families (algorithms that map keys to nodes) on one scale event, such as adding a node.
 //!
+//! `slotkeeper compare` prints these. A node's *fair share* is the part of all keys or requests that corresponds to its
+//! weight.
+//!
 //! Ratios are integer millionths, so the output is identical on every platform.
 
 use std::fmt;
@@ -228,8 +231,11 @@ pub struct Evenness {
     pub per_shard: Option<Millionths>,
 }
 
-/// The simulated effect of serving each hot key from a tree of cache nodes instead of only its owner. Each load figure
-/// is the busiest node's request count divided by the average per node.
+/// The simulated effect of serving each hot key from a tree of cache nodes instead of only its owner.
+///
+/// A key is *hot* if it alone gets more than one node's share of the requests. The root of its tree is its owner. A
+/// request starts at a random leaf and *climbs* to the parent after each miss. Each load figure is the busiest node's
+/// request count divided by the average per node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HotKeys {
     /// Fraction of all requests that go to the hottest key.
@@ -267,7 +273,7 @@ pub struct Comparison {
     pub requests: u64,
     /// The request rate assumed when estimating cache misses over time.
     pub requests_per_second: u64,
-    /// Slots per second that a rollout moves.
+    /// The speed at which the `Slots` family is assumed to migrate slots after the event.
     pub slots_per_second: u64,
     /// Theoretical minimum number of keys that must move.
     pub least_keys: u64,

@@ -79,6 +79,9 @@ fn split_number(name: &NodeId) -> Option<(&str, u32)> {
 
 /// Returns `count` nodes of weight 1, named `node-1` and so on, zero-padded to the width of `max(count, widest)`.
 ///
+/// `widest` is the length of the list to which the result will be compared, so that both use the same names. For
+/// example, `numbered(2, 10)` gives `node-01` and `node-02`.
+///
 /// # Errors
 /// Returns [`Invalid`] if `count` exceeds [`super::NODES_MAX`].
 pub fn numbered(count: usize, widest: usize) -> Result<Vec<PlacedNode>, Invalid> {
@@ -136,6 +139,7 @@ fn list_first(items: &[String]) -> String {
 /// # Errors
 /// Returns [`Invalid`] if a generated name is already in use, or if `to` exceeds [`super::NODES_MAX`].
 pub fn resized(before: &[PlacedNode], to: usize) -> Result<Vec<PlacedNode>, Invalid> {
+    // From 3 to 5 nodes, this generates five names and keeps `node-4` and `node-5`. It keeps none if the list shrinks.
     let more = numbered(to, before.len())?.split_off(before.len().min(to));
     let add = ScaleEvent { add: more, ..ScaleEvent::default() };
     add.apply(&before[..before.len().min(to)])

@@ -26,6 +26,8 @@ impl KeySample {
     /// [`Invalid`] if the trace is empty or longer than [`KEYS_MAX`].
     pub fn of_trace(trace: &[Key]) -> Result<Self, Invalid> {
         check_count(trace.len())?;
+        // Sort the positions in the trace so that equal keys are adjacent, with the earliest first. A `Key` consists of
+        // three hashes of the key's name.
         let mut order: Vec<u32> = (0..).take(trace.len()).collect();
         let identity = |&index: &u32| {
             let key = &trace[index as usize];

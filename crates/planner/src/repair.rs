@@ -1,8 +1,11 @@
 //! Plans the repair of slots whose state on the Redis nodes differs from the slot table.
 //!
-//! Such a slot is, for example, still marked as migrating, or claimed by another node or by none. The controller finds
-//! these slots and decides their owners. This module only turns that list into a plan: each `RepairSlot` action closes
-//! one slot and gives it, with its keys, to its owner. A *wave* is a set of actions that can run concurrently.
+//! The *slot table* is slotkeeper's record of the shard that owns each slot. A slot needs a repair if, for example, an
+//! interrupted migration has left it `MIGRATING` or `IMPORTING` (*open*), or if the wrong node or no node claims it.
+//!
+//! The caller finds these slots and decides their owners. This module only turns that list into a plan. Each
+//! `RepairSlot` action clears one slot's migration state and gives the slot, with its keys, to its owner. A *wave* is a
+//! set of actions that can run concurrently.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +20,10 @@ use super::{Input, PlanError, schedule};
 /// Maximum number of slots repaired in one wave.
 const WAVE_SLOTS_MAX: usize = 64;
 
-/// Plans one `RepairSlot` action per entry of `slots`, in waves of at most 64. Only unassigned slots get a new owner in
-/// the table. Verify the result with [`check_repair`](super::check_repair).
+/// Plans one `RepairSlot` action per entry of `slots`, which maps each slot to the shard that must own it.
+///
+/// A repair makes the servers follow the table, so the table changes only for slots that have no owner in it yet.
+/// Verify the result with [`check_repair`](super::check_repair).
 ///
 /// # Errors
 /// Returns [`PlanError`] if the input, limits or shard bounds are invalid.
@@ -28,25 +33,27 @@ const WAVE_SLOTS_MAX: usize = 64;
 pub fn repair(input: &Input<'_>, slots: &BTreeMap<Slot, ShardId>, limits: &Limits) -> Result<PlanBody, PlanError> {
     limits.validate().map_err(PlanError::Limits)?;
     let indexed = IndexedInput::new(input)?;
-    let mut after = indexed.owners.clone();
+    // Each slot's owner and each shard's slot count after the repair. An owner is a shard's index, or `no_owner`.
+    let mut owners_after = indexed.owners.clone();
     let mut targets = indexed.counts.clone();
     let mut newly_assigned = 0;
     for (slot, owner) in slots {
-        let now = &mut after[slot.index()];
+        let table_owner = &mut owners_after[slot.index()];
         let owner = input.table.index_of(owner);
         let owner = owner
-            .filter(|owner| [*owner, indexed.no_owner].contains(now))
+            .filter(|owner| [*owner, indexed.no_owner].contains(table_owner))
             .expect("a repair must not change an existing owner");
-        if *now == indexed.no_owner {
-            *now = owner;
+        if *table_owner == indexed.no_owner {
+            *table_owner = owner;
             newly_assigned += 1;
             targets[usize::from(owner)] += 1;
         }
     }
-    // A repair has no balance goal and no moves. Build an empty plan for the resulting counts, and append the repairs.
+    // `body_from_steps` builds the parts that every plan has, such as the summary. A repair does not rebalance, so it
+    // passes no moves (`&[]`), and each shard's allowed range of slot counts (its band) is just the resulting count.
     let desired =
         TargetCounts { bands: Bands::fixed(&targets), targets, left_unassigned: indexed.unassigned - newly_assigned };
-    let mut body = schedule::body_from_steps(&indexed, &desired, &after, &[], limits);
+    let mut body = schedule::body_from_steps(&indexed, &desired, &owners_after, &[], limits);
     body.summary.assigned = newly_assigned;
     if slots.is_empty() {
         body.no_plan_reason = Some("no slot is open, and the nodes match the slot table".to_owned());

@@ -126,7 +126,9 @@ impl ApiError {
         self
     }
 
-    /// Adds the cluster's current version to 409 and 412 errors, and names their Redis servers by address.
+    /// Adds the current version of the cluster's slot table (`generation` and `epoch`) to a 409 or 412 error. Also
+    /// replaces the Redis node IDs in its text with addresses, including those of nodes that have not joined yet.
+    /// Returns other errors unchanged, and all errors if `cluster` is `None`.
     #[must_use]
     pub fn with_cluster_version(mut self, cluster: Option<&Cluster>) -> Self {
         if let (StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED, Some(cluster)) = (self.status, cluster) {
@@ -184,6 +186,7 @@ impl From<Rejection> for ApiError {
     fn from(rejection: Rejection) -> Self {
         let mut error = Self::new(status_of(&rejection), rejection.code(), rejection.to_string());
         let problem = &mut error.problem;
+        // Copy the details into fields of the body, so that clients need not parse the message.
         match rejection {
             Rejection::PlanStale { epoch, changes } => {
                 problem.epoch = Some(epoch);
@@ -204,6 +207,7 @@ impl From<Rejection> for ApiError {
             }
             Rejection::ChecksFailed { plan, failed } => {
                 problem.plan = Some(plan);
+                // `missing` lists what keeps the plan from starting: here failed checks, above unacknowledged risks.
                 problem.missing = failed;
             }
             Rejection::RolloutActive { plan, .. }

@@ -1,8 +1,8 @@
 //! The outermost middleware: assigns request IDs, records metrics, reports panics and writes JSON error bodies.
 //!
-//! The route service calls `RequestTelemetry::begin` when a request arrives, and `finish` with its response. An error's
-//! JSON body includes the request ID, which handlers do not know. They therefore attach a `PendingProblem` to the
-//! response, and `finish` renders it.
+//! The server calls `RequestTelemetry::begin` when a request arrives, and `finish` with its response. An error's
+//! JSON body includes the request ID, which handlers do not know. They therefore attach the unserialized body, a
+//! `PendingProblem`, to the response, and `finish` adds the ID and serializes it.
 
 use std::thread;
 use std::time::Instant;
@@ -57,7 +57,7 @@ impl RequestTelemetry {
         });
         write_problem(&mut response, &id, method == Method::HEAD);
         response.headers_mut().insert(REQUEST_ID, id);
-        // A proxy may store a response without this header, and then serve it without a token.
+        // Without `Cache-Control`, a proxy may store the response and serve it to a client that has no token.
         response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
         let route = path.as_ref().map_or("none", MatchedPath::as_str);
         app.metrics.record_request(&method, route, response.status(), started.elapsed());
@@ -73,10 +73,11 @@ fn write_problem(response: &mut Response, id: &HeaderValue, is_head: bool) {
     }
     if response.extensions().get::<PendingProblem>().is_none() {
         // This error response came from axum instead of an `ApiError`, so build the standard JSON error from its
-        // status.
+        // status. Keep its headers, such as `Allow`, except those that describe the old body.
         let (parts, _) = std::mem::take(response).into_parts();
         *response = ApiError::from_status(parts.status).into_response();
         response.headers_mut().extend(parts.headers.into_iter().filter_map(|(name, value)| {
+            // The iterator gives a name only with a header's first value, so further values are dropped.
             let name = name?;
             (name != CONTENT_TYPE && name != CONTENT_LENGTH).then_some((name, value))
         }));

@@ -99,6 +99,7 @@ pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
 }
 
 fn set(args: &ShardSetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+    // In a `BoundsPatch`, `None` keeps the present value. `Some(None)` removes a limit, and an empty list all pins.
     let pinned = match args.pin.as_deref() {
         None => None,
         Some("none") => Some(Vec::new()),
@@ -123,6 +124,7 @@ fn set(args: &ShardSetArgs, api: &Api, settings: &Settings) -> Result<(), CliErr
     if has_bounds {
         request.bounds.insert(shard.clone().into(), bounds);
     }
+    // `false` means that this is no dry run.
     let response = api.call_while(PLANNING, api.cluster.propose(&request, false))?;
     proposal::print(&response, &format!("Shard {shard} is updated"), &api.name_servers(settings))
 }
@@ -133,6 +135,7 @@ fn parse_slot_bound(flag: &str, bound: Bound) -> Result<Option<u16>, CliError> {
     u16::try_from(number).map(Some).map_err(|_| CliError::invalid(format!("{flag}: must be at most 16384")))
 }
 
+/// Renders the table of `shard list`. The load and note columns appear only if some shard has a value for them.
 fn list(shards: &[ShardView], addresses: &Addresses, wide: bool) -> String {
     let ids = shards.iter().flat_map(|shard| [shard.id.as_str(), shard.primary.as_str()]);
     let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
@@ -169,8 +172,8 @@ fn list(shards: &[ShardView], addresses: &Addresses, wide: bool) -> String {
     render(&columns, &shards.iter().map(row).collect::<Vec<_>>())
 }
 
-/// Names the shard's condition, unless it is healthy, and its exposure: the single failure that would take all its
-/// nodes.
+/// Returns the `NOTE` cell. It names the shard's health, unless that is good, and its *exposure*: the single failure,
+/// such as that of one host, that would stop all its nodes.
 fn note(shard: &ShardView) -> String {
     let condition = shard.status.map(|status| status.condition).filter(|condition| *condition != Condition::Healthy);
     let names = condition.map(Condition::as_str).into_iter().chain(shard.exposure.map(Exposure::as_str));

@@ -21,6 +21,7 @@ fn path_of(endpoint: &str) -> Option<PathBuf> {
 /// so a secret that only some have must not be used.
 pub fn read(endpoints: &[String]) -> Option<String> {
     let mut secrets = endpoints.iter().map(|endpoint| std::fs::read_to_string(path_of(endpoint)?).ok());
+    // There is no secret if `endpoints` is empty, or if the first file cannot be read.
     let first = secrets.next()??;
     secrets.all(|other| other.as_ref() == Some(&first)).then_some(first)
 }
@@ -32,6 +33,7 @@ pub fn write(endpoints: &[String], secret: &str) -> Result<(), CliError> {
         let dir = path.parent().expect("the path has a directory");
         let write = || -> std::io::Result<()> {
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+            // A temporary file has mode 0600, and `persist` renames it, so no reader sees a partial secret.
             let mut file = tempfile::NamedTempFile::new_in(dir)?;
             file.write_all(secret.as_bytes())?;
             file.persist(&path)?;

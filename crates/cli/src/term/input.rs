@@ -71,12 +71,14 @@ pub fn ensure_private(path: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Reads at most one byte more than the limit, so that the caller can tell that the input is too long.
 fn read_bounded(source: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     source.take(INPUT_MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
+/// Removes a leading UTF-8 byte order mark.
 #[must_use]
 pub fn without_bom(bytes: &[u8]) -> &[u8] {
     bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)

@@ -1,9 +1,10 @@
 //! [`TopologyCache`]: an application's copy of a cluster's *topology* (the slot table and the node addresses), kept up
 //! to date in the background.
 //!
-//! The topology comes from the *controllers*, which are the members of a Raft group. A background task (`poller`)
-//! follows them with *long polls*, which a controller answers when the topology changes, or with a stream that has
-//! periodic *heartbeats*. `current` holds the result, and `disk` saves it.
+//! The topology comes from the *controllers*, which are the members of a Raft group. Their URLs are the
+//! *endpoints*. A background task (the module `poller`) sends them *long polls*, which a controller answers when the
+//! topology changes, or reads a stream of changes in which periodic *heartbeats* confirm that nothing has changed. The
+//! module `current` holds the newest topology in memory, and `disk` saves it to a file.
 //!
 //! Lookups never block, and they keep using the cached topology while the controllers are unreachable. The cached
 //! version never decreases.
@@ -38,8 +39,8 @@ pub struct TopologyCache {
 /// Options of a [`TopologyCache`].
 #[derive(Clone, Debug)]
 pub struct CacheOptions {
-    /// The duration of a long poll and the interval of heartbeats, at most 55 s. The cache leaves a hung controller
-    /// after this time plus 1.5 s. The timeout of any proxy in between must be longer than this.
+    /// The duration of a long poll and the interval of heartbeats, at most 55 s. If a controller stays silent for this
+    /// time plus 1.5 s, the cache tries another. The timeout of any proxy in between must be longer than this.
     pub wait: Duration,
     /// Whether to shuffle the endpoints periodically, which spreads clients across members. If `false`, endpoints are
     /// tried in the configured order.
@@ -84,8 +85,9 @@ struct Shared {
     status: parking_lot::Mutex<CacheStatus>,
     /// See [`CacheOptions::wait`].
     wait: Duration,
-    /// When a member that was in contact with its leader last confirmed the cached topology. Unlike
-    /// `CacheStatus::confirmed`, this ignores polls that accepted stale state. A `Worker` judges its health by it.
+    /// When a controller that was in contact with the Raft leader last confirmed the cached topology. A controller that
+    /// is cut off can still answer with an outdated topology. That updates `CacheStatus::confirmed`, but not this.
+    /// `Worker`, which tells a process which slots it owns, uses this to notice that its slots may be outdated.
     current_at: parking_lot::Mutex<Option<Instant>>,
     /// The most recent request made by `TopologyCache::refresh`. The lock is held during a request, so that concurrent
     /// callers wait for it.
@@ -135,7 +137,7 @@ impl TopologyCache {
         Self { shared, _task: Arc::new(AbortOnDrop(task.abort_handle())) }
     }
 
-    /// Returns the current routes, or `None` before the first topology arrives.
+    /// Returns the cached topology as a lookup table from keys to nodes, or `None` before the first one arrives.
     #[inline]
     #[must_use]
     pub fn routes(&self) -> Option<Arc<Routes>> {
@@ -223,6 +225,7 @@ impl TopologyCache {
         let started = Instant::now();
         let cached = self.routes();
         let outcome = match self.shared.cluster.fetch_newer(cached.as_deref().map(Routes::topology)).await {
+            // `offer` stores the topology only if it is newer. `cached` is the version that the cache holds afterwards.
             Ok(Some(topology)) => self.shared.current.offer(topology).map(OfferOutcome::cached),
             // The controller has nothing newer. That is only reported if a topology is cached, so there is a version.
             Ok(None) => Ok(self.version().unwrap_or_default()),
@@ -233,6 +236,9 @@ impl TopologyCache {
     }
 
     /// Allows switching to the cluster ID reported by [`CacheError::OtherCluster`], then refreshes.
+    ///
+    /// A cluster that is deleted and created again under the same name gets a new ID. The cache then keeps the old
+    /// topology and reports that error.
     ///
     /// The cache does not switch automatically, because a recreated cluster may not have assigned its slots yet. If the
     /// refresh reaches a lagging controller that still has the old cluster, this method returns the old cluster's

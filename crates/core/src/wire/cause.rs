@@ -1,5 +1,8 @@
 //! Why a *rollout* (the execution of a plan) waits or has failed, and its reports of lost keys.
 //!
+//! A rollout consists of *actions*, such as moving some slots. A *remedy* is advice to the operator in structured form,
+//! and a *hint* is the same advice as text.
+//!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.
 
@@ -65,7 +68,8 @@ impl CauseView {
         rollout.effective_cause().map(|cause| Self::in_rollout(&cause, rollout))
     }
 
-    /// Returns what the operator can do.
+    /// Returns what the operator can do. If a newer server has sent a remedy that this release cannot parse, only the
+    /// text in `hint` is left, and `Remedy::Newer` wraps it.
     #[must_use]
     pub fn remedy(&self) -> Option<Remedy> {
         self.remedy_data.clone().or_else(|| self.hint.clone().map(Remedy::Newer))
@@ -108,7 +112,7 @@ impl fmt::Display for CauseView {
 }
 
 impl DataLossView {
-    /// Returns whether the loss is proven.
+    /// Returns whether the evidence shows that keys were lost (`data-loss`), and not only that they may have been.
     #[must_use]
     pub fn is_shown(&self) -> bool {
         self.evidence.code == CauseCode::DataLoss
@@ -131,6 +135,9 @@ impl DataLossView {
                 evidence: (&report.evidence).into(),
                 keys: report.keys.clone(),
                 keys_omitted: report.keys_omitted,
+                // `loss.acknowledged` counts the leading reports that are acknowledged or need no acknowledgement. A
+                // conflict, such as a key with different values on the source and the target, needs none: its action
+                // waits for the operator to choose a value. It is never shown as acknowledged.
                 acknowledged: index < loss.acknowledged && report.kind != LossKind::Conflict,
             })
             .collect()

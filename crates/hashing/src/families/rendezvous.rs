@@ -30,6 +30,7 @@ impl Rendezvous {
     #[must_use]
     pub fn new(members: &[ComparedNode]) -> Self {
         let candidate = |member: &ComparedNode| Candidate {
+            // `point` is XXH3 of the name with the given seed.
             hash: point(member.name(), 0),
             weight: member.node.weight,
             id: member.id,
@@ -48,6 +49,7 @@ fn unit(hash: u64) -> f64 {
     ((hash >> 11) as f64 + 0.5) / STEPS
 }
 
+/// Returns `−w / ln(h)` for the combined `hash` of a key and a node. The result is positive for a weight above 0.
 #[must_use]
 pub fn score(hash: u64, weight: u32) -> f64 {
     -f64::from(weight) / libm::log(unit(hash))
@@ -62,8 +64,8 @@ impl Candidate {
         score(self.hash_of(key), self.weight)
     }
 
-    /// Returns the node's score for `key` if it exceeds `highest`. Since −ln(h) ≥ 1 − h, most nodes can be ruled out
-    /// without computing a logarithm.
+    /// Returns the node's score for `key` if it exceeds `highest`. Since −ln(h) ≥ 1 − h, the score is at most
+    /// `w / (1 − h)`. That rules out most nodes without computing a logarithm.
     fn score_above(&self, key: &Key, highest: f64) -> Option<f64> {
         let hash = self.hash_of(key);
         if f64::from(self.weight) < highest * (1.0 - unit(hash)) {
@@ -103,13 +105,15 @@ impl KeyMapping for Rendezvous {
         Ok(Box::new(Self::new(members)))
     }
 
-    /// Returns the owner of each key for each client, given the nodes that the client knows. To save time, each node's
-    /// score for a key is computed once for all clients.
+    /// Simulates clients with outdated node lists. `clients[c]` lists the nodes that client `c` knows, and
+    /// `result[c][k]` is the id of the node to which it sends `keys[k]`. To save time, each node's score for a key is
+    /// computed once for all clients.
     fn place_by_clients(&self, clients: &[Vec<ComparedNode>], keys: &[Key]) -> Vec<Vec<u16>> {
         let knows = |node: &Candidate| -> Vec<usize> {
             let knows_it = |known: &[ComparedNode]| known.iter().any(|member| member.id == node.id);
             (0..clients.len()).filter(|&client| knows_it(&clients[client])).collect()
         };
+        // For each candidate, the indexes of the clients that know it.
         let known_by: Vec<Vec<usize>> = self.candidates.iter().map(knows).collect();
         let mut owners = vec![Vec::with_capacity(keys.len()); clients.len()];
         let mut best = Vec::new();
@@ -133,10 +137,13 @@ impl KeyMapping for Rendezvous {
         owners
     }
 
+    /// Returns each node's expected share of all keys, which is proportional to its weight.
     fn ownership(&self) -> Option<KeySpaceOwners> {
         Some(KeySpaceOwners::by_weight(self.candidates.iter().map(|node| (node.id, node.weight))))
     }
 
+    /// Visits the nodes by descending score until `visit` returns false. The first owns the key, and the next ones
+    /// would hold its replicas.
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
         // `(score, hash, id)`, sorted with the best node first. With equal weights, the hash decides, as it does in
         // `owner`.

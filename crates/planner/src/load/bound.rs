@@ -1,5 +1,5 @@
-//! The *covering bound*: a lower bound on the number of moves that bring every shard into its band (its allowed load
-//! range).
+//! Computes a lower bound on the number of slot moves that bring every shard into its *band*, the range of load that
+//! counts as balanced. The planner calls it the *covering bound*. Load is a number per slot, such as its bytes.
 //!
 //! A plan that balances load is heuristic. It reports this bound, so that a reviewer can see how many moves a better
 //! plan could save at most. The search also stops once it reaches the bound.
@@ -7,10 +7,15 @@
 //! In every move, a slot leaves one shard and arrives at another. This module computes one lower bound on departures
 //! (`shed`) and one on arrivals (`fill`), and uses the larger.
 //!
-//! With `k` moves, a shard loses at most the load of its `k` largest slots. Each overloaded shard must give away enough
-//! slots to get down to its maximum load. Together, the shards must also give away enough to fill all underloaded
-//! shards, without dropping below their own minimum loads. Arrivals are counted in the same way, using the largest
-//! slots of other shards and each receiver's free capacity.
+//! Departures are counted in two phases. Suppose that the band is 90 to 110, and the shards have loads of 130, 110
+//! and 60. The largest slots of the first shard have loads of 12, 10 and 9.
+//!
+//! 1. Each overloaded shard gives away its largest slots until it is in its band. The first shard must lose 20, which
+//!    takes at least two slots (12 + 10).
+//! 2. Together, the shards must also give enough to fill the underloaded ones, without dropping below their own bands.
+//!    The third shard needs 30 and only 22 are covered, so at least one more slot must leave some shard.
+//!
+//! Arrivals are counted in the same way, using the largest slots of other shards and each receiver's free capacity.
 //!
 //! The bound ignores whether a slot fits on its receiver, so it can be far below the minimum if slots are large.
 
@@ -34,10 +39,17 @@ pub(crate) struct Bound {
 }
 
 impl Bound {
+    /// Computes the bound. `loads` is indexed by slot, and the vectors in the other arguments by shard:
+    ///
+    /// - `indexed` has each shard's slot count, and its allowed slot counts from `lb` to `ub`.
+    /// - `ranking` has each shard's total `load` and its `movable` slots, which are those that the user has not pinned
+    ///   to it. Its `slots` lists all slots. The lists of slots have the largest load first.
+    /// - `bands` has each shard's band, from `lo` to `hi`.
     pub fn of(indexed: &IndexedInput<'_>, loads: &[u64], ranking: &Ranking, bands: &LoadBands) -> Self {
         let shards = 0..indexed.shards.len();
         let excess = |i: usize| ranking.load[i].saturating_sub(bands.hi[i]);
         let deficit = |i: usize| bands.lo[i].saturating_sub(ranking.load[i]);
+        // The entry after the last shard holds the load of the slots that have no owner.
         let unassigned_load = ranking.load[indexed.shards.len()];
         let load = |slot: &u16| loads[usize::from(*slot)];
         let departures = |i: usize| Demand {
@@ -61,20 +73,22 @@ impl Bound {
         let total_deficit: u64 = shards.clone().map(deficit).sum();
         let total_excess: u64 = shards.clone().map(excess).sum();
         // Unassigned slots can fill deficits without leaving a shard, but they must all arrive somewhere.
-        let shed = fewest(shards.clone().map(departures).collect(), total_deficit.saturating_sub(unassigned_load));
-        let fill = fewest(shards.map(arrivals).collect(), total_excess + unassigned_load);
+        let shed =
+            count_fewest_slots(shards.clone().map(departures).collect(), total_deficit.saturating_sub(unassigned_load));
+        let fill = count_fewest_slots(shards.map(arrivals).collect(), total_excess + unassigned_load);
+        // Giving a slot its first owner is an arrival, but does not count as a move.
         let moves = shed.iter().sum::<u32>().max(fill.iter().sum::<u32>().saturating_sub(indexed.unassigned));
         Self { shed, fill, moves }
     }
 }
 
-/// What one shard has yet to give or take.
+/// What one shard has yet to give away (when counting departures) or to receive (when counting arrivals).
 struct Demand<I> {
-    /// The number of slots that its slot count limits require.
+    /// How many slots it is above its maximum slot count, or below its minimum.
     slots: u32,
-    /// The load that brings it into its band.
+    /// The load that it must still give or receive to enter its band: 20 for a load of 130 and a band of 90 to 110.
     load: u64,
-    /// The most load that keeps it in its band.
+    /// The most load that it can still give or receive without leaving the band on the other side: 40 in that example.
     load_max: u64,
     /// The loads of the slots that it could give or take, largest first.
     candidates: I,
@@ -95,9 +109,10 @@ impl<I: Iterator<Item = u64>> Demand<I> {
 
 /// Selects as few slots as possible and returns their number per shard. First meets each shard's own demand, then adds
 /// the most useful slots until the selected load reaches `total`.
-fn fewest(mut demands: Vec<Demand<impl Iterator<Item = u64>>>, total: u64) -> Vec<u32> {
+fn count_fewest_slots(mut demands: Vec<Demand<impl Iterator<Item = u64>>>, total: u64) -> Vec<u32> {
     let mut counts = vec![0; demands.len()];
     let mut covered = 0;
+    // Each shard's next slot, as `(useful load, shard)`. The most useful comes first, and on a tie the lowest shard.
     let mut next = BinaryHeap::new();
     for (shard, demand) in demands.iter_mut().enumerate() {
         while (demand.load > 0 || counts[shard] < demand.slots)

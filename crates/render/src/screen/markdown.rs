@@ -1,9 +1,11 @@
 //! Renders a plan as GitHub Flavored Markdown, for a ticket or pull request.
 //!
-//! The shards and the plan's checks become tables. The other sections are the terminal's text in code blocks.
+//! A *plan* is a proposed change to a cluster, such as a list of slot moves. Its *checks* are safety tests that pass,
+//! warn or fail. A check that *needs an ack* is a warning whose risk an approver must still accept.
 //!
-//! The text sections come from the parent module. `names` replaces the 40-digit Redis IDs with addresses. A check that
-//! *needs an ack* is a warning whose risk an approver must still accept.
+//! A [`Screen`] is a plan with display options. The parent module renders it for a terminal, with one method for each
+//! section, such as `header` or `moves`. This module puts those sections into code blocks, except that the shards and
+//! the checks become tables. `names` replaces the 40-digit Redis IDs with short names or addresses.
 
 use std::fmt::Write as _;
 
@@ -25,12 +27,13 @@ impl Screen<'_> {
         text + &self.markdown_effects(&names) + "\n## Next steps\n\n" + &code_block(&self.footer())
     }
 
-    /// Renders the same sections as [`Self::render_proposal`]. The text has no ID or time, so it changes only with the
-    /// plan.
+    /// Renders only what the plan does, like [`Self::render_proposal`], without its review state and the next command.
+    /// The text has no plan ID or creation time, so it changes only with the plan's content.
     #[must_use]
     pub fn markdown_proposal(&self) -> String {
         let names = ShortIds::of_plan(self.plan);
         let title = format!("# Plan: {}\n\n", inline(&sections::title(self.plan, &names)));
+        // `provenance` lists the times at which the plan may run, and the plan that it replaces, if any.
         title + &code_block(&(self.provenance(&names) + &self.summary(&names))) + &self.markdown_effects(&names)
     }
 
@@ -53,6 +56,8 @@ impl Screen<'_> {
         text
     }
 
+    /// Renders each shard's slot count before and after the plan. Unless `full` is set, a long table keeps only the
+    /// shards that change most.
     fn shard_table(&self, names: &ShortIds) -> String {
         let mut text =
             "\n## Shards\n\n| Shard | Weight | Before | After | Change | Note |\n|---|--:|--:|--:|--:|---|\n"
@@ -60,6 +65,7 @@ impl Screen<'_> {
         let labels = Labels::of(self.plan, names);
         let shown = self.shown_shards();
         for shard in &shown {
+            // The label includes the primary's address. The second argument is its maximum width.
             let name = labels.shard(&shard.id, usize::MAX);
             let note = self.shard_note(shard);
             let flag = if self.is_new(shard) { " (new)" } else { "" };
@@ -75,6 +81,7 @@ impl Screen<'_> {
         text
     }
 
+    /// Renders the checks that did not pass, or also the others if `full` is set.
     fn check_table(&self, names: &ShortIds) -> String {
         let mut text = "\n## Checks\n\n| Result | Check | Details |\n|---|---|---|\n".to_owned();
         for check in self.shown_checks() {

@@ -30,6 +30,7 @@ pub struct StatsArgs {
 
 pub fn stats(args: &StatsArgs, cluster: &ClusterClient, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let mut sample = api.call_while("reading the slot statistics", cluster.statistics())?;
+    // The CPU microseconds of each slot during `--duration`. The file format calls its load column `ops`.
     let mut load = None;
     if let Some(period) = args.duration {
         let before = cpu_times(&sample)?;

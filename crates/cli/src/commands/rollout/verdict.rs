@@ -1,5 +1,8 @@
-//! Polls the controller until a user's request has come far enough. `apply`, `plan start` and `rollout watch` wait
-//! here.
+//! Polls the controller until a plan has started, or until its result is known. `apply`, `plan start` and `rollout
+//! watch` wait here.
+//!
+//! A *request* is what the user has asked for, such as "remove this node". A *plan* lists the actions for it, and its
+//! execution is a *rollout*. An approved plan waits in a queue while other work runs on the cluster.
 //!
 //! A request can outlive its first plan. If the cluster changes while the plan waits in the queue, the controller
 //! replaces it by a *refresh*. If work remains after the plan has run, it proposes a *follow-up*. The *outcome* of a
@@ -68,7 +71,7 @@ pub fn wait_in_queue(
 /// Waits until the controller has started a queued plan or its refresh, and returns the plan that has started.
 ///
 /// # Errors
-/// Fails if the plan does not start without a person, or is no longer needed.
+/// Fails if the controller no longer intends to start the plan: someone must intervene, or it is no longer needed.
 pub fn wait_for_start(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<PlanHandle, CliError> {
     let activity = format!("waiting for the turn of {} (it starts then, even after Ctrl-C)", handle.id());
     // `starts_on_approval` holds while the controller intends to start the plan by itself. It becomes false when the

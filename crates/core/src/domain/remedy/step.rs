@@ -4,9 +4,12 @@
 //! remedy holds a [`RemedyStep`] instead of text. The CLI can then show a command, the web console a button, and the
 //! API a request.
 //!
-//! The CLI has two modes. Most commands talk to a running *controller group*. The command `apply` needs none, and takes
-//! the same flags for a change. To *drain* a node is to empty and remove it, and to drain it as *lost* gives up its
-//! keys.
+//! slotkeeper changes a cluster through *plans*: lists of actions that are proposed, approved and then executed. The
+//! execution is the plan's *rollout*. To *drain* a node is to empty and remove it. To drain it as *lost*, or *give it
+//! up*, removes a dead node without saving its keys.
+//!
+//! Most CLI commands talk to a running *controller group* (slotkeeper's servers), as in `slotkeeper plan create
+//! --repair`. The command `apply` needs no such group, and takes the same flags: `slotkeeper apply --repair`.
 
 use std::fmt;
 
@@ -15,18 +18,19 @@ use crate::domain::{Ack, Address, NodeId, PlanId};
 /// An operation that a [`Remedy`](super::Remedy) names. It becomes a command, a button or a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RemedyStep {
-    /// List the findings and their remedies.
+    /// List the *drift*, which is where the Redis servers differ from slotkeeper's record of the cluster.
     Check,
-    /// Propose a repair plan.
+    /// Propose a repair plan, which resolves drift such as a slot that is left in the migrating state.
     Repair,
-    /// Propose a repair plan that deletes stray keys.
+    /// Propose a repair plan that deletes *stray keys*: keys on a server that does not own their slot.
     DiscardStrayKeys,
     /// Propose a repair plan that gives up nodes.
     GiveUp {
         /// The nodes to give up.
         lost: Vec<Address>,
     },
-    /// Propose a repair plan that takes back a server whose address only the operator knows.
+    /// Propose a repair plan that adds a running server back to the cluster, such as a replica that the other nodes
+    /// have forgotten. Only the operator knows its address, so the command has the placeholder `HOST:PORT`.
     TakeBack {
         /// The nodes to give up in the same plan.
         lost: Vec<Address>,
@@ -45,9 +49,9 @@ pub enum RemedyStep {
     Rebalance,
     /// Propose a plan that evens out the memory.
     RebalanceMemory,
-    /// Propose a plan that spreads the primaries.
+    /// Propose a plan that promotes replicas, to spread the primaries evenly over zones and hosts.
     BalancePrimaries,
-    /// Replace the topology with that of the servers.
+    /// Discard the recorded nodes and slot owners, and read them from the servers again. The CLI calls this `adopt`.
     Import {
         /// The server to ask first.
         seed: Address,
@@ -66,19 +70,19 @@ pub enum RemedyStep {
     SetAddress {
         /// The recorded address.
         node: Address,
-        /// The new address, unless only the operator knows it.
+        /// The new address.
         to: Address,
     },
     /// List the actions of the rollout.
     ShowRollout,
-    /// Resume the rollout.
+    /// Resume a rollout that has stopped.
     Resume {
-        /// The risk to accept.
+        /// The risk that the operator must acknowledge with `--ack` before the rollout continues, if any.
         ack: Option<Ack>,
     },
     /// Abort the rollout.
     Abort,
-    /// Propose the rest of an aborted plan.
+    /// Propose a new plan for what an aborted plan has left undone. The CLI calls this `refresh`.
     ProposeRest {
         /// The plan, if it is known.
         plan: Option<PlanId>,
@@ -89,7 +93,8 @@ impl RemedyStep {
     /// Resumes the rollout without an acknowledgement.
     pub const RESUME: Self = Self::Resume { ack: None };
 
-    /// Returns the arguments of the command for a controller group. Upper case marks what the operator must fill in.
+    /// Returns what to type after `slotkeeper` when a controller group runs, such as `plan create --repair`. Upper case
+    /// marks what the operator must fill in.
     #[must_use]
     pub fn arguments(&self) -> String {
         match self {
@@ -116,7 +121,7 @@ impl RemedyStep {
         }
     }
 
-    /// Returns the flags that `apply` shares with the command for a controller group, each after a space.
+    /// Returns the flags of [`Self::arguments`] that `apply` also takes, each after a space, or an empty string.
     #[must_use]
     pub fn flags(&self) -> String {
         match self {
@@ -135,7 +140,7 @@ impl RemedyStep {
     }
 }
 
-/// Formats an imperative clause that is true for every user interface.
+/// Formats the step as an instruction that names no command or button, such as "propose a repair".
 impl fmt::Display for RemedyStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

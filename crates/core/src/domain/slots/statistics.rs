@@ -62,7 +62,8 @@ impl Statistics {
     /// Records the statistics of `slot`. `values` holds one value per metric, in the order passed to `new`.
     ///
     /// # Errors
-    /// Returns [`Invalid`] if the slot is already recorded or a column's sum would exceed 2^53 − 1.
+    /// Returns [`Invalid`] if the slot is already recorded or a column's sum would exceed 2^53 − 1. After the latter
+    /// error, the slot is only partly recorded, so discard the sample.
     pub fn add(&mut self, slot: Slot, values: &[u64]) -> Result<(), Invalid> {
         assert_eq!(values.len(), self.columns.len(), "expected one value per column");
         if !self.listed.insert(slot) {

@@ -1,9 +1,12 @@
-//! Sends `CLUSTER MEET`. No other module does. Joins and repairs describe each command that they want as a [`Meeting`],
-//! and [`Servers::meet`] sends those that are harmless.
+//! Sends `CLUSTER MEET`. No other module does. The code that adds a server or repairs a cluster describes each command
+//! that it wants as a [`Meeting`], and [`Servers::meet`] sends those that are harmless.
 //!
 //! Since Redis 7, a `MEET` between nodes that know each other replaces their cluster bus link, and the pub/sub messages
-//! and votes of up to 100 ms are lost (`setClusterNodeToInboundClusterLink`). It also names an address instead of an
-//! ID, so a late one brings back a server that has been reset. It is therefore never sent on a link in use.
+//! and votes of up to 100 ms are lost (see `setClusterNodeToInboundClusterLink` in Redis). A `MEET` also names an
+//! address instead of a node ID. If the server at that address is removed and reset before the handshake completes, the
+//! `MEET` brings it back into the cluster. Two nodes with a working link are therefore never told to meet.
+//!
+//! A [`Reading`] holds what one server has reported about itself and its peers, including its `CLUSTER NODES`.
 
 use std::net::IpAddr;
 
@@ -15,7 +18,7 @@ use super::{CONCURRENCY, Servers};
 use crate::nodes::{LeaseGuard, NodesError};
 use crate::reading::Reading;
 
-/// The address at which other servers reach a server.
+/// The arguments of `CLUSTER MEET ip port [bus_port]`. Without `bus_port`, Redis uses `port` plus 10000.
 #[derive(Clone, Copy)]
 pub(super) struct BusAddress {
     pub ip: IpAddr,
@@ -25,33 +28,35 @@ pub(super) struct BusAddress {
 
 impl BusAddress {
     /// Returns the address that a server announces, or else the one at which the controller has reached it.
-    pub fn of(report: &Reading) -> Option<Self> {
-        let endpoints = report.facts.endpoints.as_ref()?;
-        Some(Self { ip: endpoints.bus_ip, port: report.own_entry()?.port, bus_port: endpoints.bus_port })
+    /// Returns `None` if the reading lacks the server's addresses or its `myself` line.
+    pub fn of(receiver: &Reading) -> Option<Self> {
+        let endpoints = receiver.facts.endpoints.as_ref()?;
+        Some(Self { ip: endpoints.bus_ip, port: receiver.own_entry()?.port, bus_port: endpoints.bus_port })
     }
 
-    /// Returns the address at which the node with `reading` should call the server with `report`. If that node has a
-    /// working link to the server, this keeps the link's IP address, which is known to be reachable from there.
-    /// Otherwise it is the same as [`Self::of`].
-    pub fn seen_by(reading: &Reading, report: &Reading) -> Option<Self> {
-        let own = Self::of(report)?;
-        let link = reading.entry(report.own_id()?).filter(|link| link.connected);
-        // Valkey can list an address that is meant for clients and not for the bus. If the listed host is one that the
-        // server announces, use its bus address instead.
-        let announced = &report.facts.endpoints.as_ref()?.hosts;
+    /// Returns the address to put into a `MEET` from `sender` to `receiver`. If the sender already has a link to the
+    /// receiver, this keeps the link's IP address, which is known to be reachable from the sender. Otherwise it is the
+    /// same as [`Self::of`].
+    pub fn seen_by(sender: &Reading, receiver: &Reading) -> Option<Self> {
+        let own = Self::of(receiver)?;
+        let link = sender.entry(receiver.own_id()?).filter(|link| link.connected);
+        // In `CLUSTER NODES`, Valkey can list an address that the receiver announces to clients, instead of the link's
+        // address. So ignore the listed host if it is one that the receiver announces.
+        let announced = &receiver.facts.endpoints.as_ref()?.hosts;
         let host = link.and_then(|link| link.host.as_ref()).filter(|host| !announced.contains(host));
         Some(Self { ip: host.and_then(|host| host.as_str().parse().ok()).unwrap_or(own.ip), ..own })
     }
 }
 
-/// The two ends of a meeting.
+/// What the caller knows about the link between the sender and the receiver. This decides whether `MEET` is sent.
 #[derive(Clone, Copy)]
 pub(super) enum Pair<'a> {
-    /// One is a server whose join has not ended, so nothing relies on its links yet.
+    /// One of them is still being added to the cluster, so nothing relies on its links yet. `MEET` is always sent.
     Joining,
-    /// Two members whose link has failed to deliver a message, although they list it as connected.
+    /// Two members whose link has failed to deliver a message, although they list it as connected. `MEET` is always
+    /// sent, in order to replace that link.
     Stalled,
-    /// Two members, by their readings.
+    /// Any other two members. `MEET` is sent unless their readings show a working link.
     Members(&'a Reading, &'a Reading),
 }
 
@@ -74,7 +79,8 @@ pub(super) struct Meeting<'a> {
 }
 
 impl Servers {
-    /// Starts those of `meetings` that replace no link in use. Tries them all, and returns the first error.
+    /// Sends those of `meetings` that replace no working link. Tries them all, and returns the first error. Does not
+    /// wait for the handshakes. Before each command, `guard` confirms that this controller is still the Raft leader.
     pub(super) async fn meet(&self, guard: &LeaseGuard, meetings: Vec<Meeting<'_>>) -> Result<(), NodesError> {
         let mut commands = Vec::new();
         for Meeting { sender, receiver, pair } in meetings {
@@ -87,6 +93,7 @@ impl Servers {
                 let bus_port = receiver.bus_port.map(|port| port.to_string());
                 let mut args = vec!["CLUSTER", "MEET", &ip, &port];
                 args.extend(bus_port.as_deref());
+                // `before-meet` names a failpoint, at which tests can interrupt the controller.
                 self.client(sender).execute(guard, &args, "before-meet").await.map(drop)
             });
         }
