@@ -105,6 +105,7 @@ fn main() -> ExitCode {
         Command::Snapshot(Snapshot::Verify(args)) => cli::verify_snapshot(&global, &args, inspect),
         Command::Snapshot(Snapshot::Restore(args)) => cli::create_group(&global, || format_restore(app::restore(args))),
         Command::ForceNewGroup(args) => cli::create_group(&global, || format_restore(app::force_new_group(args))),
+        // `LOCAL_HOOKS` lets a command such as `apply --seed` run a temporary controller in its own process.
         Command::Other(command) => cli::run(&global, command, program(), app::LOCAL_HOOKS),
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! Only slot ranges and shard IDs are stored. A delta takes their values from the newest topology.
 //!
-//! Slots and nodes can have an *ownership number*, which cache clients put into their keys. A change
-//! of such a number therefore counts as a change of that slot, or of the node's shard.
+//! Slots and nodes can have an *ownership number*, which cache clients put in front of their keys. Raising it hides the
+//! values that were stored earlier. A change of such a number counts as a change of that slot, or of the node's shard.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,7 +26,8 @@ struct Change {
     shards: Vec<ShardId>,
 }
 
-/// Recent changes of one cluster and generation, oldest first.
+/// Recent changes of one cluster, oldest first. All have the same *generation*, the part of a version that rises when
+/// the cluster is created anew or restored from a backup.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Changes {
     history: VecDeque<Arc<Change>>,
@@ -75,8 +76,8 @@ impl Changes {
     /// Returns a copy of the history with the changes from `previous` to `current` appended. Returns an empty history
     /// if they differ in something that a delta cannot express.
     pub fn with_publication(&self, previous: &Topology, current: &Topology) -> Self {
-        // The cluster was created anew or restored from a backup, or its clients now place or name their keys
-        // differently.
+        // The cluster was created anew or restored from a backup, or its clients must treat keys differently: they
+        // start or stop using hash tags, or putting ownership numbers in front of keys (*plain* keys have none).
         if previous.cluster_id != current.cluster_id
             || previous.version.generation != current.version.generation
             || previous.keys.hash_tags != current.keys.hash_tags

@@ -71,7 +71,8 @@ pub const LEADER_SILENCE_MAX_MS: u64 = 2_000;
 pub const REPEATING_TARGETS: [&str; 3] =
     ["openraft::core::heartbeat", "openraft::replication", "openraft::engine::handler::replication_handler"];
 
-/// Handler for [`Raft::call_leader`]. Returns `None` if this member is not the leader.
+/// Handler for [`Raft::call_leader`], with which any member runs a request on the leader without writing to the log. It
+/// takes the encoded request and returns the encoded response, or `None` if this member is not the leader.
 pub type LeaderCallFn = Arc<dyn Fn(String) -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
 /// A committed command that is applied locally.
@@ -101,9 +102,9 @@ pub enum RaftError {
     /// A member runs a slotkeeper version that does not support the command; nothing was submitted.
     #[error("the command requires feature level {needs}, but the group is at level {group}; upgrade all members")]
     UnsupportedLevel {
-        /// The version of the command.
+        /// The *feature level* that the command needs. A release that adds or changes commands raises the level.
         needs: u16,
-        /// The highest command version that all members support.
+        /// The highest feature level that all members support.
         group: u16,
     },
     /// Raft has stopped and the process is about to exit.

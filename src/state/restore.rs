@@ -4,10 +4,10 @@
 //! The old group may have gone on after that state was saved, so [`State::restore`] does not trust what it says about
 //! work in progress:
 //!
-//! 1. It raises each cluster's *generation*, the first part of the topology version. Clients would otherwise ignore the
-//!    restored topology, because they have seen a later one.
-//! 2. It suspends the unfinished rollouts until an operator resumes them.
-//! 3. It cancels the starts that were scheduled for approved plans.
+//! 1. It raises each cluster's *generation*. A topology version is a generation and a count of changes, compared in
+//!    that order. Clients would otherwise ignore the restored topology, because they have seen a later one.
+//! 2. It suspends each unfinished *rollout*, the execution of a plan, until an operator resumes it.
+//! 3. It cancels the requests to start a plan automatically once it is approved.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,9 +42,13 @@ impl State {
     pub fn restore(&mut self, restoration: &Restoration<'_>) -> AuditRecord {
         self.now = self.now.max(restoration.at);
         let mut events = vec![AuditEvent::GroupRestored { source: restoration.source.clone() }];
+        // The new group may reuse the IDs of members that the old group has removed, so they no longer count as
+        // removed.
         self.register_initial_members(restoration.members);
         for cluster in self.clusters.values_mut() {
             let cluster = Arc::make_mut(cluster);
+            // Adding 1 is not enough: the old group, or an earlier restore of the same backup, may have used that
+            // generation. Generations follow the Unix time, so the current time exceeds those if the clock is right.
             let raised = Generation((cluster.generation.0 + 1).max(restoration.at.unix_seconds()));
             events.push(AuditEvent::GenerationRaised {
                 cluster: cluster.name.clone(),
@@ -52,6 +56,7 @@ impl State {
                 to: raised,
             });
             cluster.generation = raised;
+            // A cluster that is created later starts above `generation_high`.
             self.generation_high = self.generation_high.max(raised);
             events.extend(suspend_rollouts(cluster));
             cancel_starts(cluster);
@@ -62,6 +67,7 @@ impl State {
             RestoreSource::Snapshot { .. } => "group.restore",
             RestoreSource::Store { .. } => "group.force_new",
         };
+        // The audit log is a hash chain. `append` fills in `seq`, `previous` and `hash`.
         self.audit_head.append(AuditRecord {
             seq: 0,
             at: self.now,
@@ -91,6 +97,8 @@ fn suspend_rollouts(cluster: &mut Cluster) -> Vec<AuditEvent> {
             rollout.state = RolloutState::Paused;
         }
         rollout.restored = true;
+        // `cause` says what the rollout was waiting for when the state was saved. The operator now sees a message about
+        // the restore instead.
         rollout.cause = None;
         record.revision += 1;
         events.push(AuditEvent::RolloutSuspended { cluster: cluster.name.clone(), plan: id });
@@ -98,7 +106,8 @@ fn suspend_rollouts(cluster: &mut Cluster) -> Vec<AuditEvent> {
     events
 }
 
-/// Cancels the scheduled starts. Their plans may have run or been withdrawn since the backup.
+/// Cancels the automatic starts, because their plans may have run or been withdrawn since the backup. `start_by` is the
+/// user in whose name the leader would start the plan.
 fn cancel_starts(cluster: &mut Cluster) {
     let scheduled = cluster.plans.values().filter(|record| record.start_by.is_some());
     for id in scheduled.map(|record| record.plan.id.clone()).collect::<Vec<_>>() {

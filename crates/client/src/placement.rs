@@ -3,14 +3,17 @@
 //! The cache servers know nothing of slots, so the clients follow these rules. `docs/reference/cache-protocol.md`
 //! specifies them.
 //!
-//! - A slot has an *ownership number*, which rises when the slot gets a new owner. The *stored key* is `NUMBER:KEY`, so
-//!   a client never finds a value from an earlier ownership. A cluster with *plain* keys stores `KEY` alone.
+//! - A slot has an *ownership number*, which rises when the slot gets a new owner. The key `user:7` is stored under a
+//!   *stored key* such as `1798637743:user:7`. If the slot leaves a server and later returns, the outdated values there
+//!   have a lower number and are never read. A cluster with *plain* keys stores `user:7` alone.
 //! - memcached does not replicate, so a client writes a *copy* to each node of the shard's *preference list*: the
 //!   primary, and the replicas that are in service.
 //! - For a while after a slot has moved, its values can still be on the *previous owner*. They can also be at an
-//!   *adopted* location, where the application's former client library has put them. A client moves a value from such a
-//!   *source* to the owner while it holds the *move lock*, which is a key on the owner.
-//! - Further *hot copies* on other shards spread the reads of one very popular key.
+//!   *adopted* location, where the application's former client library has put them. Both are *sources*. A client that
+//!   finds a value on a source stores it on the owner and deletes it from the source. Meanwhile it holds the *move
+//!   lock*, so that no other client moves the same value. The lock is a key with a TTL on the owner, such as
+//!   `lock:1798637743:user:7`. This file only computes the locations, and the caller sends the commands.
+//! - *Hot copies* are short-lived copies of one very popular key on other shards, which spread its reads.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -81,6 +84,8 @@ impl Routes {
     /// client stores the key.
     #[must_use]
     pub fn locate(&self, key: &[u8], kind: ServerKind, adopted: Option<Location>) -> Option<Placement> {
+        // `layout` has the ownership numbers: `numbers` of each slot, `previous` of each slot on its previous owner,
+        // and `nodes` of each memcached node.
         let layout = &self.topology().keys;
         let slot = self.slot_of(key);
         let shard = self.shard(slot)?;
@@ -92,7 +97,8 @@ impl Routes {
             let key = if layout.is_plain() { key.to_vec() } else { prefix_key(&number.to_string(), key, kind) };
             Location { address: node.into(), key }
         };
-        // Only the replicas on the preference list have a number. Redis replicates by itself.
+        // The controller removes a replica's number while the replica is lost, unhealthy or in maintenance, which takes
+        // it off the preference list. Redis replicates by itself, so its clients write to no replica.
         let is_copy = |node: &&Node| kind == ServerKind::Memcached && layout.nodes.contains_key(&node.id);
         let members = std::iter::once(&shard.primary).chain(shard.replicas.iter().filter(is_copy));
         let number = layout.numbers.get(slot);
@@ -122,8 +128,9 @@ impl Routes {
         let slot = self.slot_of(key);
         let owner = self.node(slot)?;
         let stored = prefix_key(&format!("hot:{ttl_seconds}:{}", self.topology().keys.numbers.get(slot)), key, kind);
-        // Each position of the tree maps to a slot, and its root to the slot of the key. Walk from a random leaf
-        // towards the root, skip unassigned slots, and stop at the first position on the owner.
+        // All clients derive the same tree from the key's slot. Each position maps to a slot, and so to a server. The
+        // root is the key's own slot. Reads start at random leaves, so only their misses reach the owner. Walk from a
+        // leaf towards the root, skip unassigned slots, and stop at the first position on the owner.
         let tree = Tree::for_shards(u16::try_from(self.topology().shards.len()).unwrap_or(u16::MAX));
         let nodes =
             tree.path(tree.leaf(draw % tree.leaves())).filter_map(|position| self.node(Tree::slot(slot, position)));

@@ -1,12 +1,14 @@
-//! Estimates how much memory the keys of a move will take on their target. See decision 0011.
+//! Estimates how much memory the keys of a *move*, a migration of some slots, will take on their target server.
 //!
-//! The executor asks this before it starts a move, and the Redis driver before each transfer, so that the target evicts
-//! no keys. The estimate has three stages:
+//! A target with an eviction policy accepts any amount of data, and silently drops other keys to make room. So the size
+//! is checked before a move starts, and again before keys are sent. The estimate has three stages:
 //!
-//! 1. A [`Measurement`] has the sampled sizes of slots on their source.
-//! 2. A [`MoveSize`] is the size of some of those slots, with the data that the sample may have missed.
-//! 3. A [`Payload`] adds the [`Growth`], because the same keys can take more memory on the target, for example with
-//!    another encoding. [`MemoryFacts::has_room_for`] judges it.
+//! 1. A [`Measurement`] has the sizes of slots on their source, from `MEMORY USAGE` of sampled keys.
+//! 2. A [`MoveSize`] is the size of some of those slots. It allows for *hidden* data: if the source reports 1,000 MB
+//!    and its sampled keys extrapolate to 800 MB, the other 200 MB could be one huge key in exactly these slots.
+//! 3. A [`Payload`] is the expected size on the target. The same keys can take more memory there, for example with
+//!    another encoding. That ratio is the [`Growth`], and it is measured on keys that have already moved.
+//!    [`MemoryFacts::has_room_for`] says whether a payload fits.
 
 use std::sync::Arc;
 
@@ -17,7 +19,8 @@ use tokio::time::Instant;
 pub(crate) const UNMEASURED_GROWTH: Growth = Growth { percent: 1600 };
 /// Later keys may grow this many times as much as those that were measured.
 const GROWTH_SAFETY_FACTOR: u32 = 3;
-/// This is added to both sizes of a comparison, so that a client's write to one of a few small keys is no growth.
+/// Added to the sizes on both servers before they are divided. Otherwise, a client's write to one of a few small keys
+/// would look like a large growth.
 const GROWTH_NOISE_BYTES: u128 = 4 << 10;
 
 /// The memory of a shard's primary.
@@ -31,23 +34,25 @@ pub struct Memory {
     pub facts: MemoryFacts,
 }
 
-/// What the executor knows about the memory of a move.
+/// What the executor, which schedules the moves, tells the driver about the memory of one move.
 #[derive(Clone, Debug, Default)]
 pub struct MoveMemory {
-    /// The slot counts of its source and its target.
+    /// How many slots the source and the target own, which gives their `maxmemory` per slot.
     pub slot_counts: Option<SlotCounts>,
-    /// The measured growth of keys on its target.
+    /// The growth of keys on the target, or `None` until it is measured.
     pub growth: Option<Growth>,
-    /// The measurement with which the executor has found that the target has room for the move.
+    /// The measurement from the executor's own check, if it took one. The driver reuses it while it is recent, because
+    /// measuring loads the source.
     pub measurement: Option<Measurement>,
 }
 
 /// How many keys of a server are measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effort {
-    /// A small sample. All data of the server that its ordinary keys do not account for is reported as unexplained.
+    /// About 500 keys. All data of the server beyond what it would have if every key had a typical sampled size counts
+    /// as hidden.
     Quick,
-    /// A sample, and more keys if it does not explain the server's data.
+    /// A sample, and more keys if its extrapolated size is more than 10% off the data that the server reports.
     Estimate,
     /// All keys, unless they are very many.
     Thorough,
@@ -99,7 +104,8 @@ impl Measurement {
             return None;
         }
         let bytes_before = u128::from(self.sample.bytes_in(slots.iter())?);
-        // The keys that clients have added meanwhile are no growth.
+        // Clients may have added keys since the move. Scale the size back to the earlier key count, so that those keys
+        // do not count as growth.
         let bytes_after = u128::from(arrived.bytes_in(slots.iter())?) * keys_before / keys_after.max(keys_before);
         let percent = (bytes_after + GROWTH_NOISE_BYTES) * 100 / (bytes_before + GROWTH_NOISE_BYTES);
         Some(Growth { percent: u32::try_from(percent).unwrap_or(u32::MAX) }.max(Growth::NONE))
@@ -111,7 +117,7 @@ impl Measurement {
 pub struct MoveSize {
     /// The best estimate.
     pub expected_bytes: u64,
-    /// The data of the source that no measured key explains, and that the slots can hold in addition.
+    /// What the slots hold beyond `expected_bytes` if all hidden data of the source is in them.
     hidden_bytes: u64,
     /// The largest key to expect. The target needs room for extra copies of a key while it arrives.
     largest_key_bytes: u64,
@@ -124,21 +130,23 @@ impl MoveSize {
         Self { expected_bytes: source.data_bytes, hidden_bytes: 0, largest_key_bytes: source.data_bytes }
     }
 
-    /// Returns the least that a thorough measurement is likely to find.
+    /// Returns the size without hidden data and large keys, which is the least that a thorough measurement is likely to
+    /// find. If even that is too much, the caller can skip the measurement.
     #[must_use]
     pub fn without_large_keys(self) -> Self {
         Self { expected_bytes: self.expected_bytes, ..Self::default() }
     }
 
-    /// Returns the payload if the keys grow as measured.
+    /// Returns the payload if the keys grow as measured, or not at all if `growth` is `None`. A move that runs alone
+    /// must fit at this size.
     #[must_use]
     pub fn payload(self, growth: Option<Growth>) -> Payload {
         let bytes = growth.unwrap_or(Growth::NONE).apply(self.expected_bytes.saturating_add(self.hidden_bytes));
         Payload { bytes, largest_key_bytes: self.largest_key_bytes }
     }
 
-    /// Returns the payload if the keys grow much more than measured. A target with room for it has *ample* memory.
-    /// Only then are moves merged or run concurrently.
+    /// Returns the payload if the keys grow three times as much as measured, or 16-fold if `growth` is `None`. Several
+    /// moves are combined into one or run concurrently only if the target has room for this size.
     #[must_use]
     pub fn cautious_payload(self, growth: Option<Growth>) -> Payload {
         // The hidden data is a worst case already, so it gets no safety factor.

@@ -1,4 +1,4 @@
-//! Words a *remedy*, the controller's advice on what to do about a problem, for the interface that the user has.
+//! Turns a *remedy*, the controller's advice on what to do about a problem, into text for the CLI or the web console.
 //!
 //! A remedy is a sentence of `Phrase`s. Some are plain text, and some are *steps*, such as "repair the cluster". The
 //! same step becomes `slotkeeper plan create --repair` for a user of a controller group, `slotkeeper apply --repair`
@@ -8,18 +8,21 @@ use slotkeeper_core::domain::{Phrase, Remedy, RemedyStep};
 
 use crate::html::text::{Markup, code_spans, escape};
 
-/// The labels of the cluster page's buttons.
+/// The labels of the buttons on the console's cluster page. Each proposes a repair plan. The second also deletes the
+/// keys that nodes hold in slots they do not own, and the third treats dead nodes as gone for good.
 pub(crate) const REPAIR_LABEL: &str = "Propose repair";
 pub(crate) const DISCARD_LABEL: &str = "Propose discarding stray keys";
 pub(crate) const GIVE_UP_LABEL: &str = "Propose giving up lost nodes";
 
-/// How a CLI user reaches the cluster. Each variant has the flags that select the cluster, each after a space.
+/// How a CLI user reaches the cluster. The strings are flags to insert into suggested commands, each after a space.
 #[derive(Clone, Copy, Debug)]
 pub enum Shell<'a> {
-    /// With `--seed`, through a controller in the command's own process. The second string has the flags that state the
-    /// user's request, which a run that continues an unfinished rollout must repeat.
+    /// Directly, with a temporary controller in the command's own process. The first string selects the cluster, such
+    /// as ` --seed 10.0.0.1:6379`. The second has what the user asked for, such as ` --drain 10.0.0.2:6379`. To
+    /// continue an interrupted `apply`, the user must repeat those flags.
     Seed(&'a str, &'a str),
-    /// Through a controller group.
+    /// Through a *controller group*, the long-running slotkeeper servers. The string selects the cluster, such as `
+    /// --cluster shop`.
     Group(&'a str),
 }
 
@@ -27,8 +30,9 @@ impl Shell<'_> {
     /// Renders `remedy` with complete commands in backticks.
     #[must_use]
     pub fn render(self, remedy: &Remedy) -> String {
-        // `GroupText` is about a setting that only a controller group has. `ShellText` is about the running command, so
-        // only the CLI shows it. `step.arguments()` is the subcommand for a group, with its flags.
+        // `GroupText` mentions a setting that only a controller group has, so users of `--seed` do not see it.
+        // `ShellText` mentions the running command, so only the CLI shows it. `step.arguments()` returns a subcommand
+        // with its flags, such as `plan create --repair`.
         let parts = remedy.phrases().into_iter().map(|phrase| match (phrase, self) {
             (Phrase::GroupText(_), Self::Seed(..)) => String::new(),
             (Phrase::Text(text) | Phrase::GroupText(text), _) => text,
@@ -40,8 +44,8 @@ impl Shell<'_> {
     }
 }
 
-/// Words `step` for a user without a controller group, who does nearly everything with `apply`. `flags` selects the
-/// cluster, and `request` repeats the user's request. `step.flags()` has the step's own flags, such as ` --repair`.
+/// Returns the text of `step` for a user without a controller group, who does nearly everything with `apply`. `flags`
+/// and `request` are the two strings of `Shell::Seed`. `step.flags()` has the step's own flags, such as ` --repair`.
 fn render_for_seed(step: &RemedyStep, flags: &str, request: &str) -> String {
     let apply = |options: &str| format!("run `slotkeeper apply{flags}{options}`");
     match step {
@@ -56,13 +60,16 @@ fn render_for_seed(step: &RemedyStep, flags: &str, request: &str) -> String {
         | RemedyStep::GiveUp { .. }
         | RemedyStep::TakeBack { .. } => apply(&step.flags()),
         RemedyStep::Resume { .. } => apply(&format!("{request}{}", step.flags())),
-        // Every run imports the topology from the servers anyway, so only the repair remains.
+        // The step asks to read the topology from the servers again. Every `apply --seed` does that anyway, so only the
+        // repair remains.
         RemedyStep::Import { .. } => apply(" --repair"),
         RemedyStep::Remove { node } => apply(&format!(" --drain {node}")),
         RemedyStep::Abort => apply(" --abort"),
+        // The step asks to use a node again that the user has declared permanently dead with `--lost`.
         RemedyStep::Undrain { .. } => "run your apply command again without --lost".to_owned(),
         RemedyStep::SetAddress { to, .. } => apply(&format!(" --repair --add {to}")),
         RemedyStep::ShowRollout => "read the other errors of the rollout".to_owned(),
+        // The step asks for a new plan with the work that an aborted plan has left undone.
         RemedyStep::ProposeRest { .. } => "run your apply command again".to_owned(),
     }
 }

@@ -3,8 +3,8 @@
 //! An action is one step of a plan, such as moving a batch of slots. In a cluster with the `manual` driver, the
 //! controller does not execute actions. The user's own programs, called *movers*, do so:
 //!
-//! 1. A mover *claims* an action with `begin`. It receives a *fencing number*, with which the data nodes can refuse a
-//!    mover whose claim has expired.
+//! 1. A mover *claims* an action with `begin`. It receives a *fencing number*, which is higher for each later claim. A
+//!    data node that remembers the highest number can thus refuse a mover whose claim has expired.
 //! 2. It renews the claim while it works.
 //! 3. It reports the action as done or failed.
 

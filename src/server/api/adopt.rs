@@ -136,8 +136,9 @@ pub async fn adopt_cluster(
     let caller = input.caller_for(Resource::Cluster, body.reason.as_ref().or(query.reason.as_ref()));
     let options = ImportOptions {
         replace: body.options.replace || query.replace,
-        // A group's present topology tells which nodes should be replicas. That of a controller inside a command such
-        // as `apply --seed` can be outdated.
+        // A replica that has lost its `nodes.conf` runs as an empty primary. With `has_history`, the import trusts the
+        // recorded topology and puts such a node back into its old shard. A controller group keeps that record current.
+        // The temporary controller inside a command such as `apply --seed` (`is_local`) can have an outdated one.
         has_history: !app.config.is_local,
         ..body.options.clone()
     };

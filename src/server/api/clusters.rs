@@ -104,12 +104,13 @@ pub async fn configure_cluster(
         app.controller.linearize().await?;
         let current = app.controller.cluster(&name)?;
         let driver = patch.driver.unwrap_or(current.driver);
-        // A change of the driver can change the policy too, so the patch applies to the adapted one.
+        // Each driver has its own default policy. Settings that still have the old driver's defaults get those of the
+        // new one, and the patch applies on top of that.
         let base = current.policy.clone().with_driver(current.driver, driver);
         let policy = match &patch.policy {
             Some(policy) => Some(policy.apply("policy", driver, &base)?),
-            // A driver change can also change the policy. Include the policy even if it is unchanged, so that a retry
-            // after a successful request builds the same command.
+            // Include the adapted policy even if it equals the current one. If a client repeats a request that has
+            // succeeded, the driver has changed already, and the request must still build the same command.
             None => patch.driver.map(|_| base),
         };
         let if_match = required_revision.or(Some(current.revision));

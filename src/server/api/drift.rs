@@ -36,12 +36,13 @@ pub async fn show_drift(
     // `query_nodes` limits the number of concurrent queries. It runs each in a task, which must own its arguments.
     let report = app.query_nodes(&cluster, async move { controller.observer().view_drift(&name).await }).await?;
     let current = app.controller.cluster(&cluster)?;
-    // This adds the addresses of the nodes, and words the advice for each finding.
+    // `Findings` converts a finding to JSON. It adds the addresses of the nodes and advice on what to do.
     let findings = Findings::new(&current);
     let mut drift = Vec::new();
     for found in &report.drift {
         let mut view = findings.view_drift(found);
-        // For a finding about a node's health, add the node's condition, such as out of memory.
+        // For a finding about a node's health, add the node's condition, such as out of memory. `OtherNode` means, for
+        // example, that a server with another node ID replies at the node's address.
         if matches!(view.code, FindingCode::Unreachable | FindingCode::OtherNode | FindingCode::UnhealthyNode) {
             let condition = found.node.as_ref().and_then(|node| report.conditions.get(node).copied());
             view.condition = condition.filter(|condition| *condition != Condition::Healthy);

@@ -12,14 +12,17 @@ use slotkeeper_client::{ClientBuilder, ClientError};
 use crate::error::CliError;
 use crate::term::input;
 
+/// The contents of the TLS files. A field is `None` if its files were not given.
 #[derive(Clone, Debug, Default)]
 pub struct ClientTls {
     /// File name and PEM of the trusted CA certificates.
     pub authorities: Option<(String, String)>,
-    /// File names and PEM of the client certificate and its key.
+    /// A label for errors, such as `client.crt with client.key`, and one PEM text with the client certificate followed
+    /// by its key.
     pub identity: Option<(String, SecretString)>,
 }
 
+/// The paths given with `--cacert`, `--cert` and `--key`.
 #[derive(Clone, Debug, Default)]
 pub struct TlsFiles {
     pub cacert: Option<PathBuf>,
@@ -28,7 +31,7 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
-    /// Returns the flags that name the files, each after a space.
+    /// Returns the flags for use in a suggested command, each after a space: ` --cacert ca.crt --cert client.crt`.
     #[must_use]
     pub fn flags(&self) -> String {
         let files = [("cacert", &self.cacert), ("cert", &self.cert), ("key", &self.key)].into_iter();

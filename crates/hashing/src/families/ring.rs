@@ -17,6 +17,7 @@ pub struct Ring {
 }
 
 impl Ring {
+    /// Builds a ring with one point per node. Fails if the weights differ, because single points cannot express them.
     pub fn plain(members: &[ComparedNode]) -> Result<Self, HashingError> {
         require_equal_weights(Family::Ring, members)?;
         let points = members.iter().map(|member| (point(member.name(), 0), member.id)).collect();
@@ -55,10 +56,12 @@ impl KeyMapping for Ring {
     }
 
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
+        // `all` stops as soon as `visit` returns false.
         let _ = self.circle.clockwise(key.hash).all(visit);
     }
 
     fn ownership(&self) -> Option<KeySpaceOwners> {
+        // The empty list says that no node has a capacity limit. Only hashing with bounded loads has such limits.
         Some(KeySpaceOwners::Circle(self.circle.clone(), Vec::new()))
     }
 

@@ -62,6 +62,7 @@ pub fn simulate(members: &[ComparedNode], arity: u32, keys: &[Key], counts: &[u6
     let tree = Tree::new(positions, arity).expect("node count and arity were validated");
     let requests = u64::from(positions) * REQUESTS_PER_NODE;
     let mut simulation = Simulation { tree, nodes, requests: draw(counts, requests), keys };
+    // The busiest node's requests as a multiple of the even share, `requests / nodes`.
     let peak_load = |loads: Vec<u64>| {
         let heaviest = loads.into_iter().max().unwrap_or(0);
         Millionths::ratio(heaviest * u64::from(positions), requests)
@@ -81,7 +82,8 @@ pub fn simulate(members: &[ComparedNode], arity: u32, keys: &[Key], counts: &[u6
 }
 
 /// Returns the expected upper bound on the busiest node's load, in millionths of the average load per node. The bound
-/// is `2 · (⌊log₂ nodes⌋ + 1)` times the average, where the factor 2 allows for random variation.
+/// is `2 · (⌊log₂ nodes⌋ + 1)` times the average. A request visits at most one node on each level of the tree, and even
+/// a binary tree has only `⌊log₂ nodes⌋ + 1` levels. The factor 2 allows for random variation.
 fn bound(nodes: u32) -> u64 {
     2_000_000 * u64::from(nodes.ilog2() + 1)
 }

@@ -4,8 +4,8 @@
 //! key has `c` of the sample's `T` requests, it is still uncached after `r` requests with probability `(1 − c/T)^r`.
 //!
 //! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. The result is a curve of [`STEPS`] time steps for each family.
-//! With fixed slots, the keys move gradually with a rollout. With the other families, they all move at once.
+//! one change of the node list. The result is a curve of [`STEPS`] time steps for each family. In the family with 16384
+//! fixed slots, the keys move gradually, at `slots_per_second`. In the others, they all move at once.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +16,24 @@ use crate::fixed::{BITS, ONE, power};
 use crate::sample::KeySample;
 use crate::scenario::Scenario;
 
+/// The number of time steps in a miss curve.
 pub const STEPS: u32 = 40;
 
-/// Returns the length of one time step, which all miss curves share. A curve covers 1.5 to 4 times the duration of a
-/// minimal rollout (closer to 4 if the cache warms slowly), but at least 10 s and at most one day.
+/// Returns the length of one time step, which all miss curves share. `least_keys` is the smallest number of the
+/// sample's keys that must move to keep the nodes balanced.
+///
+/// A curve lasts as long as clients take to send as many requests as the sample has. That time is limited to between
+/// 1.5 and 4 times the time to move the slots of `least_keys`, and then to between 10 s and one day. For example, if a
+/// quarter of the keys must move, that is 4096 slots. At 64 slots per second they take 64 s, so the curve lasts 96 to
+/// 256 s.
 pub fn step_ms(scenario: &Scenario, sample: &KeySample, least_keys: u64) -> u64 {
     let keys = u128::try_from(sample.len()).expect("the key count fits in u128");
     let slots = u128::from(least_keys) * 16_384 / keys;
     let rollout_ms = slots * 1000 / u128::from(scenario.options.slots_per_second);
     // The time that clients take to send as many requests as the sample has.
     let pass_ms = u128::from(sample.requests) * 1000 / u128::from(scenario.options.requests_per_second);
-    let horizon = pass_ms.clamp(rollout_ms * 3 / 2, rollout_ms * 4).clamp(10_000, 86_400_000);
-    u64::try_from(horizon / u128::from(STEPS)).expect("a time step is at most one day, so it fits in u64")
+    let curve_ms = pass_ms.clamp(rollout_ms * 3 / 2, rollout_ms * 4).clamp(10_000, 86_400_000);
+    u64::try_from(curve_ms / u128::from(STEPS)).expect("a time step is at most one day, so it fits in u64")
 }
 
 /// Computes one hash family's expected cache misses per time step. `before` and `after` hold each key's node.
@@ -49,23 +55,24 @@ pub fn curve(
     }
     // The number of requests before a time step.
     let until = |step: u64| step * scenario.options.requests_per_second * step_ms / 1000;
-    // The number of requests per time step may be fractional. Round it down, and record in `has_more` which steps get
-    // one extra request.
+    // The number of requests per time step may be fractional. Round it down, and record in `has_extra_request` which
+    // steps get one more.
     let per_step = until(1);
-    let has_more: Vec<bool> = (0..u64::from(STEPS)).map(|step| until(step + 1) - until(step) > per_step).collect();
+    let has_extra_request: Vec<bool> =
+        (0..u64::from(STEPS)).map(|step| until(step + 1) - until(step) > per_step).collect();
     let mut expected = vec![0_u128; STEPS as usize];
     // The groups are sorted by request count, so these probabilities are computed once per count. `decay` is the
     // probability that a key gets no request in a step, without and with the extra request. `total_decay` is the same
     // for `STEPS` steps. All are fixed-point numbers, in which `ONE` stands for 1.
-    let mut cached_count = 0;
+    let mut previous_count = 0;
     let mut decay = [0; 2];
     let mut total_decay = 0;
     // For `total`, count each key's misses over `STEPS` time steps from its own move, even past the end of the curve.
     // Otherwise, a family that moves keys later would appear to cause fewer misses.
     let mut total = 0;
     for ((count, start), keys) in groups {
-        if count != cached_count {
-            cached_count = count;
+        if count != previous_count {
+            previous_count = count;
             decay = [per_step, per_step + 1].map(|per_step| cold_probability(count, sample.requests, per_step));
             total_decay = cold_probability(count, sample.requests, until(STEPS.into()));
         }
@@ -73,8 +80,8 @@ pub fn curve(
         // `cold` is the probability that a key has not been requested since its move. Its decrease in a step is the
         // probability of a miss in that step.
         let mut cold = ONE;
-        for (step, has_more) in expected.iter_mut().zip(&has_more).skip(start as usize) {
-            let still = (cold * decay[usize::from(*has_more)]) >> BITS;
+        for (step, has_extra_request) in expected.iter_mut().zip(&has_extra_request).skip(start as usize) {
+            let still = (cold * decay[usize::from(*has_extra_request)]) >> BITS;
             *step += (cold - still) * u128::from(keys);
             cold = still;
         }
@@ -90,7 +97,8 @@ pub fn curve(
     }
 }
 
-/// Returns the time step of the miss curve in which each slot moves, indexed by slot, or `None` if no slot moves.
+/// Returns the time step of the miss curve in which each slot moves, indexed by slot, or `None` if `moved_slots` is
+/// empty. A slot that moves after the end of the curve gets `STEPS`.
 fn starts(moved_slots: &[u16], slots_per_second: u64, step_ms: u64) -> Option<Vec<u32>> {
     if moved_slots.is_empty() {
         return None;

@@ -1,7 +1,8 @@
 //! The page of one data server, or *node*, in the web console. `node.html` calls the methods.
 //!
-//! It shows the node's *condition*, which the controller observes by polling it, and its load. Its buttons lead to a
-//! maintenance, to a *drain* that moves its work to other nodes, and to its removal.
+//! It shows the node's load and its *condition*, such as healthy or unreachable. Its buttons lead to a *maintenance*,
+//! which reserves the node so that it may be stopped, to a *drain*, which moves its work to other nodes, and to its
+//! removal.
 
 use askama::Template;
 use slotkeeper_core::domain::{Condition, Instant, NodeState, Permission};
@@ -27,6 +28,8 @@ pub struct NodePage<'a> {
 /// Returns the labels of a node: its condition or the result of its health checks, its state unless that is active,
 /// and its maintenance.
 pub(super) fn badges(node: &NodeView) -> Vec<&'static str> {
+    // Only Redis Cluster nodes have a `status`, from the controller's polls. A node has `health` if its cluster has
+    // health checks configured.
     let condition = node.status.as_ref().map(|status| status.condition.as_str());
     let probed = node.health.as_ref().map(|health| health.status.as_str());
     let state = match node.state {
@@ -49,6 +52,7 @@ impl NodePage<'_> {
     fn buttons(&self) -> Buttons {
         let cluster = format!("/ui/clusters/{}", self.cluster.name);
         let id = &self.node.id;
+        // `Button::new` takes the name of the operation, the label and the style. The empty style is the default one.
         let mut buttons = Vec::new();
         // Only a node that the controller polls has a status.
         if self.node.status.is_some() {

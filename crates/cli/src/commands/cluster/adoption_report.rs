@@ -31,6 +31,7 @@ pub fn report(response: &AdoptResponse, source: ImportSource, api: &Api, setting
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
+    // With these settings, messages show nodes by address instead of by ID.
     let settings = &api.name_servers(settings);
     let cluster = &response.cluster;
     let mut text = format!(
@@ -60,8 +61,9 @@ pub fn report(response: &AdoptResponse, source: ImportSource, api: &Api, setting
     show_problems(api, settings).map_err(|error| error.context("the cluster was adopted, but it could not be checked"))
 }
 
-/// Adds the command that withdraws a waiting plan to a conflict of `--replace`. The controller refuses to replace the
-/// topology while a plan waits.
+/// Adds a hint to the conflict error of `cluster adopt --replace`. The controller refuses to replace the topology while
+/// a plan waits for approval or for its start, so the hint shows how to withdraw that plan. Returns any other error
+/// unchanged.
 pub fn add_withdrawal_hint(error: CliError, api: &Api, settings: &Settings) -> CliError {
     let CliError::Exit(Exit::Conflict, message) = &error else { return error };
     let plans = api.call(api.cluster.plans()).unwrap_or_default();

@@ -82,8 +82,9 @@ pub struct Shard {
     pub max_slots: Option<u16>,
     /// Slots that plans must not move off this shard. Slots that the shard does not own are ignored.
     pub pinned: SlotSet,
-    /// Time at which the last unplanned failover was recorded. The new primary may still have keys that the old primary
-    /// had already migrated.
+    /// Time at which the last unplanned failover was recorded. Replication is asynchronous, so the new primary may
+    /// still have keys that the old primary had already migrated. Comparing this time with the start of a move shows
+    /// whether the move can be affected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_over_at: Option<Instant>,
 }

@@ -1,8 +1,13 @@
 //! What exactly a reviewer accepts when they *acknowledge* a warning about a plan.
 //!
-//! An acknowledgement names only a check, such as `less-durable`. But the checks of the servers run again when the plan
-//! starts, and the same check may then concern another node or another cause. Each check therefore stores its
-//! [`Risk`]s, and the acknowledgement covers only those that the reviewer saw.
+//! A *check* examines the servers for one kind of problem with a plan. The reviewer acknowledges it by name, such as
+//! `less-durable`. But the checks run again when the plan starts, and may then find something else. Suppose that the
+//! reviewer accepted that shard A has no replica, and shard B loses its replica before the start. Both are
+//! `less-durable`, but nobody has accepted the second. Each check therefore stores its [`Risk`]s, and the
+//! acknowledgement covers only those that the reviewer saw.
+//!
+//! A *source* is a shard that gives up slots, and a *target* one that receives them. A replica *takes over* when the
+//! plan promotes it. *Stray keys* are keys that a node holds in slots that it does not own, so clients cannot see them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,41 +16,47 @@ use serde::{Deserialize, Serialize};
 
 use crate::domain::{Ack, Check, FindingCode, NodeId, ShardId, SlotRange};
 
-/// One reason why a check of the servers needs an acknowledgement. A new variant needs a new command version.
+/// One reason why a check of the servers needs an acknowledgement.
+///
+/// Risks are stored in the Raft log, and older members cannot decode a new variant. A command that contains one must
+/// therefore require a new feature level, which a group reaches only when all its members are upgraded.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Risk {
     /// This target has no replica.
     NoReplica(ShardId),
-    /// This replica of a target cannot confirm keys.
+    /// This replica of a target is unreachable, so the move cannot wait until it has replicated the moved keys.
     UnreachableReplica(NodeId),
     /// This primary of a target does not write its keys to disk.
     NoPersistence(NodeId),
     /// This replica takes over, and has missed writes.
     StaleReplica(NodeId),
-    /// This source has big keys, or keys of unknown size.
+    /// This source has keys so large that migrating one blocks the servers for too long, or keys of unknown size.
     BigKeys(ShardId),
     /// This target would evict keys.
     Eviction(ShardId),
-    /// This source has keys outside its slots.
+    /// This source has stray keys, which the plan could delete or make visible.
     StrayKeys(ShardId),
-    /// This node runs a version that can lose slots.
+    /// This node runs Redis 7.0.13 to 7.0.15 or 7.2.0 to 7.2.3, which can lose slots that return to an earlier owner.
     SlotLossBug(NodeId),
-    /// This replica takes over without an election.
+    /// This replica takes over without an election, with `CLUSTER FAILOVER TAKEOVER`.
     Takeover(NodeId),
-    /// This replica takes over, and refuses a login that its primary accepts.
+    /// This replica takes over, and refuses a login that its primary accepts, for example because it lacks an ACL user.
     Lockout(NodeId),
     /// This node receives or takes over keys from a server with this module, and is not known to have it.
     MissingModule(NodeId, String),
-    /// This node is no replica, and takes the slots of its lost primary with whichever keys it has.
+    /// This node is recorded as a replica, but does not replicate. It takes the slots of its dead primary with
+    /// whichever keys it has.
     DetachedReplica(NodeId),
-    /// This server joins with its keys, and gives up the slots that it claims.
+    /// This server has come back with a new node ID, for example after losing its `nodes.conf`. It joins with its old
+    /// keys, and gives up the slots that it claims.
     NewIdentity(NodeId),
     /// This disconnected replica has more keys than its primary, and loses them when it reconnects.
     ReplicaAhead(NodeId),
-    /// The stray keys of this node become visible, including those that clients have deleted.
+    /// A repair moves the stray keys of this node to the owners of their slots. They become visible, including keys
+    /// that clients have since deleted on the owner.
     CollectedKeys(NodeId),
-    /// The keys of this node in these slots, at most this many at the start, are deleted.
+    /// A repair deletes the stray keys of this node in these slots. The number is how many keys the check has counted.
     DiscardedKeys(NodeId, Vec<SlotRange>, u64),
 }
 
@@ -55,8 +66,9 @@ impl Risk {
     pub fn is_accepted(&self, reviewed: &[Check], acks: &BTreeSet<Ack>) -> bool {
         let name = self.check_name();
         let covers = |check: &Check| {
-            // A check that has passed lists no risks. But these two rest on a sample, which can miss big keys. A
-            // reviewer who acknowledges such a check anyway accepts its risk on every shard.
+            // A check that has passed lists no risks, so acknowledging it normally accepts nothing. But `big-key` and
+            // `memory` rest on a sample, which can pass at the review and find a big key later. A reviewer who
+            // acknowledges one of them although it has passed accepts its risk on every shard.
             let covers_all = check.risks.is_empty() && matches!(name, FindingCode::BigKey | FindingCode::Memory);
             covers_all || check.risks.iter().any(|risk| risk.includes(self))
         };

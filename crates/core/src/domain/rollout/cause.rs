@@ -1,8 +1,11 @@
 //! Typed explanations of why a rollout or an action is waiting, has failed, or needs attention.
 //!
-//! A *rollout* executes a plan, and an *action* is one step of it. The executor and the drivers report a [`Cause`],
-//! which is stored with the rollout and shown to the operator. It has a stable code for programs and a message for
-//! people, and can carry a *remedy*, which says what to do.
+//! A *rollout* executes a plan, and an *action* is one step of it, such as moving a batch of slots from a source shard
+//! to a target shard. On the Raft leader, the *executor* schedules the actions, and a *driver* sends their commands to
+//! the servers. Both report a [`Cause`], which is stored with the rollout and shown to the operator. It has a stable
+//! code for programs and a message for people, and can carry a *remedy*, which says what to do.
+//!
+//! To *acknowledge* a risk such as `memory`, the operator names it when resuming the rollout, and thereby accepts it.
 
 use std::fmt;
 
@@ -26,21 +29,26 @@ pub enum CauseCode {
     BackingOff,
     /// The next move could make its target evict keys. An operator must make room or acknowledge `memory`.
     TargetFull,
-    /// Targets evicted keys during the rollout. Unless they are full caches, an operator must acknowledge `memory`.
+    /// Targets evicted keys during the rollout. An operator must acknowledge `memory`, unless the servers are caches
+    /// that clients keep full, where evictions are normal.
     KeysEvicted,
     /// An action failed and left its slots with their previous owner.
     ActionFailed,
     /// A node that the rollout needs is down. The rollout continues when the node is back.
     Outage,
-    /// An action is partly applied on the nodes. The executor retries it until an abort gives up.
+    /// An action is partly applied on the nodes, for example because a node died while a slot was migrating. The
+    /// executor keeps retrying it. It gives up only if an abort has waited too long, or if a waiting plan will repair
+    /// the slots.
     ActionIncomplete,
     /// The state machine refused to begin an action, because the cluster changed after planning.
     ActionRejected,
     /// An action had a permanent side effect that does not stop the rollout.
     ActionWarning,
-    /// Urgent work has changed the nodes or slots of some actions, which can no longer run or be rolled back.
+    /// An urgent plan, such as one that replaces a failed primary, has interrupted the rollout and changed the nodes or
+    /// slots of some actions. Those can no longer run or be rolled back.
     ActionsObsolete,
-    /// The controller has not moved or copied all values of a cache.
+    /// In a cluster of cache servers, the controller could not move all values to their new owner, or copy them to a
+    /// new replica.
     ValuesLeft,
     /// A removed server still had clients, which can fail until it stops.
     ClientsRemain,
@@ -50,7 +58,7 @@ pub enum CauseCode {
     UnsafeToContinue,
     /// The external program that moves data for the `manual` driver reported that its action failed.
     MoverFailed,
-    /// An action of the `manual` driver could begin, but no mover claims it.
+    /// An action of the `manual` driver could begin, but no external program (a *mover*) has asked to execute it.
     NoMover,
     /// The driver could not keep former Raft leaders or another slotkeeper from changing the data nodes.
     FencingFailed,
@@ -68,7 +76,7 @@ pub enum CauseCode {
     DataLoss,
     /// The driver can neither show nor exclude that keys were lost.
     PossibleDataLoss,
-    /// A cause of a newer release.
+    /// A code that this release does not know. Its name is kept unchanged, so that a newer release can add codes.
     #[serde(untagged)]
     Newer(NewerName),
 }

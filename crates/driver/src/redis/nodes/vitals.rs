@@ -23,7 +23,8 @@ pub(in crate::redis) async fn read_vitals(pool: &ConnectionPool, node: &Node) ->
 
 async fn query(pool: &ConnectionPool, node: &Node) -> Result<Vitals, ConnectionError> {
     // Reuse the shared connection. With a new one, a stalled server would delay the handshake instead of the timed
-    // queries, and the latency would look normal.
+    // queries, and the latency would look normal. `None` in place of a cluster name selects the connection for queries,
+    // which skips the checks that this process may change the cluster.
     let conn = pool.shared_at(None, &node.host, node.port).await?;
     let mut info = String::new();
     let mut latency = Duration::ZERO;
@@ -37,11 +38,13 @@ async fn query(pool: &ConnectionPool, node: &Node) -> Result<Vitals, ConnectionE
         round_trip = round_trip.min(elapsed);
         info.push_str(text(&reply).ok_or_else(|| conn.unexpected("INFO"))?);
     }
+    // The empty map stands for the values of `CONFIG GET`, which is not sent here.
     let facts = facts::of(&Info::parse(&info), &BTreeMap::new());
     Ok(Vitals {
         latency,
         round_trip,
         memory: facts.memory.as_ref().map(|memory| (memory.used_bytes, memory.capacity_bytes())),
+        // A replica whose link to its primary is down is not catching up, so its offset counts as unknown.
         offset: if facts.is_unlinked_replica() { None } else { facts.offset },
     })
 }
