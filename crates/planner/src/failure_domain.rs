@@ -55,7 +55,9 @@ impl Concentration<'_> {
         self.domain == Domain::zone_of(node) || self.domain == Domain::host_of(node)
     }
 
-    /// Returns the finding. `can_spread` says whether it recommends switchovers.
+    /// Returns the warning for the user. With `can_spread`, it recommends promoting replicas in other domains.
+    ///
+    /// `is_avoidable` is not enough for that, because the shards may have no replica outside this domain.
     pub fn describe(&self, can_spread: bool) -> Finding {
         let Self { domain, primaries, all_primaries, .. } = *self;
         Finding::PrimariesConcentrated { domain: domain.to_string(), primaries, all_primaries, can_spread }

@@ -1,7 +1,9 @@
 //! Handlers that describe this controller process: liveness, readiness, metrics and the API's entry points.
 //!
 //! Load balancers and orchestrators call the first two. None of them says anything about the health of the data nodes,
-//! except through metrics.
+//! except through metrics. A *member* is one controller process of the Raft group.
+//!
+//! The argument `_: Query` makes a handler reject all query parameters.
 
 use std::sync::LazyLock;
 
@@ -117,6 +119,7 @@ pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) 
                 (None, None) => "no known leader".to_owned(),
             },
         },
+        // This entry never fails. It only shows the position in the Raft log.
         HealthCheck {
             name: "applied",
             ok: true,

@@ -35,7 +35,8 @@ impl App {
     }
 }
 
-/// Renames the field in an error about a plan request to that of the shorter request which the client has sent.
+/// Makes an error name a field that the client has sent, instead of a field of the `PlanRequest` built from it. For
+/// example, `add[0].zone` becomes `zone`, and `drain[0]` becomes `node`.
 fn rename_field(error: ApiError) -> ApiError {
     let Some(field) = error.problem().field.clone() else { return error };
     match field.as_str() {
@@ -82,6 +83,7 @@ pub async fn add_node(
     let Body(add) = &input.body;
     let spec = NodeSpec::from(add.clone());
     // Check the fields here, so that errors name them without the prefix `add[0].`.
+    // The argument is the prefix to use. `address` is called only for its errors.
     spec.validate("")?;
     spec.address("")?;
     let body = PlanRequest { add: vec![spec], start: add.start, reason: add.reason.clone(), ..PlanRequest::default() };
@@ -136,8 +138,10 @@ pub async fn change_node(
         verified: false,
     };
     let caller = input.caller(patch.reason.as_ref());
+    // `false` means that this is no dry run.
     let changed = app.controller.requests().change(&caller, &cluster, vec![change], false).await;
     let changed = changed.map_err(|error| app.cluster_error(&cluster, error))?;
+    // The node can be missing if this request repeats an earlier one, and the node was removed in between.
     let view = views::node(&changed.cluster, &node)
         .ok_or_else(|| missing_resource(changed.receipt.as_ref(), "node", &node))?;
     let epoch = [("slotkeeper-epoch", changed.version.epoch.0.to_string())];
@@ -164,7 +168,8 @@ pub async fn drain_node(
     let MaybeJson(drain) = &input.body;
     let DrainRequest { lost, keep, shutdown, start, reason } = drain.clone();
     let mut caller = input.caller(reason.as_ref());
-    // `If-Match` refers to the node's revision, so the node's ID is needed. Otherwise the controller resolves it later.
+    // With `If-Match`, the request succeeds only if the node still has that revision. `caller_for` attaches this
+    // condition, and needs the node's ID for it. Without the header, the controller looks the node up while planning.
     if input.if_match.is_some() {
         let id = app.find_node(&caller, &cluster, &node).await?;
         caller = input.caller_for(Resource::Node(id), reason.as_ref());

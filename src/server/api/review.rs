@@ -1,5 +1,8 @@
 //! Handlers for the review of a plan: they approve, reject, withdraw and refresh it.
 //!
+//! A *plan* lists the slot moves and other changes that fulfil a user's request, and runs only after it is approved.
+//! A reviewer can reject it, and an operator can withdraw it.
+//!
 //! An approval names the plan's *digest*, which is a hash of its content, so that what runs is what the reviewer saw.
 //! Its *acks* acknowledge the risks that the plan names. A plan becomes stale if the cluster changes before it starts,
 //! and a *refresh* then replaces it with a new plan for the same request.
@@ -28,7 +31,12 @@ impl App {
         self.respond_with_plan(path, receipt.as_ref())
     }
 
-    /// Returns the receipt of `op`, or `None` if it was refused only because the plan already has its effect.
+    /// Turns the refusal of a repeated `op` into a success. For example, a second rejection of a plan is refused
+    /// because the plan is no longer open, but the caller has what it wanted.
+    ///
+    /// `result` is the outcome of submitting `op` to Raft. Returns its *receipt*, which has the cluster's version after
+    /// the command, or `None` for a repetition, which has changed nothing.
+    /// The handler that starts a plan uses this too.
     pub(super) fn accept_repetition(
         &self,
         caller: &Caller,
@@ -50,9 +58,11 @@ impl App {
         }
     }
 
+    /// Responds with the plan and with the cluster's version from `receipt`, or its current version if there is none.
     fn respond_with_plan(&self, path: &PlanPath, receipt: Option<&CommandReceipt>) -> Result<Response, ApiError> {
         let (cluster, record) = self.plan(path)?;
         let version = views::version_after(receipt, &cluster);
+        // A proposal has the same response type. The empty fields describe the outcome of planning a request.
         let response = PlanResponse {
             changes: Vec::new(),
             shortfalls: Vec::new(),
@@ -67,25 +77,28 @@ impl App {
         Ok(with_etag(StatusCode::OK, record.revision, response))
     }
 
-    /// Rejects or withdraws a plan.
+    /// Rejects or withdraws a plan. `make_op` builds the command from the cluster's name and the plan's ID.
     async fn close_plan(
         &self,
         path: &PlanPath,
         input: &ConditionalWrite<MaybeJson<ReasonRequest>>,
-        op: impl FnOnce(ClusterName, PlanId) -> Op,
+        make_op: impl FnOnce(ClusterName, PlanId) -> Op,
     ) -> Result<Response, ApiError> {
-        let MaybeJson(end) = &input.body;
-        let caller = input.caller_for(Resource::Plan(path.plan.clone()), end.reason.as_ref());
-        // The leader may have refreshed the plan since the caller saw it, and the caller wants its request stopped.
+        let MaybeJson(request) = &input.body;
+        let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
+        // The leader refreshes some stale plans by itself. If it has replaced plan A with plan B since the caller saw
+        // A, the caller still wants the change stopped, so close B. `linearize` waits until this controller has applied
+        // all committed Raft entries, so that it knows of B.
         self.controller.linearize().await?;
         let plan = self.controller.cluster(&path.cluster)?.follow_refreshes(&path.plan).clone();
         let path = &PlanPath { cluster: path.cluster.clone(), plan };
-        let op = op(path.cluster.clone(), path.plan.clone());
+        let op = make_op(path.cluster.clone(), path.plan.clone());
         self.review(&caller, path, op).await
     }
 }
 
-/// Returns whether `op` has succeeded before, and no later decision has voided it.
+/// Returns whether the plan already shows the effect of `op`. An earlier approval no longer counts if the plan was
+/// rejected or withdrawn afterwards, for example.
 fn is_in_effect(record: &PlanRecord, caller: &Caller, op: &Op) -> bool {
     let has_started = matches!(record.state, PlanState::Running | PlanState::Succeeded);
     match op {

@@ -1,6 +1,7 @@
 //! Handlers that list, create and revoke API tokens.
 //!
-//! A token has one role, and can be limited to some clusters. The replicated state keeps only a hash of its secret.
+//! A token has one role, and can be limited to some clusters. The state that the controllers replicate through Raft
+//! keeps only a hash of its secret. A *session* is the token that a user gets by signing in to the web console.
 
 use axum::Json;
 use axum::extract::State;
@@ -58,6 +59,7 @@ pub async fn create_token(
     let name = create.name.clone();
     let clusters = create.clusters.clone();
     let created = app.controller.tokens().create(&caller, name, create.role, clusters, expires_at).await;
+    // The receipt is the result of the committed Raft command. It has the ID that the new token was given.
     let (receipt, secret) = created?;
     let id = receipt.token.ok_or_else(|| ApiError::internal("a token was created without an id"))?;
     let token = app.controller.tokens().get(&id).ok_or_else(|| Rejection::not_found("token", &id))?;
@@ -76,6 +78,7 @@ pub async fn revoke_token(
     input: WriteRequest<NoBody, RemovalQuery>,
 ) -> Result<Json<TokenResponse>, ApiError> {
     let caller = input.caller(input.query.reason.as_ref());
+    // Whether this may revoke the last admin token. Outside development mode, that could lock out all administrators.
     let may_be_last = app.config.insecure_dev;
     app.controller.submit(&caller, Op::RevokeToken { id: path.token.clone(), may_be_last }).await?;
     Ok(Json(TokenResponse { revoked: path.token }))

@@ -1,7 +1,8 @@
 //! The console's page for one data node, and the page that confirms its removal.
 //!
-//! Both read their data from the REST API as the signed-in user. A removal *drains* the node. That either proposes a
-//! plan, whose review page is shown next, or takes effect at once if no action on the servers is needed.
+//! Both read their data from the REST API as the signed-in user. A removal calls the API's `drain` endpoint. If the
+//! servers must change, for example to move the node's slots away, that proposes a *plan*, which must be approved
+//! before it runs. Otherwise the node is removed at once.
 
 use serde_json::json;
 use slotkeeper_core::wire::{ClusterView, NodeView, PlanResponse};
@@ -9,6 +10,7 @@ use slotkeeper_render::html::{Confirm, NodePage, RenderedPage};
 
 use super::{PageRequest, Reply, Result};
 
+/// Shows `node`, which is an ID or an address, of the cluster `name`.
 pub async fn show(request: &PageRequest<'_>, name: &str, node: &str) -> Result<Reply> {
     let PageRequest { rest, user, .. } = request;
     let path = format!("/v1/clusters/{name}");
@@ -18,17 +20,22 @@ pub async fn show(request: &PageRequest<'_>, name: &str, node: &str) -> Result<R
     let history = rest.read(&format!("{path}/nodes/{}/load", node.id)).await?;
     let title = node.address.to_string();
     let page = NodePage { cluster, node, shard, history, now: request.console.app.controller.now(), user };
+    // `under` sets the breadcrumb links, and `live` makes the browser keep the page up to date.
     Ok(Reply::Page(RenderedPage::new(&title, &page).under(&[name]).live()))
 }
 
+/// Shows the confirmation form for a `GET`, and requests the removal for a `POST`.
+///
+/// A successful `POST` redirects to the proposed plan, or to the cluster if no plan was needed.
 pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Result<Reply> {
     let cluster: ClusterView = request.rest.read(&format!("/v1/clusters/{name}")).await?;
     let path = format!("/clusters/{name}/nodes/{node}");
     if request.is_post {
         let body = json!({"reason": request.form.text("reason")});
         let result = request.rest.post::<PlanResponse>(&format!("/v1{path}/drain"), body).await;
+        // After an error, `keep_error` stores it in the form and returns `None`. The form below then shows it.
         if let Some(removal) = request.keep_error(result) {
-            // The cached result of the last check of the servers may now be outdated.
+            // The console caches its last health check of the cluster's servers, which the removal may have outdated.
             request.console.health.forget(&cluster.id);
             let page = removal.plan.map(|plan| format!("/plans/{}", plan.id)).unwrap_or_default();
             return Ok(Reply::Redirect(format!("/ui/clusters/{name}{page}")));
@@ -40,7 +47,9 @@ pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Re
         form: &request.form,
         action,
         subject: format!("{} (cluster {name})", node.address),
-        // A Redis server that has joined must be reset and forgotten. Other nodes only leave the controller's records.
+        // `changes_membership` is true for Redis Cluster, whose servers know each other. A server that has joined them
+        // needs `CLUSTER RESET`, and its peers `CLUSTER FORGET`. Other nodes, such as caches or an `unjoined` server
+        // that still waits to be added, only leave the controller's records.
         effect: if cluster.driver.capabilities().changes_membership && !node.unjoined {
             "This proposes a plan. When it runs, the server is reset, and the other nodes forget it. A replica loses \
              its copy of the data."
@@ -48,6 +57,7 @@ pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Re
             "The node leaves the topology. If it serves slots, this proposes a plan that hands them over first."
         },
         destructive: true,
+        // The form has no risks to acknowledge. Those are shown when the plan is reviewed.
         acks: Vec::new(),
         cause: None,
         back: &format!("/ui{path}"),

@@ -1,5 +1,5 @@
 //! The condition and the load of Redis and Valkey nodes. The leader of the controllers polls the nodes, and keeps the
-//! results in memory.
+//! results in memory. A *condition* is a one-word summary of a node's health, such as `unreachable`.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.
@@ -80,7 +80,7 @@ pub struct LoadSample {
 }
 
 impl NodeStatusView {
-    /// Returns the load if the last poll has read it.
+    /// Returns the load, or `None` if the node is unavailable. `server` may then still hold older figures.
     #[must_use]
     pub fn current_load(&self) -> Option<LoadFigures> {
         self.server.as_ref().filter(|_| self.condition.is_available()).map(|server| server.load)
@@ -106,6 +106,8 @@ impl ShardStatusView {
     /// Combines the statuses of a shard's nodes.
     #[must_use]
     pub fn new(primary: &NodeStatus, replicas: &[NodeStatus]) -> Self {
+        // Conditions sort by urgency, so `min` is the most urgent. A primary has a `diagnosis` only if it is unhealthy,
+        // and its own condition is then shown instead.
         let of_replicas = replicas.iter().map(NodeStatus::condition).min().filter(|_| primary.diagnosis.is_none());
         Self { condition: of_replicas.unwrap_or_else(|| primary.condition()), load: primary.shard_load(replicas) }
     }

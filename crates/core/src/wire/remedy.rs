@@ -1,7 +1,15 @@
 //! The *remedy* of a finding: what an operator can do about a problem that slotkeeper has reported.
 //!
 //! Besides a sentence, the API returns ready-made requests, so that a program can carry out the remedy without parsing
-//! text. This module builds them from the typed steps of the remedy.
+//! text. For example, the remedy for keys on the wrong server takes these forms:
+//!
+//! - `Remedy::CollectKeys` is the internal value. It produces the sentence, which is called the *hint*.
+//! - Its *steps* are the operations that the hint mentions: `Repair` and `DiscardStrayKeys`.
+//! - Its *choices* are those steps as HTTP requests, of which the caller picks one: `POST .../plans` with
+//!   `{"repair": true}` to move the keys, or also with `"discard_stray_keys": true` to delete them.
+//!
+//! Such a request only proposes a *plan*, which must then be approved. If the remedy must wait for a *rollout*, which
+//! is the execution of another plan, each choice begins with the request that aborts that rollout.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.
@@ -58,6 +66,7 @@ impl RemedyView {
     /// Converts a remedy. `rollout` has the plan and the state of a rollout that must end before the remedy can begin.
     #[must_use]
     pub fn new(remedy: &Remedy, cluster: &ClusterName, rollout: Option<(&PlanId, RolloutState)>) -> Self {
+        // `during` adds the advice to abort the rollout first, unless it is already being aborted.
         let data = remedy.clone().during(rollout);
         let steps = data.steps();
         let base = format!("/v1/clusters/{cluster}");
@@ -69,7 +78,8 @@ impl RemedyView {
         });
         let mut choices: Vec<RemedyChoice> = Vec::new();
         for (kind, request) in steps.iter().filter_map(|step| build_request(step, &base)) {
-            // Steps of one kind, such as several removals, form a sequence.
+            // Consecutive steps of one kind, such as the removals of three nodes, all belong to one choice. A step of
+            // another kind is an alternative, and begins a new choice.
             if let Some(choice) = choices.last_mut().filter(|choice| choice.kind == kind) {
                 choice.requests.push(request);
             } else {
@@ -80,14 +90,16 @@ impl RemedyView {
         Self { kind: classify(remedy).to_owned(), hint: data.to_string(), choices, data: Some(data) }
     }
 
-    /// Converts a remedy for a cluster that has no controller.
+    /// Converts a remedy for a cluster that no controller manages, so that there is no API to send requests to.
     pub(super) fn without_choices(remedy: &Remedy) -> Self {
         let kind = classify(remedy).to_owned();
         Self { kind, hint: remedy.to_string(), choices: Vec::new(), data: Some(remedy.clone()) }
     }
 }
 
-/// Returns the stable `kind` of a finding's remedy.
+/// Returns the stable `kind` of a finding's remedy. The variants of `Remedy` say what each means.
+///
+/// `outside` covers all others, such as stopping a duplicate server, which the operator does outside slotkeeper.
 const fn classify(remedy: &Remedy) -> &'static str {
     match remedy {
         Remedy::Wait(_) => "wait",
@@ -106,7 +118,9 @@ const fn classify(remedy: &Remedy) -> &'static str {
     }
 }
 
-/// Returns the kind of choice and its request, unless the step lacks a value or is no choice of a remedy.
+/// Returns the `kind` of the choice that `step` belongs to, and its request. `base` is the cluster's path.
+///
+/// Returns `None` for a step that appears only in the hint.
 fn build_request(step: &RemedyStep, base: &str) -> Option<(&'static str, RemedyRequest)> {
     let propose = |kind, body| (kind, "POST", format!("{base}/plans"), Some(body));
     // A path must not contain the brackets of an IPv6 address.
@@ -118,6 +132,7 @@ fn build_request(step: &RemedyStep, base: &str) -> Option<(&'static str, RemedyR
         RemedyStep::DiscardStrayKeys => {
             propose("discard-stray-keys", json!({"repair": true, "discard_stray_keys": true}))
         }
+        // To *give up* dead nodes is to remove them (`drain`) without expecting them to reply (`lost`).
         RemedyStep::GiveUp { lost } => {
             let drain: Vec<String> = lost.iter().map(ToString::to_string).collect();
             propose("give-up", json!({"repair": true, "lost": true, "drain": drain}))
@@ -127,11 +142,14 @@ fn build_request(step: &RemedyStep, base: &str) -> Option<(&'static str, RemedyR
         }
         RemedyStep::AddReplicas { primaries } => propose("add-replica", json!({"add": list_new_replicas(primaries)})),
         RemedyStep::RebalanceMemory => propose("rebalance", json!({"rebalance": {"by": "memory"}})),
+        // Replaces the recorded nodes and slot owners with what the server `seed` reports.
         RemedyStep::Import { seed } => {
             ("adopt", "POST", format!("{base}/adopt"), Some(json!({"seed": seed, "replace": true})))
         }
         RemedyStep::Remove { node } => ("remove", "POST", format!("{}/drain", node_path(node)), Some(json!({}))),
         RemedyStep::SetAddress { node, to } => ("set-address", "PATCH", node_path(node), Some(json!({"address": to}))),
+        // `TakeBack` needs an address that only the operator knows. `RemedyView::new` builds the request for `Abort`.
+        // The others are not offered as choices.
         RemedyStep::TakeBack { .. }
         | RemedyStep::Check
         | RemedyStep::Undrain { .. }
@@ -143,12 +161,14 @@ fn build_request(step: &RemedyStep, base: &str) -> Option<(&'static str, RemedyR
     Some((kind, RemedyRequest { method: method.to_owned(), path, body }))
 }
 
-/// Returns the entries of `add` that give the shard of each of `members` a new replica.
+/// Returns the entries of `add` that give the shard of each of `members` a new replica. `HOST:PORT` is a
+/// placeholder, which the API's caller replaces with the address of the new server.
 fn list_new_replicas(members: &[Address]) -> Vec<Value> {
     members.iter().map(|member| json!({"address": "HOST:PORT", "replica_of": member})).collect()
 }
 
-/// Reads the remedy of a newer release as `None`, so that the client shows the text of the hint.
+/// Reads a remedy that this release cannot parse, such as one of a newer release, as `None`. The client then shows the
+/// text of `hint` instead of failing.
 pub(super) fn deserialize_remedy<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Remedy>, D::Error> {
     Ok(serde_json::from_value(Value::deserialize(deserializer)?).ok())
 }

@@ -1,7 +1,21 @@
 //! The bodies that show and steer a *rollout*, which is the execution of an approved plan.
 //!
-//! Operators pause, resume, throttle, abort or roll back a rollout. With the `manual` driver, the user's own programs,
-//! called *movers*, also claim its actions and report their results.
+//! A plan consists of *actions*, such as moving a batch of slots. Operators pause, resume, throttle, abort or roll back
+//! a rollout. An *urgent* plan, such as one that replaces a failed primary, can interrupt it.
+//!
+//! The cluster's *driver* executes the actions. The `manual` driver leaves that to the user's own programs, called
+//! *movers*:
+//!
+//! 1. A mover calls the action's `begin` endpoint. It gets a *claim*, which is a lease on the action.
+//! 2. It copies the data, and sends a `RenewRequest` regularly so that the claim does not expire.
+//! 3. It sends a `DoneRequest` or a `FailedRequest`.
+//!
+//! Each claim has a higher `Fence` than the previous one, so that a mover whose claim has expired can be refused. The
+//! fence is a version of the cluster's slot owners and nodes: its *epoch* rises with each change, and its *generation*
+//! with each restore from a backup.
+//!
+//! A *principal* is a signed-in person or a program with a token. An *ack* is the name of a risk that the caller
+//! accepts. The *overlap* is the time after a move in a cache during which clients still read from the previous owner.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.
@@ -362,6 +376,7 @@ impl RolloutAction {
     /// Combines a plan action with its progress in `rollout`.
     #[must_use]
     pub fn new(action: &Action, rollout: &Rollout) -> Self {
+        // The rollout has no entry for an action that has never begun.
         let progress = rollout.actions.get(&action.id);
         let error = progress.and_then(|progress| progress.error.as_ref());
         let state = match progress {
@@ -392,6 +407,7 @@ impl ProgressBody {
         for action in &body.actions {
             progress.actions_total += 1;
             progress.slots_total += count_slots(action);
+            // `part` is the whole action if it is done, or the slots that it had moved when it stopped.
             if let Some(part) = rollout.completed_part(action) {
                 progress.slots_done += count_slots(&part);
             }

@@ -12,12 +12,25 @@ type Hook = Arc<dyn Fn(&'static str) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// An optional hook that runs at every failpoint.
 ///
-/// Classic migration has `before-` and `after-` points for `import`, `migrate`, `drain`, `own`, `release`, `announce`,
-/// `close-source`, `close-target` and `compare`, which compares keys that exist on both nodes. It also has `in-drain`
-/// after each round of keys. `before-veto` comes after the voters were read, and `before-own` after the veto.
+/// Classic migration moves keys with `MIGRATE`. It has the points `before-STEP` and `after-STEP` for these steps, where
+/// `SETSLOT` stands for `CLUSTER SETSLOT <slot>`:
 ///
-/// Atomic migration has `before-ask` and `after-ask` around the start command, `in-task` at every poll, and
-/// `after-task`.
+/// - `import`: `SETSLOT IMPORTING` on the target.
+/// - `migrate`: `SETSLOT MIGRATING` on the source.
+/// - `drain`: moving the keys. The point `in-drain` follows each round of `MIGRATE` commands.
+/// - `compare`: comparing the keys that exist on both nodes, after `MIGRATE` has failed with `BUSYKEY`.
+/// - `own`: `SETSLOT NODE <target>` on the target, which makes it the owner.
+/// - `release`: the same command on the source.
+/// - `announce`: the same command on the other primaries.
+/// - `close-source` and `close-target`: `SETSLOT STABLE` on that node.
+///
+/// Just before `own`, the driver names the new owner to some other primaries, so that they would not elect a replica of
+/// the source that still claims the slots. The point `before-veto` precedes that.
+///
+/// In an atomic migration, the servers move whole slots in a background task. `before-ask` and `after-ask` surround the
+/// command that starts the task, `in-task` comes at each poll of its state, and `after-task` after its success.
+///
+/// Commands that change the membership have one point each, such as `before-meet`, `before-forget` and `before-reset`.
 #[derive(Clone, Default)]
 pub struct Failpoints(Option<Hook>);
 
@@ -27,6 +40,7 @@ impl Failpoints {
         Self(Some(Arc::new(hook)))
     }
 
+    /// Runs the hook, if there is one. The driver stays at this point until the hook's future completes.
     pub(crate) async fn reach(&self, name: &'static str) {
         if let Some(hook) = &self.0 {
             hook(name).await;

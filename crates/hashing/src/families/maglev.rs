@@ -34,6 +34,8 @@ pub struct Backend {
 
 impl Maglev {
     /// Builds the table. Fails if there would be fewer than 100 entries per node.
+    ///
+    /// Nodes of equal weight differ by at most one entry, so 100 entries each keep the imbalance within 1%.
     pub fn new(members: &[ComparedNode]) -> Result<Self, HashingError> {
         let size = if members.len() * 100 <= SMALL_TABLE as usize { SMALL_TABLE } else { LARGE_TABLE };
         if members.len() * 100 > size as usize {
@@ -53,6 +55,7 @@ impl Maglev {
     }
 }
 
+/// Maps `hash` to `0..bound`.
 fn below(hash: u64, bound: u32) -> u32 {
     u32::try_from(scale(hash, bound.into())).expect("the scaled hash is less than `bound`")
 }

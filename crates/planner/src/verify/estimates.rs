@@ -8,6 +8,9 @@ use slotkeeper_core::domain::{LoadMetric, PlanBody, Slot};
 
 use super::{Input, Replay, Violations};
 
+/// Adds a violation for each estimate in `body` that differs from the recomputed one.
+///
+/// `input` has the cluster before the plan. `replay` has the slot owners that result from applying the plan's actions.
 pub(super) fn check(input: &Input<'_>, replay: &Replay, body: &PlanBody, violations: &mut Violations) {
     let summary = &body.summary;
     let Some(statistics) = input.statistics else {
@@ -16,6 +19,7 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, body: &PlanBody, violati
         }
         return;
     };
+    // `None` means that the statistics lack this metric or a moved slot, so the plan must have no estimate.
     let sum = |metric| {
         let by_slot = statistics.of(metric)?;
         if moved(input, replay).any(|slot| !statistics.listed().contains(slot)) {
@@ -34,6 +38,7 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, body: &PlanBody, violati
     }
 }
 
+/// Returns the slots that leave their owner. A slot that had no owner is left out, because it has no keys to move.
 fn moved<'a>(input: &'a Input<'_>, replay: &'a Replay) -> impl Iterator<Item = Slot> + 'a {
     let leaves = |slot: &Slot| {
         let before = input.table.owner(*slot);

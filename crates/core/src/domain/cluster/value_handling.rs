@@ -1,9 +1,15 @@
 //! Decides whether the values of a cache move with their slots.
 //!
-//! In a cache cluster, a slot changes its owner at once. During the *overlap* that follows, clients fetch missing
-//! values from the previous owner, and the controller moves the rest. That needs access to the servers, which the kind
-//! of health *probe* shows. It also needs clients that put the slot's ownership number into their keys, unlike *plain
-//! keys*. See `docs/decisions/0020-caches.md`.
+//! A cache cluster consists of memcached or standalone Redis servers, and its clients route each key by its slot. When
+//! a slot moves from server A to server B, B becomes the owner at once. For a set time, the *overlap*, a client that
+//! misses on B moves the value there from A, and a client that writes to B deletes the key on A. The controller moves
+//! the values that no client has asked for, if three conditions hold:
+//!
+//! - There is an overlap.
+//! - The clients follow this protocol. Such clients put a number into each key that changes with the slot's owner.
+//!   *Plain keys* lack that number, and are the setting for clusters that also have ordinary cache clients.
+//! - The controller can send commands to the servers. It concludes that from the configured *probe*, its periodic
+//!   health check: a probe that speaks the memcached or Redis protocol is evidence, and a TCP or HTTP probe is not.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
@@ -17,9 +23,9 @@ pub enum ValueHandling {
     Moved,
     /// Clients store plain keys. Some of them do not follow the cache protocol, so a move could undo their writes.
     PlainKeys,
-    /// This probe does not show that the controller can send commands to the servers.
+    /// The health check is off or uses only TCP or HTTP, so the servers may not accept the controller's commands.
     NoAccess(ProbeKind),
-    /// Without an overlap, clients do not invalidate the values on a previous owner, so those cannot be trusted.
+    /// The overlap is 0, so a write does not delete the key on the previous owner. The values there may be outdated.
     NoOverlap,
 }
 
@@ -38,14 +44,17 @@ impl ValueHandling {
         }
     }
 
-    /// Returns whether the controller copies a shard's values to a new memcached replica. Redis does that itself.
+    /// Returns whether the controller *fills* a new replica, by copying the values of its primary to it.
+    ///
+    /// Only memcached needs that, because it has no replication: clients write to each node of a shard. Redis servers
+    /// synchronize by themselves.
     #[must_use]
     pub const fn fills_replicas(plain_keys: bool, probe: ProbeKind) -> bool {
         !plain_keys && matches!(probe, ProbeKind::Auto | ProbeKind::Memcached)
     }
 }
 
-/// Whether a memcached node has the values of its shard.
+/// Whether a memcached node has the values of its shard. The leader of the controllers copies them to a new replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]

@@ -1,4 +1,21 @@
-//! The stable names of findings. `docs/reference/findings.md` is generated from the comments in this table.
+//! The stable names of findings. A *finding* is a fact that slotkeeper reports about a cluster or about a *plan*, which
+//! is a reviewed list of slot moves and other actions.
+//!
+//! The comments in the table are written for users, because `docs/reference/findings.md` is generated from them. They
+//! use these terms:
+//!
+//! - A *check* tests a plan before it runs. It passes, *warns*, or *fails*, which keeps the plan from running. If it
+//!   *needs an acknowledgement*, the user must accept the risk by name, as in `--ack big-key`.
+//! - *Drift* is a difference between the servers and the *topology*, the nodes and slot owners that slotkeeper has
+//!   recorded. The command `slotkeeper check` lists it, and a *repair* is a plan that fixes it.
+//! - A *rollout* is the execution of a plan. The *leader*, which is the elected controller process, runs it through the
+//!   cluster's *driver*: the code for one kind of server, such as Redis Cluster or a cache.
+//! - The *source* of a move gives up a slot, and the *target* receives it. A *classic* migration uses `MIGRATE`, and
+//!   its *pace* sets the size of the batches.
+//! - A shard's *share* is the part of the slots or load that its weight calls for. A *draining* shard is being emptied.
+//! - A *switchover* is a planned promotion of a replica, and a *roll* is a restart of every node in turn.
+//! - A *lost* node is one that the operator has declared gone for good.
+//! - *Plain keys* are cache keys that do not change when their slot gets a new owner.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -9,6 +26,8 @@ use serde::{Deserialize, Serialize};
 use crate::domain::text::quote;
 use crate::domain::{Invalid, NewerName};
 
+/// Defines `FindingCode` from groups of the form `GROUP { Variant = "name", ... }`. Each group also becomes a constant
+/// that lists its codes, and each variant's doc comment becomes the text that `describe` returns.
 macro_rules! finding_codes {
     ($(#[$group_doc:meta] $group:ident { $($(#[doc = $doc:literal])+ $variant:ident = $name:literal,)* })*) => {
         /// Names a kind of [`Finding`](super::Finding) in the API, the CLI, metrics and acknowledgements.
@@ -16,7 +35,8 @@ macro_rules! finding_codes {
         #[serde(try_from = "String", into = "String")]
         pub enum FindingCode {
             $($($(#[doc = $doc])+ $variant,)*)*
-            /// A code of a newer release. Deserialization accepts it, and `from_str` does not.
+            /// A code that only a newer release knows. Deserialization accepts it, so that this release can read the
+            /// responses of that one. `from_str` rejects it, so that a user's typing error is reported.
             Newer(NewerName),
         }
 
@@ -242,13 +262,13 @@ finding_codes! {
 }
 
 impl FindingCode {
-    /// Returns whether a slot has the wrong owner or is open.
+    /// Returns whether the finding says that a slot has no owner or the wrong one, or is `MIGRATING` or `IMPORTING`.
     #[must_use]
     pub const fn affects_ownership(self) -> bool {
         matches!(self, Self::Uncovered | Self::TwoOwners | Self::ForeignClaim | Self::OpenSlot)
     }
 
-    /// Returns a key that sorts the most urgent drift first.
+    /// Returns a key that sorts the most urgent drift first, and all other codes last.
     #[must_use]
     pub fn rank(self) -> usize {
         Self::DRIFT.iter().position(|code| *code == self).unwrap_or(Self::DRIFT.len())

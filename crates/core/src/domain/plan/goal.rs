@@ -3,6 +3,9 @@
 //! A [`Goal`] tells the planner how to distribute the slots, for example evenly by count or by memory. A shard's
 //! *share* is the part that its weight calls for. An [`Intent`] is the goal together with the changes that the user has
 //! asked for, such as the shards to add or to *drain* (empty). The plan stores it for its reviewers.
+//!
+//! A user's request need not have a goal. "Rebalance" has one, and may move slots between any shards. "Add this server"
+//! has none, so its plan moves only the slots that the new shard needs. [`Resize`] describes such requests.
 
 use std::collections::BTreeMap;
 
@@ -89,7 +92,8 @@ pub enum Goal {
         /// Allowed deviation from a shard's share.
         tolerance: Tolerance,
     },
-    /// Empty the draining shards and change nothing else. Only the failover of a cache has this goal.
+    /// Empty the draining shards and change nothing else. A user cannot request this. The controller uses it to move
+    /// the slots of a failed cache server to the others.
     DrainOnly,
     /// Reach the best balance possible within a move budget.
     Budget {
@@ -110,19 +114,23 @@ impl Goal {
     pub const EXACT_BALANCE: Self = Self::Balance { tolerance: Tolerance(0) };
 }
 
-/// What a request without a goal asks of one shard. *Released* slots are those that must leave their shard, such as a
-/// draining one, and those without an owner.
+/// How a request without a goal, such as adding a server or changing a weight, changes one shard's number of slots.
+///
+/// *Released* slots are those that need a new owner anyway: the slots of draining shards, the surplus of shrinking
+/// shards, and unassigned slots. The examples assume that all shards have the same weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum Resize {
-    /// The shard reaches its share. Other shards give up slots if too few are released.
+    /// The shard reaches its share. Other shards give up slots if too few are released. Example: a shard is added.
     Growing,
-    /// The shard releases the slots above its share.
+    /// The shard releases the slots above its share. Example: its weight is lowered.
     Shrinking,
-    /// The shard is the first to receive released slots, up to its share.
+    /// The shard is the first to receive released slots, up to its share, and takes no others. Example: one shard is
+    /// added while two are drained.
     Inheriting,
-    /// The shard receives the released slots, whatever its share is.
+    /// The shard receives the released slots, whatever its share is. Example: one shard is added while one is drained,
+    /// so the new shard gets exactly the slots of the old one.
     Replacing,
 }
 
@@ -133,7 +141,7 @@ impl Resize {
         self.into()
     }
 
-    /// Whether the shard receives no other slots than released ones.
+    /// Returns whether the shard receives only released slots, so that it stays as it is unless some are released.
     #[must_use]
     pub const fn needs_release(self) -> bool {
         matches!(self, Self::Inheriting | Self::Replacing)
@@ -143,7 +151,7 @@ impl Resize {
 /// The shards that a request without a goal resizes, apart from the draining ones.
 pub type Resizes = BTreeMap<ShardId, Resize>;
 
-/// Named slots, and the shard that is to own them.
+/// A request to move specific slots, such as 0-99, to one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotMove {
     /// The slots, including those that the shard already owns.
@@ -157,8 +165,10 @@ pub struct SlotMove {
 pub struct Intent {
     /// The goal.
     pub goal: Goal,
-    /// The resized shards, if the request had no goal. The plan then makes the fewest moves that these shards, the
-    /// draining ones and those outside their bounds need.
+    /// Limits the plan to resizing these shards. It then makes only the moves that they need, that empty the draining
+    /// shards, and that bring each shard within its minimum and maximum number of slots.
+    ///
+    /// `None` means that the request had a goal, so the plan may change any shard to reach `goal`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<Resizes>,
     /// The slots that the request has named, if any. The plan then ignores `goal`, and moves no other slot.
@@ -168,8 +178,8 @@ pub struct Intent {
     pub add: Vec<(ShardId, Weight)>,
     /// Draining shards, sorted by id.
     pub drain: Vec<ShardId>,
-    /// The drained nodes that leave the topology when the plan succeeds, replicas first. Empty if the driver removes
-    /// nodes with actions.
+    /// The drained nodes that the controller deletes from its records when the plan succeeds, replicas first. Empty for
+    /// Redis Cluster, where the plan has actions that reset and remove each node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub remove: Vec<NodeId>,
     /// Whether each removal ends with a shutdown of the server.
@@ -179,10 +189,11 @@ pub struct Intent {
     pub reweight: Vec<(ShardId, Weight)>,
     /// The reason given by the operator. May be empty.
     pub reason: String,
-    /// Whether the plan only switches primaries over. It then ignores `goal`.
+    /// Whether the plan only promotes replicas in place of their primaries. It then ignores `goal`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub switchover: bool,
-    /// The roll that this switchover belongs to. An approval of the plan also covers the roll's later switchovers.
+    /// The *roll* that this switchover belongs to. A roll restarts every node in turn, and switches each primary over
+    /// before its restart. An approval of this plan also covers the roll's later switchovers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roll: Option<String>,
 }

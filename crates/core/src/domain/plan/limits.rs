@@ -1,12 +1,19 @@
 //! How fast a plan may run: its limits on concurrency and rates, its pace, and its time windows.
 //!
-//! The limits are part of the plan, so its reviewer approves them too. The planner uses them to split the moves into
-//! actions and waves, and the executor enforces them during the *rollout*, which is the execution of the plan.
+//! A plan splits its slot moves into *actions*, each of which moves some slots from a source shard to a target shard.
+//! The limits set the size of the actions, and how many of them run at once during the *rollout*, which is the
+//! execution of the plan. The limits are part of the plan, so its reviewer approves them too.
 //!
-//! The *pace* applies to *classic* migration, which moves keys with `MIGRATE`. A *batch* is the keys of one such
-//! command, and a *turn* is the few slots that are open together. The *window* of a target is the moved keys that its
-//! replicas have not confirmed yet, which a failover could lose. It is unrelated to the *time windows*, which are the
-//! hours of the week in which actions may start.
+//! The *pace* applies to *classic* migration, which works through an action in *turns*. In each turn, the driver:
+//!
+//! 1. Marks a few slots `IMPORTING` on the target and `MIGRATING` on the source.
+//! 2. Moves their keys with `MIGRATE`. The keys of one such command are a *batch*, which blocks the servers while it
+//!    runs.
+//! 3. Makes the target the owner with `CLUSTER SETSLOT ... NODE`.
+//!
+//! `MIGRATE` deletes a key on the source before the target's replicas have it, so a failover of the target can lose it.
+//! The driver therefore waits whenever too many moved keys are unconfirmed by those replicas. That limit is the
+//! *window*, as in TCP. It is unrelated to the *time windows*, the hours of the week in which actions may start.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
@@ -18,12 +25,12 @@ use crate::domain::{Invalid, WINDOWS_MAX, Window, are_within};
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum Pace {
-    /// Short batches.
+    /// Batches block a server for a quarter of the normal time.
     Gentle,
     /// The default.
     #[default]
     Normal,
-    /// Long batches, and ten times as many unconfirmed keys.
+    /// Batches may block a server five times as long, and a failover of a target can lose ten times as many keys.
     Fast,
 }
 
@@ -37,7 +44,7 @@ impl Pace {
         self.into()
     }
 
-    /// Returns how long a batch may block a server, in percent of the driver's `max_block_time`.
+    /// Returns how long a batch may block a server, in percent of the driver's `max_block_time` (2 ms by default).
     #[must_use]
     pub const fn block_percent(self) -> u32 {
         match self {
@@ -47,7 +54,7 @@ impl Pace {
         }
     }
 
-    /// Returns the factor by which this pace widens windows, batches and turns.
+    /// Returns the factor for the number of keys in a window, a batch and a turn, relative to the normal pace.
     #[must_use]
     pub const fn width(self) -> u64 {
         match self {
@@ -56,15 +63,17 @@ impl Pace {
         }
     }
 
-    /// Returns the factor by which a turn is widened in a cluster of this many nodes. Each turn ends by handing its
-    /// slots to the target, in which every node takes part. A turn must therefore grow with the cluster for the cost
-    /// per key to stay the same.
+    /// Returns the factor for the size of a turn in a cluster of this many nodes.
+    ///
+    /// Every node must learn of the new owner at the end of each turn, so a turn costs more in a larger cluster. To
+    /// keep the cost per key the same, the factor is at least a tenth of the node count: 5 for 50 nodes.
     #[must_use]
     pub fn turn_width(self, nodes: usize) -> u64 {
         self.width().max(nodes as u64 / 10)
     }
 
-    /// Returns the most keys that a target may hold without the confirmation of its replicas.
+    /// Returns the size of the window: the most moved keys that the target's replicas may lack, and so the most that a
+    /// failover of the target can lose. The documentation promises these numbers to users.
     #[must_use]
     pub const fn window_keys(self) -> u64 {
         200 * self.width()
@@ -77,8 +86,8 @@ impl Pace {
     }
 }
 
-/// Concurrency and rate limits of a rollout. A plan's approval covers these limits, so an operator who throttles the
-/// rollout later cannot exceed them.
+/// Concurrency and rate limits of a rollout. A plan's approval covers these limits, so an operator can later slow
+/// the rollout down, but cannot speed it up beyond them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Limits {
     /// Maximum concurrent actions per source shard, at least 1.
@@ -105,8 +114,10 @@ impl Limits {
     /// The largest value of [`Self::slots_per_move`].
     pub const SLOTS_PER_MOVE_MAX: u32 = 1024;
 
-    /// Returns these limits, lowered where they exceed those in `policy`. Keeps the time windows if they lie
-    /// within the policy's windows, and otherwise uses the policy's.
+    /// Returns these limits, lowered where they exceed `policy`, the limits that are configured for the cluster.
+    ///
+    /// Keeps the time windows if they lie within the policy's windows, and otherwise uses the policy's. The overlap is
+    /// not a limit on speed, and stays as it is.
     #[must_use]
     pub fn within(&self, policy: &Self) -> Self {
         // `None` means that there is no limit, so any number is lower.
@@ -126,7 +137,7 @@ impl Limits {
         }
     }
 
-    /// Checks the bounds of every field.
+    /// Checks that each count and rate is at least 1, so that a rollout can progress, and that no field is too large.
     ///
     /// # Errors
     /// Returns [`Invalid`] for the first field that is out of range.

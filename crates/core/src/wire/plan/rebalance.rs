@@ -65,7 +65,8 @@ impl From<Goal> for RebalanceView {
         match goal {
             Goal::EXACT_BALANCE => Self::default(),
             Goal::Balance { tolerance } => Self { tolerance_ppm: Some(tolerance.0), ..Self::default() },
-            // No request can have this goal. It spends no move on the balance.
+            // Only the failover of a cache has this goal, so a request cannot express it. It empties shards and moves
+            // nothing for the sake of balance, which is shown as a limit of 0 moves.
             Goal::DrainOnly => Self { max_moves: Some(0), ..Self::default() },
             Goal::Budget { max_moves } => Self { max_moves: Some(max_moves), ..Self::default() },
             Goal::BalanceLoad { metric, tolerance } => {
