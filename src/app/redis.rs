@@ -31,9 +31,12 @@ pub struct RedisTable {
     tls: Option<TlsTable>,
     #[serde(default)]
     access: Vec<AccessTable>,
+    /// The networks that the controller may connect to. If empty, only the built-in rules of the driver apply.
     #[serde(default)]
     allow_networks: Vec<String>,
+    /// The key size above which a plan warns, because moving such a key blocks both servers.
     big_key_bytes: Option<u64>,
+    /// About how long one batch of commands may block a Redis server at most.
     max_block_time: Option<String>,
     #[serde(default)]
     migration_method: MethodSetting,

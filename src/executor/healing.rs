@@ -1,7 +1,7 @@
-//! Runs one healer for each cluster, while this member is the leader.
+//! Runs one `Healer` task for each cluster, while this controller process is the Raft leader.
 //!
-//! The controller's `Healer` records a fault that has lasted for some time as a *problem*, and proposes a plan that
-//! fixes it. This file only starts and stops those tasks as clusters are created and deleted.
+//! A healer watches its cluster for faults, such as a node that is down. It reports one that lasts as a *problem*, and
+//! can propose a plan that fixes it. This file only starts and stops those tasks as clusters are created and deleted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,18 +22,22 @@ pub fn heal(controller: Controller, mut stop: watch::Receiver<bool>) -> JoinHand
     tokio::spawn(async move {
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => {}
+            // The last argument is a callback for changes of leadership, which is not needed here.
             () = run_while_leader(&controller, |term| run_term(&controller, term), || ()) => {}
         }
     })
 }
 
+/// Keeps one healer running for each cluster, and replaces one that has ended. When the Raft term ends, this future is
+/// dropped, and its `JoinSet` aborts all healers.
 async fn run_term(controller: &Controller, term: u64) {
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::<ClusterId, AbortHandle>::new();
     loop {
         let clusters = controller.clusters();
         running.retain(|id, task| {
-            // A cluster that was created again under the same name gets a new healer.
+            // The cluster was deleted. One that is created again under the same name has a new ID, and gets a new
+            // healer.
             if clusters.iter().all(|cluster| cluster.id != *id) {
                 task.abort();
             }

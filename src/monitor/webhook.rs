@@ -125,7 +125,8 @@ impl Webhook {
     async fn deliver(&self, controller: &Controller, notification: &Notification, created: Instant) {
         let counters = controller.counters();
         let id = notification.id.as_str();
-        // `created` is in the future if the group's clock has been set back since then.
+        // `created` is in the future if the leader has since corrected a clock that ran ahead. Count the retry period
+        // from now in that case, or it would last too long.
         let created = created.min(controller.now());
         let mut delay = RETRY_DELAY_MIN;
         loop {

@@ -19,7 +19,8 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Builds the routes of a topology.
+    /// Builds the routes of a topology. Its shards must be in the order of its slot table, because one index serves for
+    /// both.
     #[must_use]
     pub fn new(topology: Topology) -> Self {
         assert!(
@@ -55,8 +56,11 @@ impl Routes {
         if self.topology.keys.hash_tags { slot_of_key(key) } else { slot_of_whole_key(key) }
     }
 
-    /// Returns the primary for `key`, or `None` if its slot is unassigned. In a cache cluster, use
-    /// [`Self::locate`], which also returns the stored key.
+    /// Returns the primary for `key`, or `None` if its slot is unassigned.
+    ///
+    /// If the nodes are caches, such as memcached servers (the driver `cache`), use [`Self::locate`] instead. Such a
+    /// cluster can store each key with a prefix that changes when its slot moves, so that old values are not read
+    /// again. `locate` returns that prefixed key along with the node.
     #[inline]
     #[must_use]
     pub fn route(&self, key: &[u8]) -> Option<&Arc<Node>> {
@@ -76,8 +80,10 @@ impl Routes {
         self.topology.shards.get(usize::from(self.topology.table.owners()[slot.index()]))
     }
 
-    /// Returns the previous owner of a slot during the *overlap*: the time after a cache has moved the slot, in which
-    /// its values can still be on that node.
+    /// Returns the previous owner of a slot that has just moved, or `None` if there is none to ask.
+    ///
+    /// In a cluster of caches, a slot changes its owner first, and its values follow later. In between, a client that
+    /// misses on the new owner can fetch the value from this node.
     #[must_use]
     pub fn previous_node(&self, slot: Slot) -> Option<&Arc<Node>> {
         // The moving ranges are sorted. `Serving::To` means that the target already owns the range, and `Serving::From`

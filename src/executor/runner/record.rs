@@ -1,12 +1,13 @@
-//! Answers the runner's questions about a `PlanRecord`, which is a plan together with its replicated progress (its
-//! rollout). Performs no I/O.
+//! Reads the progress of a plan from its `PlanRecord`. Performs no I/O.
 //!
-//! The work of one driver call can differ from the action in the plan in two ways:
+//! A plan is a list of *actions*, such as "move slots 0-99 from shard A to shard B". Its execution is a *rollout*,
+//! whose progress is replicated through Raft. The *runner*, which calls these functions, is the leader's task that
+//! executes the actions. The slots that it works on can differ from those of the action in the plan:
 //!
-//! - A move that was stopped, for example by a pause, has already moved some of its slots. The rest is its *active
-//!   part*.
-//! - Several moves between the same two shards can be *merged* into one transfer. The ID of the first move then stands
-//!   for all of them.
+//! - A pause can stop the move of slots 0-99 after slot 39. Its *active part* is then 40-99 if the rollout resumes, and
+//!   0-39 if the rollout is rolled back.
+//! - Moves between the same two shards, such as 0-99 and 100-199 from A to B, can be *merged* and run as one. The ID of
+//!   the first move then stands for all of them.
 
 use std::borrow::Cow;
 
@@ -23,8 +24,9 @@ pub(super) fn is_aborting(record: &PlanRecord) -> bool {
     record.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Aborting)
 }
 
-/// Returns whether the rollout is blocked, and the runner may resume it once the cause is gone. After a loss of data,
-/// only an operator may resume it.
+/// Returns whether the rollout is *blocked*, which means stopped by a fault such as an unreachable node, and the runner
+/// may resume it once the fault is gone. That is not allowed while a report of lost keys waits for an operator to
+/// acknowledge it.
 pub(super) fn may_resume_by_itself(rollout: &Rollout) -> bool {
     rollout.state == RolloutState::Blocked && rollout.data_loss.unacknowledged().is_empty()
 }
@@ -34,21 +36,22 @@ pub(super) fn is_reverting(record: &PlanRecord, id: ActionId) -> bool {
     record.rollout.as_ref().and_then(|rollout| rollout.state_of(id)) == Some(ActionState::Reverting)
 }
 
-/// Returns `id` and the moves that were merged into its transfer.
+/// Returns `id`, followed by the IDs of the moves that are merged with it.
 pub(super) fn with_merged(record: &PlanRecord, id: ActionId) -> Vec<ActionId> {
     record.rollout.as_ref().map_or_else(|| vec![id], |rollout| rollout.with_merged(&[id]))
 }
 
-/// Returns action `id` of the plan, without the slots that it has dealt with before a stop.
+/// Returns action `id` of the plan, reduced to the slots of its active part. Panics if the plan has not started.
 fn active_part(record: &PlanRecord, id: ActionId) -> Cow<'_, Action> {
     let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
     rollout.active_part(record.plan.body.action(id).expect("the action is in the plan"))
 }
 
-/// Returns the active part of action `id`. If other moves were merged into its transfer, it includes their slots.
+/// Returns the active part of action `id`. If other moves are merged with it, the result includes their slots.
 pub(super) fn merged_action(record: &PlanRecord, id: ActionId) -> Action {
     let mut action = active_part(record, id).into_owned();
     if let ActionKind::MoveSlots { ranges, .. } = &mut action.kind {
+        // The loop adds these ranges again, because `with_merged` includes `id` itself.
         ranges.clear();
         for merged in with_merged(record, id) {
             ranges.extend(active_part(record, merged).kind.ranges());

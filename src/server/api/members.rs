@@ -42,9 +42,11 @@ pub async fn status(
 ) -> Result<Json<StatusView>, ApiError> {
     let status = app.controller.status();
     let leader = status.leader;
+    // The hash of the replicated state, and the log index at which it was taken. Members must agree on it.
     let (state_hash_index, state_hash) = app.controller.storage().state_hash_off_thread().await;
     let clusters = app.controller.clusters_in(&scope);
     let names: Vec<ClusterName> = clusters.iter().map(|cluster| cluster.name.clone()).collect();
+    // The observer polls the Redis nodes of each cluster. `statuses` has its latest results.
     let (statuses, mut warnings) = tokio::join!(app.controller.observer().statuses(&names), list_silent_members(&app));
     warnings.extend(list_expiring_certificates(&app));
     Ok(Json(StatusView {
@@ -61,8 +63,10 @@ pub async fn status(
         state_hash_index,
         stale_ms: status.stale_ms,
         ready: app.controller.ready().is_ok() && leader.is_some(),
+        // The number of clients whose long poll waits for a new topology.
         waiting: app.controller.publisher().waiting() as u64,
         clusters: views::count(clusters.len()),
+        // For each observed cluster, a summary of how its Redis nodes differ from the recorded topology.
         nodes: clusters
             .iter()
             .filter_map(|cluster| views::drift_summary(cluster, statuses.get(&cluster.name)?))
@@ -71,17 +75,20 @@ pub async fn status(
     }))
 }
 
-/// Describes each member that has stopped replying to the leader. Without a leader, that is unknown.
+/// Returns a warning for each member that has stopped replying to the leader. Only the leader knows that, so the list
+/// is empty if there is none or it does not answer in time.
 async fn list_silent_members(app: &App) -> Vec<String> {
     let mut warnings = Vec::new();
     if app.controller.status().leader.is_none() {
         return warnings;
     }
     let members = timeout(LEADER_TIMEOUT, app.controller.member_admin().list()).await.unwrap_or_default();
-    // Only the leader's own list has the progress of any member.
+    // `matched` is the last log index that the leader has replicated to a member. If no member has one, the list has
+    // not come from the leader, and every member would wrongly look silent.
     if members.iter().all(|member| member.matched.is_none()) {
         return warnings;
     }
+    // An invited member has a join token but has not joined yet, so the leader does not contact it.
     for member in members.iter().filter(|member| !member.leader && member.standing != Membership::Invited) {
         let duration = match member.last_contact_ms {
             Some(silent_ms) if silent_ms < MEMBER_SILENCE_MAX_MS => continue,

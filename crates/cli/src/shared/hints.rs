@@ -1,8 +1,15 @@
-//! Prints *remedies*, the controller's advice on what to do about a problem, as `hint:` lines.
+//! Formats the `hint:` lines that the CLI prints below a problem to say how to fix it.
 //!
-//! A remedy arrives as data. The commands in its hint depend on how the user reaches the cluster: through a controller
-//! group, or with `--seed`. They must work when pasted into a shell, so [`HintedText`] keeps hints apart from the text
-//! that is wrapped and abbreviated.
+//! The controller sends its advice as a [`Remedy`], an enum value without command text. The CLI writes the commands,
+//! because their flags depend on how the user has run it:
+//!
+//! - Normally, the CLI calls a *group* of long-running controllers, and a command needs the flags that select the
+//!   cluster there.
+//! - With `--seed HOST:PORT`, the CLI connects to that Redis node and runs a temporary controller in its own process. A
+//!   command then has to repeat `--seed`.
+//!
+//! The commands must work when pasted into a shell, so [`HintedText`] keeps hints apart from the text that is wrapped
+//! and abbreviated.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,8 +21,9 @@ use slotkeeper_render::remedy::Shell;
 use crate::settings::Settings;
 use crate::term::output::escape;
 
-/// Joins a rollout's `reason` (given by the operator) and its `cause` (what blocks or delays it) into one line, with
-/// control characters escaped. Returns `None` if neither is set.
+/// Explains in one line why a rollout (the execution of a plan) has stopped. `reason` is the text that an operator
+/// gave, for example with a pause. `cause` is the obstacle that the controller has found, such as an unreachable node.
+/// Escapes control characters. Returns `None` if neither is set.
 #[must_use]
 pub fn reason_and_cause(reason: Option<&str>, cause: Option<&CauseView>) -> Option<String> {
     let parts: Vec<String> = reason.map(str::to_owned).into_iter().chain(cause.map(ToString::to_string)).collect();
@@ -28,11 +36,11 @@ pub fn line(remedy: Option<Remedy>, settings: &Settings) -> String {
     remedy.map(|remedy| format!("      hint: {}\n", escape(&render(&remedy, settings)))).unwrap_or_default()
 }
 
-/// Words a remedy for the way in which this command reaches the cluster.
+/// Returns the text of a hint, with commands that carry the flags of the present invocation.
 pub fn render(remedy: &Remedy, settings: &Settings) -> String {
     let global_flags = settings.global_flags();
-    // `seed_flags` is set if the command works without a group. `request_flags` repeats the user's request, which a
-    // hint to continue an interrupted `apply` must include.
+    // `seed_flags` is set if the user has passed `--seed`. `request_flags` are the flags that say what to change, such
+    // as which server to add. The command that continues an interrupted `apply --seed` must repeat them.
     let shell = match &settings.seed_flags {
         Some(seed_flags) => Shell::Seed(seed_flags, &settings.request_flags),
         None => Shell::Group(&global_flags),
@@ -70,13 +78,14 @@ impl HintedText {
         self.0.extend(other.0);
     }
 
-    /// Returns the report as one string. Shows the IDs outside hints as [`Settings::describe`] does.
+    /// Returns the report as one string. Outside hints, a 40-digit Redis node ID becomes the address of the node if
+    /// that is known, and otherwise a short prefix. `-o wide` keeps IDs in full.
     #[must_use]
     pub fn render(&self, settings: &Settings) -> String {
         self.render_with(settings, str::to_owned)
     }
 
-    /// Like [`Self::render`], and applies `layout` to the text between hints.
+    /// Like [`Self::render`], and applies `layout`, such as line wrapping, to the text between hints.
     #[must_use]
     pub fn render_with(&self, settings: &Settings, layout: impl Fn(&str) -> String) -> String {
         // All parts take part in the choice of the prefix length, so that no two abbreviated IDs look alike.

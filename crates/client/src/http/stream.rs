@@ -1,11 +1,16 @@
-//! Reads the stream on which a controller (a *member* of the Raft group) sends each new topology of a cluster.
+//! Reads the stream on which a controller (a *member* of the Raft group) sends each new *topology* of a cluster, which
+//! is its slot table and node addresses.
 //!
-//! The cache's poller follows this stream while the topology is quiet, and returns to long polls whenever it ends. The
-//! stream consists of server-sent events, whose lines have the form `FIELD: VALUE`:
+//! The background task of a `TopologyCache` has two ways to wait for a change. It starts with a *long poll*, a request
+//! that the member answers when it has a newer topology or when a time limit passes. After a poll without a change, the
+//! task opens this stream, because a heartbeat costs the member less than a request. Whenever the stream ends, the task
+//! returns to long polls.
+//!
+//! The stream consists of server-sent events, whose lines have the form `FIELD: VALUE`:
 //!
 //! - A line with an empty field is a comment, which serves as a heartbeat.
 //! - `event: topology` has the version in `id`, and the topology or its changes as one line of JSON in `data`.
-//! - `event: problem` says that the member ends the stream.
+//! - `event: problem` says that the member ends the stream because of an error.
 
 use std::time::Duration;
 
@@ -34,17 +39,20 @@ pub(crate) enum StreamEnd {
 pub(crate) enum StreamItem {
     /// The member is running and has no newer topology.
     Heartbeat,
-    /// A topology, or the changes since an earlier one. `data` is wrapped like an HTTP response, so that the parser of
-    /// long polls can read it.
+    /// A topology, or the changes since an earlier one. `version` is `None` if the event has no valid `id`. `data` is
+    /// wrapped like an HTTP response, so that the parser of long polls can read it.
     Topology { version: Option<Version>, data: Box<RawResponse> },
 }
 
 impl StreamItem {
-    /// Returns what a long poll with the topology `cached` would have returned.
+    /// Converts the item to the response of a long poll, so that the caller handles both alike. `cached` is the
+    /// topology that the client has now. Changes are applied to a copy of it.
     pub(crate) fn apply(self, cached: &Topology) -> Result<PollResponse, StreamEnd> {
         match self {
+            // `Unchanged` carries the member's version, which a heartbeat does not tell.
             Self::Heartbeat => Ok(PollResponse::Unchanged(None)),
-            // `TopologyCache::refresh` has fetched this version before it arrived on the stream.
+            // The client already has this version, for example because the application has called
+            // `TopologyCache::refresh`.
             Self::Topology { version: Some(version), .. } if version <= cached.version => {
                 Ok(PollResponse::Unchanged(Some(version)))
             }
@@ -65,7 +73,8 @@ pub(crate) struct TopologyStream {
 }
 
 impl TopologyStream {
-    /// Sends `request`, and waits for the heartbeat with which every stream starts.
+    /// Sends `request` to the member at index `endpoint` of `Client::endpoints`, and waits for the heartbeat with which
+    /// every stream starts.
     pub(super) async fn open(
         client: &Client,
         endpoint: usize,

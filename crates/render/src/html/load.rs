@@ -21,7 +21,7 @@ const WIDTH: u64 = 360;
 const HEIGHT: u64 = 60;
 /// A chart spans at least this time, so that a few samples do not look like a long trend.
 const SPAN_MIN_MS: u64 = 60_000;
-/// Samples that are further apart are not connected.
+/// Samples that are further apart are not connected, so that an outage shows as a gap. They are normally 10 s apart.
 const GAP_MS: u64 = 90_000;
 /// A bar turns red at this percentage of its limit.
 const NEARLY_FULL_PERCENT: u128 = 90;

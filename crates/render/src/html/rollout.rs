@@ -18,7 +18,9 @@ use crate::remedy::hint;
 #[derive(Template)]
 #[template(path = "rollout.html")]
 pub struct RolloutPage<'a> {
+    /// The plan's review page, which supplies its moves, shard names and slot owners.
     pub review: Review<'a>,
+    /// The signed-in user who views the page, and the cluster.
     pub reviewer: Reviewer<'a>,
     pub rollout: &'a RolloutView,
     /// The present health of the cluster.
@@ -29,7 +31,7 @@ pub struct RolloutPage<'a> {
 }
 
 impl RolloutPage<'_> {
-    /// Returns how many slots of `entry` have reached their target.
+    /// Returns how many slots of `entry`, a move of the plan from one shard to another, have reached their target.
     fn moved(&self, entry: &MoveView) -> usize {
         entry.ranges.iter().flat_map(|range| range.slots()).filter(|slot| self.moved.contains(*slot)).count()
     }
@@ -51,7 +53,8 @@ impl RolloutPage<'_> {
         by_keys.map_or(by_slots, |percent| by_slots.midpoint(percent.min(99) as u32))
     }
 
-    /// Returns the plan's estimate of the keys to move, while they are moving to their targets.
+    /// Returns the plan's estimate of the keys to move. Returns `None` if there is no estimate, or if the rollout is
+    /// aborting, rolling back or over. The progress bar then leaves keys out.
     fn keys_est(&self) -> Option<u64> {
         let is_moving = matches!(
             self.rollout.state,
@@ -74,10 +77,13 @@ impl RolloutPage<'_> {
         format!("{}.{}", (tenths / 10).grouped(), tenths % 10)
     }
 
+    /// Formats the estimated remaining time, which is a range from `low` to `high` seconds.
     fn eta(&self) -> String {
         self.rollout.eta_seconds.map_or_else(|| "–".to_owned(), |(low, high)| span(low, high))
     }
 
+    /// Describes the speed limit. The plan was approved with `slots_per_second_max`, and an operator can throttle its
+    /// rollout further to `slots_per_second`.
     fn rate_limit(&self) -> String {
         match (self.rollout.slots_per_second, self.rollout.slots_per_second_max) {
             (Some(rate), _) => format!("Throttled to {} per second.", rate.counted("slot")),
@@ -90,6 +96,8 @@ impl RolloutPage<'_> {
         self.reviewer.user.grants.may(Permission::Operate)
     }
 
+    /// Returns the buttons for the present state. A plain button sends its command at once. `page_of` turns it into a
+    /// link to a confirmation page, such as `{path}/abort`.
     fn buttons(&self) -> Buttons {
         let path = review_path(&self.reviewer.cluster.name, &self.rollout.plan);
         // `after` returns the state to which a command would lead, or `None` if the present state does not allow it.
@@ -99,8 +107,9 @@ impl RolloutPage<'_> {
         if allows(RolloutVerb::Pause) {
             buttons.push(Button::new("pause", "Pause", "primary"));
         } else if self.rollout.cause.is_some() {
-            // Link to the confirmation page instead of resuming directly. The user may have to acknowledge what
-            // stopped the rollout, even during an abort or a rollback.
+            // `cause` is what blocks or delays the rollout, such as an unreachable node. To go on, the user may have to
+            // accept a risk, such as the loss of the keys on that node, and does so on the confirmation page. An abort
+            // or a rollback can be held up in the same way, so this branch does not ask `allows`.
             buttons.push(resume.page_of(&path));
         } else if allows(RolloutVerb::Resume) {
             buttons.push(resume);

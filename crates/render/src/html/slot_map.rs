@@ -15,7 +15,8 @@ use super::text::Number;
 
 const SIDE: usize = 128;
 
-/// A slot's owner, and whether the slot is dimmed. A cell that is `None` is drawn blank.
+/// A slot's owner, and whether the slot is dimmed. The pages of a plan dim the slots that have not moved, so that the
+/// moved ones stand out. A cell that is `None` has no known owner, and is drawn blank.
 pub type Cell<'a> = Option<(&'a ShardId, bool)>;
 
 #[derive(Template)]
@@ -42,6 +43,8 @@ impl SlotMap {
             for run in row.chunk_by(PartialEq::eq) {
                 if let Some(cell) = run[0] {
                     let (_, outline, slots) = outlines.entry(cell).or_insert((y * SIDE + x, String::new(), 0));
+                    // A rectangle in SVG path syntax: go to (x, y), draw right by the run, down by 1, back to x, and
+                    // close.
                     let _ = write!(outline, "M{x} {y}h{}v1H{x}z", run.len());
                     *slots += run.len();
                 }

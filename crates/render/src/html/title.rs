@@ -1,8 +1,13 @@
 //! The one-sentence title of a plan, such as "Add 10.0.4.15:6379 and drain 2 shards", as the web console and the API
 //! show it.
 //!
-//! The title is built from the plan's *intent*, which records the shards that it adds, drains or reweights, and from
-//! its actions on nodes. A plan with neither is a rebalance.
+//! A plan is a proposed change to a cluster. The title has two sources:
+//!
+//! - The *intent* is what the user has asked for: to add a shard, to *drain* one (move all its slots away), to
+//!   *reweight* one (change its share of the slots), or to move certain slots.
+//! - The *actions* are the steps that the planner has chosen. The title names those that change nodes or repair slots.
+//!
+//! If neither gives anything to name, the plan only evens out the slots, and its title is "Rebalance the cluster".
 
 use std::collections::BTreeMap;
 
@@ -16,7 +21,8 @@ use crate::short_ids::ShortIds;
 /// Describes a stored plan in one sentence. Names shards by the address that their primary had at planning time.
 #[must_use]
 pub fn stored_plan_title(plan: &Plan) -> String {
-    let name = |id: &ShardId| match plan.nodes.get(id).and_then(|nodes| nodes.first()) {
+    // `plan.nodes` lists the nodes of each shard, with the primary first.
+    let shard_name = |id: &ShardId| match plan.nodes.get(id).and_then(|nodes| nodes.first()) {
         Some(primary) => primary.address.to_string(),
         None => ShortIds::of([id.as_str()]).show(id.as_str()).to_owned(),
     };
@@ -27,15 +33,18 @@ pub fn stored_plan_title(plan: &Plan) -> String {
     // The title does not need the many actions that move or assign slot ranges, so they are not converted.
     let others = plan.body.actions.iter().filter(|action| action.kind.ranges().is_empty());
     let others: Vec<ActionView> = others.map(Into::into).collect();
-    plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, name, node_name)
+    plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, shard_name, node_name)
 }
 
 /// Describes a plan in one sentence. `actions` may leave out those that move or assign slots.
+///
+/// `reverts` is the earlier plan that this one undoes, if any. `shard_name` and `node_name` return the text to show for
+/// an ID.
 pub(super) fn plan_title(
     intent: &IntentView,
     reverts: Option<&PlanId>,
     actions: &[ActionView],
-    name: impl Fn(&ShardId) -> String,
+    shard_name: impl Fn(&ShardId) -> String,
     node_name: impl Fn(&NodeId) -> String,
 ) -> String {
     let mut parts: Vec<_> = reverts.iter().map(|plan| format!("revert {plan}")).collect();
@@ -47,10 +56,11 @@ pub(super) fn plan_title(
     for (verb, ids) in groups {
         match ids.as_slice() {
             [] => {}
-            [id] => parts.push(format!("{verb} {}", name(id))),
+            [id] => parts.push(format!("{verb} {}", shard_name(id))),
             _ => parts.push(format!("{verb} {}", ids.len().counted("shard"))),
         }
     }
+    // The nodes that join or leave, in three groups: "add node", "add replica" and "remove node".
     for (verb, noun, nodes) in membership_changes(intent, actions) {
         match nodes.as_slice() {
             [] => {}
@@ -60,7 +70,7 @@ pub(super) fn plan_title(
     }
     if let Some(named) = &intent.move_slots {
         let count: usize = named.ranges.iter().map(|range| range.count()).sum();
-        parts.push(format!("move {} to {}", count.counted("slot"), name(&named.to)));
+        parts.push(format!("move {} to {}", count.counted("slot"), shard_name(&named.to)));
     }
     // Count the remaining kinds of action by their verb and noun.
     let mut others = BTreeMap::<_, usize>::new();
@@ -75,7 +85,8 @@ pub(super) fn plan_title(
         *others.entry(words).or_default() += 1;
     }
     parts.extend(others.into_iter().map(|((verb, noun), count)| format!("{verb} {}", count.counted(noun))));
-    // A rebalance by keys, bytes or operations is named. One by the number of slots has no metric.
+    // A rebalance by load adds a part such as "balance bytes". A rebalance by the number of slots has no metric, and
+    // adds nothing.
     if let Some(metric) = intent.rebalance.and_then(|rebalance| rebalance.by.metric()) {
         parts.push(format!("balance {}", metric.as_str()));
     }

@@ -1,8 +1,15 @@
 //! A *maintenance*: a period in which an operator may stop some nodes, for example to upgrade them.
 //!
-//! The operator requests it for a node, a host or a zone. The nodes are then *reserved*, so no plan relies on them. The
-//! controller *grants* the maintenance once the primaries among them have been switched over. When the operator ends
-//! it, a plan can make those nodes primaries again. A *principal* is a person or a program that uses the API.
+//! A *plan* is a list of changes that the controller makes to a cluster. For a host that runs the primary A, whose
+//! replica B runs elsewhere, a maintenance has these steps:
+//!
+//! 1. `Requested`: the operator runs `slotkeeper maintenance begin --host HOST`. A is now *reserved*, so no plan may
+//!    rely on it staying up. A plan promotes B.
+//! 2. `Granted`: B is the primary, and the operator may stop A.
+//! 3. `Restoring`: the operator has run `slotkeeper maintenance end`, and a plan makes A the primary again.
+//!
+//! The record is deleted after that, or at once if there is nothing to restore. A *principal* is a person or a program
+//! that uses the API.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -99,21 +106,22 @@ impl MaintenanceState {
 pub struct Maintenance {
     /// What was requested, and by whom.
     pub key: MaintenanceKey,
-    /// The principal that the key identifies.
+    /// The full description of the principal, of which `key.by` has only the ID.
     pub by: Principal,
     /// The nodes that the target covered at the time of a request. Not empty.
     pub nodes: BTreeSet<NodeId>,
-    /// Those of `nodes` that were primaries.
+    /// Those of `nodes` that were primaries, and are to become primaries again at the end.
     pub former_primaries: BTreeSet<NodeId>,
     /// The progress.
     pub state: MaintenanceState,
-    /// The latest plan that moves primaries or takes empty servers back for this maintenance.
+    /// The latest plan that was started for this maintenance. It switches primaries over or back, or it replaces
+    /// replicas with the servers that have come back empty at the same addresses. `None` if no plan is needed.
     pub plan: Option<PlanId>,
     /// The reason given with the request.
     pub reason: Option<String>,
     /// The time of the first request.
     pub began_at: Instant,
-    /// The time after which it is overdue. It does not expire.
+    /// The time after which the metric `maintenance_overdue` counts it. The nodes stay reserved until someone ends it.
     pub due_at: Instant,
 }
 
@@ -121,7 +129,7 @@ impl Maintenance {
     /// The expected duration, unless the request gives one.
     pub const DEFAULT_DURATION_MS: u64 = 3_600_000;
 
-    /// Returns the nodes that no plan may rely on.
+    /// Returns the nodes that may be stopped now or soon. There are none while restoring, when all are back in service.
     pub fn reserved_nodes(&self) -> impl Iterator<Item = &NodeId> {
         self.nodes.iter().filter(|_| self.state != MaintenanceState::Restoring)
     }
