@@ -1,4 +1,8 @@
-//! Reports *transitions*, which are the state changes of plans, rollouts, problems and primaries.
+//! Reports *transitions*: events that an operator wants to hear of, such as an approved plan or a failover.
+//!
+//! A user's *request*, such as "add this node", is carried out by one or more *plans*, which are reviewed lists of
+//! steps. A *rollout* is the execution of one plan. A *problem* is a fault, such as a node that is down, that has
+//! outlasted a grace period.
 //!
 //! The replicated state keeps the recent transitions, each with a sequence number. The application starts one task that
 //! follows them. On every member, it writes them to the log. On the leader, it also sends them to the webhook:
@@ -20,8 +24,8 @@ pub use self::webhook::{SigningKey, Webhook, WebhookConfig};
 use crate::controller::{Controller, RequestEnd, StateChange, Transition};
 use crate::executor::run_while_leader;
 
-/// Minimum time between two checks for plan and rollout state changes, so that a busy rollout does not wake this task
-/// for every Raft log entry.
+/// Minimum time between two checks for new transitions, so that a busy rollout does not wake this task for every Raft
+/// log entry.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Reports transitions until `stop` becomes true or its sender is dropped.
@@ -33,7 +37,7 @@ pub fn spawn(controller: Controller, webhook: Option<Webhook>, mut stop: watch::
         let notify = async {
             let Some(webhook) = &webhook else { return std::future::pending().await };
             // This runs the sender in each term in which this member leads, and cancels it when the term ends. The
-            // empty closure is a hook for leadership changes.
+            // last argument is a callback for leadership changes, which this task does not need.
             run_while_leader(&controller, |term| webhook.run(&controller, term, started), || {}).await;
         };
         tokio::select! {
@@ -80,23 +84,27 @@ fn log_transition(transition: &Transition) {
             info!(%cluster, %plan, from, to, %by, seq, "plan state changed");
         }
         StateChange::RequestEnded(RequestEnd { plan, verdict, .. }) => {
-            // The verdict lists the reasons why the request is not fulfilled. It is empty after a success.
+            // The verdict lists how the cluster still differs from what was requested. It is empty after a success,
+            // and `None` if nothing was compared, as after an abort. Neither needs a warning.
             if let Some(first) = verdict.iter().flatten().next() {
                 warn!(%cluster, %plan, seq, cause = first.message, "request is not fulfilled");
             }
         }
         StateChange::ProblemBegan(problem) => {
+            // The finding describes the fault, with a code and a sentence.
             let finding = &problem.finding;
             warn!(%cluster, code = finding.name.as_str(), detail = finding.text, seq, "problem began");
         }
         StateChange::ProblemEnded(problem) => {
+            // The description can change while a problem lasts. Repeat the one that was logged when it began.
             info!(%cluster, was = problem.first_text, seq, "problem ended");
         }
-        // The leader has logged these where they happened.
+        // The code that gives up on starting a plan, or that notices a failover, has logged it on the leader.
         StateChange::StartRefused { .. } | StateChange::Failover { .. } => {}
         StateChange::Rollout { plan, from, to, cause } => {
             let from = from.map(RolloutState::as_str);
             let to = to.as_str();
+            // A cause says why the rollout is blocked, or that data may be lost. Its remedy is advice for the operator.
             if let Some(cause) = cause {
                 let hint = cause.remedy.as_ref().map(ToString::to_string);
                 let cause = cause.to_string();

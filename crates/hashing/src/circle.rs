@@ -5,6 +5,8 @@
 //! of hashes that ends at each of them.
 
 /// Ring points and their owners. A hash belongs to the first point at or after it, wrapping around.
+///
+/// `owners[i]` is the id of the node that has `points[i]`. Looking up an owner panics if the ring is empty.
 #[derive(Clone, Debug, Default)]
 pub struct Circle {
     points: Vec<u64>,
@@ -32,6 +34,7 @@ impl Circle {
         self.points.len()
     }
 
+    /// Returns the owner of the point at `index`.
     #[must_use]
     pub fn node(&self, index: usize) -> u16 {
         self.owners[index]
@@ -49,6 +52,7 @@ impl Circle {
         (self.points[index].wrapping_sub(hash), self.owners[index])
     }
 
+    /// Yields the owner of every point, going once around the ring from `hash`. A node can occur several times.
     pub fn clockwise(&self, hash: u64) -> impl Iterator<Item = u16> + '_ {
         let first = self.first(hash);
         self.owners[first..].iter().chain(&self.owners[..first]).copied()
@@ -80,13 +84,15 @@ impl Circle {
         lengths
     }
 
-    /// Scales a 32-bit ring to 64 bits.
+    /// Scales a ring of 32-bit points, as ketama has, to the 64 bits that `arcs` and `lengths` assume. The low bits are
+    /// set because a point is the last hash of its arc, so each node keeps exactly its share of the ring.
     #[must_use]
     pub fn widened(&self) -> Self {
         let points = self.points.iter().map(|point| point << 32 | 0xffff_ffff).collect();
         Self { points, owners: self.owners.clone() }
     }
 
+    /// Returns the memory that the points and their owners take.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         (size_of_val(self.points.as_slice()) + size_of_val(self.owners.as_slice())) as u64

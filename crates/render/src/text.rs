@@ -63,6 +63,8 @@ pub(crate) fn is_separator(c: char) -> bool {
     !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_')
 }
 
+/// Returns whether `c` is invisible or changes how other text is shown. Besides control characters, these are the soft
+/// hyphen, zero-width characters, line separators, direction marks, the byte order mark, annotation marks and tags.
 fn is_hidden(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')

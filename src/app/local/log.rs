@@ -37,6 +37,7 @@ pub fn start(verbose: bool, dir: Option<&Path>) {
     let files = file(MAIN_FILE).with_max_level(Level::INFO).and(file(DEBUG_FILE));
     let writer = BoxMakeWriter::new(io::stderr.with_max_level(stderr_level).and(files));
     let filter = format!("{},slotkeeper_driver::commands=debug", telemetry::filter(LogLevel::Info));
+    // `false` turns colors off, because the same text goes to the files.
     telemetry::start_with_writer(LogFormat::Text, &filter, writer, false);
 }
 

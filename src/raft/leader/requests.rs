@@ -1,9 +1,9 @@
 //! The leader's side of writes and linearizable reads.
 //!
 //! [`write()`] appends a command to the Raft log and waits until it is applied. [`read_index`] returns the log index
-//! that a member must have applied before it answers a read. `handle` calls both for the leader's own requests, and
-//! `rpc` calls them for requests that a follower has forwarded. Their results are therefore also messages of the peer
-//! API.
+//! that a member must have applied before it answers a read. The module `handle` calls both for the leader's own
+//! requests, and `rpc` calls them for requests that a follower has forwarded. Their results are therefore serializable,
+//! to be sent back to that follower.
 
 use std::time::Duration;
 
@@ -25,9 +25,9 @@ use crate::state::Applied;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum SubmitOutcome {
-    /// Committed and applied on the leader.
+    /// Committed at log index `index` and applied on the leader. `applied` is the state machine's result.
     Committed { index: u64, applied: Box<Applied> },
-    /// Not appended: this member is not the leader.
+    /// Not appended: this member is not the leader, or has lost its quorum.
     NotLeader,
     /// Not appended: the command has version `needs`, but some member supports only versions up to `group`.
     UnsupportedLevel { needs: u16, group: u16 },
@@ -44,10 +44,14 @@ pub(crate) enum ReadIndex {
     NotLeader,
 }
 
-/// Proposes a command. With `term`, it is appended only if this member is the leader in that term.
+/// Appends a command to the log and waits until it is applied. A large command gets more time than `time_limit`.
 ///
-/// A leader that has lost its quorum rejects client commands, since their outcome would be unknown. It still appends
-/// commands that have a `term`: they come from the executor, which keeps running until the term ends.
+/// `term` is `None` for a client's command. It is set by the leader's own background tasks, such as the one that moves
+/// slots. Their command is appended only if this member still leads in that term, since it may otherwise be outdated.
+///
+/// A leader that has not heard from a quorum for `LEADER_SILENCE_MAX_MS` answers clients with `NotLeader`. That tells
+/// them that nothing was written, whereas appending would probably end in a timeout and `Unknown`. It still appends the
+/// commands of its own tasks, because those keep running until the term ends, and the quorum may return before that.
 pub(crate) async fn write(
     core: &Core,
     levels: &FeatureLevels,
@@ -55,7 +59,8 @@ pub(crate) async fn write(
     request: SharedCommand,
     time_limit: Duration,
 ) -> SubmitOutcome {
-    // During an upgrade, a member of the older release could not apply a newer command.
+    // During an upgrade, a member of the older release could not apply a newer command. The *group level* is the
+    // highest command version that all members support.
     let needs = request.command().version;
     let group = levels.group_level(core);
     if needs > group {
@@ -68,6 +73,8 @@ pub(crate) async fn write(
     }
     let time_limit = request.scale_timeout(time_limit);
     let written = async {
+        // The builder API is used for `with_leader`. Awaiting the proposal only hands it to Raft. `result` resolves
+        // when the entry has been applied or refused.
         let (responder, result) = ProgressResponder::complete_only();
         let mut proposal = core.write(request).responder(responder);
         if let Some(term) = term {
@@ -91,7 +98,8 @@ pub(crate) async fn write(
     }
 }
 
-/// Confirms leadership and returns an index that covers everything committed before the call.
+/// Confirms leadership and returns an index that covers everything committed before the call. `freshness` says
+/// whether to ask a quorum, or to rely on the leader's lease and save that round trip.
 pub(crate) async fn read_index(core: &Core, freshness: Freshness, time_limit: Duration) -> ReadIndex {
     let policy = match freshness {
         Freshness::ReadIndex => ReadPolicy::ReadIndex,
@@ -105,6 +113,8 @@ pub(crate) async fn read_index(core: &Core, freshness: Freshness, time_limit: Du
 
 /// Returns the milliseconds since a quorum last acknowledged this leader, or 0 if that time is within `lease_ms`.
 /// Returns `None` before the first acknowledgement.
+///
+/// The *lease* is the time after an acknowledgement in which the followers do not elect another leader.
 pub(crate) fn unconfirmed_ms(metrics: &RaftMetrics<Types>, lease_ms: u64) -> Option<u64> {
     // A sole voter is its own quorum, so it is always confirmed. `last_quorum_acked` does not show this, because
     // openraft updates it only when a peer responds.

@@ -36,7 +36,7 @@ impl Backup {
         Self { snapshot_file }
     }
 
-    /// Creates a backup of a `state` that is not managed by Raft. The backup records `index` as its last log index.
+    /// Creates a backup of a `state` that is not managed by Raft, for tests. `index` becomes its last log index.
     ///
     /// # Errors
     /// Fails if the temporary file cannot be written.
@@ -44,6 +44,8 @@ impl Backup {
         let path = std::env::temp_dir().join(format!("slotkeeper-{}.tmp", random_id()));
         let file = std::fs::File::options().read(true).write(true).create_new(true).open(&path)?;
         std::fs::remove_file(&path)?;
+        // The audit records form a hash chain, whose newest link is `audit_head`. The span records both ends of the
+        // chain, so that a reader can detect missing records. An empty span has `first == last + 1`.
         let end = &state.audit_head;
         let (first, previous) = match records.first() {
             Some(record) => (record.seq, record.previous.clone()),
@@ -55,6 +57,7 @@ impl Backup {
         let meta = SnapshotMeta { last_log_id: Some(LogId::new(leader, index)), ..SnapshotMeta::default() };
         let header = Header::new("local", &meta, span, records.len() as u64);
         let lines = records.iter().map(|record| serde_json::to_string(record).map_err(std::io::Error::other));
+        // `false` skips the sync to disk, which a temporary file does not need.
         snapshot_format::write(&file, false, &header, state, lines)?;
         SnapshotFile::open(file).map(Self::new).map_err(std::io::Error::other)
     }

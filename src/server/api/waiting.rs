@@ -53,6 +53,9 @@ impl WaiterLimit {
 impl App {
     /// Waits for `event` for at most `wait`. A member that is cut off from the leader would wrongly report that nothing
     /// has changed, so the wait fails once its state is stale.
+    ///
+    /// `Ok` does not mean that the event has happened. It is also returned when the time is up, at shutdown, and at
+    /// once if `wait` is `None`.
     pub(super) async fn long_poll(
         &self,
         context: &Context,

@@ -39,7 +39,8 @@ pub struct ListenerLimits {
     /// Maximum concurrent connections. At the limit, a new connection replaces the oldest unauthenticated one. If all
     /// are authenticated, the listener closes the new connection, after sending a 503 response if TLS is off.
     pub connections_max: usize,
-    /// An unauthenticated connection is closed once this many newer connections have arrived.
+    /// An unauthenticated connection is closed once this many newer connections have arrived. The port for Raft
+    /// members has its own value, and the API port uses the default.
     pub unauthenticated_max: usize,
     /// Timeout for reading request headers. Also limits how long a connection may be idle.
     pub head_timeout: Duration,

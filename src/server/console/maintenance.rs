@@ -10,6 +10,7 @@ use slotkeeper_render::html::{MaintenancePage, RenderedPage};
 
 use super::{PageRequest, Reply, Result, invalid};
 
+/// Renders the page for the cluster `name`. On a POST, it first submits the form, and redirects if that succeeds.
 pub async fn show(request: &mut PageRequest<'_>, name: &str) -> Result<Reply> {
     let path = format!("/clusters/{name}");
     let mut pending = None;
@@ -17,6 +18,7 @@ pub async fn show(request: &mut PageRequest<'_>, name: &str) -> Result<Reply> {
         match submit(request, &format!("/v1{path}/maintenance")).await {
             Ok(()) => {
                 let cluster: ClusterView = request.rest.read(&format!("/v1{path}")).await?;
+                // The console caches its last check of the Redis servers, which this request may have made outdated.
                 request.console.health.forget(&cluster.id);
                 return Ok(Reply::Redirect(format!("/ui{path}/maintenance")));
             }
@@ -28,11 +30,17 @@ pub async fn show(request: &mut PageRequest<'_>, name: &str) -> Result<Reply> {
     let now = request.console.app.controller.now();
     let page = MaintenancePage { cluster, pending, now, user: &request.user, form: &request.form };
     let page = RenderedPage::new("Maintenance", &page).under(&[name]);
-    // A live update would remove the answer to the request.
+    // The browser keeps refreshing a *live* page. After a POST, that would remove the notice or the error.
     Ok(Reply::Page(if request.is_post { page } else { page.live() }))
 }
 
-/// Passes the form to the API. Beginning a pending maintenance again asks whether it has been granted.
+/// Passes the form to the API. The fields `kind` and `name` form the target, such as `{"host": "10.0.4.13"}`.
+///
+/// The field `op` names the button that was pressed:
+/// - `begin` requests the maintenance. `continue` repeats that request, to ask whether it has been granted by now.
+/// - `restore` ends it, and makes the nodes that were primaries before the maintenance primaries again.
+/// - `force` ends it without checking the nodes.
+/// - Any other value ends it after checking the nodes, and leaves their roles as they are.
 async fn submit(request: &PageRequest<'_>, path: &str) -> Result<()> {
     let form = &request.form;
     let name = form.text("name").ok_or_else(|| invalid("name", "", "a node, a host or a zone"))?;

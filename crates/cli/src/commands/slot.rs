@@ -60,6 +60,8 @@ pub fn run(command: &SlotCommand, settings: &Settings) -> Result<(), CliError> {
     }
 }
 
+/// Prints the slot's owner and the controller's explanation. If the cluster has an open *plan* (a proposed or running
+/// change), the explanation says what that does with the slot. The epoch is the controller's topology version.
 fn show(slot: Slot, settings: &Settings) -> Result<(), CliError> {
     let output = settings.output;
     let api = Api::open(settings)?;
@@ -73,10 +75,12 @@ fn show(slot: Slot, settings: &Settings) -> Result<(), CliError> {
     let mut lines = vec![format!("slot {}: {owner}{} (epoch {})", slot.slot, moving.unwrap_or_default(), slot.epoch)];
     lines.extend(slot.primary.map(|node| format!("its primary is at {}", node.address)));
     lines.extend(explained.explanation);
-    // Only the plan knows the servers that it will add.
+    // The lines contain 40-digit Redis IDs, which the output replaces with addresses. Only the plan has the addresses
+    // of servers that it will add. If the plan cannot be read, those servers are shown by ID.
     let plan = explained.plan.and_then(|id| api.call(api.cluster.plan(&id).show()).ok());
-    let planned = settings.with_addresses(plan.as_ref().map(Addresses::of_plan).unwrap_or_default());
-    output.text(&format_explanation(&lines, output, api.name_servers(&planned).addresses))
+    let with_planned = settings.with_addresses(plan.as_ref().map(Addresses::of_plan).unwrap_or_default());
+    // `name_servers` adds the addresses of the cluster's current nodes.
+    output.text(&format_explanation(&lines, output, api.name_servers(&with_planned).addresses))
 }
 
 /// Prints one line per key, with the slot and the key. For a single key argument, prints only the slot.

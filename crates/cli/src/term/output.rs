@@ -115,6 +115,7 @@ impl Output {
 /// Prints an error to stderr and returns its exit code.
 #[must_use]
 pub fn report_error(error: CliError) -> ExitCode {
+    // The only other variant is `ClosedPipe`. A reader such as `head` has seen enough, which is not a failure.
     let CliError::Exit(exit, message) = error else { return ExitCode::SUCCESS };
     if !message.is_empty() {
         // An interruption is not labeled as an error, because the user has asked for it.
@@ -137,6 +138,7 @@ pub fn format_explanation(explanation: &[String], output: Output, addresses: Arc
     let joined = output.names([joined.as_str()], addresses).shorten(&joined);
     for (number, sentence) in joined.lines().enumerate() {
         let indent = if number == 0 { "" } else { "  " };
+        // Leave room for both indents.
         let max_width = if output.format == OutputFormat::Wide { usize::MAX } else { WIDTH - 4 };
         for (line, words) in wrap(&escape(sentence), max_width).into_iter().enumerate() {
             let hanging = if line == 0 { "" } else { "  " };

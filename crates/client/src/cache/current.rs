@@ -23,8 +23,8 @@ pub(super) struct CurrentTopology {
     /// The cluster ID that the application passed to `TopologyCache::accept`. A topology with this ID may replace a
     /// cached topology that has a different ID.
     accepted: Mutex<Option<ClusterId>>,
-    /// The topology loaded from disk. It may be outdated, so it is not used for routing until the controllers have had
-    /// a chance to respond.
+    /// The topology loaded from disk. It may be outdated, so it is used for routing only if no controller responds
+    /// (`fall_back_to_saved`), or if the first response is even older (`offer`).
     saved: Mutex<Option<Topology>>,
     /// Announces the version of each stored topology.
     versions: watch::Sender<Option<Version>>,
@@ -99,6 +99,7 @@ impl CurrentTopology {
         self.versions.subscribe()
     }
 
+    /// Lets later offers switch to the cluster with this ID. The cached topology stays until then.
     pub(super) fn accept(&self, cluster: &ClusterId) {
         *self.accepted.lock() = Some(cluster.clone());
     }
@@ -113,6 +114,8 @@ impl CurrentTopology {
                     offered: topology.cluster_id,
                 });
             }
+            // This also applies to an accepted cluster ID. A version begins with the time at which the cluster was
+            // created or last restored, so a recreated cluster has a higher version than the one it replaces.
             if topology.version <= cached.version() {
                 return Ok(OfferOutcome::Ignored(cached.version()));
             }

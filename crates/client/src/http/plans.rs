@@ -3,6 +3,8 @@
 //! A *plan* lists the *actions* that change a cluster, such as moving a batch of slots. Once it is approved, a
 //! *rollout* executes it. In a cluster with the driver `manual`, the user's own program (a *mover*) executes the
 //! actions. It *claims* one with `begin_action`, renews that claim while it works, and then reports the result.
+//!
+//! Requests marked `with_nodes_timeout` make the controller query the Redis servers, and so get a longer timeout.
 
 use slotkeeper_core::domain::{ActionId, PlanId, ShardId, Slot};
 use slotkeeper_core::wire::{

@@ -14,11 +14,12 @@ use crate::placement::{ComparedNode, KeyMapping, preference};
 use crate::scenario::Scenario;
 use crate::{Balance, Millionths, ReplicaMetrics, ViewMetrics};
 
-/// These three constants size the key sample for simulating clients with stale node lists: keys per node, minimum
-/// number of keys, and maximum lookups over all clients.
+/// The number of keys per node that [`views`] aims for. A *view* is the part of the node list that one client knows.
 const VIEW_KEYS_PER_NODE: usize = 400;
+/// The minimum number of keys in [`views`], even if that exceeds `VIEW_LOOKUPS_MAX`.
 const VIEW_KEYS_MIN: usize = 10_000;
-const VIEW_WORK: usize = 4_000_000;
+/// Limits the run time of [`views`], in which every client looks up every key.
+const VIEW_LOOKUPS_MAX: usize = 4_000_000;
 /// The number of sampled keys on which replica placement and lookup time are measured.
 pub const COPY_KEYS: usize = 2_000;
 
@@ -45,10 +46,12 @@ fn loads(members: &[ComparedNode], tally: &[u64]) -> Vec<u64> {
     members.iter().filter(|member| member.node.weight > 0).map(load).collect()
 }
 
+/// Returns the load of the busiest node, where 1 means exactly its fair share.
 pub fn heaviest(members: &[ComparedNode], tally: &[u64]) -> Millionths {
     Millionths(loads(members, tally).into_iter().max().unwrap_or(0))
 }
 
+/// Returns the highest and the lowest load, and the root mean square of the loads' distances from the ideal of 1.
 pub fn balance(members: &[ComparedNode], tally: &[u64]) -> Balance {
     let loads = loads(members, tally);
     let count = u128::try_from(loads.len()).expect("the node count fits in u128");
@@ -111,8 +114,9 @@ pub fn views(scenario: &Scenario, placement: &dyn KeyMapping) -> ViewMetrics {
     let mut rng = SplitMix64::seeded(u64::from(options.view_part));
     let clients: Vec<Vec<ComparedNode>> =
         (0..options.views).map(|_| view(members, options.view_part, &mut rng)).collect();
-    let max = (VIEW_WORK / clients.len()).max(VIEW_KEYS_MIN);
-    let keys = synthetic_keys((VIEW_KEYS_PER_NODE * members.len()).clamp(VIEW_KEYS_MIN, max));
+    let keys_max = (VIEW_LOOKUPS_MAX / clients.len()).max(VIEW_KEYS_MIN);
+    let keys = synthetic_keys((VIEW_KEYS_PER_NODE * members.len()).clamp(VIEW_KEYS_MIN, keys_max));
+    // `owners[client][key]` is the node to which that client sends that key.
     let owners = placement.place_by_clients(&clients, &keys);
     let mut max = 0_u32;
     let mut total = 0_u64;
@@ -144,6 +148,7 @@ pub fn views(scenario: &Scenario, placement: &dyn KeyMapping) -> ViewMetrics {
 /// maximum of many noisy counts would be too high.
 fn max_view_load(members: &[ComparedNode], halves: &[Vec<u64>; 2], keys: u64) -> Millionths {
     let weights: u64 = members.iter().map(|member| u64::from(member.node.weight)).sum();
+    // A half has only `keys / 2` keys, hence the factor 2.
     let load = |half: &[u64], member: &ComparedNode| {
         Millionths::ratio(half[usize::from(member.id)] * weights * 2, keys * u64::from(member.node.weight)).0
     };

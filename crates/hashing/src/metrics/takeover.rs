@@ -12,7 +12,8 @@ use crate::placement::{ComparedNode, KeyMapping};
 use crate::scenario::Scenario;
 use crate::{Millionths, Takeover};
 
-/// The maximum number of nodes whose removal is simulated, in addition to the last node in the list.
+/// The maximum number of nodes whose removal is simulated, in addition to the last node in the list. They are spread
+/// evenly over the list. Each removal computes the owners of the entire key space again.
 const REMOVALS: usize = 4;
 
 /// Simulates the removal of several nodes, one at a time, and returns the case in which a remaining node grows most.
@@ -24,7 +25,7 @@ pub fn takeover(scenario: &Scenario, before: &dyn KeyMapping) -> Option<Takeover
     let step = active.len().div_ceil(REMOVALS).max(1);
     // Always try the last node, because jump consistent hashing can remove no other.
     let (last, others) = active.split_last()?;
-    let found = others.iter().step_by(step).chain([last]).filter_map(|&index| {
+    let cases = others.iter().step_by(step).chain([last]).filter_map(|&index| {
         let mut rest: Vec<ComparedNode> = members.clone();
         let removed = rest.remove(index).id;
         if rest.iter().all(|member| member.node.weight == 0) {
@@ -33,7 +34,8 @@ pub fn takeover(scenario: &Scenario, before: &dyn KeyMapping) -> Option<Takeover
         let new = before.with_members(&rest).ok()?.ownership()?;
         measure_removal(&old, &new, removed, scenario.node_count)
     });
-    found.max_by_key(|takeover| (takeover.receiver_growth, Reverse(takeover.receivers)))
+    // Of two cases with the same growth, the one with fewer receivers is worse.
+    cases.max_by_key(|takeover| (takeover.receiver_growth, Reverse(takeover.receivers)))
 }
 
 /// Compares key ownership before (`old`) and after (`new`) the removal of a node. Returns how many nodes receive its
@@ -42,12 +44,15 @@ fn measure_removal(old: &KeySpaceOwners, new: &KeySpaceOwners, removed: u16, nod
     let mut old_sizes = vec![0_u128; node_count];
     let mut new_sizes = vec![0_u128; node_count];
     let mut gains_keys = vec![false; node_count];
+    // This visits every part of the key space, including those that keep their owner (`from == to`). The sums are
+    // therefore each node's whole share before and after the removal.
     old.for_each_transfer(new, removed, |size, from, to| {
         old_sizes[usize::from(from)] += size;
         new_sizes[usize::from(to)] += size;
         gains_keys[usize::from(to)] |= from == removed && size > 0;
     });
     let receivers: Vec<usize> = (0..node_count).filter(|&node| gains_keys[node]).collect();
+    // A node that grows from 100 to 125 has the factor 1.25, rounded to millionths. One that was empty has no factor.
     let growth = |&node: &usize| {
         let ratio = (new_sizes[node] * 1_000_000 + old_sizes[node] / 2).checked_div(old_sizes[node])?;
         Some(Millionths(u64::try_from(ratio).unwrap_or(u64::MAX)))

@@ -36,6 +36,7 @@ pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
         PlanCommand::Show(args) => online::show_one(&args, settings),
         PlanCommand::Diff(args) => diff::run(&args, settings),
         PlanCommand::Approve(args) => online::approve(&args, settings),
+        // The flag selects between withdrawing the plan (true) and rejecting it as a reviewer (false).
         PlanCommand::Reject(args) => online::end(&args, false, settings),
         PlanCommand::Withdraw(args) => online::end(&args, true, settings),
         PlanCommand::Refresh(args) => online::refresh(&args, settings),
@@ -51,6 +52,8 @@ fn create_offline(file: &str, args: &PlanCreateArgs, settings: &Settings) -> Res
     if settings.output.format == OutputFormat::Html {
         print_html(&view, Some(&table), cluster_file::OFFLINE, settings)?;
     } else if settings.output.is_human_readable() {
+        // Nothing stores an offline plan, but `stored: false` would end the output with the note for `--dry-run`.
+        // `Screen` recognizes an offline plan by itself, and suggests no command to approve it.
         let options = ShowOptions { cluster: cluster_file::OFFLINE, full: args.full, stored: true };
         show(&view, &options, settings)?;
     } else {
@@ -81,6 +84,7 @@ fn detailed_exit(not_empty: bool) -> Result<(), CliError> {
     if not_empty { Err(CliError::Exit(Exit::NotEmpty, String::new())) } else { Ok(()) }
 }
 
+/// Prints a plan as text for the terminal.
 fn show(plan: &PlanView, options: &ShowOptions<'_>, settings: &Settings) -> Result<(), CliError> {
     let wide = settings.output.format == OutputFormat::Wide;
     let global_flags = settings.global_flags();
@@ -95,7 +99,7 @@ struct ShowOptions<'a> {
     cluster: &'a str,
     /// Whether to list every shard and range.
     full: bool,
-    /// False for a dry run, whose plan cannot be approved or started.
+    /// False for `--dry-run`. The output then ends by saying that nothing was changed or stored.
     stored: bool,
 }
 

@@ -1,7 +1,10 @@
 //! Roles, and the permissions that each of them has.
 //!
 //! Every API route requires a [`Permission`]. A token has one [`Role`], and a person who has signed in can have
-//! several. `docs/reference/concepts.md` describes the purpose of each role.
+//! several.
+//!
+//! A *plan* is a proposed change of a cluster, and a *rollout* executes its steps, the *actions*. With the `manual`
+//! driver, the user's own program executes them instead of the controller.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,8 +15,8 @@ use crate::domain::Invalid;
 
 /// An authorization role. [`Role::may`] defines its permissions.
 ///
-/// The order of the variants matters: each comes after all roles whose permissions it includes. The greater of two
-/// roles counts as the more powerful one.
+/// The order of the variants matters. If several of a person's roles permit a request, it runs with the one that is
+/// listed last. From `Viewer` to `Admin`, each role therefore comes after those whose permissions it includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {

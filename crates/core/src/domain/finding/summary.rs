@@ -1,8 +1,11 @@
 //! Combines findings into the *checks* that the reviewer of a plan reads.
 //!
+//! A *plan* is a proposed change of a cluster, such as moving slots to a new shard, the *target*.
+//!
 //! A [`Finding`] is one fact, such as "this target has no replica". A [`Check`] is the stored text of one or more
 //! findings. Adjacent findings of the same kind share a check, which lists the first few and counts the rest. A *frame*
-//! is the text around that list, such as advice that would otherwise be repeated for each node.
+//! is the text around that list, such as advice that would otherwise be repeated for each node. For example, two
+//! `NoReplica` findings become "one failure can lose all keys that have moved: FIRST; SECOND".
 
 use super::sentences::summarize;
 use super::{Finding, Severity};
@@ -29,6 +32,8 @@ impl From<Finding> for Check {
     }
 }
 
+/// A finding is serialized as its check, for example when it is sent to another controller. The original variant cannot
+/// be recovered from that, so the receiver gets `Recorded`, which only wraps the check.
 impl From<Check> for Finding {
     fn from(check: Check) -> Self {
         Self::Recorded(check)
@@ -47,14 +52,19 @@ fn combine(first: &Finding, group: &[Finding]) -> Check {
             Severity::Fail => CheckLevel::Fail,
         },
         text: format!("{before}{}{after}", summarize(group)),
+        // `Ack` is a warning that the reviewer must explicitly acknowledge in order to approve the plan.
         needs_ack: severity == Severity::Ack,
+        // What exactly such an acknowledgement accepts, such as the missing replica of one particular shard.
         risks: group.iter().flat_map(Finding::risks).collect(),
         nodes: group.iter().flat_map(Finding::nodes).collect(),
+        // A remedy is what the operator can do, shown as a hint. A check has room for one, so the first is used.
         remedy: group.iter().find_map(Finding::remedy).map(Box::new),
     }
 }
 
-/// Returns what a check says once, however many such findings it has. Returns `None` if the finding stands alone.
+/// Returns the text that goes before and after a list of findings of this kind.
+///
+/// The frame `("", "")` combines the findings without adding text. `None` gives each finding a check of its own.
 const fn frame(finding: &Finding) -> Option<Frame> {
     Some(match finding {
         Finding::NoReplica { .. } | Finding::NoReachableReplica { .. } | Finding::NoPersistence { .. } => {
