@@ -59,8 +59,8 @@ impl Listener {
         let reloading = self.tls.clone().map(|tls| {
             // Only the peer port uses mutual TLS.
             let is_peer = tls.is_mutual();
-            // Give the certificate watcher this member's current peer address. Read it from the Raft membership,
-            // because `member set` changes the address there but not in the configuration.
+            // The watcher rejects a new peer certificate unless it is valid for this member's peer address. Read that
+            // address from the Raft membership, because `member set` changes it there but not in the configuration.
             tokio::spawn(tls.watch(move || {
                 if !is_peer {
                     return None;

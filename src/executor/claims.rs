@@ -1,10 +1,17 @@
-//! Lets the driver record in Raft which slots a running move is handing over. See decision record 0010.
+//! Lets the Redis driver record in Raft which slots an unfinished move has given to its target.
 //!
-//! A *claim* lists the slots that the target of an unfinished move has taken or is about to take, with their key
-//! counts. A failover on the source's shard can win such slots back, and the target then deletes their keys. The
-//! servers keep no trace of that, so only the committed claim lets this or a later leader notice the loss.
+//! The record is needed to notice this loss of keys:
 //!
-//! The driver cannot reach Raft itself. The runner therefore gives it this implementation of its `ClaimLog` trait.
+//! 1. Slot 7 moves from A to B, and B takes it with `CLUSTER SETSLOT 7 NODE`.
+//! 2. A fails before its replica has learned of that.
+//! 3. The replica is promoted, and announces all of A's former slots with a higher config epoch, including slot 7.
+//! 4. B gives the slot up and deletes its keys. The servers keep no trace of that.
+//!
+//! Before the target takes slots, the driver therefore commits a *claim*, from which this or a later leader can tell
+//! what is missing. A claim has the type `Arrival`: the target shard, its replication position, and the key count of
+//! each slot. Each action has at most one claim, and committing `None` removes it.
+//!
+//! The driver cannot reach Raft itself, so the executor gives it this implementation of its `ClaimLog` trait.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +22,7 @@ use slotkeeper_driver::{ClaimLog, Reason};
 
 use crate::controller::{Caller, Controller, Op};
 
-/// The claims of one rollout in one leader term.
+/// Reads and writes the claims of one running plan, on behalf of the leader of the Raft term `term`.
 pub(super) struct ReplicatedClaims {
     pub controller: Controller,
     pub cluster: ClusterName,
@@ -46,6 +53,8 @@ impl ClaimLog for ReplicatedClaims {
 impl ReplicatedClaims {
     /// Commits `op` unless another leader has taken over. `subject` names it in the error.
     async fn submit(&self, op: Op, subject: &'static str) -> Result<(), Reason> {
+        // The term is checked twice. `submit_in` commits only while this member leads in that term. `InTerm` makes the
+        // state machine refuse `op` if the leader of a later term has announced itself in the log.
         let op = Op::InTerm { term: self.term, what: Box::new(op) };
         let committed = self.controller.submit_in(self.term, &Caller::system("executor"), op).await;
         committed.map(drop).map_err(|error| format!("cannot commit {subject}: {error}").into())

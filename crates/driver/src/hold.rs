@@ -1,9 +1,12 @@
-//! The hold: the right of one command or controller group to change a cluster. See decision 0012.
+//! The *hold*: an advisory lock on a Redis cluster, which lets only one slotkeeper change it at a time. A *slotkeeper*
+//! is either a Raft group of controllers, or a command such as `slotkeeper apply` that works without one.
 //!
-//! Raft keeps the members of one group from acting at the same time, but not two groups, or a group and an `apply`
-//! command on a laptop. A slotkeeper therefore *holds* a Redis cluster by keeping a named connection open to each
-//! server, which any other one sees in `CLIENT LIST`. This file has the types through which the controller asks for the
-//! hold and watches it. The Redis driver maintains the connections.
+//! Raft keeps the members of one group from acting at the same time, but not two groups, or a group and a command on a
+//! laptop. The holder therefore keeps a connection open to each server, and names it with `CLIENT SETNAME`, which it
+//! repeats as a heartbeat. Any other slotkeeper sees the name and the connection's idle time in `CLIENT LIST`.
+//!
+//! This file has the types through which the controller asks for the hold and watches it. The Redis driver maintains
+//! the connections.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,23 +15,25 @@ use slotkeeper_core::domain::{ClusterId, Node, PlanId};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// A holder that has been silent for longer counts as dead.
+/// A holder whose connection has been idle for longer counts as dead, and another slotkeeper may take the hold.
 pub(crate) const SILENCE_MAX_S: u64 = 10;
-/// A refusal mentions a silence of this length, because the holder has then missed heartbeats.
+/// From this idle time on, the holder has missed heartbeats, and the message that describes it says so.
 const SILENCE_NOTED_S: u64 = 3;
-/// How long a group keeps a hold between two steps, such as those of a roll.
+/// How long a controller keeps the hold after a request is done with it. No other slotkeeper can then get in before the
+/// next request, for example between two nodes of a rolling restart.
 pub const LINGER: Duration = Duration::from_secs(1);
-/// Another holder counts only if it stays for this long. It may just be letting go.
+/// How long to wait for another holder to leave before reporting it. This exceeds `LINGER`, so a holder that has just
+/// finished causes no refusal.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(1_500);
 
 /// What to hold, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HoldRequest {
-    /// The cluster's ID in the holder's state.
+    /// The ID under which the requesting slotkeeper has recorded the cluster.
     pub cluster: ClusterId,
     /// The servers.
     pub nodes: Vec<Node>,
-    /// The plan that is running, or `None` for maintenance.
+    /// The plan that is running, or `None` for a *maintenance*, in which an operator stops and restarts nodes.
     pub plan: Option<PlanId>,
 }
 
@@ -37,9 +42,11 @@ pub struct HoldRequest {
 pub struct Holder {
     /// The user and process of a command, or `None` for a controller group.
     pub(crate) command: Option<String>,
+    /// The plan that it is running, or `None` for a maintenance.
     pub(crate) plan: Option<PlanId>,
     /// The IP address from which it connects.
     pub(crate) ip: String,
+    /// The seconds since its last heartbeat.
     pub(crate) silent_s: u64,
 }
 
@@ -65,7 +72,7 @@ pub enum HoldState {
     Pending,
     /// The driver may change the cluster.
     Held {
-        /// Whether somebody else may have had the hold since it was requested.
+        /// Whether somebody else may have had the hold since it was requested, and so may have changed the cluster.
         was_interrupted: bool,
     },
     /// Somebody else has it. The driver keeps trying.
@@ -74,7 +81,9 @@ pub enum HoldState {
     Unreachable,
 }
 
-/// A request for the hold. The driver takes and keeps the hold until all of these are dropped.
+/// A guard that requests the hold. The driver takes and keeps the hold until all guards of the cluster are dropped, so
+/// keep one for as long as you change the cluster. Having a guard does not mean having the hold: `wait_for_answer`
+/// tells that.
 #[derive(Clone, Debug)]
 pub struct Hold(watch::Receiver<HoldState>);
 
@@ -85,7 +94,8 @@ impl Hold {
         Self(state)
     }
 
-    /// Waits for the servers' answer, which is never [`HoldState::Pending`].
+    /// Waits for the servers' answer, which is never [`HoldState::Pending`]. A refusal is returned only if it lasts for
+    /// `PATIENCE`.
     pub async fn wait_for_answer(&mut self) -> HoldState {
         if let HoldState::Refused(_) = self.wait_while_pending().await {
             drop(timeout(PATIENCE, self.0.wait_for(|state| !matches!(state, HoldState::Refused(_)))).await);
@@ -99,6 +109,7 @@ impl Hold {
         _ = self.0.changed().await;
     }
 
+    /// Returns the state once it is not `Pending`, or `Unreachable` if the driver stops before that.
     async fn wait_while_pending(&mut self) -> HoldState {
         let state = self.0.wait_for(|state| *state != HoldState::Pending).await;
         state.map_or(HoldState::Unreachable, |state| state.clone())

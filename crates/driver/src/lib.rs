@@ -1,16 +1,23 @@
 //! Drivers execute plan actions on data nodes. There is one driver per kind of cluster.
 //!
-//! A driver knows nothing about Raft or scheduling. The executor commits the start of an action (the *intent*) to the
-//! Raft log before it calls the driver, and commits the outcome afterwards.
+//! A driver knows nothing about Raft or scheduling. Its caller is the *executor*, a task on the leader of the
+//! controllers' Raft group. The executor commits the start of an action to the Raft log before it calls the driver, and
+//! commits the outcome afterwards. If the leader fails in between, the next one calls the driver for that action again.
 //!
 //! A [`Driver`] gets each action as a [`Job`], and its [`DriverError`] tells the executor how to go on. [`redis`] is
 //! the driver for Redis Cluster. [`Manual`] and [`TableOnly`] send no commands. The other modules serve the controller:
 //! [`nodes`] queries servers, [`drift`] compares them with the recorded topology, [`health`] probes caches and workers,
 //! and [`cache`] moves a cache's values.
 //!
-//! A *plan* is a reviewed list of actions, and a *rollout* is its execution. The *topology* has a cluster's recorded
-//! shards, nodes and slot table. A *checkpoint* is a position in a primary's replication stream. By comparing it with
-//! the primary's present position, a driver detects that a restart or a failover has lost writes.
+//! This file uses these terms:
+//!
+//! - A *plan* is a reviewed list of *actions*, such as "move slots 0-15 from shard A to shard B". A *rollout* is its
+//!   execution. A *blocked* rollout has stopped at a problem, and waits.
+//! - The *topology* has a cluster's recorded shards, nodes and slot table. A *shard* is a primary with its replicas.
+//! - A *check* of a plan can find a *risk*, such as a target without a replica. A reviewer accepts that with an
+//!   *acknowledgement* (`Ack`).
+//! - A *checkpoint* is a position in a primary's replication stream. By comparing it with the primary's present
+//!   position, a driver detects that a restart or a failover has lost writes.
 
 pub mod cache;
 pub mod drift;
@@ -70,11 +77,13 @@ pub struct Job {
     pub topology: Arc<Topology>,
     /// Like `topology`, but including the nodes that have not joined yet.
     pub planned: Arc<Topology>,
-    /// For the rollback of a `SetReplicaOf`, the node's original shard.
+    /// For the rollback of a `SetReplicaOf`, the shard to which the replica returns. The action names only its new
+    /// shard.
     pub came_from: Option<ShardId>,
     /// The shards involved in the action that have failed over since it began. They may have lost acknowledged writes.
     pub failed_over: BTreeSet<ShardId>,
-    /// For a promotion, how long ago a plan last replaced the node that is now the shard's primary.
+    /// For a promotion, how long ago a plan last replaced the node that is now the shard's primary. Redis primaries do
+    /// not vote to replace the same node again within twice the node timeout, so the driver waits for that long.
     pub primary_replaced_ago: Option<Duration>,
     /// Whether the driver may have been called for this action before, by this leader or a former one.
     pub resumed: bool,
@@ -93,17 +102,19 @@ pub struct Job {
     /// Whether the rollout was aborting or rolling back when this job was created. If so, the driver reverts an action
     /// that cannot complete.
     pub ending: bool,
-    /// Asks a move to stop early. A driver that does so calls [`ProgressReporter::record_unmoved`] and returns `Ok`.
+    /// Asks a move to stop early. A driver that does so reports the slots that it has not moved with
+    /// [`ProgressReporter::record_unmoved`], and returns `Ok`.
     pub stop: StopSignal,
-    /// The leader lease. The driver checks it before every batch of commands.
+    /// Tells whether this member can still be sure that no other Raft leader has been elected. The driver checks it
+    /// before every batch of commands.
     pub lease: Lease,
     /// Lets the driver tell the executor why the action is waiting, and report warnings and data loss.
     pub progress: ProgressReporter,
 }
 
 impl Job {
-    /// Returns whether the rollout is being aborted or rolled back. Always false for a job that itself undoes an
-    /// action.
+    /// Returns whether the rollout is being aborted or rolled back. Unlike the field `ending`, this also sees an abort
+    /// that began while the job was running. Always false for a job that itself undoes an action.
     #[must_use]
     pub fn is_ending(&self) -> bool {
         self.direction == Direction::Forward && (self.ending || self.progress.is_ending())
@@ -115,7 +126,7 @@ impl Job {
         risk.is_accepted(&self.checks, &self.acks)
     }
 
-    /// Returns whether an operator has given `ack`, also since the job began.
+    /// Returns whether an operator has given `ack`, either with the approval or while this job was running.
     pub(crate) fn has_ack(&self, ack: &Ack) -> bool {
         self.acks.contains(ack) || self.progress.has_ack(ack)
     }
@@ -150,7 +161,7 @@ pub struct ShardQuery<'a> {
     pub evidence: &'a Evidence,
     /// The slots that each shard has received in finished actions.
     pub finished: BTreeMap<ShardId, SlotSet>,
-    /// The slots that committed data loss reports name.
+    /// The slots for which a data loss has already been reported.
     pub reported: SlotSet,
     /// The shards from which slots are about to move.
     pub sources: BTreeSet<ShardId>,
@@ -167,11 +178,12 @@ pub struct ShardReport {
     pub checkpoints: Vec<(ShardId, Checkpoint)>,
     /// Why no move may begin: a shard has no reachable primary, or does not serve the slots of a finished action.
     pub outage: Option<Reason>,
-    /// The slots of finished actions whose keys could not be checked because of that.
+    /// The slots of finished actions whose keys could not be checked because of the `outage`.
     pub unchecked: SlotSet,
 }
 
-/// Load measurements of a node. The executor compares them with the back-off limits in the cluster's policy.
+/// Load measurements of a node. The executor delays moves while they exceed a limit in the cluster's policy, such as
+/// `max_node_latency`.
 #[derive(Clone, Copy, Debug)]
 pub struct Vitals {
     /// The longest round-trip time among the queries that read these measurements.
@@ -199,7 +211,7 @@ pub enum DriverError {
     /// A transient failure. The executor retries with backoff a limited number of times.
     #[error("{0}")]
     Retry(Reason),
-    /// An operator must intervene. The rollout is blocked.
+    /// An operator must intervene. The action counts as failed and, despite the name, the rollout becomes `Blocked`.
     #[error("{0}")]
     Pause(Reason),
     /// Continuing is unsafe. The rollout ends after the actions in flight.
@@ -208,13 +220,14 @@ pub enum DriverError {
     /// The action failed and left the nodes in their previous state. Other actions continue.
     #[error("{0}")]
     Failed(Reason),
-    /// The action is partly applied. It stays in flight and is retried, and the rollout is blocked.
+    /// The action is partly applied, for example with a slot half migrated. Unlike after `Pause`, it stays in flight
+    /// and is retried while the rollout is blocked.
     #[error("{0}")]
     Incomplete(Reason),
 }
 
 impl DriverError {
-    /// Returns the message and the remedy.
+    /// Returns the message, and the advice on what the operator can do.
     #[must_use]
     pub const fn reason(&self) -> &Reason {
         let (Self::Retry(reason)
@@ -241,14 +254,16 @@ pub trait Driver: Send + Sync {
         self.kind().can(action)
     }
 
-    /// Begins to hold the cluster against other slotkeepers, or updates the hold. Returns `None` if the nodes cannot
-    /// carry one.
+    /// Reserves the cluster, so that no other slotkeeper installation changes it. The reservation lasts until every
+    /// returned `Hold` is dropped, and a further call updates its nodes and its plan. Returns `None` if the driver has
+    /// no way to reserve nodes.
     fn hold(&self, _cluster: &ClusterName, _request: HoldRequest) -> Option<Hold> {
         None
     }
 
-    /// Prevents leaders of earlier terms from sending commands to the nodes. Called once per term and cluster before
-    /// the first action, and retried until it succeeds.
+    /// Prevents the leaders of earlier Raft terms from sending commands to the nodes. The Redis driver closes their
+    /// connections with `CLIENT KILL`. Called once per term and cluster before the first action, and retried until it
+    /// succeeds.
     fn fence<'a>(
         &'a self,
         _cluster: &'a ClusterName,
@@ -283,7 +298,7 @@ pub trait Driver: Send + Sync {
         Box::pin(std::future::ready(Ok(None)))
     }
 
-    /// Measures the keys of slots on the server at an address.
+    /// Measures the keys that the server at `address` has in `slots`. The default returns an empty sample.
     fn measure_slots<'a>(
         &'a self,
         _address: &'a Address,

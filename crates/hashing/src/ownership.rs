@@ -10,21 +10,23 @@ use std::collections::BTreeMap;
 use super::circle::Circle;
 use super::fixed::ONE;
 
-/// The total number of keys that [`KeySpaceOwners::Circle`] assumes when it records at which point each node becomes
-/// full.
+/// The number of keys that [`KeySpaceOwners::Circle`] imagines to be inserted, one after another. It serves as a clock:
+/// a node that becomes full at `ALL_KEYS / 2` does so when half of all keys are inserted.
 pub const ALL_KEYS: u64 = 1 << 32;
 
 /// The owners of all possible keys, in the form that suits a hash family.
 #[derive(Clone, Debug)]
 pub enum KeySpaceOwners {
-    /// The owner of each entry of a lookup table whose entries are equally likely. Two tables can be compared only if
-    /// their lengths are equal or coprime.
+    /// The node id in each entry of a lookup table whose entries are equally likely. Two tables can be compared only if
+    /// their lengths are equal or coprime. For example, `hash % N` has N entries before a node leaves and N - 1 after.
     Table(Vec<u16>),
-    /// A hash ring, and a list indexed by node id for bounded-load hashing. Each entry is the total number of inserted
-    /// keys at which that node becomes full, so that later keys skip it. Nodes without an entry never become full.
+    /// A hash ring, and the time at which each node becomes full, indexed by node id (see `ALL_KEYS`).
+    ///
+    /// The times are for bounded-load hashing, which limits the keys per node: a key whose node is full goes to the
+    /// next node on the ring. Nodes without an entry never become full.
     Circle(Circle, Vec<u64>),
-    /// Each node's share in units of 2⁻⁶². Every key has its own ranking of the nodes, so the keys of a removed node
-    /// spread over all other nodes.
+    /// Each node's share of the key space, where `ONE` (2⁶²) is all of it. As in rendezvous hashing, every key has its
+    /// own ranking of the nodes, so the keys of a removed node spread over all other nodes.
     Ranked(BTreeMap<u16, u64>),
 }
 
@@ -38,7 +40,8 @@ impl KeySpaceOwners {
         Self::Ranked(nodes.filter(|(_, weight)| *weight > 0).map(|(node, weight)| (node, share(weight))).collect())
     }
 
-    /// Calls `visit(relative size, old owner, new owner)` for each part of the key space. `self` is the ownership
+    /// Calls `visit(size, old owner, new owner)` for each part of the key space, including those that keep their owner.
+    /// The unit of `size` depends on the variant, so only the ratios of sizes have a meaning. `self` is the ownership
     /// before node `removed` leaves, and `after` is the ownership afterwards, under the same hash family.
     pub fn for_each_transfer(&self, after: &Self, removed: u16, mut visit: impl FnMut(u128, u16, u16)) {
         match (self, after) {
@@ -64,12 +67,12 @@ impl KeySpaceOwners {
                 times.extend([0, ALL_KEYS]);
                 times.sort_unstable();
                 times.dedup();
-                for time in times.windows(2) {
+                for period in times.windows(2) {
                     let has_capacity =
-                        |full: &[u64], node: u16| full.get(usize::from(node)).is_none_or(|&at| at > time[0]);
+                        |full: &[u64], node: u16| full.get(usize::from(node)).is_none_or(|&at| at > period[0]);
                     let old = old.arcs(|node| has_capacity(old_full, node));
                     let new = new.arcs(|node| has_capacity(new_full, node));
-                    overlay(old, new, |length, from, to| visit(length * u128::from(time[1] - time[0]), from, to));
+                    overlay(old, new, |length, from, to| visit(length * u128::from(period[1] - period[0]), from, to));
                 }
             }
             (Self::Ranked(old), Self::Ranked(new)) => {
@@ -85,6 +88,7 @@ impl KeySpaceOwners {
     }
 }
 
+/// Returns how many entries of `table` each node owns.
 fn count_entries(table: &[u16]) -> BTreeMap<u16, u128> {
     let mut counts = BTreeMap::new();
     for &node in table {
@@ -93,7 +97,8 @@ fn count_entries(table: &[u16]) -> BTreeMap<u16, u128> {
     counts
 }
 
-/// Intersects two rings, calling `visit(length, old owner, new owner)` for each segment.
+/// Intersects two rings, calling `visit(length, old owner, new owner)` for each segment. A ring is a list of arcs
+/// `(exclusive end, owner)` in ascending order. The first arc starts at 0, and each other one where the previous ends.
 fn overlay(
     old: impl Iterator<Item = (u128, u16)>,
     new: impl Iterator<Item = (u128, u16)>,

@@ -44,7 +44,9 @@ pub trait KeyMapping: Send + Sync {
     /// If the family does not support the change.
     fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError>;
 
-    /// Returns the placement computed by a client that knows only `members`.
+    /// Returns the placement computed by a client that knows only `members`, for example because its node list is out
+    /// of date. By default, this is the same as `with_members`. A family overrides it if such a client numbers the
+    /// nodes differently, or can have a node list that `with_members` rejects.
     ///
     /// # Errors
     /// If the family does not support these members.
@@ -139,6 +141,7 @@ pub fn require_equal_weights(family: Family, members: &[ComparedNode]) -> Result
     })
 }
 
+/// Returns the size of the elements of `slice`, for `KeyMapping::memory_bytes`.
 pub fn bytes_of<T>(slice: &[T]) -> u64 {
     u64::try_from(size_of_val(slice)).expect("a slice's size in bytes fits in u64")
 }

@@ -1,9 +1,14 @@
 //! Defines the [`Task`]: what one plan has to do.
 //!
-//! A user's *request* says what should hold, and never changes. It may need several plans, and the cluster can change
-//! between them. For each plan, `request::derive` therefore compares the request with the present cluster. The result
-//! is a task, which has the remaining [`Difference`] and the [`Strategy`] for planning it. `draft` turns the task into
-//! a plan, and a *rollout* executes that plan. A maintenance and an automatic failover create their tasks directly.
+//! A user's *request* says what should hold, such as "the cluster consists of these six nodes", and never changes. It
+//! may need several plans, and the cluster can change between them. For each plan, `request::derive` therefore compares
+//! the request with the present cluster. The result is a task, which has the remaining [`Difference`], such as "two of
+//! the nodes must be added", and the [`Strategy`] for planning it. `draft` turns the task into a plan, and a *rollout*
+//! executes that plan. A maintenance and an automatic failover create their tasks directly.
+//!
+//! The *topology* is the controller's record of the nodes and slot owners, and *drift* is a difference between it and
+//! the servers. To *drain* a node is to move its slots or its role away. *Stray keys* are keys in slots that their node
+//! does not own. A repair moves them to the owner, or deletes them with `discards_stray_keys`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +28,8 @@ pub struct Task {
     pub statistics: Option<Arc<Statistics>>,
     /// The author's reason for the request. May be empty.
     pub reason: String,
-    /// The earlier plan that the new one refreshes, amends or follows up.
+    /// The earlier plan from which the new one follows: an open or aborted plan that it replaces, or a finished plan
+    /// that has fulfilled only a part of the request.
     pub previous: Option<Previous>,
     /// Whether the plan is for the cluster that the unfinished rollouts will leave, instead of the present one.
     pub follows_rollout: bool,
@@ -32,7 +38,7 @@ pub struct Task {
 /// How the actions of a plan are found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Strategy {
-    /// Move only the slots that the changes need.
+    /// Move only the slots that `Difference::changes` requires, for example to fill a new shard or empty a drained one.
     Resize,
     /// Even out all shards.
     Rebalance(Goal),
@@ -55,29 +61,32 @@ pub enum Strategy {
 /// How a cluster differs from what a request asks for.
 #[derive(Clone, Debug, Default)]
 pub struct Difference {
-    /// The changes that the start of the plan applies.
+    /// The edits of the recorded cluster, such as adding or draining a node. They are applied when the plan starts.
     pub changes: Vec<Change>,
-    /// The actions on nodes that do not follow from the changes.
+    /// What else the plan must do to nodes, such as moving a replica to another shard.
     pub node_actions: NodeActions,
-    /// The nodes that the request is about. Empty if it is about the whole cluster.
+    /// The nodes that the request is about: those in `listed`, and those that it drains or reconfigures. The plan does
+    /// not resume the unfinished work of other shards. Empty if the request is about the whole cluster.
     pub named: BTreeSet<NodeId>,
-    /// The nodes that the cluster should have.
+    /// The nodes that the request wants in the cluster. They must be running in their shards before it counts as done.
     pub listed: BTreeSet<NodeId>,
-    /// The existing shards that the request asks for. They continue to grow if an abort has stopped that.
+    /// The existing shards that the request asks for. If an aborted rollout has left one of them half filled, the plan
+    /// continues to fill it.
     pub listed_shards: BTreeSet<ShardId>,
-    /// The shards that an interrupted `apply` command may have been resizing for this request. Such a command can leave
-    /// no record, so the controller looks for its marks on the servers of these shards.
+    /// The shards that an interrupted `slotkeeper apply` may have been resizing for this request. That command runs a
+    /// temporary controller, whose state can be lost when it is killed. It therefore leaves a *mark* on the servers of
+    /// each shard that it resizes. The controller reads the marks of these shards, so that the plan finishes the moves.
     pub resumable: Vec<ShardId>,
-    /// The `resumable` shards that have such a mark, each with the resize that the mark names.
+    /// The `resumable` shards that have a mark, each with what the mark says, such as growing or shrinking.
     pub resumed: BTreeMap<ShardId, Resize>,
-    /// The nodes that a cluster file neither lists nor drains.
+    /// The nodes that the user's file with the desired cluster neither lists nor drains. They stay in the cluster.
     pub unlisted: Vec<Address>,
     /// The listed nodes that the plan removes, so that the next plan can add them in another place.
     pub rejoining: Vec<Address>,
     /// Set if the request is planned again after the rollout, because one plan may not be enough.
     pub follow_up: Option<FollowUp>,
-    /// Set if the task repairs faults that an earlier rollout of the request has left. It holds what that rollout was
-    /// expected to achieve, which must be true after the repair.
+    /// Set if the task repairs faults that an earlier rollout of the request has left. It holds the conditions that
+    /// were checked after that rollout, such as which nodes must be running. They must be true after the repair.
     pub unmet_expectation: Option<Expectation>,
     /// Warnings for the user.
     pub notes: Vec<String>,
@@ -86,7 +95,8 @@ pub struct Difference {
 /// The actions on nodes that follow from a request, but not from its changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeActions {
-    /// The servers that join with their keys, because they were nodes of this cluster under another ID.
+    /// The servers that join with their keys, because they were nodes of this cluster under another ID. A server gets a
+    /// new ID when it loses its `nodes.conf`, for example.
     pub returning: BTreeSet<NodeId>,
     /// Replicas to move before any slot does, each with its new shard.
     pub replica_moves: Vec<(NodeId, ShardId)>,
@@ -113,7 +123,7 @@ impl Task {
         }
     }
 
-    /// Returns the plan that the new one supersedes.
+    /// Returns the earlier plan if the new one replaces it, and `None` if there is none or it has finished.
     pub fn superseded(&self) -> Option<&PlanId> {
         self.previous.as_ref()?.superseded()
     }

@@ -70,7 +70,7 @@ impl OutgoingSnapshots {
         Ok(snapshot_file)
     }
 
-    /// Drops the cached file.
+    /// Drops the cached file. Called when openraft cancels a transfer, which it may never resume.
     pub(crate) fn clear(&self) {
         self.last.lock().take();
     }

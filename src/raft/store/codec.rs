@@ -1,8 +1,10 @@
 //! Encodes the log entries and the state that a member writes to disk. Each is JSON in a versioned envelope,
 //! `{"v":N,"body":…}`, and decoding rejects a version that this release does not know.
 //!
-//! `v` is the lowest command version that can express the content, not the version of the writer (see `feature_level`).
-//! After an upgrade, the previous release can therefore read everything until the group commits a newer command.
+//! A *command version* numbers the set of Raft commands that a release understands. This build supports those from
+//! `BASE_VERSION` to `COMMAND_VERSION`. `v` is the lowest command version that can express the content, not the version
+//! of the writer. After an upgrade, the previous release can therefore read everything until the group commits a newer
+//! command.
 
 use openraft::EntryPayload;
 use serde::de::DeserializeOwned;
@@ -36,6 +38,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Result<String, CodecError> {
     Ok(serde_json::to_string(&Envelope { v: required_level(entry), body: entry })?)
 }
 
+/// Writes `body`, such as the state in a snapshot, in an envelope with the command version `version`.
 pub(crate) fn write<T: Serialize>(to: impl std::io::Write, version: u16, body: &T) -> Result<(), CodecError> {
     Ok(serde_json::to_writer(to, &Envelope { v: version, body })?)
 }

@@ -37,7 +37,8 @@ pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
     let PageRequest { rest, user, form, .. } = request;
     let path = format!("/v1/clusters/{name}");
     let summary = summarize(request, rest.read(&path).await?).await?;
-    // A plan can succeed while its request remains unfulfilled, and only its outcome shows that.
+    // A plan succeeds once its actions are done, but the user's request may need more, such as a further plan. Only the
+    // plan's `outcome` resource shows whether the request is fulfilled.
     let mut outcomes = BTreeMap::new();
     for plan in summary.list_shown_plans(form) {
         if plan.state == PlanState::Succeeded {

@@ -1,8 +1,11 @@
-//! Handles `Op::ReportElection`, which records a new primary in a cluster with the `manual` driver. See decision 0021.
+//! Handles `Op::ReportElection`, which records a new primary in a cluster with the `manual` driver.
 //!
 //! Such a cluster is the user's own service. It elects its primaries itself and reports the result, because the
-//! controller cannot know which replica is current. The actions of its plans are executed by external programs, the
-//! *movers*, each of which holds a *claim* on its action.
+//! controller cannot know which replica is current.
+//!
+//! A *rollout* executes the actions of a plan, such as moving slots. With this driver, external programs called
+//! *movers* do that work. A mover *claims* an action through the API, which reserves the action for it and makes it *in
+//! flight*. When a claim is released, any mover can claim the action again.
 
 use slotkeeper_core::domain::{ActionKind, Rejection, Rollout, ShardId};
 
@@ -15,6 +18,7 @@ pub(super) fn record(cluster: &mut Cluster, context: &Context<'_>, failover: &Fa
     if !cluster.driver.capabilities().external_movers {
         return Err(Rejection::conflict(format!("cluster {} does not use the manual driver", cluster.name)));
     }
+    // The node is the primary already, so a repeated report changes nothing.
     if cluster.shards.get(&failover.shard).is_some_and(|shard| shard.value.primary == failover.to) {
         return Ok(Outcome::default());
     }
@@ -24,7 +28,8 @@ pub(super) fn record(cluster: &mut Cluster, context: &Context<'_>, failover: &Fa
     Ok(outcome)
 }
 
-/// Ends the claims that involve `shard`, because their movers work on its former primary. Retries the failed actions.
+/// Releases the claims that involve `shard`, because their movers work on its former primary. Also retries all failed
+/// actions of the rollout, since the loss of that primary may be why they failed.
 fn restart_actions(cluster: &mut Cluster, context: &Context<'_>, shard: &ShardId) -> Result<Outcome, Rejection> {
     let Some(record) = cluster.active_plan().cloned() else { return Ok(Outcome::default()) };
     let id = &record.plan.id;
@@ -36,6 +41,7 @@ fn restart_actions(cluster: &mut Cluster, context: &Context<'_>, shard: &ShardId
             audit.push(claims::release(cluster, context, id, action)?);
         }
     }
+    // A pause or an abort may have been waiting only for the released actions. If so, it completes now.
     if !audit.is_empty() {
         outcome.append(end_when_idle(cluster, context, id, audit));
     }

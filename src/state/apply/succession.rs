@@ -1,28 +1,33 @@
-//! Handles `Op::ImportTopology`, which moves a cluster from one controller group to another, for example across an
-//! incompatible upgrade. See `docs/decisions/0004-versions.md`.
+//! Handles `Op::ImportTopology`, which moves a cluster from one Raft group of controllers to another, for example
+//! across an incompatible upgrade.
 //!
 //! The user exports the topology of the old cluster, the *predecessor*, and imports it into an empty cluster here.
 //! Clients accept a topology only if it has the same cluster ID and a higher version. The new cluster therefore takes
 //! over the ID, and gets a higher *generation*, which is the first part of the version and normally a Unix time in
 //! seconds.
 //!
-//! The generation is also where *ownership numbers* start. Cache clients put the number of a slot into its keys, so a
-//! number that is used twice would expose old values.
+//! The generation is also where *ownership numbers* start. A slot of a cache gets a new number when its owner changes,
+//! and clients put that number into its keys. If a slot moves from A to B and back, they thus do not find the outdated
+//! values that A still has. A number that is used twice would expose those values.
 
 use slotkeeper_core::domain::{ClusterName, Generation, Rejection};
 
 use super::{Context, Outcome, change};
 use crate::state::{AuditEvent, Change, Cluster, Predecessor, State};
 
-/// The predecessor may have used more ownership numbers after the export. They start at a Unix time in seconds and soon
-/// fall behind the clock. This margin covers a cluster that is too young for that, and a small difference of clocks.
+/// The new generation is this far above both the Unix time and the highest exported number.
+///
+/// The predecessor may have used more ownership numbers after the export. Its numbers start at the Unix time of its
+/// creation, and normally grow more slowly than the clock, so the present time is above all of them. The margin covers
+/// a predecessor that was created only moments ago, and a small difference between the clocks of the groups.
 const SKIPPED_NUMBERS: u64 = 100;
-/// How far an exported number may be ahead of the group time. All later clusters of the group start above it.
+/// How far an exported number may be ahead of this group's clock. An absurd number would have a lasting effect, because
+/// every cluster that the group creates later gets a higher generation than the imported one.
 const LEAD_MAX_SECONDS: u64 = 24 * 3600;
 
 impl State {
-    /// Applies `import` to an empty cluster, and gives that the id of `predecessor` and a higher generation. Ownership
-    /// numbers start at the generation, so clients find no value that they stored earlier.
+    /// Fills the empty cluster `name` from `import`, which has the exported nodes, shards and slot table. The cluster
+    /// also gets the ID of `predecessor` and a higher generation.
     pub(super) fn import_topology(
         &mut self,
         context: &Context<'_>,
@@ -40,6 +45,7 @@ impl State {
                 format!("its generation or ownership number {highest} is over a day after the Unix time {now}");
             return Err(Rejection::invalid("topology", &reason));
         }
+        // `generation_high` is the highest generation that this group has given to any cluster.
         let generation = Generation((highest.max(now) + SKIPPED_NUMBERS).max(self.generation_high.0 + 1));
         let outcome = self.update_cluster(context, name, |cluster| {
             check_successor(cluster, predecessor)?;
@@ -58,7 +64,10 @@ impl State {
     }
 }
 
-/// Checks that `cluster` can take its slot table from a file, and that clients keep their way to hash and store keys.
+/// Checks that `cluster` can take its slot table from a file, and that running clients can keep two settings:
+///
+/// - `hash_tags`: whether they hash only the part of a key between `{` and `}`.
+/// - `plain_keys`: whether they store keys without ownership numbers.
 fn check_successor(cluster: &Cluster, predecessor: &Predecessor) -> Result<(), Rejection> {
     let name = &cluster.name;
     if cluster.driver.capabilities().observes_nodes {

@@ -64,7 +64,8 @@ impl KeyReader {
         self.remaining
     }
 
-    /// Reads keys until one of the limits is reached. Returns `None` at the end of the list.
+    /// Reads keys until one of the limits is reached. The last key may take the batch above `bytes_max`. Returns `None`
+    /// at the end of the list.
     pub async fn read_batch(&mut self, keys_max: usize, bytes_max: u64) -> Result<Option<Batch>, ValueError> {
         let mut batch = Batch::default();
         while self.remaining > 0 && batch.keys.len() < keys_max && batch.bytes < bytes_max {

@@ -11,14 +11,18 @@ use crate::model::index::IndexedInput;
 
 /// Slots ordered by descending load, then by slot number.
 pub(crate) struct Ranking {
+    /// All slots, in that order.
     pub slots: Vec<u16>,
-    /// The unpinned slots of each shard. The last entry holds unassigned slots.
+    /// By shard index, the shard's slots in the same order, without those that the operator has pinned to it. An extra
+    /// last entry holds the unassigned slots.
     pub movable: Vec<Vec<u16>>,
     /// Each shard's total load. The last entry is the unassigned load.
     pub load: Vec<u64>,
 }
 
 impl Ranking {
+    /// Ranks the slots by `loads`, which is indexed by slot. `indexed.owners` has the shard index of each slot. For an
+    /// unassigned slot, that is the number of shards, which selects the extra last entries.
     pub fn new(indexed: &IndexedInput<'_>, loads: &[u64]) -> Self {
         let mut ranked: Vec<(Reverse<u64>, u16)> =
             (0_u16..).zip(&loads[..indexed.owners.len()]).map(|(slot, &load)| (Reverse(load), slot)).collect();

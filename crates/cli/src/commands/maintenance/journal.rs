@@ -21,7 +21,8 @@ use crate::error::CliError;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Progress {
     pub started_at: Timestamp,
-    /// The name of the roll. In a controller group, one approval covers all switchovers with this name.
+    /// The name of the roll, which it sends with each request. Before a primary restarts, a *switchover* promotes its
+    /// replica. Once a reviewer has approved the first switchover with this name, the others need no approval.
     pub id: String,
     /// The SHA-256 of the shell command. The command itself is not stored, because it may contain a password.
     pub command_sha256: String,
@@ -31,9 +32,11 @@ pub struct Progress {
     pub current: Option<CurrentStep>,
 }
 
-/// A step whose maintenance belongs to the roll.
+/// A step that has begun and not finished. It is recorded before its maintenance is requested, so that the next run
+/// does not take that maintenance for somebody else's.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CurrentStep {
+    /// The node or host that the step restarts.
     pub target: MaintenanceTarget,
     /// Each server's `run_id`, which changes in a restart, from before the shell command. It is `None` until the
     /// command starts, and again if the command fails.

@@ -1,12 +1,20 @@
-//! What an operator can do about a finding, or about a rollout that waits or has failed.
+//! The advice that accompanies a problem, such as "free memory on the target or raise its maxmemory". Each piece of
+//! advice is a *remedy*. It is only shown to the operator, and nothing here executes it.
 //!
-//! Code that detects a problem chooses a [`Remedy`]. Only `wording` turns it into a sentence. The operations that the
-//! sentence names are [`RemedyStep`]s, which each user interface shows as its own command or button.
+//! Code that detects a problem chooses a [`Remedy`]. `wording.rs` turns it into a sentence, so a new variant needs an
+//! entry there. The operations that the sentence names are [`RemedyStep`]s, which each user interface shows as its own
+//! command or button.
 //!
-//! A *finding* is a fact about a plan or a cluster, and a *rollout* executes the *actions* of a plan. To *give up* a
-//! node is to declare it lost, with the keys that only it has. *Stray keys* are keys in slots that their node does not
-//! own. For a waiting action, a *fix* removes the obstacle, after which the action continues. A *decision* is needed if
-//! there is nothing to fix, and the operator must abort or accept a loss.
+//! The variants use these terms:
+//!
+//! - A *finding* is one result of checking a plan or a cluster, such as "a slot has no owner".
+//! - A *rollout* executes the *actions* of a plan. A move takes slots from its *source* to its *target*.
+//! - The *topology* is the controller's record of the nodes and slot owners. A *repair plan* makes it and the servers
+//!   agree again.
+//! - To *give up* a node is to declare it lost, with the keys that only it has.
+//! - *Stray keys* are keys in slots that their node does not own.
+//! - A *fix* removes the obstacle of a waiting action, which then continues. A *decision* is needed if there is nothing
+//!   to fix: the operator must abort, or resume with an *acknowledgement* (`Ack`) that accepts a risk or a loss.
 
 mod step;
 mod wording;
@@ -26,11 +34,12 @@ use crate::domain::{Ack, Address, Condition, Node, NodeId, PlanId, RolloutState,
 #[serde(rename_all = "kebab-case")]
 pub enum Remedy {
     // Remedies for findings.
-    /// The servers or the leader settle it.
+    /// Do nothing, because the problem ends by itself.
     Wait(Until),
-    /// A repair plan fixes it.
+    /// Propose a repair plan.
     Repair,
-    /// A repair plan assigns slots that no known node has. A server that the cluster has forgotten may hold their keys.
+    /// Propose a repair plan that assigns the slots without an owner. If a server that the cluster has forgotten holds
+    /// their keys, add that server back instead.
     Cover,
     /// A repair plan either moves stray keys to their owners or deletes them.
     CollectKeys,
@@ -38,24 +47,28 @@ pub enum Remedy {
     Forget,
     /// Either start these nodes, or let a repair plan give them up.
     GiveUp {
-        /// All nodes that are down, because no plan can remove one of them without the others.
+        /// All nodes that are down. They must be given up together, because no plan can remove just one of them.
         nodes: Vec<Address>,
-        /// Whether the nodes may have new addresses instead, which no peer could have learned.
+        /// Whether the nodes may be running at new addresses that their peers do not know. The advice then also says
+        /// how to supply those.
         may_have_moved: bool,
-        /// Whether a server with a new node ID may hold their keys, because it has taken the address of a member.
+        /// Whether a server with a new node ID is running at a node's address, and so may hold its keys. The advice
+        /// then also says how to add that server.
         may_have_successor: bool,
     },
     /// Either start these replicas, or replace them with new servers. Their primaries are running.
     Replace(Vec<Address>),
     /// Give the shards of these primaries a replica each.
     AddReplicas(Vec<Address>),
-    /// Either start these nodes, or give them up in a repair that repeats the new addresses of the others.
+    /// For a repair that supplies new addresses while these other nodes are still down: either start them, or request
+    /// the repair again with the same addresses and give them up.
     GiveUpLeftBehind(Vec<Address>),
-    /// A repair plan takes back a replica that the nodes have forgotten.
+    /// Propose a repair plan that adds back a running replica which the other nodes have forgotten.
     TakeBackReplica,
-    /// The servers hold data in places that the topology lacks, so it must be imported again from this seed.
+    /// Import the cluster again from the node at this address, because the servers hold data in places that the
+    /// topology lacks.
     Import(Address),
-    /// These nodes are no longer in use. The list is in the order in which they can be removed.
+    /// Remove these unused nodes, in this order.
     Remove(Vec<Address>),
     /// A plan evens out the slots.
     Rebalance,
@@ -63,9 +76,10 @@ pub enum Remedy {
     RebalanceMemory,
     /// A plan spreads the primaries over the zones or hosts.
     BalancePrimaries,
-    /// End this condition of a server.
+    /// Deal with this state of a server. For example, raise `maxmemory` for `OutOfMemory`, or wait for `Loading` to
+    /// end.
     Treat(Condition),
-    /// Stop the second server that has a node's ID.
+    /// Of two servers with the same node ID, stop the one that was made from a copy of the other's files.
     StopDuplicate,
     /// Stop a server that owns slots of this cluster and has joined another.
     StopDeparted,
@@ -81,7 +95,8 @@ pub enum Remedy {
         to: Address,
     },
 
-    // Remedies that lead to the findings.
+    // Remedies that tell the operator to check the cluster, whose findings have the specific advice. They differ only
+    // in their wording.
     /// List the findings.
     Check,
     /// List the findings behind a summary.
@@ -108,15 +123,16 @@ pub enum Remedy {
     StopLostNode,
     /// Stop a removed server that still has clients.
     StopRemovedServer,
-    /// Make this node active again, which was declared lost.
+    /// Withdraw the declaration that this node is lost. Its shard keeps its remaining slots.
     Undrain(NodeId),
-    /// Correct the credentials in this table of the configuration.
+    /// Correct the credentials in this TOML table of the controller's configuration file, such as `[redis]`.
     CheckCredentials(String),
-    /// Grant permissions to the users of these tables of the configuration. The list is empty if they are unknown.
+    /// Grant the missing ACL permissions to the Redis users that these TOML tables configure. The list is empty if the
+    /// tables are unknown.
     GrantPermissions(Vec<String>),
-    /// Let the controller connect to an address that its configuration forbids.
+    /// Change the node's address, or the setting `allow_networks`, which forbids the controller to connect to it.
     AllowAddress,
-    /// Replace an address that only the controller can use.
+    /// Give the node an address that the other nodes can reach too, and not only the controller.
     UseReachableAddress,
     /// Let the source connect to the target.
     ConnectServers,
@@ -151,9 +167,10 @@ pub enum Remedy {
     ShrinkKey,
     /// Upgrade a target that cannot read the source's keys.
     UpgradeTarget,
-    /// Finish the open slots of servers that have several databases.
+    /// Finish the migrating slots by hand on servers that have several databases: run `MIGRATE` in each database, and
+    /// then `CLUSTER SETSLOT ... NODE`.
     FinishSlotsManually,
-    /// Wait until the nodes have learned an epoch.
+    /// Wait until gossip has spread a node's config epoch.
     AwaitGossip,
     /// Wait until a full sync has ended.
     AwaitSync,
@@ -173,9 +190,9 @@ pub enum Remedy {
     AbortIfLost,
     /// Abort, so that a slot returns to the node that has its keys.
     AbortToReturnSlot,
-    /// Abort a rollback that cannot undo a join.
+    /// Abort a rollback that cannot undo a join. The new server stays in the cluster.
     AbortKeepingServer,
-    /// Abort a rollback that cannot undo an assignment.
+    /// Abort a rollback that cannot undo an assignment of slots. The actions that it has already undone stay undone.
     AbortRollback,
     /// Start this owner of moved slots, abort, and propose a repair.
     StartOwnerAndRepair(String),
@@ -195,9 +212,9 @@ pub enum Remedy {
     AcceptEvictions,
     /// Take slots from this unreachable node without their keys.
     AcceptLoss(NodeId),
-    /// Return a half-moved slot to its source.
+    /// Return the keys of a half-moved slot to its source, and accept that clients miss them until they are back.
     ReturnKeys,
-    /// Choose between two values of a key.
+    /// Choose which of two nodes keeps its value of a key that both have. The other value is lost.
     ChooseValues {
         /// The owner of the key's slot.
         owner: Box<Node>,
@@ -218,7 +235,7 @@ pub enum Remedy {
     AbortAndRepeat,
     /// Abort, and propose the rest of the plan.
     AbortAndProposeRest,
-    /// Wait for the other slotkeeper that holds the cluster.
+    /// Wait for the other slotkeeper installation or command that has reserved the cluster, or stop it.
     AwaitHolder,
     /// Wait for a node that exceeds a limit of the policy.
     AwaitRecovery {
@@ -227,7 +244,7 @@ pub enum Remedy {
         /// Whether the node has not replied.
         is_unreachable: bool,
     },
-    /// Wait for a node that exceeds an automatic limit.
+    /// Wait for an overloaded node. The limit is a built-in one and not from the policy, so the wait is bounded.
     AwaitRecoveryBriefly {
         /// The time after which the rollout continues anyway.
         wait_max_secs: u64,
@@ -237,13 +254,13 @@ pub enum Remedy {
         /// Whether the move belongs to a rollback, which continues by itself.
         is_reverting: bool,
     },
-    /// Start a mover for the `manual` driver.
+    /// Start a *mover*: the external program that executes the actions of a cluster with the `manual` driver.
     StartMover,
-    /// Check the cluster after the controller state was restored, and resume or abort.
+    /// Check the cluster after the controller's state was restored from a backup, and resume or abort.
     ReviewRestore,
     /// Check the slots that have lost keys, and resume or abort.
     ReviewLoss {
-        /// The acknowledgement that covers the reports.
+        /// The acknowledgement with which the operator accepts the reported losses when resuming.
         ack: Ack,
         /// The remedy for an action that has also stalled.
         in_flight: Option<Box<Self>>,
@@ -256,7 +273,8 @@ pub enum Remedy {
     Or(Box<Self>, Box<Self>),
     /// A remedy, and how the rollout continues after it.
     Then(Box<Self>, Continuation),
-    /// A remedy as it applies while a rollout is active.
+    /// A remedy as it applies while a rollout is active. For example, the advice to repair then begins with "wait for
+    /// the rollout, or abort".
     During {
         /// The remedy.
         remedy: Box<Self>,
@@ -321,7 +339,8 @@ impl Remedy {
         Self::Then(Box::new(self), continuation)
     }
 
-    /// Returns the remedy as it applies to the cluster's active rollout, of which `rollout` has the plan and the state.
+    /// Wraps the remedy in `During`. `rollout` is the plan and the state of the cluster's active rollout. Without one,
+    /// the remedy is unchanged.
     #[must_use]
     pub fn during(self, rollout: Option<(&PlanId, RolloutState)>) -> Self {
         let Some((plan, state)) = rollout else { return self };
@@ -334,7 +353,8 @@ impl Remedy {
         matches!(self, Self::Repair | Self::Cover | Self::CollectKeys | Self::Forget)
     }
 
-    /// Returns whether this remedy of an action offers no fix for which the action could wait.
+    /// Returns whether the operator must decide, because the remedy offers no fix for which the action could wait. `Or`
+    /// is not a decision, since its first alternative is a fix.
     #[must_use]
     pub fn is_decision(&self) -> bool {
         match self {

@@ -1,7 +1,15 @@
 //! Converts the parts of a stored plan to the sections of the JSON plan document.
 //!
 //! The domain types are stored in the Raft log, and the `View` types are the public API. They are separate so that
-//! either can change without the other. The conversions mostly copy field by field.
+//! either can change without the other. The conversions mostly copy field by field, and `parts.rs` describes each
+//! field. The sections are:
+//!
+//! - The *intent*: what the plan is meant to achieve, such as adding or emptying shards.
+//! - The *summary*: its main figures. A *wave* is a group of actions that may run concurrently.
+//! - The *certificate*: the numbers that prove how many slots any plan must move. A *band* is the least and the most
+//!   slots that a shard may have.
+//! - The change of each shard, whose *quota* is its ideal slot count.
+//! - The moves between each pair of shards, the single actions, and the limits on their speed.
 
 use super::parts::{
     ActionKindView, ActionName, ActionView, BandView, CertificateView, DeviationView, IntentView, LimitsView, MoveView,
@@ -16,6 +24,9 @@ impl From<&Intent> for IntentView {
         let weights = |list: &[(crate::domain::ShardId, crate::domain::Weight)]| {
             list.iter().map(|(shard, weight)| ShardWeight { shard: shard.clone(), weight: *weight }).collect()
         };
+        // Every intent has a `goal`, but the API shows it only for a plan that evens out all shards. A plan with a
+        // `scope` resizes just the shards in it, a switchover only changes primaries, and `DrainOnly` only empties
+        // shards.
         let is_rebalance = intent.scope.is_none() && !intent.switchover && intent.goal != Goal::DrainOnly;
         Self {
             rebalance: is_rebalance.then(|| intent.goal.into()),
@@ -74,10 +85,12 @@ impl From<&ShardChange> for ShardChangeView {
             quota: shard.quota.to_string(),
             before: shard.before,
             after: shard.after,
+            // The API defines `target` to be equal to `after`.
             target: shard.after,
             min_slots: shard.bounds.min_slots,
             max_slots: shard.bounds.max_slots,
             pinned: shard.bounds.pinned.clone(),
+            // A `ShardChange` has no nodes. The caller fills these two lists from the plan.
             nodes: Vec::new(),
             addresses: Vec::new(),
             memory: shard.memory.map(|ShardMemory { before_bytes, after_bytes, max_bytes }| ShardMemoryView {
