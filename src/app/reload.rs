@@ -5,8 +5,7 @@
 //! SIGHUP. All other settings need a restart, and a change of them is only logged.
 //!
 //! A valid file can still have a wrong password, which would stop a *rollout*, the execution of a plan, in the middle
-//! of moving slots. New settings are therefore first tried on the nodes of every cluster that has a rollout. See
-//! decision 0005.
+//! of moving slots. New settings are therefore first tried on the nodes of every cluster that has a rollout.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -114,8 +113,12 @@ impl Reloader {
     async fn reload_config(&mut self, source: Source) -> Result<bool, ReloadError> {
         let Source { matches, options: before } = source;
         let (args, now) = spawn_blocking(move || options::resolve(&matches)).await??;
-        // Validate these sections as the start does, so that an invalid one changes nothing.
+        // An invalid file must change nothing, so first make the checks of the start that `apply` does not repeat. This
+        // one rejects a password without TLS or allowed networks, which would be sent to any address that somebody adds
+        // as a node.
         args.redis.check_exposure(self.insecure_dev)?;
+        // The next two calls parse `observe_interval` and `[oidc]`. Only their errors matter, because a new value needs
+        // a restart.
         args.redis.observe_every()?;
         args.oidc.as_ref().map(OidcTable::load).transpose()?;
         let changed = self.apply(args.redis.clone()).await?;
@@ -124,9 +127,11 @@ impl Reloader {
         let removed = before.keys().filter(|key| !now.contains_key(*key));
         let differing = now.iter().filter(|(key, value)| before.get(*key) != Some(value)).map(|(key, _)| key);
         let mut ignored: Vec<&str> = removed.chain(differing).map(String::as_str).collect();
-        // From now on, the periodic reload reads the files that the new table names.
+        // Take over the new access settings, so that the periodic reload reads the files that they name. The other keys
+        // of `[redis]` keep their old values, and the call returns those whose change was thereby ignored.
         let ignored_redis_keys = self.table.replace_access(args.redis);
         ignored.extend(ignored_redis_keys);
+        // `before` and `now` have only the options that are also flags, and lack the sections `[redis]` and `[oidc]`.
         if args.oidc != self.oidc {
             ignored.push("oidc");
         }
@@ -155,6 +160,7 @@ impl Reloader {
         let old = self.pool.settings();
         // These are the controller's own listen addresses, which the driver must never connect to.
         let own = old.networks.own.clone();
+        // `overrides` gives particular servers other credentials and TLS settings.
         let RedisSettings { credentials, tls, overrides, networks, .. } =
             spawn_blocking(move || table.load(own)).await??;
         if (&credentials, &tls, &overrides, &networks) == (&old.credentials, &old.tls, &old.overrides, &old.networks) {

@@ -53,9 +53,12 @@ pub fn secret(bits: &Bits) -> String {
     hex(bits)
 }
 
-/// Returns a node ID of the form `node-N` for each address. It uses the lowest numbers that are not part of a name in
-/// the cluster, in its open plans or in `taken`. An address keeps the ID that an open plan gives it, so that a request
-/// can be repeated.
+/// Returns a node ID of the form `node-N` for each address, with the lowest numbers for which neither `node-N` nor
+/// `shard-N` is in use. `taken` has the names that the user has chosen in the same request.
+///
+/// An *open* plan is one that is proposed or approved, but has not started. The IDs of the nodes that it adds are in
+/// use too. If it adds one of `addresses`, that address gets the same ID again, so that a repeated request gives the
+/// same plan.
 pub fn names(cluster: &Cluster, addresses: &[Address], taken: &[&str]) -> Vec<NodeId> {
     let nodes = cluster.nodes.keys().map(NodeId::as_str);
     let shards = cluster.shards.keys().map(ShardId::as_str);
@@ -64,6 +67,7 @@ pub fn names(cluster: &Cluster, addresses: &[Address], taken: &[&str]) -> Vec<No
     let mut used: BTreeSet<&str> = nodes.chain(shards).chain(departed).chain(taken.iter().copied()).collect();
     let mut planned: BTreeMap<Address, NodeId> = BTreeMap::new();
     for (_, node) in cluster.list_planned_nodes() {
+        // Reuse the ID only if nothing else has it, such as a node of the cluster or of another open plan.
         let was_free = used.insert(node.id.as_str());
         if was_free {
             planned.insert(node.into(), node.id.clone());

@@ -1,6 +1,8 @@
 //! A strict parser and a printer for `CLUSTER NODES` output. Performs no I/O.
 //!
-//! [`view`] parses one node's view of the cluster. [`adopt`] also converts it into nodes, shards and a slot table.
+//! [`view`] parses one node's view of the cluster. [`adopt`] also converts it into nodes, shards and a slot table, with
+//! which slotkeeper begins to manage an existing cluster. *Adopt* and *import* both mean that step. The *seed* is the
+//! node whose output is imported.
 
 mod build;
 mod line;
@@ -19,7 +21,8 @@ pub const TEXT_MAX_BYTES: usize = 8 << 20;
 /// A cluster built from `CLUSTER NODES` output. Each shard is named after its primary's node ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportedCluster {
-    /// Whether two nodes of a running cluster may own the same slot.
+    /// Whether the replies of a running cluster give some slot two owners. `table` then has one of them. The nodes
+    /// reply at different times, so this can just be a slot that is changing hands, and the caller may read again.
     pub is_contested: bool,
     /// The imported nodes, sorted by ID.
     pub nodes: Vec<Node>,
@@ -29,7 +32,8 @@ pub struct ImportedCluster {
     pub shards: Vec<Shard>,
     /// The slot owners.
     pub table: SlotTable,
-    /// The failed primaries without slots that were skipped, unless another node has their address.
+    /// The failed primaries without slots that were skipped. The caller imports one after all if the user names its
+    /// address. A node whose address now belongs to another node is not listed.
     pub failed: Vec<Node>,
     /// Warnings about skipped nodes, failing nodes and unassigned slots.
     pub notes: Vec<String>,
@@ -64,8 +68,8 @@ pub enum ParseError {
 /// Unhealthy nodes produce a note and never become migration targets:
 /// - A node in handshake is skipped.
 /// - A `fail`, `fail?` or `noaddr` primary without slots is skipped, along with its replicas.
-/// - A failing primary with slots is imported with `max_slots` set to its slot count.
-/// - A failing replica is adopted as lost, so that no plan promotes it.
+/// - A failing primary with slots is imported with its slot count as its shard's `max_slots`, so that it gains none.
+/// - A failing replica is imported as *lost* (declared dead), so that no plan promotes it.
 /// - A `noaddr` replica is skipped.
 ///
 /// # Errors
@@ -75,10 +79,12 @@ pub fn adopt(text: &[u8], default_host: Option<&Host>) -> Result<ImportedCluster
     build::adopt(text, default_host, None, &[])
 }
 
-/// Like [`adopt`], for a live cluster. `others` holds the other nodes' `CLUSTER NODES` output, which is used to correct
-/// the roles, the slot owners and the `myself` host in `text`. Migrating and importing slots are accepted. Failing
-/// replicas are adopted as active, and so are failing primaries that may hold keys; drift detection reports
-/// these nodes later.
+/// Like [`adopt`], for a live cluster. `text` is the seed's output, which can be outdated. `others` holds the other
+/// nodes' output, which is used to correct the roles, the slot owners and the `myself` host. `located` adds the nodes
+/// that were found at an address which the seed does not list.
+///
+/// Migrating and importing slots are accepted. Failing replicas are imported as ordinary nodes, and so are failing
+/// primaries that may hold keys. The controller reports them later, when it compares the servers with its own state.
 ///
 /// # Errors
 /// Returns [`ParseError::Malformed`] for invalid input.

@@ -22,6 +22,7 @@ const MEMORY_GRANULARITY: u64 = 1 << 10;
 /// node's load and two for the number of moved keys.
 fn estimate_noise(comparison: &Comparison) -> u64 {
     let nodes = u64::try_from(comparison.after.len()).expect("the node count fits in u64");
+    // The factor is a million squared, so that the square root is in millionths.
     let variance = u128::from(nodes) * 1_000_000_000_000 / u128::from(comparison.keys.max(1));
     NOISE_MIN.max(4 * u64::try_from(variance.isqrt()).unwrap_or(u64::MAX / 4))
 }
@@ -78,6 +79,8 @@ pub(super) fn imbalance_note(scenario: &Scenario) -> Option<String> {
 /// load beyond its share, and the moves between nodes that the event did not change.
 fn waste(metrics: &FamilyMetrics, keys: u64) -> u64 {
     let above_one = |ratio: Millionths| ratio.0.saturating_sub(Millionths::ONE.0);
+    // `moved_to_least` is the moved keys divided by the minimum. It is `None` if no key has to move, and every move is
+    // then waste.
     metrics.moved_to_least.map_or(Millionths::ratio(metrics.keys_moved, keys).0, above_one)
         + above_one(metrics.balance.heaviest)
         + Millionths::ratio(metrics.stray_moves, keys).0
@@ -103,6 +106,8 @@ fn worst(ranked: &[(Family, &FamilyMetrics)], keys: u64, noise: u64, uneven: boo
     Some(format!("Most wasteful: {family}; it {}.", describe(metrics, uneven)))
 }
 
+/// Says how a family performs, as the predicate of a sentence. `uneven` says that some keys are requested more often
+/// than others, in which case the fullest node need not be the busiest.
 fn describe(metrics: &FamilyMetrics, uneven: bool) -> String {
     let least = match metrics.moved_to_least {
         Some(ratio) => format!(" ({ratio:.2} x the minimum)"),
@@ -131,6 +136,7 @@ fn has_hot_key(comparison: &Comparison) -> bool {
     comparison.hot.hottest > Millionths::ratio(1, nodes)
 }
 
+/// Says whether there is a hot key, and how much it would help to cache it on a tree of other nodes.
 fn hot(comparison: &Comparison) -> String {
     let hot = &comparison.hot;
     let share = Millionths(hot.hottest.0.saturating_mul(100));

@@ -1,7 +1,12 @@
-//! Combines slot moves and role changes into one verified plan.
+//! Combines slot moves and promotions of replicas into one verified plan.
 //!
 //! The controller and the CLI's offline plans both call [`assemble`]. It picks the planner function for the kind of
-//! request, puts the promotions before the slot moves, and has the independent verifier check the result.
+//! request, puts the promotions before the slot moves, and has the independent verifier check the result. There are
+//! three kinds of request:
+//!
+//! - Move these slots to that shard (`move_slots`).
+//! - Rebalance the whole cluster (`goal`).
+//! - Add, drain or reweight some shards, and move only the slots that this needs (`scope`).
 
 use slotkeeper_core::domain::{ActionKind, Goal, Limits, PlanBody, Resizes, SlotMove};
 
@@ -15,15 +20,18 @@ use crate::{
 pub struct AssemblyInput<'a> {
     /// The slot table and the shards.
     pub input: Input<'a>,
-    /// The goal for the slots, or `None` to move only what the changes need.
+    /// What a rebalance should reach, such as every shard within 2 % of its share of the slots. With `None`, `scope`
+    /// decides what moves.
     pub goal: Option<Goal>,
-    /// The resized shards, for a plan without a goal. See [`plan_scoped`].
+    /// The shards that the request grows or shrinks, such as a new one. Used only without a `goal`. Draining shards are
+    /// emptied without being listed here. See [`plan_scoped`].
     pub scope: &'a Resizes,
     /// The slots to move, if the request names them. `goal` and `scope` are then ignored.
     pub move_slots: Option<&'a SlotMove>,
     /// The rate and concurrency limits.
     pub limits: &'a Limits,
-    /// The previous owners of the slots.
+    /// The shards that owned the slots before earlier plans moved them. Among plans with equally few moves, the planner
+    /// prefers one that returns slots to them, so a shard that was drained gets its old slots back.
     pub history: &'a OwnerHistory,
     /// The promotions that replace draining or lost primaries.
     pub promotions: &'a [ActionKind],
@@ -51,6 +59,7 @@ pub fn assemble(assembly: &AssemblyInput<'_>) -> Result<PlanBody, AssemblyError>
         (None, Some(goal)) => plan_with_history(&input, goal, limits, history)?,
         (None, None) => plan_scoped(&input, scope, limits, history)?,
     };
+    // A plan is a sequence of *waves*: groups of actions that can run concurrently. The promotions become the first.
     let body = with_leading_waves(body, vec![promotions.to_vec()]);
     let verdict = match (move_slots, goal) {
         (Some(named), _) => check_slot_move(&input, named, limits, &body),

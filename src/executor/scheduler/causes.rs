@@ -1,28 +1,21 @@
-//! Chooses a rollout's cause: the message that tells the operator why the rollout is delayed or blocked.
+//! Chooses a rollout's *cause*: the message that tells the operator why the execution of a plan is delayed or blocked.
 //!
-//! A *rollout* is the execution of a plan. The scheduler calls `report_obstacle` before it begins more of the plan's
-//! actions. The result is a step that the *runner*, the scheduler's I/O loop, commits to the Raft log:
+//! The functions here only decide. They read `LocalProgress`, the leader's in-memory notes on the rollout, and return a
+//! step that the caller commits to the Raft log. Which step records a cause depends on the rollout's state:
 //!
-//! - `RunnerStep::Block` puts a running rollout into the state `Blocked`, in which no new action begins. Example: a
-//!   move has failed halfway.
-//! - `RunnerStep::SetCause` only explains a wait, or clears the cause. Example: a move waits for a replica to catch up.
-//!
-//! A rollout that is *ending* (`Aborting` or `RollingBack`) keeps its state on `Block`, so there that step only records
-//! the cause, and the work continues.
+//! - While it runs, an error such as a move that has failed halfway gives `Block`. The state becomes `Blocked`, and no
+//!   new action begins. A harmless wait, such as for a replica to catch up, gives `SetCause`, which keeps the state.
+//! - While it is *ending* (`Aborting` or `RollingBack`), both give `Block`, because the state machine then accepts
+//!   `SetCause` only to clear the cause. Despite its name, `Block` does not stop an ending rollout.
 //!
 //! One cause is reported at a time and kept while it applies. Otherwise, two causes could keep replacing each other,
-//! with a Raft commit each time.
+//! with a Raft commit each time. There are two records of what was reported:
 //!
-//! The candidates come from `LocalProgress`, the leader's in-memory view of the rollout:
-//!
-//! - `block`: a driver call has asked to block the rollout.
-//! - `incomplete`: the errors of partly applied actions, which are retried without a limit.
-//! - `deferred`: the errors of actions that could not begin or be reverted, and are tried again later.
-//! - `waiting`: what a running action is waiting for.
-//! - `recovery_wait` and `outage`: no move begins because a server is overloaded, or a shard is down.
-//!
-//! `self.rollout.cause` is the committed cause, and `local.reported` is the cause of the last `Block` step. The state
-//! keeps only a prefix of a long message, so `is_stored_as` compares a cause with a committed one.
+//! - `self.rollout.cause` is the committed cause. A cause for `SetCause` is compared with it. The state cuts off long
+//!   messages, so this needs `is_stored_as`, which accepts a prefix.
+//! - `local.reported` is the cause of the last `Block` step, and is used while the rollout is ending. It is complete if
+//!   this leader has committed it, so `==` works. If it was copied from the state after a change of leader, it may be
+//!   cut off, and `==` then costs one more commit.
 
 use slotkeeper_core::domain::{Action, ActionKind, ActionState, Cause, CauseCode, Remedy, RolloutState};
 
@@ -35,25 +28,28 @@ impl Scheduler<'_> {
     /// Returns the step that records what blocks the rollout or, if nothing does, what it is waiting for. Returns
     /// `None` if the recorded cause needs no change.
     pub(super) fn report_obstacle(&self, local: &LocalProgress, now_ms: u64) -> Option<RunnerStep> {
-        // An incomplete action is partly applied. It is retried even while the rollout is blocked.
+        // An *incomplete* action is partly applied, such as a move that has left its slot `MIGRATING`. It is retried
+        // without a limit, even while the rollout is blocked.
         let incomplete = local.incomplete.values().next();
         if self.rollout.state == RolloutState::Blocked && local.has_new_stall && incomplete.is_some() {
             // `has_new_stall` says that another attempt has failed since the last `Block` step, so update the cause.
             // Prefer one that can end by itself (`false` sorts first), because the `apply` command exits as soon as it
             // sees a cause that needs an operator's decision.
-            let stall = local.incomplete.values().chain(&local.waiting).min_by_key(|cause| cause.needs_decision)?;
-            // A blocked rollout accepts a new cause only with this code.
-            return Some(RunnerStep::Block(Cause { code: CauseCode::ActionIncomplete, ..stall.clone() }));
+            let cause = local.incomplete.values().chain(&local.waiting).min_by_key(|cause| cause.needs_decision)?;
+            // The state machine rejects `Block` for a rollout that is already blocked, unless the cause has this code.
+            return Some(RunnerStep::Block(Cause { code: CauseCode::ActionIncomplete, ..cause.clone() }));
         }
-        // `local.block` matters only while the rollout runs. A deferred action is an obstacle only for a rollback,
-        // which has to revert it.
-        let obstacle = match self.rollout.state {
+        // `local.block` is the driver's request to stop beginning the plan's actions. In all states but `Running`, they
+        // have stopped already.
+        // `local.deferred` has the errors of actions that could not begin or be reverted, and are tried again later.
+        // Only a rollback depends on them: it cannot end until it has reverted every action.
+        let error = match self.rollout.state {
             RolloutState::Running => local.block.as_ref().or(incomplete),
             RolloutState::Aborting => incomplete,
             RolloutState::RollingBack => incomplete.or_else(|| local.deferred.values().next().map(|(_, cause)| cause)),
             _ => None,
         };
-        match obstacle {
+        match error {
             // An ending rollout keeps its state on `Block`. Without this arm, every call would commit the same cause.
             Some(cause) if self.rollout.is_ending() && local.reported.as_ref() == Some(cause) => None,
             Some(cause) => Some(RunnerStep::Block(cause.clone())),
@@ -74,13 +70,16 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Handles a rollout that runs or is paused. `is_recent` says whether its cause was committed a short time ago.
+    /// Like `report_wait`, for a rollout that runs or is paused. `is_recent` says whether a cause was committed within
+    /// the last `REFRESH_INTERVAL_MS`.
     fn report_forward_wait(&self, local: &LocalProgress, is_recent: bool) -> Option<RunnerStep> {
-        let backoff = local.recovery_wait.as_ref().map(|wait| &wait.violation.cause);
+        // No move begins while a server exceeds a limit on latency, memory or replica lag.
+        let overload = local.recovery_wait.as_ref().map(|wait| &wait.violation.cause);
+        // No move begins while a shard is down, or while a target has too little free memory.
         let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
-        // Partly applied actions normally block the rollout, but a paused rollout cannot become blocked. They still
-        // affect clients, so report them as something that the rollout is waiting for.
-        let mut candidates = local.waiting.iter().chain(local.incomplete.values()).chain(backoff).chain(outage);
+        // `local.waiting` is what a running action is waiting for. Incomplete actions normally block the rollout, but a
+        // paused rollout cannot become blocked. They still affect clients, so report them as a wait.
+        let mut candidates = local.waiting.iter().chain(local.incomplete.values()).chain(overload).chain(outage);
         let Some(current) = &self.rollout.cause else {
             return candidates.next().map(|cause| RunnerStep::SetCause(Some(cause.clone())));
         };
@@ -103,12 +102,14 @@ impl Scheduler<'_> {
         let count = self.rollout.in_state(&[ActionState::Failed]).count();
         let others = if count > 1 { format!(" (first of {count} failed actions)") } else { String::new() };
         let cause = error.for_action(first.id).context(format!("{} failed{others}", describe(&first.kind)));
-        // On a Redis Cluster (`has_live_nodes`), advise a retry or an abort, unless the error has its own advice.
+        // `has_live_nodes` is true only for a Redis Cluster, as opposed to a fleet of caches, for example. There,
+        // advise the operator to retry or abort, unless the error comes with its own advice (its *remedy*).
         if self.has_live_nodes { cause.or_remedy(Remedy::RetryOrAbort) } else { cause }
     }
 }
 
-/// Returns the step that records or clears what an abort or a rollback is waiting for.
+/// Like `report_wait`, for an abort or a rollback. The wait is recorded with `Block`, because the state machine rejects
+/// `SetCause(Some(_))` in these states.
 fn report_wait_while_ending(local: &LocalProgress, is_recent: bool) -> Option<RunnerStep> {
     let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
     let Some(cause) = local.waiting.as_ref().or(outage) else {

@@ -27,8 +27,10 @@ use crate::raft::types::{Types, Vote};
 /// Timeout of a vote request. It is long enough for a voter with a slow disk to sync its vote. A vote that arrives
 /// after its term has ended is harmless.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
-/// openraft suggests a heartbeat timeout of 75 ms, although a later reply still renews the lease of 600 ms.
-/// Heartbeats are sent one at a time, so the timeout must leave time to repeat a lost one within the lease.
+/// Multiplies the heartbeat timeout that openraft suggests, by default from 75 ms to 225 ms. A slow reply is still
+/// useful, because it renews the leader's *lease*: the 600 ms after a heartbeat in which the follower votes for nobody
+/// else. But heartbeats are sent one at a time, so the timeout must also leave time to repeat a lost one. With this
+/// factor, two attempts (450 ms) fit into one lease.
 const HEARTBEAT_TIMEOUT_FACTOR: u32 = 3;
 
 impl RaftNetworkFactory<Types> for PeerClient {
@@ -55,12 +57,17 @@ impl RaftNetworkV2<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
-        // Fails during a pause of the heartbeats, or if the entries are about to be deleted from the log.
+        // This refuses to send in two cases:
+        // - A heartbeat, if this leader has had no quorum for a whole lease. Its heartbeats would keep the followers
+        //   that it still reaches from electing another leader, so it pauses them at intervals.
+        // - Entries that log compaction wants to delete. openraft keeps entries while it sends them, so a slow follower
+        //   would keep the log from shrinking. That follower gets a snapshot instead.
         let attempt = self.before_append(&request)?;
         let body = encode(&protocol::AppendRequest::from(&request))?;
         let time_limit = append_timeout(&request, body.len(), HEARTBEAT_TIMEOUT_FACTOR * option.soft_ttl());
         let response = self.send("append", body, time_limit).await?;
-        // Fails if the response shows that the follower has lost entries which it had acknowledged.
+        // Fails, and bans the follower, if it has lost entries that it had acknowledged, for example because its disk
+        // was rolled back. openraft must not see that response, which it would treat as a fatal error of the leader.
         self.after_append(&attempt, response).await?;
         Ok(response.into_raft(attempt.previous, attempt.last).map_err(|error| NetworkError::new(&error))?)
     }
@@ -80,7 +87,10 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        // An election timeout leads to a pre-vote first, so waiting here gives a slow election time to finish.
+        // Every election timeout leads to a pre-vote first, so waiting here lets an election on slow disks finish
+        // before this member starts another. The backoff begins when this member has synced a vote to disk, and lasts
+        // 1.5 to 4 times as long as that sync, at most 5 s. The store measures the sync and so owns the backoff. It has
+        // nothing to do with authentication: `auth` merely has a handle to the store.
         self.peers.auth.store.election_backoff.wait().await;
         let body = encode(&protocol::VoteRequest::from(request))?;
         self.send::<protocol::VoteResponse>("pre-vote", body, option.soft_ttl()).await.map(Into::into)

@@ -99,7 +99,9 @@ pub async fn show_outcome(
     app.long_poll(&context, query.wait, query.consistency, app.wait_for_outcome(&path)).await?;
     let (cluster, record) = app.find_latest(&path)?;
     let (status, shortfalls) = cluster.find_outcome(&record);
-    // A client that learns of the end must not read an intermediate topology from this member afterwards.
+    // `cluster` comes from the replicated state, but the topology (the slot table with the node addresses) is served
+    // from a copy that a background task publishes a little later. Wait for that copy. Otherwise, a script could see
+    // `done`, fetch the topology from this member, and get one in which only some of the slots have moved.
     if status.is_final() {
         app.wait_for_version(&path.cluster, cluster.version()).await?;
     }

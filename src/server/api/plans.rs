@@ -50,7 +50,8 @@ pub struct PairPath {
     pub other: PlanId,
 }
 
-/// Attributes an error about the resulting weights to the field of `request` that caused it.
+/// The controller reports the field `weight` if all shards would end up with the weight 0, but a request has no such
+/// field. This names instead the first field of `request` that is set and can change the weights or the shards.
 fn map_field_name(error: ControlError, request: &PlanRequest) -> ControlError {
     match error {
         ControlError::Rejected(Rejection::Invalid { field, reason }) if field == "weight" => {
@@ -80,7 +81,8 @@ impl App {
         body: &PlanRequest,
         dry_run: bool,
     ) -> Result<Response, ApiError> {
-        // The limits of the request are based on the latest policy.
+        // The request's rate and concurrency limits default to those in the cluster's policy. Catch up with the leader
+        // first, so that this member does not read an outdated policy.
         self.controller.linearize().await?;
         let submission = requests::read(body, &self.controller.cluster(name)?.policy.limits)?;
         match Box::pin(self.controller.requests().submit(caller, name, submission, dry_run)).await {

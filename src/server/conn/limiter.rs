@@ -37,6 +37,8 @@ pub struct ConnectionLimiter {
     /// Connections that may be evicted, oldest first. One that has since authenticated or closed is removed only when
     /// it reaches the front.
     candidates: VecDeque<Candidate>,
+    /// The maximum length of `candidates`. An unauthenticated connection is thus evicted once this many newer ones have
+    /// arrived, even if those have authenticated and permits are free.
     unauthenticated_max: usize,
 }
 
@@ -56,7 +58,8 @@ impl ConnectionLimiter {
                 if !is_full {
                     break;
                 }
-                // Wait for the rest of its grace period. It may close or authenticate in that time.
+                // Wait for the rest of its grace period, in which it may close or authenticate. The task ends when the
+                // connection closes, so a timeout (`Err`) means that it is still open.
                 let is_open = timeout_at(oldest.accepted_at + GRACE_PERIOD, &mut oldest.task).await.is_err();
                 if is_open && oldest.is_evictable() {
                     tracing::debug!("connection limit reached; closing the oldest unauthenticated connection");

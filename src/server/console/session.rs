@@ -129,6 +129,7 @@ fn render_sign_in(console: &Console, parts: &Parts, form: &Form, next: &str) -> 
 
 /// Exchanges a token for the secret of a session.
 async fn create_session(console: &Console, parts: &Parts, token: &str) -> Result<String> {
+    // `Rest` calls the HTTP API within this process, with the user's token.
     let rest = Rest::new(console.api.clone(), parts, Some(token.to_owned()));
     // Test the token by listing clusters. `/v1/whoami` would also accept roles that cannot read any page.
     rest.send(Method::GET, "/v1/clusters?limit=1&consistency=local", None).await?;

@@ -62,7 +62,8 @@ pub fn page<E, T>(
     Ok(Page { items, next })
 }
 
-/// Reverses [`cursor`]. Accepts only lowercase hex digits, as that function writes them.
+/// Reverses [`cursor`]. Accepts only lowercase hex digits, as that function writes them, and keys of up to 256
+/// bytes.
 fn decode(cursor: &str) -> Option<String> {
     if cursor.len() > 512 || !cursor.len().is_multiple_of(2) || !cursor.is_ascii() {
         return None;

@@ -51,6 +51,9 @@ pub enum Consistency {
 impl Consistency {
     /// Waits until this member has caught up as far as the consistency level requires. Then checks the caller's token
     /// again, because the newly applied entries may have revoked it.
+    ///
+    /// `context` says who the caller is. It is optional only because it comes from the request's extensions. Without
+    /// it, the token check fails with 401.
     pub async fn ensure(self, app: &App, context: Option<&Context>) -> Result<(), ApiError> {
         match self {
             Self::Linearizable => app.controller.catch_up(Freshness::ReadIndex).await?,
@@ -181,7 +184,8 @@ fn find_invalid_parameter<Q: DeserializeOwned>(query: &str) -> Option<String> {
     name.map(|(name, _)| name.chars().take(64).collect())
 }
 
-/// Parses `GENERATION.EPOCH`.
+/// Parses the version of a cluster's topology, written as `GENERATION.EPOCH`, such as `1767225600.42`. The epoch counts
+/// the changes that clients can see. The generation increases when the cluster is created or restored.
 pub fn version<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Version>, D::Error> {
     let text = String::deserialize(deserializer)?;
     text.parse().map(Some).map_err(D::Error::custom)

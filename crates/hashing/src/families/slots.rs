@@ -1,6 +1,8 @@
 //! Fixed slots: keys hash to slots, a table maps slots to shards, and the planner updates it with the fewest moves.
 //!
-//! This is one of the key placement algorithms that `slotkeeper compare` measures.
+//! This is one of the key placement algorithms that `slotkeeper compare` measures. The simulation has no replicas in
+//! its shards: each *member*, which is a node in the comparison, becomes one shard of the same name. A *member id* is
+//! the small number by which the comparison refers to a node.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +19,11 @@ use crate::placement::{ComparedNode, KeyMapping, bytes_of};
 #[derive(Clone, Debug)]
 pub struct Slots {
     table: SlotTable,
+    /// The member id of each slot's owner. This is all that a client needs for a lookup.
     owners: Vec<u16>,
     /// Ids of the members that own slots, sorted.
     active: Vec<u16>,
-    /// The slots that the last change has moved, in the order of the plan.
+    /// The slots that the last change of the members has moved, in the order of the plan.
     moved: Vec<u16>,
 }
 
@@ -34,7 +37,7 @@ impl Slots {
         }
     }
 
-    /// Rebalances `table` over `members`.
+    /// Has the planner balance `table` over `members`, and returns the placement after all moves of that plan.
     fn rebalance(table: &SlotTable, members: &[ComparedNode]) -> Result<Self, HashingError> {
         let mut after = table.clone();
         let mut shards = Vec::new();
@@ -50,6 +53,7 @@ impl Slots {
             shards.push(shard);
         }
         shards.sort_unstable_by(|a, b| a.id.cmp(&b.id));
+        // No shard is dead: even one that leaves hands over its slots.
         let lost = BTreeSet::new();
         let input = Input { table: &after, shards: &shards, lost: &lost, statistics: None };
         let body = plan(&input, Goal::Balance { tolerance: Tolerance(0) }, &DriverKind::Cache.default_limits())?;
@@ -58,6 +62,7 @@ impl Slots {
         for action in &body.actions {
             for &range in action.kind.ranges() {
                 applied.assign(range, action.kind.target()).expect("every target shard is in the slot table");
+                // An action without a source assigns slots that had no owner, so nothing moves.
                 if action.kind.source().is_some() {
                     moved.extend(range.slots().map(Slot::get));
                 }
@@ -97,8 +102,9 @@ impl KeyMapping for Slots {
         Ok(Box::new(Self::rebalance(&self.table, members)?))
     }
 
-    /// Visits the key's owner, then the other shards in id order, wrapping around. All keys of a shard get the same
-    /// order, because replication is per shard rather than per slot.
+    /// Lists the nodes on which to store copies of the key, until `visit` returns false: the owner, and then the other
+    /// members in id order, wrapping around. All keys of a shard get the same order, because replication is per shard
+    /// rather than per slot.
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
         let owner = self.owner(key);
         let first = self.active.partition_point(|&id| id < owner);

@@ -76,7 +76,7 @@ impl PageLayout<'_> {
     }
 }
 
-/// The review page as a self-contained file.
+/// The page on which people review a plan, as a self-contained file.
 #[derive(Template)]
 #[template(path = "export.html")]
 pub struct Export<'a> {
@@ -93,10 +93,11 @@ pub struct NewPlan<'a> {
     pub form: &'a Form,
     /// The warnings about the request.
     pub notes: &'a [String],
-    /// What a request that gets no plan changes.
+    /// The changes that take effect at once, if the request needs no plan because it has no work to do on the servers.
     pub changes: &'a [String],
-    /// Why a request that gets no plan is not fulfilled.
+    /// The reasons why such a request is still not fulfilled.
     pub shortfalls: &'a [ShortfallView],
+    /// Whether the user has asked only for a preview, so that `changes` are not saved yet.
     pub dry_run: bool,
     pub preview: Option<Review<'a>>,
     pub no_plan_reason: Option<&'a str>,
@@ -125,7 +126,7 @@ impl NewPlan<'_> {
 #[template(path = "diff.html")]
 pub struct Diff<'a> {
     pub diff: PlanDiff,
-    /// The names that each plan recorded.
+    /// The display names of the shards, as recorded in the first and in the second plan.
     pub first: ShardIndex<'a>,
     pub second: ShardIndex<'a>,
 }
@@ -169,6 +170,7 @@ pub struct Admin<'a> {
     pub form: &'a Form,
     pub members: Vec<MemberView>,
     pub tokens: Vec<TokenView>,
+    /// The token that the user has just created, with its secret.
     pub created: Option<TokenCreated>,
 }
 
@@ -177,13 +179,15 @@ pub struct Admin<'a> {
 #[template(path = "confirm.html")]
 pub struct Confirm<'a> {
     pub form: &'a Form,
+    /// The heading and the label of the button.
     pub action: &'a str,
+    /// What the action applies to.
     pub subject: String,
     pub effect: &'a str,
     pub destructive: bool,
-    /// Each required acknowledgement and its label.
+    /// The risks that the user must accept, such as a loss of keys, each with its label.
     pub acks: Vec<(Ack, &'a str)>,
-    /// What blocks or delays the rollout.
+    /// What blocks or delays the running plan that the action is about.
     pub cause: Option<&'a CauseView>,
     /// The URL path that the Cancel link opens.
     pub back: &'a str,

@@ -1,9 +1,11 @@
-//! The text output of `slotkeeper compare`, which simulates a change of nodes (the *event*) under several *hash
-//! families*, such as a ring or slots.
+//! The text output of `slotkeeper compare`. That command simulates one change of the node list (the *event*), such as
+//! adding a node, under several *hash families*: algorithms that map keys to nodes, such as a ring or fixed slots.
 //!
 //! The first table shows what the event costs with each family, and the second what the family costs clients. A few
-//! sentences on hot keys and a recommendation follow. The constant `COLUMNS` in the parent module explains each column,
-//! and `slotkeeper compare --help` prints it.
+//! sentences on hot keys and a recommendation follow. If you change a column, also update `COLUMNS` in the parent
+//! module, which is the legend that `--help` prints.
+//!
+//! A node's *share* is the part of the keys or requests that it should get according to its weight.
 
 use slotkeeper_hashing::{Comparison, FamilyMetrics, Millionths};
 
@@ -49,8 +51,17 @@ fn push_wrapped(text: &mut String, line: &str) {
     }
 }
 
-/// Renders the cost of the scaling event for each family. If some keys are requested more often than others, the `BUSY`
-/// column (load on the busiest node) replaces `CV` (variation of the key counts).
+/// Renders the cost of the event for each family.
+///
+/// - `MOVED`: the number of keys that change their node.
+/// - `/MIN` (`moved_to_least`): `MOVED` divided by the fewest moves that restore the balance, or a dash if that is 0.
+/// - `STRAY`: the keys that move needlessly, between two nodes that the event has not changed.
+/// - `HEAVY` and `LIGHT`: the keys on the fullest and on the emptiest node, relative to its share.
+/// - `CV`: the coefficient of variation of the key counts. If some keys are requested more often than others, `BUSY`
+///   replaces it: the requests on the busiest node, relative to its share.
+/// - `RECV` and `GROWTH` (`takeover`): if one node is removed, how many nodes receive its keys, and the largest factor
+///   by which one of them grows. They are dashes if that could not be computed.
+/// - `MISSES` and `PEAK/s`: the cache misses that the moves cause, in total and per second at the peak.
 fn event_table(comparison: &Comparison) -> String {
     let uneven = comparison.requests_are_uneven();
     let columns = [
@@ -86,6 +97,16 @@ fn event_table(comparison: &Comparison) -> String {
     render(&columns, &rows(comparison, columns.len(), row))
 }
 
+/// Renders what each family means for clients.
+///
+/// - `SPREAD` and `MAX` (`views`): if clients have different, outdated node lists, the mean and the largest number of
+///   nodes to which they send the same key.
+/// - `LOAD`: the keys that any of these clients sends to the fullest node, relative to its share.
+/// - `NODES` and `ZONES` (`copies`): if each key is stored several times, the percentage of keys whose copies are on
+///   distinct nodes, and in as many zones as possible.
+/// - `MOVED`: the percentage of those copies that the event moves. The first table's `MOVED` counts keys instead.
+/// - `LOOKUP` and `MEMORY`: the time in which a client finds a key's node, and the size of its lookup structure.
+/// - `META`: the size of the data that each client must receive, such as the slot table.
 fn client_table(comparison: &Comparison) -> String {
     let columns = [
         left("FAMILY"),
@@ -108,6 +129,7 @@ fn client_table(comparison: &Comparison) -> String {
             percent(copies.distinct_nodes),
             copies.distinct_zones.map_or_else(|| "-".to_owned(), percent),
             percent(copies.moved),
+            // `Millionths(n)` prints n / 1,000,000. A picosecond is 1000 millionths of a nanosecond.
             format!("{:.1} ns", Millionths(metrics.lookup_ps.saturating_mul(1000))),
             format_bytes(metrics.memory_bytes),
             format_bytes(metrics.metadata_bytes),
@@ -156,8 +178,16 @@ fn describe_evenness(comparison: &Comparison) -> String {
     )
 }
 
-/// Says how far the hottest keys overload their owner, and how much it would help to cache each of them on a tree of
-/// other nodes.
+/// Says how far the hottest keys overload their owner, and how much a *random cache tree* (Karger et al., 1997) would
+/// help. Each hot key then has its own tree of randomly chosen nodes that cache it, with its owner as the root. A
+/// request starts at a random leaf, and *climbs* to the parent after a miss.
+///
+/// Each figure is the load of the busiest node, relative to its share:
+///
+/// - `owner_alone`: without a tree.
+/// - `nodes_climb`: a node that misses asks its parent, once per key. `bound` is the theoretical maximum of this load.
+/// - `clients_climb_warm`: the client asks the parent itself, and the caches are already filled.
+/// - `clients_climb_cold`: the same, but all requests arrive before any cache is filled (a *cold burst*).
 fn describe_hot_keys(comparison: &Comparison) -> String {
     let hot = &comparison.hot;
     let keys = if hot.keys == 1 { "the hottest key".to_owned() } else { format!("the {} hottest keys", hot.keys) };

@@ -1,7 +1,9 @@
 //! The log of the commands that change a server.
 //!
-//! A command is logged unless it is known to change nothing. Its arguments are left out unless they are known to hold
-//! no key, value or secret. A new command is therefore safe without a change to this module.
+//! A command is logged unless it is known to change nothing. For an unknown command, only its name is logged, because
+//! the arguments could hold a key, a value or a secret. The exceptions are `CLUSTER`, `CLIENT` and `SHUTDOWN`, which
+//! are logged with all arguments. If you send a new subcommand of these that takes a key or a secret, add an arm to
+//! `add`.
 //!
 //! A *notable* change, such as a failover, is logged at the level `info`. The commands that are sent for each slot or
 //! key are logged at `debug`. A Lua script is logged as the commands that it runs.
@@ -78,7 +80,8 @@ impl Changes {
             // The host and the port are followed by the password and the keys.
             [b"MIGRATE", ..] => (3, false),
             [b"SCRIPT", ..] => (2, false),
-            // When the controller moves the values of a cache, it sends these for each value.
+            // Standalone Redis servers that serve as a cache have no slot migration, so the controller copies and
+            // deletes their keys itself, with `SET ... NX` as a lock. These commands are too frequent for `info`.
             [b"UNLINK" | b"RESTORE", ..] | [b"SET", _, _, b"NX", ..] => (1, false),
             _ => (1, true),
         };
@@ -104,6 +107,7 @@ impl Changes {
         let mut names_keys = false;
         for call in script.split("call(").skip(1) {
             let parameters = call.split(')').next().unwrap_or_default();
+            // After a split at the quotes, every second piece is a quoted word: `CLUSTER` and `SETSLOT` in the example.
             let literals: Vec<&[u8]> = parameters.split('\'').skip(1).step_by(2).map(str::as_bytes).collect();
             names_keys |= !matches!(literals[..], [b"CLUSTER" | b"INFO" | b"TIME", ..]);
             self.add(if literals.is_empty() { &[b"EVAL"] } else { &literals });

@@ -1,16 +1,17 @@
 //! Formats and parses the connection names by which two slotkeepers find each other on a Redis server.
 //!
-//! Only one slotkeeper may change a cluster at a time. A slotkeeper is either a Raft group of controllers or a
-//! *command*, which in this file means a CLI process such as `slotkeeper apply --seed`. It asks for that right (it
-//! *bids*) by naming one connection to each server. If `CLIENT LIST` shows no other slotkeeper (no *rival*), it renames
-//! the connections and now *holds* the cluster.
+//! Only one slotkeeper may change a cluster at a time. A slotkeeper is either a Raft group of controllers or a CLI
+//! process such as `slotkeeper apply --seed`. It asks for that right (it *bids*) by naming one connection to each
+//! server. If `CLIENT LIST` shows no other slotkeeper (no *rival*), it renames the connections and now *holds* the
+//! cluster.
 //!
-//! A name is `slotkeeper-bid:CLUSTER:PLAN:COMMAND` or `slotkeeper-hold:CLUSTER:PLAN:COMMAND`:
+//! A name is `slotkeeper-bid:CLUSTER:PLAN:PROCESS` or `slotkeeper-hold:CLUSTER:PLAN:PROCESS`:
 //!
 //! - `CLUSTER` is the cluster ID in the slotkeeper's own state. Redis has no such ID, so two slotkeepers usually have
 //!   different IDs for the same servers.
 //! - `PLAN` is the ID of the running plan. It is empty if the cluster is held for the maintenance of a node.
-//! - `COMMAND` describes the CLI process and ends with a random part, such as `#1f3a9c07`. It is empty for a group.
+//! - `PROCESS` identifies a CLI process and ends with a random part, as in `ann@ci/7#1f3a9c07`. It is empty for a
+//!   group. Where the code says `command`, it means this field and not a Redis command.
 //!
 //! Different releases must recognize each other, so the format may only gain fields at its end.
 
@@ -20,7 +21,7 @@ use crate::hold::{HoldRequest, Holder, SILENCE_MAX_S};
 use crate::redis::conn::fence::parse_cluster_id;
 use crate::redis::conn::reply::client_field;
 
-/// Precedes the random part of a command's name, which tells apart containers with the same host name and process ID.
+/// Precedes the random part of `PROCESS`, which tells apart containers with the same host name and process ID.
 const NONCE_SEPARATOR: char = '#';
 
 /// How far a slotkeeper has come. The order matters: a hold outranks a bid.
@@ -41,16 +42,16 @@ impl Stage {
     }
 }
 
-/// Returns the `COMMAND` field for a CLI process. `CLIENT SETNAME` rejects spaces and special characters, so these
+/// Returns the `PROCESS` field for a CLI process. `CLIENT SETNAME` rejects spaces and special characters, so these
 /// become `_`, as do the two separators.
 pub(super) fn name_command(description: &str) -> String {
     let valid = description.replace(|c: char| !c.is_ascii_graphic() || [':', NONCE_SEPARATOR].contains(&c), "_");
     format!("{valid}{NONCE_SEPARATOR}{:08x}", rand::random::<u32>())
 }
 
-pub(super) fn format_name(stage: Stage, request: &HoldRequest, command: Option<&str>) -> String {
+pub(super) fn format_name(stage: Stage, request: &HoldRequest, process: Option<&str>) -> String {
     let plan = request.plan.as_ref().map_or("", PlanId::as_str);
-    format!("{}:{}:{plan}:{}", stage.prefix(), request.cluster, command.unwrap_or_default())
+    format!("{}:{}:{plan}:{}", stage.prefix(), request.cluster, process.unwrap_or_default())
 }
 
 /// A connection that bids or holds.
@@ -58,9 +59,10 @@ pub(crate) struct Entry<'a> {
     stage: Stage,
     cluster: &'a str,
     plan: &'a str,
-    command: Option<&'a str>,
+    /// The `PROCESS` field, or `None` for a group.
+    process: Option<&'a str>,
     address: &'a str,
-    /// The seconds since the connection's last command, which is normally a heartbeat.
+    /// The seconds since the connection's last Redis command, which is normally a heartbeat.
     idle_s: u64,
 }
 
@@ -73,7 +75,7 @@ impl<'a> Entry<'a> {
             stage: [Stage::Bid, Stage::Hold].into_iter().find(|stage| stage.prefix() == prefix)?,
             cluster: fields.next()?,
             plan: fields.next()?,
-            command: fields.next().filter(|command| !command.is_empty()),
+            process: fields.next().filter(|process| !process.is_empty()),
             address: client_field(line, "addr")?,
             idle_s: client_field(line, "idle")?.parse().ok()?,
         })
@@ -81,7 +83,7 @@ impl<'a> Entry<'a> {
 
     /// Describes the entry for messages. The text comes from a server, so control characters are escaped.
     fn to_holder(&self) -> Holder {
-        let description = self.command.and_then(|command| command.split(NONCE_SEPARATOR).next());
+        let description = self.process.and_then(|process| process.split(NONCE_SEPARATOR).next());
         Holder {
             command: description.map(|text| text.escape_debug().to_string()),
             plan: PlanId::new(self.plan).ok(),
@@ -93,13 +95,14 @@ impl<'a> Entry<'a> {
 
 /// Tells own connections from those of rivals.
 ///
-/// The members of a group share their hold, and recognize each other by the cluster ID. A command shares it with
-/// nobody. Its state directory, and thus its cluster ID, can have been copied, so only its unique name counts.
+/// The members of a group share their hold, and recognize each other by the cluster ID. A CLI process shares it with
+/// nobody. Its state directory, and thus its cluster ID, can have been copied, so only its `PROCESS` field counts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HolderIdentity<'a> {
-    /// Our cluster ID. With `None`, no cluster ID counts as ours.
+    /// Our cluster ID, or `None` if we only inspect servers that belong to none of our clusters. No cluster ID then
+    /// counts as ours.
     pub(super) cluster: Option<&'a ClusterId>,
-    /// Our `COMMAND` field, or `None` if this process is a member of a group.
+    /// Our `PROCESS` field, or `None` if this process is a member of a group.
     pub(super) command: Option<&'a str>,
 }
 
@@ -125,10 +128,13 @@ impl HolderIdentity<'_> {
         // Besides its hold, a slotkeeper has working connections for `MIGRATE` and the like, named
         // `slotkeeper:CLUSTER:TERM`. Normally we close those whose cluster ID is not ours. But a rival that runs on a
         // copy of our state directory (a *twin*) has our cluster ID. Its working connections look like ours, so we then
-        // close all of them, including our own.
+        // close all of them, including our own. The pool drops broken connections and opens new ones. Our hold is on
+        // other connections, which stay open.
         let has_twin = clients.lines().filter_map(parse_hold).any(|entry| self.has_cluster(entry.cluster));
         let fenced = clients.lines().filter(|line| {
             let cluster = client_field(line, "name").and_then(parse_cluster_id);
+            // Close a rival's hold, and any working connection that is or could be a rival's. `cluster` is `None` for
+            // other clients, such as applications.
             parse_hold(line).is_some() || cluster.is_some_and(|cluster| has_twin || !self.has_cluster(cluster))
         });
         fenced.filter_map(|line| client_field(line, "id")).collect()
@@ -137,7 +143,9 @@ impl HolderIdentity<'_> {
     /// Parses a line of `CLIENT LIST`, if it is the bid or the hold of another slotkeeper, living or not.
     fn parse_rival(self, line: &str) -> Option<Entry<'_>> {
         let entry = Entry::parse(line)?;
-        let is_own = entry.command == self.command && (self.command.is_some() || self.has_cluster(entry.cluster));
+        // A CLI process (`self.command` is `Some`) owns the entries with its `PROCESS` field. A group owns those that
+        // have no such field and have its cluster ID.
+        let is_own = entry.process == self.command && (self.command.is_some() || self.has_cluster(entry.cluster));
         (!is_own).then_some(entry)
     }
 
