@@ -32,8 +32,9 @@ pub struct ImportedCluster {
     pub shards: Vec<Shard>,
     /// The slot owners.
     pub table: SlotTable,
-    /// The failed primaries without slots that were skipped. The caller imports one after all if the user names its
-    /// address. A node whose address now belongs to another node is not listed.
+    /// The primaries that are left out of `nodes` and `shards`, because they have a failure flag and no slots. The
+    /// caller adds one after all if the user names its address. A node whose address is unknown, or now belongs to
+    /// another node, is not listed.
     pub failed: Vec<Node>,
     /// Warnings about skipped nodes, failing nodes and unassigned slots.
     pub notes: Vec<String>,
@@ -85,6 +86,9 @@ pub fn adopt(text: &[u8], default_host: Option<&Host>) -> Result<ImportedCluster
 ///
 /// Migrating and importing slots are accepted. Failing replicas are imported as ordinary nodes, and so are failing
 /// primaries that may hold keys. The controller reports them later, when it compares the servers with its own state.
+///
+/// A primary may hold keys if it owns slots, if it claims a slot that another node has won, or if a node that has
+/// replied replicates it or has a slot open with it.
 ///
 /// # Errors
 /// Returns [`ParseError::Malformed`] for invalid input.
@@ -213,6 +217,7 @@ impl NodeEntry {
     /// Whether the node is flagged `fail` or `noaddr`. A node flagged `fail?` is neither healthy nor failed.
     #[must_use]
     pub fn has_failed(&self) -> bool {
+        // The order is `Good`, `Suspected` (`fail?`), `Failed` (`fail`), `Addressless` (`noaddr`).
         self.health >= FlagHealth::Failed
     }
 }

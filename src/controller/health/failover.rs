@@ -1,11 +1,16 @@
-//! Proposes the plans that take dead cache servers and workers out of service, and that bring them back.
+//! Proposes the plans that take dead nodes out of service, and that bring them back. The nodes are cache servers, or
+//! processes of the user's own service that own slots. Redis Cluster has its own failover.
 //!
-//! The Raft leader runs this after each round of health probes. It proposes at most one of these steps:
+//! The Raft leader runs this after each round of health probes. It first reactivates the memcached replicas that have
+//! recovered, which needs no plan. It then takes at most one of these steps:
 //!
-//! - To *eject* a dead primary is to mark it as *lost*. The plan promotes a healthy replica, or gives the slots to
-//!   other shards.
-//! - To *readmit* an ejected node that is healthy again is to make it active. The plan gives it slots again.
-//! - To *withdraw* an ejection is to close its plan, because the nodes have recovered before anyone approved it.
+//! - To *eject* a dead primary is to set its state to *lost* (declared dead), with `Change::DrainNode`. The plan,
+//!   called a *failover*, promotes a healthy replica, or gives the slots to other shards.
+//! - To *readmit* an ejected primary that is healthy again is to set its state back to active, with
+//!   `Change::UndrainNode`. The plan, called a *return*, gives it slots again.
+//! - To *withdraw* a failover is to close its plan, because the nodes have recovered before anyone approved it.
+//!
+//! A *rollout* is the execution of a plan.
 //!
 //! The cluster's setting `healing` says who approves the plans: a person with `propose`, and the state machine with
 //! `automatic` (see `state::apply::failover`). With `report`, the leader proposes nothing.
@@ -61,6 +66,9 @@ impl HealthChecker {
         }
         let has_slots = cluster.table.count_of(&shard.id) > 0;
         if cluster.policy.healing == HealingMode::Automatic {
+            // `proposed` is not needed here. The state machine normally runs the failover in the log entry that
+            // proposes it, so by the next round the node is no longer a primary with slots. If the plan could not
+            // start, the next proposal replaces it.
             // A rollout whose target has died before its first move would keep all later requests waiting.
             let mut actions = cluster.list_rollouts().flat_map(|record| &record.plan.body.actions);
             let is_target = actions.any(|action| action.kind.target() == Some(&shard.id));
@@ -84,8 +92,7 @@ impl HealthChecker {
     /// Builds the operation that marks each failed primary as lost. Its replicas that are not healthy are marked too,
     /// so that the plan does not promote them.
     fn plan_ejection(&self, caller: &Caller, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<Op, ControlError> {
-        // An ejection interrupts a running rollout, which is the execution of another plan. `base` is the cluster as it
-        // will be once that rollout has stopped.
+        // An ejection interrupts a running rollout. `base` is the cluster as it will be once that rollout has stopped.
         let base = cluster.at_interruption();
         let mut nodes = Vec::new();
         for shard in base.shards.values().map(|shard| &shard.value) {
@@ -100,8 +107,10 @@ impl HealthChecker {
         let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
         // `DrainOnly` hands out the slots of the lost shards, and moves no others.
         let plan = self.plan(caller, &base.with_changes(&changes)?, &changes, Some(Goal::DrainOnly))?;
-        // Without a plan, the operation only marks the nodes as lost. Without nodes, it only withdraws the leader's
-        // earlier proposal.
+        // Without a plan, the operation only marks the nodes as lost. `nodes` is empty only if the recorded health
+        // still calls the primaries healthy, although this leader's probes fail. The operation then ejects nothing, but
+        // like every `Op::Eject`, it closes the leader's earlier proposal. `Op::Withdraw` is for nodes that have
+        // recovered.
         let plan = if nodes.is_empty() { None } else { plan };
         Ok(Op::Eject { cluster: self.cluster.clone(), plan, nodes })
     }
@@ -113,8 +122,8 @@ impl HealthChecker {
             return false;
         }
         // A Redis shard with replicas does not return by itself, because flushing one node could also empty the nodes
-        // that replicate from it. memcached does not replicate, so it has no such risk. The run ID tells the two apart,
-        // because it is recorded only for memcached servers.
+        // that replicate from it. memcached does not replicate, so it has no such risk. The *run ID* is the process ID
+        // and start time from memcached's `stats`. It is never recorded for Redis, so a node without one may be Redis.
         if !shard.replicas.is_empty() && cluster.run_id(&shard.primary).is_none() {
             return false;
         }

@@ -8,6 +8,10 @@
 //!    its slot table, so that clients treat the restored table as newer than their cached one.
 //! 3. They derive a new group ID, so that members of the old group are rejected.
 //! 4. They write a data directory that has this state as its only snapshot, and an empty log.
+//!
+//! The new group's Raft term starts at the Unix time in seconds. A leader puts its term into the names of its Redis
+//! connections, and stays away from a server to which a later term is connected. The new term must therefore exceed
+//! every term of the old group. The last of those is unknown, so the time serves as an upper bound.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -152,9 +156,9 @@ pub fn restore(
     let mut span = snapshot_file.header.audit.clone();
     if snapshot_file.header.records == 0 {
         // Unlike a backup, a snapshot file copied from a data directory contains no audit records, because a member
-        // keeps them in SQLite. Each record includes the hash of the previous one, so start with an empty range that
-        // follows the last record. If that was number 500, the record of the recovery is number 501 and includes its
-        // hash.
+        // keeps them in SQLite. Its `span` still names them, such as `first..=last` = `1..=500`. Replace that with the
+        // empty range `501..=500`. `previous` is the hash of the record before `first`, here number 500, which keeps
+        // the hash chain intact. `NewGroup::write` extends the range to `501..=501`, the record of the recovery.
         span = AuditSpan { first: span.last + 1, previous: span.hash.clone(), ..span };
     }
     for record in snapshot_file.records() {
@@ -164,7 +168,7 @@ pub fn restore(
     // Raise the clusters' generations. This returns the audit record of the recovery.
     let restore_record = state.restore(&context.restoration(source, &ids));
     audit_lines.push(audit_line(&restore_record));
-    // The time exceeds every term of the old group. `NewGroup::term` says why that matters.
+    // The Unix time exceeds every term of the old group.
     let term = context.at.unix_seconds();
     let group = NewGroup { group_id, member_id, members: members.clone(), position, incarnation: None, term };
 
@@ -218,6 +222,8 @@ pub fn force_new_group(
     })?;
     let members = BTreeMap::from([(member_id, address)]);
     let ids = BTreeSet::from([member_id]);
+    // The *incarnation* is a random ID that a store gets when it is created. Peers use it to notice an emptied data
+    // directory. This store continues to exist, so it keeps its incarnation.
     let group_id = new_group_id(&["force", &identity.group_id, &identity.incarnation], &members, context);
     let source = RestoreSource::Store {
         member: member_id,
@@ -234,6 +240,8 @@ pub fn force_new_group(
     // Keep the data directory locked until the new group ID is written. Otherwise, another process could open it and
     // run as a member of the old group.
     let _lock = offline.into_lock();
+    // Unlike `restore`, this can write in place. One SQLite transaction switches the store to the new group, so a crash
+    // before it leaves the old group intact.
     group.write(dir, &state, span, audit_lines, &identity.group_id)
 }
 
@@ -246,9 +254,7 @@ struct NewGroup {
     position: Option<LogId>,
     /// The ID of the store, if an existing one is converted. A new store gets a random ID.
     incarnation: Option<String>,
-    /// The first Raft term of the new group. A leader puts its term into the names of its Redis connections, and stays
-    /// away from a server to which a later term is connected. This term must therefore exceed every term of the old
-    /// group. The last of those is unknown, so the Unix time in seconds serves as an upper bound.
+    /// The first Raft term of the new group, which must exceed every term of the old group.
     term: u64,
 }
 

@@ -88,8 +88,9 @@ fn find_corruption(bytes: &[u8]) -> Option<Corruption> {
         checksum(&frame[FRAME_HEADER_BYTES..], big_endian, &mut sums);
         if frame[FRAME_SALTS] != *salts || sums != stored_checksum(frame, FRAME_CHECKSUM_AT) {
             let start = HEADER_BYTES + number * frame_bytes;
-            // Do not count the invalid frame if its header spans two disk sectors: after a torn write, it may still
-            // show the commit flag of the frame that it overwrote.
+            // Do not count the invalid frame if its commit field and its salts span two disk sectors. A crash can write
+            // the second sector but not the first. The frame then has the new salts beside the commit field of the old
+            // frame that it overwrote, and would count as a commit that never happened.
             let in_one_sector =
                 (start + FRAME_COMMIT_AT) / SECTOR_BYTES == (start + FRAME_SALTS.end - 1) / SECTOR_BYTES;
             let from = if in_one_sector { start } else { start + frame_bytes };

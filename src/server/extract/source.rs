@@ -1,7 +1,8 @@
 //! Extracts the address that a request came from, for the records of sign-ins and refusals.
 //!
 //! Behind a proxy, the connection's address is the proxy's. The last address in `X-Forwarded-For` is therefore recorded
-//! too.
+//! too. Without a proxy, a client can forge that header. It is thus only recorded beside the connection's address, and
+//! must never decide about access.
 
 use std::convert::Infallible;
 
@@ -19,7 +20,7 @@ pub struct RequestSource(pub Source);
 impl RequestSource {
     pub fn read(extensions: &Extensions, headers: &HeaderMap) -> Source {
         let connection = extensions.get::<Context>().and_then(|context| context.connection.as_ref());
-        // The nearest proxy appends its address last. The client chooses the earlier ones.
+        // The nearest proxy appends the address of its own client last. That client chooses the earlier ones.
         let forwarded = headers.get_all(FORWARDED_FOR).iter().next_back();
         Source {
             address: connection.map(|connection| connection.remote.ip().to_canonical()),

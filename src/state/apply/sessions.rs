@@ -37,14 +37,19 @@ impl State {
         let account = credential.account();
         self.check_sign_in_limit(&account, self.now)?;
         let (principal, grants, credential_ends_at) = match credential {
-            Credential::Token(id) => {
+            Credential::Token(api_token_id) => {
                 // A session is no credential. It could otherwise create sessions under another account than its own.
-                let token = self.tokens.get(id).filter(|token| token.session_of.is_none() && token.is_valid(self.now));
-                let token = token.ok_or_else(|| Rejection::not_found("token", id))?;
+                let token = self
+                    .tokens
+                    .get(api_token_id)
+                    .filter(|token| token.session_of.is_none() && token.is_valid(self.now));
+                let token = token.ok_or_else(|| Rejection::not_found("token", api_token_id))?;
                 (token.principal.clone(), token.grants.clone(), token.expires_at)
             }
             Credential::Person { person, grants } => (Principal::Person(Arc::clone(person)), grants.clone(), None),
         };
+        // `OF_TOKENS` has all roles but two, which are not for users: `System` is for the controller's own tasks, and
+        // `Joiner` for a process that joins the Raft group.
         if let Some(grant) = grants.as_slice().iter().find(|grant| !Role::OF_TOKENS.contains(&grant.role)) {
             return Err(Rejection::invalid("role", &format!("{} cannot sign in", grant.role)));
         }
@@ -65,6 +70,8 @@ impl State {
         Ok(Outcome { subject: Some(id.to_string()), audit, receipt, ..Outcome::default() })
     }
 
+    /// Ends the session `id`. Unlike a sign-in, this grants no access and has no audit event. The controller that
+    /// submits the command writes the sign-out to its own log.
     pub(super) fn sign_out(&mut self, id: &TokenId) -> Result<Outcome, Rejection> {
         if self.tokens.get(id).is_none_or(|token| token.session_of.is_none()) {
             return Err(Rejection::not_found("session", id));

@@ -8,8 +8,14 @@
 //! - The cause of a blocked *rollout*, which is the execution of a plan.
 //! - Warnings about standing risks, such as a shard without a replica. They do not affect the exit code.
 //!
-//! A problem can have a *remedy*, which is printed as a hint. What can be checked depends on the cluster's *driver*:
-//! only Redis nodes are queried for drift. `apply` uses [`HealthSummary`] for its summary.
+//! A problem can have a *remedy*, which is printed as a hint. `apply` uses [`HealthSummary`] for its summary.
+//!
+//! What can be checked depends on the cluster's *driver*, which says what its nodes are:
+//!
+//! - `redis`: a Redis Cluster. Only these nodes are queried for drift (`observes_nodes`).
+//! - `cache`: independent cache servers (`caches_values`).
+//! - `manual`: the user's own service, whose data is moved by the user's programs, the *movers* (`external_movers`).
+//! - `none`: a plain slot table, for which no data is moved.
 //!
 //! The command normally asks a running group of controllers. With `--seed HOST:PORT`, it starts a temporary *local*
 //! controller in this process instead, which reads the topology from that server and its peers.
@@ -57,15 +63,19 @@ pub struct CheckArgs {
 
 /// Prints the report. Returns [`Exit::Conflict`] if it contains any problem. Warnings do not count.
 pub fn run(args: &CheckArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
+    // `check` has no cluster file, so the list of servers from that file is empty. `StateUse::Ignore` gives a local
+    // controller a temporary state, so that `check` works while `apply` has the state directory open.
     let mut session = Session::open(&args.servers, Vec::new(), StateUse::Ignore, settings, start)?;
-    // When the topology is read from the servers, take a primary without slots for the missing replica of a shard.
+    // A replica can go missing in two ways. In the first, the node is still in `CLUSTER NODES`, but as a primary
+    // without slots. `infers_replicas` records it as the replica of a shard that lacks one, so its role shows as drift.
     session.infers_replicas = true;
     session.read_cluster()?;
     if let Some(local) = &session.local {
         local.start_monitor();
     }
     let mut health = HealthSummary::read(&session.api)?;
-    // A local controller has no earlier record of the cluster, so a forgotten replica does not show as drift.
+    // In the second, the replica still replicates, but `CLUSTER NODES` no longer lists it, as after `CLUSTER FORGET`. A
+    // local controller has no earlier record of the node, so this does not show as drift and needs its own check.
     health.lacks_replica = session.local.is_some() && health.has_forgotten_replica();
     // The users of a controller group have `node list`, so only a local check includes the table of nodes.
     let nodes = if session.local.is_some() { Some(read_nodes(&session.api)?) } else { None };
@@ -132,8 +142,8 @@ impl HealthSummary {
     /// Returns whether a primary has a replica that `CLUSTER NODES` does not list, and that is probably a node which
     /// the cluster has forgotten.
     ///
-    /// If all shards have the same number of known replicas, none is missing, and the client is more likely a backup
-    /// tool.
+    /// The warning `UnknownReplica` alone does not prove that, because a backup tool can also connect as a replica.
+    /// That is the more likely cause if all shards have the same number of known replicas.
     fn has_forgotten_replica(&self) -> bool {
         let mut warnings = self.drift.iter().flat_map(|drift| &drift.warnings);
         let owners = self.topology.shards.iter().filter(|shard| self.topology.table.count_of(&shard.id) > 0);
@@ -146,7 +156,8 @@ impl HealthSummary {
     fn find_blockage(&self) -> Option<&CauseView> {
         let rollout = self.rollout.as_ref()?;
         let cause = rollout.cause.as_ref()?;
-        // Without drift, the rollout was read because *movers*, programs of the user, execute its actions.
+        // `read` fetches the rollout only for the drivers `redis` and `manual`, and drift only for `redis`. A rollout
+        // without drift therefore belongs to `manual`, whose actions are executed by movers.
         let has_movers = self.drift.is_none();
         let is_stuck = match cause.code {
             CauseCode::NoMover => true,
@@ -171,13 +182,14 @@ impl HealthSummary {
     /// Returns one entry per problem, with its hint.
     pub fn problems(&self, settings: &Settings) -> String {
         let mut report = HintedText::default();
-        // The first violation is about unassigned slots, if there are any. It gets the general advice to assign them
-        // only if no drift item has a remedy, because such an item knows why they are unassigned.
+        // Unassigned slots get the general advice to assign them, `Remedy::Cover`, only if no drift item has a remedy,
+        // because such an item knows why they are unassigned.
         let lacks_hint = self.drift.is_some() && self.items().iter().all(|item| item.remedy.is_none());
         let needs_cover = lacks_hint && self.topology.table.unassigned_count() > 0;
         let rollout = self.rollout.as_ref().map(|rollout| (&rollout.plan, rollout.state));
-        // `Cover` is that advice. `during` adapts it to an active rollout.
+        // If a rollout is active, `during` adds the advice to abort it first.
         let mut remedy = needs_cover.then(|| Remedy::Cover.during(rollout));
+        // `take` gives the remedy to the first violation only. `list_violations` puts the unassigned slots there.
         for violation in &self.violations {
             report.append(HintedText::entry(&format!("FAIL  {}", escape(violation)), remedy.take(), settings));
         }
@@ -264,8 +276,8 @@ fn format_nodes(nodes: &[NodeView], topology: &Topology) -> String {
 }
 
 fn heading(topology: &Topology, drift: Option<&DriftView>, settings: &Settings) -> String {
-    // The epoch is the version of the topology. It is omitted for a local controller (`seed_flags`), which publishes
-    // none.
+    // The epoch is the version of the topology. It is omitted for a local controller, which publishes none.
+    // `seed_flags` holds the `--seed` arguments, and is set only if the controller is local.
     let epoch =
         if settings.seed_flags.is_some() { String::new() } else { format!(", epoch {}", topology.version.epoch) };
     let mut text = format!(
@@ -354,7 +366,8 @@ fn summarize_by_zone<'a>(
     summaries
 }
 
-/// Lists the problems that the controller knows without querying the nodes.
+/// Lists the problems that the controller knows without querying the nodes. Unassigned slots must come first, because
+/// `HealthSummary::problems` attaches their hint to the first entry.
 fn list_violations(topology: &Topology, cluster: &ClusterView) -> Vec<String> {
     let mut violations = Vec::new();
     let unassigned = topology.table.unassigned();

@@ -1,6 +1,11 @@
 //! Moves the values of a cache to their new owners, and copies them to new memcached replicas. See decision 0020.
 //!
-//! A job acts as one more client of `docs/reference/cache-protocol.md`, and is safe to repeat or to cancel.
+//! A *job* is one such move or copy. It acts as one more client of `docs/reference/cache-protocol.md`, and is safe to
+//! repeat or to cancel. [`move_values`] returns a [`Remainder`] for the slots that it could not finish, with the error.
+//!
+//! A cache server loses its values when it restarts, and two functions detect that. [`has_restarted`] compares the
+//! server's uptime with a given period. `read_run_id` returns the process ID and start time of a memcached server,
+//! which change with each restart.
 //!
 //! | Part | Module |
 //! |---|---|

@@ -25,8 +25,11 @@ use super::targets::Bands;
 use crate::Input;
 
 /// Returns what a request asks of each shard. `input` has the shards with the request applied, and the slot table from
-/// before it. `former` has the changed shards as they were before the request. A shard that is empty or was draining
-/// counts as added.
+/// before it. `former` has the changed shards as they were before the request.
+///
+/// A shard that is empty or was draining counts as added, even if the request does not name it. Its weight has earned
+/// it no slots so far, so it is in the same position as a new shard. For example, if D has joined without slots and a
+/// later request drains C, D takes the slots of C.
 #[must_use]
 pub fn find_resizes(input: &Input<'_>, former: &[Shard]) -> Resizes {
     let former: BTreeMap<_, _> = former.iter().map(|shard| (&shard.id, shard)).collect();
@@ -102,15 +105,18 @@ pub(crate) fn permits(indexed: &IndexedInput<'_>, scope: &Resizes, exact: &PlanB
         has_voluntary_donor |= resize != Some(Resize::Shrinking) && shard.after < shard.before.min(bounds.ub);
         has_voluntary_receiver |= resize != Some(Resize::Growing) && shard.after > shard.before.max(bounds.lb);
     }
-    // A move is outside the scope only if neither its donor has to give nor its receiver has to take.
+    // A move is outside the scope only if it goes from a voluntary donor to a voluntary receiver. If either kind is
+    // absent, there is no such move. If both exist, one could give a slot less and the other take a slot less, however
+    // the plan pairs them, so the plan has a move too many.
     !(has_voluntary_donor && has_voluntary_receiver)
 }
 
 /// Returns the slot counts that satisfy `scope` with the fewest moves, and among them the most even.
 ///
 /// Each slot goes to the shard with the best claim to it, as in Webster's method of apportionment (Balinski and Young,
-/// "Fair Representation"). The claims do not depend on the current counts, so a half-done plan leads to the same
-/// result.
+/// "Fair Representation"). The current counts decide only the range of counts that each shard can reach, and which
+/// slots it keeps. A shard's claim to, say, its 4000th slot does not depend on how many it has received so far, so
+/// planning again after half of the moves leads to the same result.
 pub(crate) fn choose_counts(indexed: &IndexedInput<'_>, scope: &Resizes) -> Vec<u32> {
     let shares = &indexed.shares;
     let resizes: Vec<Option<Resize>> = indexed.shards.iter().map(|shard| scope.get(&shard.id).copied()).collect();
@@ -124,9 +130,19 @@ pub(crate) fn choose_counts(indexed: &IndexedInput<'_>, scope: &Resizes) -> Vec<
     // `optimal_box` narrows these limits to the counts that a plan with the fewest moves can reach. Start each shard at
     // its lowest such count, and hand out the other slots one by one.
     let Bands { lo: mut counts, hi } = Bands { lo, hi }.optimal_box(&indexed.counts, indexed.unassigned);
-    // Returns the claim of a shard with `count` slots to one more, or `None` if it is at its limit. The tuples compare
-    // field by field, and the greatest wins: replacing shards come first, then inheriting ones, then those below their
-    // share, then the emptiest for its weight, and then the lowest index.
+    // Returns the claim of a shard with `count` slots to one more, or `None` if it is at its limit. The greatest tuple
+    // wins, so the fields are in order of priority:
+    //
+    // 1. `replaces`: a replacing shard takes the released slots before any other.
+    // 2. `inherits`: an inheriting shard comes next, up to its share.
+    // 3. `is_below_floor`: every shard reaches its share rounded down before another exceeds that.
+    // 4. `is_below_ceiling`: likewise for the share rounded up.
+    // 5. `fill`: the emptiest shard for its weight wins. This is Webster's method.
+    // 6. `shard`: the lowest index breaks a tie.
+    //
+    // Webster's method alone can miss a share by a whole slot or more. With the weights 20, 3, 3, 3, 3 and 8 slots, it
+    // gives the first shard 4, although its share is 5. With 6, 1, 1, 1, 1 and 3 slots, it gives the first shard all 3,
+    // although its share is 1.8. Fields 3 and 4 prevent that.
     let claim = |shard: usize, count: u32| {
         if count >= hi[shard] {
             return None;

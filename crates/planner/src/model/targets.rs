@@ -14,7 +14,10 @@ use slotkeeper_core::domain::Tolerance;
 
 use super::quota::{Bounds, Shares};
 
-/// The minimum (`lo`) and the maximum (`hi`) slot count of each shard, by shard index.
+/// The band `lo..=hi` of each shard, by shard index.
+///
+/// A band belongs to one plan. It lies within the shard's `Bounds`, `lb..=ub`, which hold for every plan and come from
+/// settings such as `min_slots` and `max_slots`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Bands {
     pub lo: Vec<u32>,
@@ -25,9 +28,9 @@ pub(crate) struct Bands {
 /// an unassigned slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LowerBound {
-    /// The total number of slots by which shards exceed the goal's maximum counts.
+    /// The total number of slots by which shards exceed their bands.
     pub surplus: u32,
-    /// The total number of slots by which shards fall short of the goal's minimum counts.
+    /// The total number of slots by which shards fall short of their bands.
     pub deficit: u32,
     /// `max(surplus, deficit − unassigned, 0)`.
     pub moves: u32,
@@ -42,7 +45,10 @@ impl Bands {
 
     /// Returns bands that let each shard deviate from its share by `tolerance`, which is in parts per million. The
     /// share rounded down or up is always allowed. The shard's own minimum and maximum, `lb` and `ub` in `bounds`,
-    /// narrow the band. A shard of weight 0 gets no tolerance.
+    /// narrow the band.
+    ///
+    /// A shard of weight 0 gets no tolerance, because it is being emptied. Its share is exactly `lb`, the slots that it
+    /// must keep.
     pub fn tolerant(shares: &Shares, bounds: &[Bounds], tolerance: Tolerance) -> Self {
         const MILLION: i128 = 1_000_000;
         let ppm = i128::from(tolerance.0).min(MILLION);
@@ -86,8 +92,8 @@ impl Bands {
     pub fn optimal_box(&self, counts: &[u32], unassigned: u32) -> Self {
         let nearest: Vec<u32> =
             counts.iter().zip(self.lo.iter().zip(&self.hi)).map(|(c, (lo, hi))| *c.clamp(lo, hi)).collect();
-        let bound = self.lower_bound(counts, unassigned);
-        if bound.surplus + unassigned >= bound.deficit {
+        let needed = self.lower_bound(counts, unassigned);
+        if needed.surplus + unassigned >= needed.deficit {
             Self { lo: nearest, hi: self.hi.clone() }
         } else {
             Self { lo: self.lo.clone(), hi: nearest }
@@ -114,9 +120,9 @@ pub(crate) fn choose(
     total: u32,
     place: impl Fn(usize) -> u32,
 ) -> Vec<u32> {
-    let bounds = bands.optimal_box(counts, unassigned);
+    let narrowed = bands.optimal_box(counts, unassigned);
     let counts_at = |level: i32| {
-        let limits = shares.floors.iter().zip(bounds.lo.iter().zip(&bounds.hi));
+        let limits = shares.floors.iter().zip(narrowed.lo.iter().zip(&narrowed.hi));
         limits.map(move |(floor, (lo, hi))| floor.saturating_add_signed(level).max(*lo).min(*hi))
     };
     let sum = |level: i32| counts_at(level).sum::<u32>();
@@ -124,7 +130,7 @@ pub(crate) fn choose(
     // The sum is at most `total` at the level `below`. No level from `above` on needs to be tried.
     let mut below = -farthest;
     let mut above = farthest;
-    let [fewest, most] = [&bounds.lo, &bounds.hi].map(|bounds| bounds.iter().sum::<u32>());
+    let [fewest, most] = [&narrowed.lo, &narrowed.hi].map(|limits| limits.iter().sum::<u32>());
     assert!(fewest <= total && total <= most, "the shards' slot limits cannot add up to the total slot count");
     // Try the offsets 0 and 1 before the binary search, because the answer is 0 in the common case of exact balance.
     for guess in [0, 1] {
