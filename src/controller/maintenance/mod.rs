@@ -44,7 +44,8 @@ use slotkeeper_planner::{Refusal, Roles};
 use tokio::time::{Instant, timeout_at};
 
 use super::nodes::hold::{prolong_hold, take_hold};
-use super::planning::draft::{Observations, draft};
+use super::planning::draft::draft;
+use super::planning::inputs::Observations;
 use super::planning::task::{Strategy, Task};
 use super::request::proposal::is_concurrent_change;
 use super::{Caller, Change, Cluster, ControlError, Controller, Op, PlanRecord, Switchover};

@@ -45,7 +45,8 @@ use tokio::time::{self, sleep};
 use super::hold::{Lingering, take_hold};
 use super::{migration, slot_stats};
 use crate::controller::expected::{expected_changes, expected_changes_between, is_planned_outage};
-use crate::controller::planning::draft::{self, Observations};
+use crate::controller::planning::draft;
+use crate::controller::planning::inputs::{Observations, lost_shards};
 use crate::controller::planning::recovery::{NodeFindings, has_lost_primary};
 use crate::controller::planning::roles::will_join;
 use crate::controller::planning::task::{Strategy, Task};
@@ -358,7 +359,7 @@ fn is_stuck(current: &Cluster, requested: &Cluster) -> bool {
     if cause.is_some_and(|cause| cause.code != CauseCode::BackingOff) {
         return true;
     }
-    let lost = draft::lost_shards(requested);
+    let lost = lost_shards(requested);
     current.moving.iter().any(|moving| lost.contains(&moving.from) || lost.contains(&moving.to))
 }
 
@@ -399,7 +400,7 @@ async fn collect_observations(
     }
     let topology = Arc::new(cluster.topology());
     // The slots of a lost shard have no server that could be sampled.
-    let lost = draft::lost_shards(cluster);
+    let lost = lost_shards(cluster);
     let can_sample = |slot: &Slot| cluster.table.owner(*slot).is_none_or(|owner| !lost.contains(owner));
     let slots: &SlotSet = &slots.iter().filter(can_sample).collect();
     let sampled =

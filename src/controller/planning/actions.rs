@@ -21,7 +21,7 @@ use slotkeeper_core::domain::{ActionKind, FindingCode, Limits, PlanBody, Rejecti
 use slotkeeper_driver::drift::COVERED_MAX;
 use slotkeeper_planner::{self as planner, AssemblyInput, Facts, Input, Roles};
 
-use super::draft::Observations;
+use super::inputs::Observations;
 use super::revert::plan_revert;
 use super::roles::{
     choose_promotions, has_disk_error, order_joins, order_removals, order_replica_moves, promote_placed,

@@ -27,13 +27,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Base, Check, FindingCode, Goal, Instant, Intent, Invalid, Limits, NodeId, Plan, PlanBody, PlanId, Principal,
-    Rejection, Shard, ShardChange, ShardId, ShardState, Slot, Statistics, Weight,
+    Base, Check, FindingCode, Goal, Instant, Intent, Invalid, Limits, Plan, PlanBody, PlanId, Principal, Rejection,
+    Shard, ShardChange, ShardId, ShardState, Statistics, Weight,
 };
 use slotkeeper_planner::{self as planner, Facts, Input, ReviewInput, Roles};
 
 use super::actions::plan_actions;
 use super::estimates::add_estimates;
+use super::inputs::{Observations, lost_shards};
 use super::intent::describe_intent;
 use super::recovery;
 use super::roles::{order_removals, will_join};
@@ -49,17 +50,6 @@ const PLAN_BYTES_PER_NODE: usize = 1536;
 /// Extra plan size allowed per repaired slot, which needs an action of its own.
 const PLAN_BYTES_PER_REPAIR: usize = 160;
 const HOUR_MS: u64 = 3_600_000;
-
-/// Live node data collected for a plan.
-#[derive(Debug, Default)]
-pub struct Observations {
-    /// What the servers report, and how that differs from the recorded topology.
-    pub facts: Facts,
-    /// The slots that need repair, with the shard that should own each.
-    pub repairs: BTreeMap<Slot, ShardId>,
-    /// The nodes that need repair.
-    pub nodes: recovery::NodeFindings,
-}
 
 /// A plan, or the reason why none is needed.
 #[derive(Default)]
@@ -312,15 +302,6 @@ fn check_statistics_age(statistics: Option<&Statistics>, now: Instant) -> Result
         return Ok(());
     };
     Err(Rejection::invalid("statistics.taken_at", &Invalid::new("statistics", reason)))
-}
-
-/// Returns the *lost* shards: those that are draining, and of which no node has the data. Their slots cannot be
-/// migrated, so a plan assigns them to other shards.
-pub fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
-    let is_lost = |node: &NodeId| !cluster.may_hold_data(node);
-    let shards = cluster.shards.values().map(|shard| &shard.value);
-    let lost = shards.filter(|shard| shard.state == ShardState::Draining && shard.nodes().all(is_lost));
-    lost.map(|shard| shard.id.clone()).collect()
 }
 
 fn new_plan_id(cluster: &Cluster, random: &dyn Fn() -> ids::Bits) -> PlanId {

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{Goal, Intent, NodeId, ShardId, ShardState, Weight};
 
-use super::draft::lost_shards;
+use super::inputs::lost_shards;
 use super::scope::MoveScope;
 use super::task::{Strategy, Task};
 use crate::controller::{Change, Cluster};

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `desired` | Compares the servers that a request lists with the cluster, and returns the changes |
 //! | `task` | Defines the task |
+//! | `inputs` | Holds what the servers report, and finds the shards that have lost their data |
 //! | `draft` | Builds the plan for a task, with the help of the modules below |
 //! | `scope` | Limits which shards may gain or lose slots |
 //! | `actions` | Lists the actions, with parts from `roles`, `recovery` and `revert` |
@@ -21,6 +22,7 @@ pub(super) mod draft;
 mod estimates;
 pub(super) mod explain;
 mod history;
+pub(super) mod inputs;
 mod intent;
 mod scope;
 pub(super) mod recovery;

@@ -31,7 +31,8 @@ use slotkeeper_planner as planner;
 
 use super::{Attempt, ChangeResult, Commit, StartMode};
 use crate::controller::nodes::membership;
-use crate::controller::planning::draft::{self, Draft, Observations};
+use crate::controller::planning::draft::{self, Draft};
+use crate::controller::planning::inputs::Observations;
 use crate::controller::planning::task::Task;
 use crate::controller::{Cluster, ControlError, Derivation, Op, PlanRecord, Previous};
 

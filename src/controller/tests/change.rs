@@ -7,7 +7,8 @@ use slotkeeper_core::domain::{
 use slotkeeper_planner::Facts;
 
 use super::*;
-use crate::controller::planning::draft::{self, Observations};
+use crate::controller::planning::draft;
+use crate::controller::planning::inputs::Observations;
 use crate::controller::planning::task::{Strategy, Task};
 use crate::state::SteerVerb;
 use crate::state::fixture::command;

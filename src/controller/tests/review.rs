@@ -6,7 +6,8 @@ use slotkeeper_core::domain::{Ack, Check, CheckLevel, Drift, FindingCode, PlanSt
 use slotkeeper_planner::Facts;
 
 use super::*;
-use crate::controller::planning::draft::{Observations, draft};
+use crate::controller::planning::draft::draft;
+use crate::controller::planning::inputs::Observations;
 use crate::controller::planning::task::{Strategy, Task};
 
 fn find_check<'a>(record: &'a PlanRecord, name: &str) -> Option<&'a Check> {

@@ -1,0 +1,29 @@
+//! What a plan depends on besides its task: what the servers report, and which shards have lost their data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{NodeId, ShardId, ShardState, Slot};
+use slotkeeper_planner::Facts;
+
+use super::recovery;
+use crate::controller::Cluster;
+
+/// Live node data collected for a plan.
+#[derive(Debug, Default)]
+pub struct Observations {
+    /// What the servers report, and how that differs from the recorded topology.
+    pub facts: Facts,
+    /// The slots that need repair, with the shard that should own each.
+    pub repairs: BTreeMap<Slot, ShardId>,
+    /// The nodes that need repair.
+    pub nodes: recovery::NodeFindings,
+}
+
+/// Returns the *lost* shards: those that are draining, and of which no node has the data. Their slots cannot be
+/// migrated, so a plan assigns them to other shards.
+pub fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
+    let is_lost = |node: &NodeId| !cluster.may_hold_data(node);
+    let shards = cluster.shards.values().map(|shard| &shard.value);
+    let lost = shards.filter(|shard| shard.state == ShardState::Draining && shard.nodes().all(is_lost));
+    lost.map(|shard| shard.id.clone()).collect()
+}
