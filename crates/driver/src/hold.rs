@@ -1,5 +1,6 @@
-//! The *hold*: an advisory lock on a Redis cluster, which lets only one slotkeeper change it at a time. A *slotkeeper*
-//! is either a Raft group of controllers, or a command such as `slotkeeper apply` that works without one.
+//! The *hold*: an advisory lock on a Redis cluster, which lets only one instance of this program change it at a time.
+//! Comments and messages call such an instance "a slotkeeper". It is either a whole Raft group of controllers, or one
+//! run of a command such as `slotkeeper apply` that works without a controller.
 //!
 //! Raft keeps the members of one group from acting at the same time, but not two groups, or a group and a command on a
 //! laptop. The holder therefore keeps a connection open to each server, and names it with `CLIENT SETNAME`, which it
@@ -19,14 +20,14 @@ use tokio::time::timeout;
 pub(crate) const SILENCE_MAX_S: u64 = 10;
 /// From this idle time on, the holder has missed heartbeats, and the message that describes it says so.
 const SILENCE_NOTED_S: u64 = 3;
-/// How long a controller keeps the hold after a request is done with it. No other slotkeeper can then get in before the
-/// next request, for example between two nodes of a rolling restart.
+/// How long a controller keeps the hold after it has handled an API request that needed it. No other slotkeeper can
+/// then get in before the next API request, for example between two nodes of a rolling restart.
 pub const LINGER: Duration = Duration::from_secs(1);
 /// How long to wait for another holder to leave before reporting it. This exceeds `LINGER`, so a holder that has just
 /// finished causes no refusal.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(1_500);
 
-/// What to hold, and why.
+/// The arguments with which the controller asks the driver for the hold: what to hold, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HoldRequest {
     /// The ID under which the requesting slotkeeper has recorded the cluster.

@@ -23,8 +23,8 @@ use crate::server::extract::source::FORWARDED_FOR;
 #[derive(Clone)]
 pub struct Rest {
     api: Router,
-    /// The context of the browser's request. It is attached to each API call, so that event streams end when the server
-    /// shuts down.
+    /// The state that the HTTP server has attached to the browser's request, such as the connection that it came on.
+    /// It is attached to each API call too, so that event streams end when the server shuts down.
     context: Context,
     /// The browser's `X-Forwarded-For` header, so that the API logs the user's address and not only the proxy's.
     forwarded_for: Option<HeaderValue>,

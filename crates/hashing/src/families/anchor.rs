@@ -4,6 +4,21 @@
 //! removed, the key hashes again, among the buckets that were in use just after that removal. Only the keys of a
 //! removed node therefore move. A new node takes the most recently removed bucket.
 //!
+//! A lookup must thus know which bucket stood at a position of an earlier list of buckets in use. Old lists are not
+//! stored. Position `p` starts with bucket `p`, and changes only when its bucket is removed and a *successor* fills it.
+//! The chain of successors from bucket `p` therefore names the buckets that have stood there, in order:
+//!
+//! ```text
+//!            buckets in use
+//! at first   [0, 1, 2, 3]
+//! remove 1   [0, 3, 2]       size_after[1] = 3, successor[1] = 3
+//! remove 3   [0, 2]          size_after[3] = 2, successor[3] = 2
+//! ```
+//!
+//! A key of bucket 1 hashes again among 3 positions, say to position 1, whose chain is 1, 3, 2. The lookup skips 1, and
+//! stops at 3, whose smaller `size_after` shows that it was still in use then. Bucket 3 has been removed since, so the
+//! key hashes again among 2 positions. If it gets position 1 again, the lookup skips 1 and 3, and ends at bucket 2.
+//!
 //! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use crate::Family;
@@ -61,6 +76,9 @@ impl Anchor {
         let bucket = self.removed.pop().expect("the caller checked that a bucket is free");
         let b = bucket as usize;
         self.size_after[b] = 0;
+        // Removing bucket 1 from `[0, 1, 2, 3]` has left `working` as `[0, 3, 2, 3]`, with `count` 3 and `location[1]`
+        // still 1. Bucket 3 is thus already at the end, and only its `location` must be reset. Bucket 1 then overwrites
+        // the other copy of it.
         let last = self.working[self.count as usize];
         self.location[last as usize] = self.count;
         self.working[self.location[b] as usize] = bucket;
@@ -119,6 +137,8 @@ impl KeyMapping for Anchor {
         for node in joining {
             after.add(node);
         }
+        // The order of removal affects lookups. Sorting makes it independent of the positions in `working`. Removing
+        // the highest bucket first, as `new` does for the spare ones, means that `add` reuses the lowest of them first.
         leaving.into_iter().rev().for_each(|bucket| after.remove(bucket));
         Ok(Box::new(after))
     }

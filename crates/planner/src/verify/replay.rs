@@ -4,6 +4,14 @@
 //! checks use the resulting table and counts instead of trusting the plan's own figures. A slot may change its owner
 //! only once, and not at all if it is *pinned*. A *lost* shard has been declared dead, so its slots must be assigned
 //! without their keys, and all others must be moved with them.
+//!
+//! Three actions can give a slot an owner:
+//!
+//! - `MoveSlots` migrates slots with their keys.
+//! - `AssignSlots` sets the owner and copies no keys. Its source is the lost shard that owned the slots, or `None` if
+//!   they were unassigned. Slots from a lost shard count as `moved`, and the others as `assigned`.
+//! - `RepairSlot` clears a slot's `MIGRATING` or `IMPORTING` state and makes all nodes agree on its owner. It changes
+//!   the table only if the slot is unassigned there. The owner that the action names then *adopts* the slot.
 
 use slotkeeper_core::domain::{ActionKind, Limits, PlanBody, ShardId, Slot, SlotRange, SlotSet, SlotTable};
 
@@ -20,7 +28,7 @@ pub(super) struct Replay {
     pub moved: u32,
     /// The number of unassigned slots that `AssignSlots` gives an owner.
     pub assigned: u32,
-    /// The number of unassigned slots that `RepairSlot` gives an owner.
+    /// The number of unassigned slots that `RepairSlot` gives an owner. The plan's summary adds them to `assigned`.
     pub adopted: u32,
     /// Shards that both give and receive slots. That wastes moves if only the slot counts matter, so only a plan that
     /// must move particular slots, such as one that balances load or reverts another plan, may have any.

@@ -5,7 +5,16 @@
 //! sentences on hot keys and a recommendation follow. If you change a column, also update `COLUMNS` in the parent
 //! module, which is the legend that `--help` prints.
 //!
-//! A node's *share* is the part of the keys or requests that it should get according to its weight.
+//! A node's *share* is the part of the keys or requests that it should get according to its weight. Here are
+//! some columns of the first table, with made-up figures, for 100,000 keys and a fifth node that joins four others:
+//!
+//! ```text
+//! MOVED  /MIN  STRAY  HEAVY  LIGHT
+//! 22000  1.10      0   1.15   0.90
+//! ```
+//!
+//! Each node's share is now 20,000 keys, so at least 20,000 must move. This family moves 1.10 times as many, and none
+//! between two old nodes. Its fullest node ends up with 23,000 keys, and its emptiest with 18,000.
 
 use slotkeeper_hashing::{Comparison, FamilyMetrics, Millionths};
 
@@ -101,9 +110,12 @@ fn event_table(comparison: &Comparison) -> String {
 ///
 /// - `SPREAD` and `MAX` (`views`): if clients have different, outdated node lists, the mean and the largest number of
 ///   nodes to which they send the same key.
-/// - `LOAD`: the keys that any of these clients sends to the fullest node, relative to its share.
-/// - `NODES` and `ZONES` (`copies`): if each key is stored several times, the percentage of keys whose copies are on
-///   distinct nodes, and in as many zones as possible.
+/// - `LOAD`: for each node, count the keys that at least one of these clients sends to it, and divide by its share.
+///   This is the largest result. If a node's share is 1000 keys and outdated clients send it 500 others, that is 1.5.
+/// - `NODES` (`copies`): if each key is stored several times, the percentage of keys whose copies are on distinct
+///   nodes.
+/// - `ZONES`: the percentage of keys whose copies span as many availability zones as they can. Three copies must span
+///   three zones, or both if there are only two. It is a dash if the nodes have no zones.
 /// - `MOVED`: the percentage of those copies that the event moves. The first table's `MOVED` counts keys instead.
 /// - `LOOKUP` and `MEMORY`: the time in which a client finds a key's node, and the size of its lookup structure.
 /// - `META`: the size of the data that each client must receive, such as the slot table.
@@ -129,7 +141,8 @@ fn client_table(comparison: &Comparison) -> String {
             percent(copies.distinct_nodes),
             copies.distinct_zones.map_or_else(|| "-".to_owned(), percent),
             percent(copies.moved),
-            // `Millionths(n)` prints n / 1,000,000. A picosecond is 1000 millionths of a nanosecond.
+            // `Millionths(n)` prints n / 1,000,000, which gives decimals without floating point. For example, 12,500 ps
+            // becomes `Millionths(12_500_000)`, which prints as 12.5, the time in nanoseconds.
             format!("{:.1} ns", Millionths(metrics.lookup_ps.saturating_mul(1000))),
             format_bytes(metrics.memory_bytes),
             format_bytes(metrics.metadata_bytes),
@@ -184,10 +197,15 @@ fn describe_evenness(comparison: &Comparison) -> String {
 ///
 /// Each figure is the load of the busiest node, relative to its share:
 ///
-/// - `owner_alone`: without a tree.
-/// - `nodes_climb`: a node that misses asks its parent, once per key. `bound` is the theoretical maximum of this load.
-/// - `clients_climb_warm`: the client asks the parent itself, and the caches are already filled.
-/// - `clients_climb_cold`: the same, but all requests arrive before any cache is filled (a *cold burst*).
+/// - `owner_alone`: without a tree. If one of 100 equal nodes owns the only hot key, this is 100.
+/// - `nodes_climb` ("node forwarding"): the client asks only the leaf. A node that misses fetches the key from its
+///   parent and caches it, so a parent gets one request per child and key.
+/// - `bound`: the expected upper limit of `nodes_climb`, `2 * (floor(log2(nodes)) + 1)`, which is 14 for 100 nodes. A
+///   request visits at most one node per level of the tree, and the factor 2 allows for random variation.
+/// - `clients_climb_warm` ("client traversal"): nodes do not forward. After a miss, the client asks the parent itself.
+///   The caches are warm, so few requests climb.
+/// - `clients_climb_cold` ("cold burst"): the same, but all requests arrive before any cache is filled. Each client
+///   then climbs all the way to the owner, so the tree does not relieve it.
 fn describe_hot_keys(comparison: &Comparison) -> String {
     let hot = &comparison.hot;
     let keys = if hot.keys == 1 { "the hottest key".to_owned() } else { format!("the {} hottest keys", hot.keys) };

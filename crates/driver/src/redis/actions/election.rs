@@ -2,9 +2,12 @@
 //! `CLUSTER FAILOVER` to the *candidate*, the replica that is to be promoted.
 //!
 //! Redis lets a replica start a new election only four node timeouts after its last one (`clusterHandleSlaveFailover`
-//! in Redis 7.0). Earlier, it either reuses its old votes and takes the slots with an outdated epoch, which loses the
-//! writes that it accepts, or it lets the primary pause in vain. A primary also votes to replace a given node only once
-//! in two node timeouts (`clusterSendFailoverAuthIfNeeded`). Valkey 9 has neither limit for a manual failover.
+//! in Redis 7.0). If `CLUSTER FAILOVER` arrives before that time is up, one of two things goes wrong. Either the
+//! replica reuses its old votes and takes the slots with an outdated epoch, which loses the writes that it accepts, or
+//! no election starts and the primary pauses its clients in vain.
+//!
+//! A primary also votes to replace a given node only once in two node timeouts (`clusterSendFailoverAuthIfNeeded`).
+//! Valkey 9 has neither limit for a manual failover.
 
 use std::time::Duration;
 
@@ -40,7 +43,8 @@ pub(super) struct History {
     pub waited: Duration,
     /// The time since the controller last sent `CLUSTER FAILOVER` to the node, without success.
     pub requested_ago: Option<Duration>,
-    /// The time since the present primary was last replaced.
+    /// The time since a plan last replaced the node that is now the primary again. If plans switch from A to B and back
+    /// to A, and A is now to be replaced once more, this is the time since the switch from A to B.
     pub primary_replaced_ago: Option<Duration>,
 }
 
@@ -87,7 +91,17 @@ impl Candidate {
         let node_timeout = self.node_timeout.max(NODE_TIMEOUT_MIN);
         // The server does not tell when it last stood for election, so use a lower bound on the time since then.
         // A node that has won an election was a primary afterwards. That election is therefore older than its
-        // replication link, and than the time for which it was seen as a replica.
+        // replication link, and than the time for which it was seen as a replica, so the larger of the two is the
+        // better bound. With a node timeout of 15 s, which makes the limit 60 s:
+        //
+        //    0 s  The node wins an election.
+        //   20 s  It becomes a replica again, and connects to its primary.
+        //   45 s  The controller starts to watch it.
+        //   50 s  `link_age` is about 30 s and `waited` is 5 s, so `won_ago` is 30 s. The true value is 50 s.
+        //   81 s  `won_ago` exceeds 60 s. The wait ends later than necessary, but not too early.
+        //
+        // A lost election leaves the link intact, so `won_ago` says nothing about it. `requested_ago` covers an
+        // election that the controller has requested for this promotion. Other lost elections are not detected.
         let won_ago = self.link_age.unwrap_or_default().max(history.waited);
         let stood_ago = history.requested_ago.map_or(won_ago, |requested_ago| requested_ago.min(won_ago));
         if self.has_stood && stood_ago <= node_timeout.saturating_mul(4) {
