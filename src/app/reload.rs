@@ -114,7 +114,7 @@ impl Reloader {
         let Source { matches, options: before } = source;
         let (args, now) = spawn_blocking(move || options::resolve(&matches)).await??;
         // An invalid file must change nothing, so first make the checks of the start that `apply` does not repeat. This
-        // one rejects a password without TLS or allowed networks, which would be sent to any address that somebody adds
+        // one rejects a password without TLS or allowed networks, which would be sent to any address that a user adds
         // as a node.
         args.redis.check_exposure(self.insecure_dev)?;
         // The next two calls parse `observe_interval` and `[oidc]`. Only their errors matter, because a new value needs

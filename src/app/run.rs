@@ -480,7 +480,7 @@ fn publish_admin_token(config: &Config, token: &str) {
                 }
                 return;
             }
-            // Print the token instead. It would otherwise be lost, and nobody could administer the group.
+            // Print the token instead. It would otherwise be lost, and no operator could administer the group.
             Err(error) => error!(path = %path.display(), %error, "failed to write the first admin token"),
         }
     }

@@ -58,7 +58,7 @@ pub enum EventKind {
     Drift(BTreeMap<FindingCode, u64>),
 }
 
-/// What one subscriber has been told so far, and the channels that signal further changes.
+/// What one subscriber has been sent so far, and the channels that signal further changes.
 struct Subscription {
     controller: Controller,
     /// The index of the last Raft entry that this member has applied. It only serves to wake the stream.

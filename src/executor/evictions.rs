@@ -22,7 +22,7 @@ use slotkeeper_driver::nodes::NodesError;
 use super::scheduler::{RunnerStep, route_of};
 use super::shards::RolloutShards;
 
-/// Returns a step to commit if a target has evicted keys that nobody has agreed to lose. The first call that finds
+/// Returns a step to commit if a target has evicted keys that no operator has agreed to lose. The first call that finds
 /// evictions returns the step that records their number, and the next one returns the step that blocks the rollout.
 ///
 /// # Errors

@@ -33,7 +33,7 @@ impl IdleTimer {
         let Some(rollout) = &record.rollout else { return RunnerStep::Wait(None) };
         let is_running = rollout.state == RolloutState::Running;
         let has_work = is_running || rollout.state == RolloutState::RollingBack;
-        // Nobody is expected to claim anything if the rollout is paused or blocked, or awaits an operator after a
+        // No mover is expected to claim anything if the rollout is paused or blocked, or awaits an operator after a
         // restore from a backup. An action in flight shows that a mover is at work.
         if !has_work || rollout.restored || rollout.in_flight().next().is_some() {
             return RunnerStep::Wait(None);

@@ -1,6 +1,6 @@
 //! Reports *transitions*: events that an operator wants to hear of, such as an approved plan or a failover.
 //!
-//! A user's *request*, such as "add this node", is carried out by one or more *plans*, which are reviewed lists of
+//! A user's *request*, such as "add this node", is fulfilled by one or more *plans*, which are reviewed lists of
 //! steps. A *rollout* is the execution of one plan. A *problem* is a fault, such as a node that is down, that has
 //! outlasted a grace period.
 //!

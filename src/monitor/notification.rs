@@ -174,8 +174,8 @@ impl<'a> PlanFacts<'a> {
         } else if end.verdict.is_none() {
             message.lines.extend(self.describe_closure());
         }
-        // A plan that gives up lost keys also ends as done. Name its risks, so that nobody thinks that the keys are
-        // back.
+        // A plan that gives up lost keys also ends as done. Name its risks, so that no operator thinks that the keys
+        // are back.
         let acks = self.list_required_acks();
         if end.verdict.is_some() && !acks.is_empty() {
             message.lines.push(format!("Accepted risks: {}", acks.join(", ")));

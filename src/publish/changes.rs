@@ -27,7 +27,7 @@ struct Change {
 }
 
 /// Recent changes of one cluster, oldest first. All have the same *generation*, the part of a version that rises when
-/// the cluster is created anew or restored from a backup.
+/// the cluster is recreated or restored from a backup.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Changes {
     history: VecDeque<Arc<Change>>,
@@ -76,7 +76,7 @@ impl Changes {
     /// Returns a copy of the history with the changes from `previous` to `current` appended. Returns an empty history
     /// if they differ in something that a delta cannot express.
     pub fn with_publication(&self, previous: &Topology, current: &Topology) -> Self {
-        // The cluster was created anew or restored from a backup, or its clients must treat keys differently: they
+        // The cluster was recreated or restored from a backup, or its clients must treat keys differently: they
         // start or stop using hash tags, or putting ownership numbers in front of keys (*plain* keys have none).
         if previous.cluster_id != current.cluster_id
             || previous.version.generation != current.version.generation

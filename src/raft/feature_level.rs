@@ -57,7 +57,7 @@ impl FeatureLevels {
         (level < in_use).then_some((level, in_use))
     }
 
-    /// Returns whether this leader knows that its Raft group is new: nobody has created an API token or registered a
+    /// Returns whether this leader knows that its Raft group is new: no user has created an API token or registered a
     /// Redis cluster yet. `core` is the handle of the local openraft node.
     fn is_new_group(&self, core: &Core) -> bool {
         // The state of an existing group can also be empty, until its leader has applied the log of earlier terms.

@@ -416,7 +416,7 @@ pub fn rollout(
     }
 }
 
-/// Builds the view of a slot: its shard, that shard's primary, and its move if clients have been told of one.
+/// Builds the view of a slot: its shard, that shard's primary, and its move if clients have been notified of one.
 pub fn slot(cluster: &Cluster, slot: Slot) -> SlotView {
     let shard = cluster.table.owner(slot).cloned();
     let primary = shard.as_ref().and_then(|id| cluster.shards.get(id)).map(|shard: &Arc<Versioned<Shard>>| {

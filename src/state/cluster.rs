@@ -232,7 +232,7 @@ pub struct PlanRecord {
     pub is_urgent: bool,
     /// The earlier plans of the same request, oldest first.
     pub earlier: Vec<PlanId>,
-    /// The changes to nodes and shards that were taken back because the plan did not complete.
+    /// The changes to nodes and shards that were reverted because the plan did not complete.
     pub discarded: Arc<Vec<Edit>>,
     /// The current state.
     pub state: PlanState,
@@ -458,7 +458,7 @@ impl Cluster {
     }
 
     /// Whether only a plan may remove the node. That holds for a joined Redis node, which the other servers must be
-    /// told to forget.
+    /// instructed to forget.
     #[must_use]
     pub fn needs_plan_to_remove(&self, node: &NodeId) -> bool {
         self.driver.capabilities().changes_membership && self.has_joined(node)

@@ -8,7 +8,7 @@
 //! 1. The slot of `user:7` is on server A and has the number 10, so the key is stored as `10:user:7`.
 //! 2. The slot moves to B and gets the number 11. For a time, called the *overlap*, a client that misses `11:user:7` on
 //!    B also tries `10:user:7` on A.
-//! 3. Later, the slot returns to A with the number 12. A may still have `10:user:7`, but nobody reads that any more.
+//! 3. Later, the slot returns to A with the number 12. A may still have `10:user:7`, but no client reads that any more.
 //!
 //! A worker instead sends the number to its database as a fencing token, so that the database can refuse the writes of
 //! a former owner. A few more terms apply to caches:

@@ -14,7 +14,7 @@
 //!
 //! Several queries read the *undo log*, which lists the nodes and shards that a plan has added or changed.
 //!
-//! An *assignment* gives slots that nobody serves to a shard, without moving data. A *repair* makes the servers match
+//! An *assignment* gives slots that no node serves to a shard, without moving data. A *repair* makes the servers match
 //! the recorded topology. A node is *lost* if it was declared dead. A plan *awaits its verdict* from the success of its
 //! rollout until the leader has checked the servers.
 
@@ -56,7 +56,7 @@ impl Cluster {
     /// of the plan, as after [`Self::with_changes`].
     #[must_use]
     pub fn is_urgent(&self, body: &PlanBody) -> bool {
-        // An assignment gives an owner to slots that nobody serves. That ends an outage, whatever else the plan does.
+        // An assignment gives an owner to slots that no node serves. That ends an outage, whatever else the plan does.
         if body.has_assignments() {
             return true;
         }

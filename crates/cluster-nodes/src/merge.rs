@@ -58,7 +58,7 @@ pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> (Vec<String>, bool) {
     for (id, (_, line)) in lines.iter_mut() {
         line.ranges = ranges_of(owned.remove(id).unwrap_or_default());
         line.open = Vec::new();
-        // This flag marks a running replica whose primary the seed does not know. The roles are decided anew here.
+        // This flag marks a running replica whose primary the seed does not know. The roles are decided again here.
         line.orphaned = false;
         correct_role(line, reporters.get(id).copied(), views);
     }

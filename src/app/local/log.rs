@@ -41,7 +41,8 @@ pub fn start(verbose: bool, dir: Option<&Path>) {
     telemetry::start_with_writer(LogFormat::Text, &filter, writer, false);
 }
 
-/// A log file that is opened on the first write. At `max_bytes`, it is renamed to `NAME.log.1` and begins anew.
+/// A log file that is opened on the first write. At `max_bytes`, it is renamed to `NAME.log.1` and a new file is
+/// started.
 struct LogFile {
     path: PathBuf,
     max_bytes: u64,

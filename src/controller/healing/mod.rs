@@ -238,8 +238,8 @@ impl Healer {
     }
 
     /// Aborts a repair that stays blocked, for example because its server has crashed again. This applies only if the
-    /// leader alone has approved it, because nobody is then watching who could unblock it. The next attempt is planned
-    /// from the state of the servers at that time.
+    /// leader alone has approved it, because no operator is then watching who could unblock it. The next attempt is
+    /// planned from the state of the servers at that time.
     async fn abort_if_stuck(&mut self, own: &PlanRecord) -> Result<(), ControlError> {
         let is_unattended = own.request.is_repair() && own.approvals.iter().all(|approval| approval.by.is_system());
         // After a loss of data or a restore from a backup, a person must decide how the rollout goes on.

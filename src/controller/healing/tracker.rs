@@ -9,7 +9,7 @@
 //! - A problem ends once its subject has had no finding for [`RECOVERY_PERIOD`].
 //!
 //! It also says when a [`Treatment`] is due, which is the plan that the leader proposes for a problem. The timers are
-//! only in the leader's memory, so a new leader starts them anew.
+//! only in the leader's memory, so a new leader restarts them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -124,7 +124,7 @@ impl ProblemTracker {
         let previously_absent = std::mem::take(&mut self.absent_since);
         let mut ended = Vec::new();
         // While the leader cannot reach most primaries, the lack of a finding does not show that a problem is over. The
-        // timers have been cleared above, so the recovery period starts anew afterwards.
+        // timers have been cleared above, so the recovery period starts again afterwards.
         if checkup.restraint == Some(Restraint::PartialView) {
             return ended;
         }

@@ -184,12 +184,12 @@ pub fn add_slot_repairs(
     planner::with_repairs(body, slots)
 }
 
-/// Returns whether no running node owns `slot`: either nobody claims it, or a dead node may do so.
+/// Returns whether no running node owns `slot`: either no node claims it, or a dead node may do so.
 fn is_unserved(slot: Slot, facts: &Facts) -> bool {
     facts.drift.iter().filter(|drift| drift.slots.contains(slot)).any(|drift| match drift.code() {
         FindingCode::Uncovered => true,
         // Another node than the recorded owner claims the slot. `entering_lost_shards` has the slots that a lost shard
-        // claims or was receiving, so nobody serves the slot if it is among them.
+        // claims or was receiving, so no node serves the slot if it is among them.
         FindingCode::ForeignClaim => facts.entering_lost_shards.contains(slot),
         _ => false,
     })

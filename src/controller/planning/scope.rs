@@ -56,7 +56,7 @@ pub struct MoveScope {
 pub fn find_scope(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<MoveScope, PlanError> {
     if cluster.has_rollout() {
         // The plan interrupts a rollout, whose moves it must leave alone. It only gives new owners to the slots of
-        // shards whose nodes are all dead, because nobody serves those.
+        // shards whose nodes are all dead, because no node serves those.
         let unserved = count_lost_slots(cluster, input);
         let goal = Some(Goal::Budget { max_moves: unserved });
         return Ok(MoveScope { goal, shards: Some(Resizes::new()), keeps_slots: unserved == 0, note: None });
@@ -267,7 +267,7 @@ fn leaves_unfinished_shards_alone(cluster: &Cluster, input: &Input<'_>, task: &T
         if is_finished {
             continue;
         }
-        // Nobody serves the slots of a lost shard, so they also concern every request.
+        // No node serves the slots of a lost shard, so they also concern every request.
         if input.lost.contains(&shard.id) || shard.nodes().any(|id| named.contains(id)) {
             return false;
         }

@@ -150,7 +150,7 @@ impl Attempt<'_> {
     ///
     /// Suppose that Alice proposes a plan, and the cluster then changes so that her request needs no action. If Bob
     /// refreshed the plan, her changes would apply at once without any approval. Only Alice may do that, since she
-    /// could also send the request anew. The leader's own plans are exempt.
+    /// could also send the request again. The leader's own plans are exempt.
     fn check_no_review_is_skipped(self, cluster: &Cluster, task: &Task) -> Result<(), Rejection> {
         let Some(old) = cluster.find_predecessor(task.previous.as_ref()) else { return Ok(()) };
         let author = &old.plan.author;

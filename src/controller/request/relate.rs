@@ -12,7 +12,7 @@
 //!   list of the cluster's servers replaces their previous list.
 //! - Would a follow-up plan undo a decision that was made during the request's rollout?
 //! - Is the request already fulfilled, however the unfinished rollouts end?
-//! - Which other open plans should its author be told about?
+//! - Which other open plans should its author be notified of?
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -29,7 +29,7 @@ impl Attempt<'_> {
         let asks_for_moves = task.strategy != Strategy::Resize || changed_cluster.changes_shares();
         // Compute a trial plan, which is not stored, to see which actions the request needs. `None` means no action.
         match self.draft(&changed_cluster, &task, None).map(|draft| draft.plan) {
-            // An *assignment* gives an owner to slots that nobody serves, which cannot wait. A plan that interrupts a
+            // An *assignment* gives an owner to slots that no node serves, which cannot wait. A plan that interrupts a
             // rollout migrates no slots, so `Remainder` has the request planned again afterwards for its moves.
             Ok(Some(plan)) if asks_for_moves && plan.body.has_assignments() => {
                 task.difference.follow_up = Some(FollowUp::Remainder);

@@ -9,7 +9,8 @@
 //!    servers report.
 //! 2. If more work is known to remain, or a repair would help, propose a *follow-up* plan. The verdict then waits for
 //!    the rollout of that plan.
-//! 3. Otherwise, commit the verdict once there are no shortfalls, or they have had the time to end by themselves.
+//! 3. Otherwise, commit the verdict once there are no shortfalls, or they have had the time to end without
+//!    intervention.
 //!
 //! A request that needs no plan is judged with a single query.
 //!

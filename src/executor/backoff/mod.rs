@@ -5,7 +5,7 @@
 //! each node's *vitals* (latency, memory and replication offset), and returns a `Violation` for each exceeded limit.
 //! `RecoveryWait` then says when to check again, and which violation the operator sees.
 //!
-//! `automatic` has a milder back-off for clusters whose limits nobody has chosen.
+//! `automatic` has a milder back-off for clusters whose limits no operator has chosen.
 
 mod automatic;
 

@@ -44,8 +44,8 @@ impl RolloutRunner {
         for id in ids {
             // A join adds a server to the cluster, and cannot stop halfway as a move can. Suppose that it is partly
             // applied and keeps failing (`incomplete`), while an urgent plan waits for this rollout to stop
-            // (`must_yield`). The driver is then told to undo the join as in an abort, so that the urgent plan can
-            // begin.
+            // (`must_yield`). The driver is then instructed to undo the join as in an abort, so that the urgent plan
+            // can begin.
             let is_join = record.plan.body.action(*id).is_some_and(|job| matches!(job.kind, ActionKind::Join { .. }));
             let must_undo_join = is_join && local.must_yield && local.incomplete.contains_key(id);
             let direction = if is_reverting(record, *id) { Direction::Back } else { Direction::Forward };

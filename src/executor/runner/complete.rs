@@ -95,7 +95,7 @@ impl RolloutRunner {
     async fn verify(&mut self, cluster: &Cluster, record: &PlanRecord, driver: &dyn Driver) -> Verification {
         let topology = cluster.topology();
         let ending = is_ending(record);
-        // Start counting the retries anew if the plan or the state of its rollout has changed, for example by an abort.
+        // Reset the retry count if the plan or the state of its rollout has changed, for example by an abort.
         let subject = record.rollout.as_ref().map(|rollout| (record.plan.id.clone(), rollout.state));
         if self.verifying != subject {
             self.verifying = subject;

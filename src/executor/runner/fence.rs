@@ -1,4 +1,4 @@
-//! Makes sure that nobody else changes the servers before the runner executes its first action. The runner is the
+//! Makes sure that no other process changes the servers before the runner executes its first action. The runner is the
 //! leader's task that executes a plan, and that execution is a *rollout*.
 //!
 //! Two other parties could be doing so:
@@ -60,12 +60,12 @@ impl RolloutRunner {
     async fn find_interference(&self, hold: Option<&HoldState>, record: &PlanRecord) -> Option<Cause> {
         let (message, remedy) = match hold? {
             HoldState::Refused(holder) => (holder.to_string(), Remedy::AwaitHolder),
-            // This slotkeeper has the hold now, but somebody else may have had it since the request, and may have moved
-            // slots. The plan would then be outdated. The operator is told to abort it, so an abort must not be stopped
-            // by this check.
+            // This slotkeeper has the hold now, but another process may have had it since the request, and may have
+            // moved slots. The plan would then be outdated. The operator is asked to abort it, so an abort must not be
+            // stopped by this check.
             HoldState::Held { was_interrupted: true } if !is_aborting(record) => {
                 // `ForeignClaim` means that a node owns slots which the recorded topology gives to another shard, so
-                // somebody has moved them. That is no news for the slots which this plan is meant to repair.
+                // another process has moved them. That is no news for the slots which this plan is meant to repair.
                 let is_planned = |slot| record.plan.body.actions.iter().any(|action| is_repair_of(action, slot));
                 // *Drift* is any difference between the servers and the recorded topology. The survey reports an
                 // unreachable node as drift too, and fails only if the cluster has been deleted.

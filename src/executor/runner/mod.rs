@@ -4,7 +4,7 @@
 //! happens next, and the runner performs the I/O for it. This file has its main loop:
 //!
 //! 1. Read the cluster from the replicated state.
-//! 2. Before the first action, make sure that nobody else changes the servers (`fence`).
+//! 2. Before the first action, make sure that no other process changes the servers (`fence`).
 //! 3. Update `LocalProgress`, which is what only this leader knows: results that are not committed yet, and timers.
 //! 4. Ask the scheduler for the next `RunnerStep`.
 //! 5. Call the driver (`calls`), or commit the step through Raft (`commit`). The steps that begin actions or end the

@@ -1,6 +1,6 @@
 //! Chooses the moves to merge into one atomic transfer.
 //!
-//! In an atomic migration, the servers transfer whole slots by themselves, and the source forks once per transfer. A
+//! In an atomic migration, the servers transfer whole slots automatically, and the source forks once per transfer. A
 //! plan has many small moves, so running each on its own would be slow. Just before a move begins, the runner therefore
 //! tries to add the following moves on the same *route*, which is the pair of source and target shard:
 //!

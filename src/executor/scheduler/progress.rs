@@ -13,7 +13,7 @@
 //!
 //! - After a transient error, it stays in flight for a few more attempts, and then fails (`retry_later`).
 //! - If it is *incomplete*, or partly applied, it stays in flight and is retried without a limit (`mark_incomplete`).
-//! - If it could not begin, or a rollback could not undo it, it is *deferred* and begins anew later (`defer`).
+//! - If it could not begin, or a rollback could not undo it, it is *deferred* and begins again later (`defer`).
 //!
 //! A `Cause` is the explanation of a failure or a wait that operators see.
 //!

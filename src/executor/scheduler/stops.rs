@@ -9,7 +9,7 @@
 //! new move. An atomic migration, in which the servers transfer all slots at once, cannot stop halfway. The `StopMode`
 //! says whether it is cancelled or may finish.
 //!
-//! The loop that runs the rollout calls `request_stops` before each decision. A request is never taken back.
+//! The loop that runs the rollout calls `request_stops` before each decision. A request is never withdrawn.
 
 use slotkeeper_core::domain::{ActionKind, ActionState, Instant, Rollout, RolloutState, opens_at};
 use slotkeeper_driver::StopMode;

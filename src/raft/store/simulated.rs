@@ -64,8 +64,8 @@ impl Disk {
     /// Processes jobs until the store is closed or all senders are dropped.
     ///
     /// A job is one request to the store, such as appending log entries. As in `Writer::run`, all jobs that are ready
-    /// share one transaction. Jobs for which nobody waits (`is_deferrable`) stay in the batch until one arrives for
-    /// which somebody does, or until the batch is full.
+    /// share one transaction. Jobs for which no caller waits (`is_deferrable`) stay in the batch until one arrives for
+    /// which a caller waits, or until the batch is full.
     pub(super) async fn write(self, mut writer: Writer, mut jobs: UnboundedReceiver<Vec<Job>>) {
         let mut batch: Vec<Job> = Vec::new();
         while let Some(first) = jobs.recv().await {

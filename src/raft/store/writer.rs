@@ -54,8 +54,8 @@ pub(super) enum Job {
     /// Saves the commit index as part of a later transaction. After a restart, the saved index lets the member apply
     /// most of its log without waiting for a leader.
     Committed { text: String },
-    /// Deletes the log entries after index `after`, or all entries if it is `None`. Nobody waits for this, because jobs
-    /// keep their order: the deletion is durable by the time that a later `Append` is.
+    /// Deletes the log entries after index `after`, or all entries if it is `None`. No caller waits for this, because
+    /// jobs keep their order: the deletion is durable by the time that a later `Append` is.
     Truncate { after: Option<u64> },
     /// Purges the log up to an index. The rows are deleted incrementally.
     Purge { upto: LogId },
@@ -212,7 +212,7 @@ impl Writer {
             {
                 batch.extend(more);
             }
-            // Nobody waits for these jobs, so they are not worth an fsync of their own.
+            // No caller waits for these jobs, so they are not worth an fsync of their own.
             if batch.iter().all(Job::is_deferrable) && batch.len() < BATCH_MAX {
                 continue;
             }

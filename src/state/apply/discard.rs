@@ -117,7 +117,7 @@ fn has_taken_effect(cluster: &Cluster, edit: &Edit, owners: &BTreeSet<&ShardId>,
     match edit {
         Edit::AddNode { node, shard, .. } => {
             // A node that has joined a shard with slots holds a copy of them, and stays. The exception is a rollback in
-            // a cache. It drops a new replica, which would otherwise remain although its plan was taken back.
+            // a cache. It drops a new replica, which would otherwise remain although its plan was reverted.
             let is_cache_replica =
                 !cluster.driver.capabilities().moves_data && cluster.shards[shard].value.primary != *node;
             owners.contains(shard) && cluster.has_joined(node) && (aborted || !is_cache_replica)

@@ -37,7 +37,7 @@ pub(super) fn report_problems(
         let has_room = cluster.problems.len() < PROBLEMS_MAX;
         match cluster.problems.iter_mut().find(|problem| problem.subject == *subject) {
             Some(known) if known.finding != *finding => {
-                // Another kind of finding leads to another plan, which nobody has declined yet.
+                // Another kind of finding leads to another plan, which no operator has declined yet.
                 known.is_declined &= known.finding.name == finding.name;
                 known.finding = finding.clone();
                 audit.push(AuditEvent::ProblemChanged);

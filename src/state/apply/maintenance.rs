@@ -282,7 +282,7 @@ fn begin(
     if let Some(plan) = plan {
         maintenance.plan = Some(plan.id.clone());
     }
-    // A grant is never taken back, because the nodes may already be stopped.
+    // A grant is never revoked, because the nodes may already be stopped.
     let is_granted = plan.is_none() || maintenance.state == MaintenanceState::Granted;
     maintenance.state = if is_granted { MaintenanceState::Granted } else { MaintenanceState::Requested };
     let is_changed = before.as_ref() != Some(&maintenance);

@@ -13,7 +13,7 @@
 //! that an old `ETag` cannot match after an ID is reused.
 //!
 //! A cluster's *driver* says who moves its data: the servers (`redis`), the user's own program (`manual`), the clients
-//! of a cache (`cache`) or nobody (`none`). The capability `moves_data` is true only for `redis` and `manual`,
+//! of a cache (`cache`) or no component (`none`). The capability `moves_data` is true only for `redis` and `manual`,
 //! `external_movers` for `manual`, and `changes_membership` for `redis`.
 
 use slotkeeper_core::domain::{
@@ -146,7 +146,7 @@ pub(super) fn undrain(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog) -
     // Refuse a cache replica that could serve outdated values. Health checks have taken it out of service (`ejected`),
     // so it has missed writes. Clients normally add a number to their keys that hides such values, but not with the
     // policy `plain_keys` (`can_revive_values`). If the primary is lost too, the return needs a plan, which warns of
-    // that risk. While the primary is alive, no plan is needed, so nobody would be warned.
+    // that risk. While the primary is alive, no plan is needed, so no operator would be warned.
     if cluster.can_revive_values()
         && cluster.health.get(id).is_some_and(|health| health.ejected)
         && let Some(shard) = cluster.shard_of(id).map(|shard| &shard.value)

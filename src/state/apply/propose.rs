@@ -297,7 +297,7 @@ fn check_author(cluster: &Cluster, context: &Context<'_>, new: &PlanRecord) -> R
     }
     let predecessor = cluster.find_predecessor(previous).filter(|old| old.request == new.request);
     let author = match (previous, predecessor) {
-        // A refresh or a follow-up of the same request keeps its author, whoever submits it.
+        // A refresh or a follow-up of the same request keeps its author, regardless of which user submits it.
         (_, Some(old)) => &old.plan.author,
         (Some(Previous::Refreshed(id) | Previous::Amended(id) | Previous::Finished(id)), None) => {
             // Anyone may plan the request of an aborted plan again, but only its author may replace an open plan.

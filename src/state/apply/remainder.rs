@@ -1,7 +1,7 @@
 //! Finds out what remains of a rollout after urgent work has changed the cluster, and how that rollout will end.
 //!
 //! A *rollout* is the execution of a plan's actions, and can take hours. *Urgent work* cannot wait that long: it is
-//! another plan that, for example, replaces a dead node or assigns slots that nobody serves. The rollout is suspended
+//! another plan that, for example, replaces a dead node or assigns slots that no node serves. The rollout is suspended
 //! for it, and continues afterwards.
 //!
 //! Suppose that a plan moves slots from shard A to shards B and C, and that C dies and is given up. The moves to B are
@@ -75,7 +75,7 @@ pub(super) fn adapt(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     // An action that was already done has only lost its rollback.
     let skips_work = obsolete.iter().any(|action| before.state_of(*action) != Some(ActionState::Done));
     // A user's request is planned again after the rollout, to do the skipped work. The leader and a maintenance find
-    // out by themselves what their plans have left undone.
+    // out automatically what their plans have left undone.
     if skips_work && !record.plan.author.is_system() && !cluster.is_for_maintenance(id) {
         // The plan's `expectation` says what the leader checks and does after the rollout. `Remainder` makes it plan
         // the request again. A follow-up that is already set is kept.

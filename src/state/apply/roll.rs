@@ -2,8 +2,8 @@
 //!
 //! A *roll* restarts every node of a cluster. For each step it requests a *maintenance*, which is the permission to
 //! stop some nodes. Before a primary may stop, a *switchover* plan promotes its replica, and another one restores it
-//! afterwards. All these plans have the same author, and the same roll name in `intent.roll`. Nobody wants to review
-//! each of them, so:
+//! afterwards. All these plans have the same author, and the same roll name in `intent.roll`. No operator wants to
+//! review each of them, so:
 //!
 //! 1. When the first reviewed plan of a roll starts, [`record_start`] stores that plan (`reviewed`) and its approvals
 //!    in `Cluster::rolls`, which has one entry per author.

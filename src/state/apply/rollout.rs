@@ -66,8 +66,8 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     cluster.mark_ejected(id);
     let record = cluster.record_mut(id)?;
     record.state = state;
-    // Some requests need a further plan after this one. The leader starts that in the name of whoever has started this
-    // one, which `start_by` stores from here on.
+    // Some requests need a further plan after this one. The leader starts that in the name of the user who has started
+    // this one, which `start_by` stores from here on.
     record.start_by = derivation.starts_follow_up.then(|| context.by.clone());
     record.start_delay = None;
     record.rollout = Some(Rollout::new(id.clone(), context.by.principal.clone(), context.now));

@@ -53,8 +53,8 @@ fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Re
     if rollout.in_flight().next().is_some() {
         return Ok(outcome);
     }
-    // `cause` tells operators what the rollout waits for, and nobody would update it during the interruption. A rollout
-    // that an error has blocked keeps its cause, because `rollout::retry` decides by it whether to resume.
+    // `cause` tells operators what the rollout waits for, and no runner would update it during the interruption. A
+    // rollout that an error has blocked keeps its cause, because `rollout::retry` decides by it whether to resume.
     if rollout.state != RolloutState::Blocked {
         active_rollout_mut(cluster, &id)?.cause = None;
     }

@@ -109,7 +109,7 @@ pub enum AuditEvent {
     // The rollout makes way for an urgent plan, such as a switchover, until `RolloutContinued`.
     RolloutInterrupted { plan: PlanId },
     RolloutContinued { plan: PlanId },
-    // The rollout was told to pause, resume, abort or roll back while `in_flight` actions were running.
+    // The rollout was instructed to pause, resume, abort or roll back while `in_flight` actions were running.
     RolloutControlled { command: SteerVerb, in_flight: usize },
     // An operator accepts that slots are taken from this unreachable node without their keys.
     NodeLossAcknowledged { node: NodeId },

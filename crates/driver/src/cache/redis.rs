@@ -150,7 +150,7 @@ impl CacheServer for Redis {
         self.read_figure("server", "uptime_in_seconds").await.map(Duration::from_secs)
     }
 
-    /// Tries to create each of the keys `locks`. Returns `None` for a lock that somebody else has.
+    /// Tries to create each of the keys `locks`. Returns `None` for a lock that another client holds.
     ///
     /// A lock is a short-lived key that stands for one value. Cache clients take it too, so that only one party moves
     /// or changes that value at a time.

@@ -163,7 +163,7 @@ pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a
     for node in topology.nodes().filter(|node| node.state == NodeState::Lost) {
         members.remove(&node.id);
     }
-    // Whether a peer's `entry` has a wrong address for its node. `None` if that node has not told its own address.
+    // Whether a peer's `entry` has a wrong address for its node. `None` if that node has not reported its own address.
     let is_stale = |entry: &NodeEntry| {
         let report = members.get(&entry.id)?;
         let endpoints = report.facts.endpoints.as_ref()?;

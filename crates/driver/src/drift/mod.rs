@@ -541,7 +541,7 @@ fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Ve
                     let (_, peers) = unknown.entry(&entry.id).or_insert((entry, Vec::new()));
                     peers.push(observer);
                 }
-                // A restored node that has met nobody yet is reported once, as a stale address.
+                // A restored node that has met no other node yet is reported once, as a stale address.
                 (None, Some(node)) if index.is_alone(node) || index.is_alone(observer) => {}
                 (None, Some(node)) if !index.is_lost(node) && !index.has_departed(node) => {
                     missing.entry(node).or_default().push(observer);

@@ -1,4 +1,4 @@
-//! Health checks for clusters that cannot fail over by themselves, such as caches and workers.
+//! Health checks for clusters that cannot fail over automatically, such as caches and workers.
 //!
 //! The leader calls [`Prober`] periodically for each node. A *probe* is one request, whose kind and timeout come from
 //! the cluster's [`HealthPolicy`]. The controller decides from the results when to replace a node. For that, this

@@ -124,7 +124,7 @@ impl Window {
         let mut changes = self.state.subscribe();
         let find_room = |state: &State| state.find_room(replicas.primary_checkpoint(), pace, share);
         loop {
-            // Wait until there is room, or until nobody else is going to make any. After the timeout, confirm in any
+            // Wait until there is room, or until no other task is going to make any. After the timeout, confirm in any
             // case, so that a lagging replica leads to an error instead of an endless wait.
             let can_act = changes.wait_for(|state| find_room(state).is_some() || state.needs_confirmation());
             drop(timeout(CONFIRM_TIMEOUT, can_act).await);

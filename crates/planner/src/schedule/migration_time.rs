@@ -20,7 +20,7 @@
 //! one from the source to the target.
 //!
 //! The constants restate the driver's behaviour and assume a typical server. They affect only estimates and warnings,
-//! never a rollout, and they do not follow changes to the driver by themselves. The tests at the end have worked
+//! never a rollout, and they do not follow changes to the driver automatically. The tests at the end have worked
 //! examples.
 
 use std::cmp::Reverse;

@@ -116,7 +116,7 @@ pub(crate) fn body_from_steps(
     PlanBody { summary, certificate, shards, actions, waves, figures, no_plan_reason: None }
 }
 
-/// Returns the steps from the current owners to `after`, the most useful first. Slots that nobody serves come first,
+/// Returns the steps from the current owners to `after`, the most useful first. Slots that no node serves come first,
 /// then those of shards that are being emptied, and then the steps that improve the balance most.
 fn ordered_steps(indexed: &IndexedInput<'_>, after: &[u16], limits: &Limits) -> Vec<Step> {
     let weights: Vec<u32> = indexed.bounds.iter().map(|b| b.weight.max(1)).collect();

@@ -355,7 +355,7 @@ impl<'a> Review<'a> {
         let button =
             self.require_startable(Button::new("approve", "Approve", "primary")).require(user, Permission::Review);
         let earlier = plan.approvals.iter().map(|approval| &approval.by);
-        // The plan's rules say whether tokens and its author may approve it. Nobody may approve it twice.
+        // The plan's rules say whether tokens and its author may approve it. No reviewer may approve it twice.
         let Err(ineligibility) = plan.approval_rules().check(&user.principal, earlier) else { return button };
         let reason = match ineligibility {
             Ineligibility::Token => "A token cannot approve this plan. Sign in with the identity provider.",

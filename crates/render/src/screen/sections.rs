@@ -78,7 +78,7 @@ impl Screen<'_> {
             describe_keys(self.plan.driver, self.plan.migrates_keys),
             self.plan.driver.as_str()
         );
-        // The driver says who moves the data. Nobody needs to be told that Redis migrates the keys with their slots.
+        // The driver says who moves the data. Users already know that Redis migrates the keys with their slots.
         let is_usual = self.plan.driver == DriverKind::Redis && self.plan.migrates_keys;
         if self.is_detailed() || !is_usual {
             let keys = if self.plan.migrates_keys { keys } else { self.paint(Style::Warn, &keys) };

@@ -1,7 +1,8 @@
 //! What `slotkeeper apply` does if the cluster already has an unfinished *rollout*, the execution of an earlier plan.
 //!
 //! For example, `apply --add X` is killed after half of its moves. Repeating the command offers to continue, abort or
-//! roll back those moves. `apply --yes --drain Y` fails instead, because nobody has agreed to continue the addition.
+//! roll back those moves. `apply --yes --drain Y` fails instead, because no operator has agreed to continue the
+//! addition.
 //!
 //! The answer depends on the controller. In a controller *group*, the rollout is still running and may belong to
 //! another user. A *local* controller runs inside this command, so its rollout was left by an interrupted run, and
@@ -18,8 +19,8 @@
 //!
 //! A rollout that waits or is blocked has a `cause`, whose *remedy* lists the steps that the user can take. A `Steer`
 //! is one of the commands pause, resume, abort and rollback. `api.call` turns any error into a `CliError`.
-//! `api.try_while` keeps the `ClientError`, so that a refusal by the controller (`Problem`) can be told from a failed
-//! connection.
+//! `api.try_while` keeps the `ClientError`, so that a refusal by the controller (`Problem`) can be distinguished from a
+//! failed connection.
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
 use slotkeeper_core::domain::{
@@ -196,7 +197,7 @@ impl Apply<'_> {
         let decision = choose(settings, "Continue, abort (keep the moved slots) or roll back?", &options)?;
 
         // The remaining actions may no longer fit the servers. That is not checked if the rollout is ending anyway, or
-        // if the user has told it with `--ack` how to go on.
+        // if the user has specified with `--ack` how to go on.
         let continues_as_planned =
             decision == Decision::Continue && !is_ending(rollout) && !self.answers_block(rollout);
         if continues_as_planned && let Some(change) = self.find_conflicting_drift(handle)? {

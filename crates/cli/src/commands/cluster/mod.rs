@@ -1,8 +1,8 @@
 //! `slotkeeper cluster`: creates, inspects and configures the clusters that a controller group manages.
 //!
 //! A cluster's *driver* says who moves its data: the servers (`redis`), the clients of a cache (`cache`), the user's
-//! own program (`manual`) or nobody (`none`). Its *policy* has its review rules, its health checks (*probes*), and the
-//! limits for a *rollout*, which is the execution of a plan.
+//! own program (`manual`) or no component (`none`). Its *policy* has its review rules, its health checks (*probes*),
+//! and the limits for a *rollout*, which is the execution of a plan.
 //!
 //! A cluster has three counters. The *epoch* rises with each change of the slot table or the nodes, and the
 //! *generation* with each restore from a backup. The *revision* guards updates: a request that names an old revision is

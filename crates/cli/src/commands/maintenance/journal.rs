@@ -33,7 +33,7 @@ pub struct Progress {
 }
 
 /// A step that has begun and not finished. It is recorded before its maintenance is requested, so that the next run
-/// does not take that maintenance for somebody else's.
+/// does not mistake that maintenance for another user's.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CurrentStep {
     /// The node or host that the step restarts.

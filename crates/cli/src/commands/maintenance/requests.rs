@@ -80,7 +80,7 @@ impl<'a> SwitchoverSession<'a> {
         Ok(Self { session, acks })
     }
 
-    /// Begins a maintenance. Prints the warnings of its switchover plan, because nobody may have reviewed that plan. A
+    /// Begins a maintenance. Prints the warnings of its switchover plan, because that plan may be unreviewed. A
     /// warning with the code `omitted` is left out. For example, a rolling upgrade omits the warning that the former
     /// primary is older than the new one, because it upgrades that node next.
     pub fn begin(
@@ -159,7 +159,7 @@ impl<'a> SwitchoverSession<'a> {
                 answered_at = Instant::now();
                 reason.clone_from(&problem.detail);
                 let is_pending = problem.code == PENDING;
-                // Other refusals can name somebody else's plan, which this command must not approve.
+                // Other refusals can name another user's plan, which this command must not approve.
                 plan = match &problem.plan {
                     Some(id) if is_pending => Some(api.cluster.plan(&PlanId::new(id.as_str())?)),
                     _ => None,
@@ -181,8 +181,8 @@ impl<'a> SwitchoverSession<'a> {
                 && let Ok(view) = api.wait(handle.show())
             {
                 self.approve_or_check_plan(handle, &view, policy, &reason)?;
-                // A plan is no longer fresh if the cluster has changed since it was made. Nobody can approve it then,
-                // so the request must be sent again.
+                // A plan is no longer fresh if the cluster has changed since it was made. No reviewer can approve it
+                // then, so the request must be sent again.
                 let awaits_reviewer = local.is_none() && view.state == PlanState::Proposed && view.freshness.fresh;
                 if awaits_reviewer && !is_unanswered {
                     refusal_under_review = Some(error);
@@ -202,7 +202,7 @@ impl<'a> SwitchoverSession<'a> {
     /// Approves the switchover plan if the controller is local, and otherwise checks that waiting for it makes sense.
     ///
     /// # Errors
-    /// Fails if somebody has ended the plan, because the next request would propose it again. Also fails if the plan
+    /// Fails if a user has ended the plan, because the next request would propose it again. Also fails if the plan
     /// needs a person and `policy` does not wait for one.
     fn approve_or_check_plan(
         &self,

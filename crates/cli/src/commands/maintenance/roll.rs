@@ -312,7 +312,7 @@ impl Roll<'_> {
             MaintenanceBegin { target: step.target.clone().into(), duration_ms: None, roll, reason: reason.clone() };
         let recorded_run_ids = self.find_current(step).and_then(|current| current.run_ids.clone());
         // Record the step before its maintenance exists. After an interruption, the next run could otherwise take that
-        // maintenance for somebody else's, and refuse to continue.
+        // maintenance for another user's, and refuse to continue.
         if recorded_run_ids.is_none() {
             self.record_current(step, None)?;
         }

@@ -347,7 +347,7 @@ impl DesiredCluster {
             body,
             checks,
             limits: limits.clone(),
-            // Nobody approves this plan, so the review rules are placeholders.
+            // No reviewer approves this plan, so the review rules are placeholders.
             approvals_required: 1,
             author_may_approve: false,
             tokens_may_approve: true,

@@ -471,7 +471,7 @@ fn describe_progress(rollout: &RolloutView) -> String {
     if let Some(wait) = rollout.waiting_for.as_ref().filter(|wait| wait.is_for_turn()) {
         let _ = write!(text, ", waiting for {}", escape(&wait.message));
     }
-    // A running rollout has a cause only while it waits, for example for a node. Nobody knows for how long.
+    // A running rollout has a cause only while it waits, for example for a node. The length of that wait is unknown.
     let is_stalled = rollout.state == RolloutState::Running && rollout.cause.is_some();
     let can_estimate = !rollout.state.is_final() && !is_stalled;
     if can_estimate && let Some((low, high)) = rollout.eta_seconds {

@@ -1,4 +1,4 @@
-//! The settings for health checks and failover, in clusters that cannot fail over by themselves.
+//! The settings for health checks and failover, in clusters that cannot fail over automatically.
 //!
 //! Redis Cluster detects failures on its own. For every other driver, such as a fleet of caches, the leader of the
 //! controllers sends each node a *probe* at a fixed interval. A node that fails several in a row is unhealthy, and the

@@ -47,7 +47,7 @@ impl ValueHandling {
     /// Returns whether the controller *fills* a new replica, by copying the values of its primary to it.
     ///
     /// Only memcached needs that, because it has no replication: clients write to each node of a shard. Redis servers
-    /// synchronize by themselves.
+    /// synchronize automatically.
     #[must_use]
     pub const fn fills_replicas(plain_keys: bool, probe: ProbeKind) -> bool {
         !plain_keys && matches!(probe, ProbeKind::Auto | ProbeKind::Memcached)

@@ -3,7 +3,7 @@
 //! A *check* examines the servers for one kind of problem with a plan. The reviewer acknowledges it by name, such as
 //! `less-durable`. But the checks run again when the plan starts, and may then find something else. Suppose that the
 //! reviewer accepted that shard A has no replica, and shard B loses its replica before the start. Both are
-//! `less-durable`, but nobody has accepted the second. Each check therefore stores its [`Risk`]s, and the
+//! `less-durable`, but no reviewer has accepted the second. Each check therefore stores its [`Risk`]s, and the
 //! acknowledgement covers only those that the reviewer saw.
 //!
 //! A *source* is a shard that gives up slots, and a *target* one that receives them. A replica *takes over* when the

@@ -31,8 +31,8 @@ pub enum LossKind {
     /// The action itself waits for the operator's choice, so the report needs no acknowledgement. It exists because one
     /// value can expire or be deleted meanwhile, and the loss would then leave no trace.
     Conflict,
-    /// An operator has told the driver to delete these values, for example to resolve a conflict. That needs no further
-    /// acknowledgement.
+    /// An operator has instructed the driver to delete these values, for example to resolve a conflict. That needs no
+    /// further acknowledgement.
     Chosen,
 }
 

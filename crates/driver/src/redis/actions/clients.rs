@@ -130,7 +130,7 @@ pub(super) async fn imitate_outage(job: &Job, stranded: Option<Connection>) {
     // the pause delays. It therefore closes the connections that were opened meanwhile before any gets a reply.
     let commands = [&close[..], &pause, &close].concat();
     job.lease.held().await;
-    // A failure is only logged, because `report_stranded` has already told the operator to stop the server.
+    // A failure is only logged, because `report_stranded` has already asked the operator to stop the server.
     let error = match conn.pipeline(commands, OUTAGE_DURATION + conn.timeout()).await {
         Ok(replies) => replies.into_iter().find_map(Result::err).map(|reply| conn.reply_error(reply)),
         Err(error) => Some(error),

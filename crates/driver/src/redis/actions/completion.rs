@@ -138,7 +138,7 @@ impl Completion<'_> {
 
     /// Returns the nodes of the former shard that have not learned of the claim. After `GOSSIP_DELAY_MAX`, sends
     /// `CLUSTER DELSLOTS` to the replicas among them (`disinherit`), so that they would not claim the slots after a
-    /// promotion. A replica accepts no `SETSLOT`, so it cannot simply be told the new owner.
+    /// promotion. A replica accepts no `SETSLOT`, so it cannot simply be notified of the new owner.
     async fn inform_former(&self, primary: &NodeProbe, started: Instant) -> Vec<Straggler<'_>> {
         let Some(former) = self.former else { return Vec::new() };
         let is_overdue = started.elapsed() >= GOSSIP_DELAY_MAX;

@@ -60,8 +60,8 @@ pub(super) async fn announce(
     unready: &Unready,
     wait: &mut Option<EpochWait>,
 ) -> Result<(), NodeError> {
-    // All migrations to this target share `wait`. If nobody has announced for a while, that wait is over, and a new one
-    // begins.
+    // All migrations to this target share `wait`. If no migration has announced for a while, that wait is over, and a
+    // new one begins.
     wait.take_if(|wait| wait.announced_at.elapsed() > GOSSIP_WAIT);
     if wait.as_ref().is_some_and(|wait| wait.announced_at.elapsed() < ANNOUNCEMENT_INTERVAL) {
         return Ok(());

@@ -10,7 +10,7 @@
 //! | `RepairNode` | `membership`, `roles` or `stray_keys` | |
 //!
 //! `loss_check` looks for lost keys within one action, and `arrivals` after it. `replica_migration` keeps the servers
-//! from reassigning replicas by themselves meanwhile.
+//! from reassigning replicas automatically meanwhile.
 
 pub(super) mod arrivals;
 pub(super) mod assign;

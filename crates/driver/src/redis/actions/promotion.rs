@@ -172,7 +172,7 @@ impl Promotion<'_> {
         if replica.is_primary {
             return self.confirm(&replica).await;
         }
-        // The node may have been a primary at an earlier poll and was demoted again, so the others must be asked anew.
+        // The node may have been a primary at an earlier poll and was demoted again, so the others must be asked again.
         self.informed.clear();
         if self.is_requested() {
             return Ok(Step::Wait("waiting for CLUSTER FAILOVER to complete".into()));

@@ -95,7 +95,7 @@ impl TransferSizer {
             self.measurement = Some(Measurement::new(sample(pool, source, slots, effort).await?, effort));
         };
         let shortage = find_shortage(&memory, measurement.size_of(slots, &origin.facts).payload(growth));
-        // The slots fit, but not amply, and nobody knows how much they grow. Move only a part of them first.
+        // The slots fit, but not amply, and their growth is unknown. Move only a part of them first.
         if shortage.is_none() && growth.is_none() {
             self.trial = Some(choose_trial(measurement, slots, &origin, &memory));
         }

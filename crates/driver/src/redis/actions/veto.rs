@@ -185,7 +185,7 @@ impl<'a> Veto<'a> {
     /// Takes the veto back, by naming the source as the owner again.
     ///
     /// `claimed` has the slots for which a claim was sent, if any. The veto stays if the target has taken one of them,
-    /// or if that cannot be told, because it then protects the keys.
+    /// or if that cannot be determined, because it then protects the keys.
     pub(crate) async fn lift(&self, claimed: &[Slot]) {
         if self.voters.is_empty() {
             return;
@@ -247,7 +247,7 @@ impl<'a> Veto<'a> {
             all.iter().filter(|entry| !entry.myself).partition(|entry| {
                 entry.id == self.target.id || entry.has_failed() || is_loss_acknowledged(self.job, &entry.id)
             });
-        // If the source is the only primary with slots, nobody is left to take a veto, so `min` asks for none.
+        // If the source is the only primary with slots, no primary is left to take a veto, so `min` asks for none.
         let needed = count_needed(all.len(), harmless.len()).min(others.len());
         // Vary the choice, so that one primary which refuses the veto does not stop every attempt.
         others.shuffle(&mut rand::rng());

@@ -66,7 +66,7 @@ struct Term {
     /// Becomes true when the term ends, which fails every call on its connections.
     ended: watch::Sender<bool>,
     shared: BTreeMap<Key, Arc<Connection>>,
-    /// Exclusive connections that nobody is using.
+    /// Exclusive connections that no task is using.
     idle: BTreeMap<Key, Vec<Connection>>,
     /// The current node addresses of each cluster on which a plan has run in this term.
     addresses: BTreeMap<ClusterName, BTreeMap<NodeId, Address>>,

@@ -337,7 +337,7 @@ async fn locate(
         if is_wanted && (was_reset || node.reading.knows(&me.id)) {
             located.push((text, node));
         } else if is_restored && !is_covered && !may_have_new_id(reading, &node.reading) {
-            // A restored server knows nobody, so the only evidence is that it fills a gap in the slot table.
+            // A restored server knows no other node, so the only evidence is that it fills a gap in the slot table.
             check_disjoint(&node, reading)?;
             for (_, other) in &located {
                 check_disjoint(&node, &other.reading)?;

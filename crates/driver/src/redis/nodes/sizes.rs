@@ -93,7 +93,7 @@ pub(super) fn estimate(tallies: &BTreeMap<u16, Tally>, totals: Totals) -> Sizes 
     let data_bytes = totals.data_bytes.unwrap_or(expected_bytes);
 
     // Step 2: correct a prediction that is too high. The requested slots cannot hold more than the whole server. The
-    // guesses are cut first, and the measured sizes only if they exceed the limit by themselves. `other_bytes` is not
+    // guesses are cut first, and the measured sizes only if they alone exceed the limit. `other_bytes` is not
     // subtracted from the limit, because it is only a guess: the other slots may hold nothing but small keys.
     let limit_bytes = data_bytes.saturating_add(NOISE_BYTES);
     let kept_measured_bytes = measured_bytes.min(limit_bytes);

@@ -53,7 +53,7 @@ fn list_slots_lost_on_promotion(survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
 }
 
 impl Servers {
-    /// Returns a full survey with the stray keys of each node. With `Depth::Keys`, every node is counted anew. With
+    /// Returns a full survey with the stray keys of each node. With `Depth::Keys`, every node is counted again. With
     /// `Depth::ChangedKeys`, a node that shows no change since its last count keeps that count.
     pub(super) async fn survey_keys(&self, topology: &Topology, depth: Depth) -> Survey {
         let mut survey = self.survey_cluster(topology, Depth::Full).await;

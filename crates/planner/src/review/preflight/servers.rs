@@ -49,7 +49,7 @@ fn list_receivers_with_sources<'a>(
     body: &'a PlanBody,
     facts: &Facts,
 ) -> BTreeSet<(&'a NodeId, &'a NodeId)> {
-    // `AssignSlots` gives an owner to slots that nobody serves, so it has no source. Their clients are likely to use
+    // `AssignSlots` gives an owner to slots that no node serves, so it has no source. Their clients are likely to use
     // the same modules as those of other slots, so any running owner of slots stands in. `change.before` is a shard's
     // slot count before the plan.
     let owners = body.shards.iter().filter(|change| change.before > 0);

@@ -1,6 +1,6 @@
 //! Falls back to classic (key-by-key) migration when atomic migration between two shards keeps failing or stalls.
 //!
-//! In an atomic migration, the servers move whole slots by themselves, in a background *task*. The task is an *export*
+//! In an atomic migration, the servers move whole slots automatically, in a background *task*. The task is an *export*
 //! on the source and an *import* on the target. The parent module starts it, polls both primaries, and calls these
 //! methods with the latest result, an [`Observation`]. `self.dialect` says whether the servers are Redis or Valkey.
 //!

@@ -1,6 +1,6 @@
 //! Reports slots that the target of an atomic migration took although the source had already given up.
 //!
-//! In an *atomic* migration, the servers copy whole slots by themselves, as a *task*. There are two `Dialect`s: Valkey
+//! In an *atomic* migration, the servers copy whole slots automatically, as a *task*. There are two `Dialect`s: Valkey
 //! starts a task with `CLUSTER MIGRATESLOTS` on the source, and Redis with `CLUSTER MIGRATION IMPORT` on the target.
 //! Both servers list the task, the source as an *export* and the target as an *import*.
 //!

@@ -82,7 +82,7 @@ impl<'a> HandOver<'a> {
         let Context { pool, job, .. } = self.context;
         authorize_claim(pool, job, target, &[source], &[own, &release].concat()).await?;
         let owned = self.claim(own).await?;
-        // The target broadcasts a new claim itself. The other primaries need to be told only of earlier claims that
+        // The target broadcasts a new claim itself. The other primaries need to be notified only of earlier claims that
         // they may have ignored because of a low epoch.
         let mut unannounced = Vec::new();
         if !release.is_empty() && target.config_epoch() <= source.config_epoch() {
@@ -135,7 +135,7 @@ impl<'a> HandOver<'a> {
         };
         *epoch_wait = None;
         failpoints.reach("before-veto").await;
-        // Some primaries drop a veto by themselves if no claim follows, so `place_early` can tell them before the
+        // Some primaries drop a veto automatically if no claim follows, so `place_early` can notify them before the
         // claim. The others would block the source's failovers for good if this controller died now, so `accompany`
         // tells them only while the claim is being sent.
         let mut placed = veto.place_early().await;

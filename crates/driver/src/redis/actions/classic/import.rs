@@ -6,8 +6,8 @@
 //!
 //! - The other primaries must know that the target's config epoch exceeds the source's. If the source fails just after
 //!   the claim, a replica that has missed the claim could be elected and win the slots back, and the target would
-//!   delete their keys. The *veto* prevents that: the other primaries are told of the new owner first, and then refuse
-//!   to vote for that replica, but only if they know the new owner's epoch to be higher.
+//!   delete their keys. The *veto* prevents that: the other primaries are notified of the new owner first, and then
+//!   refuse to vote for that replica, but only if they know the new owner's epoch to be higher.
 //! - The target's replicas must be synchronized. `MIGRATE` deletes keys on the source, so the migration regularly waits
 //!   until those replicas *confirm* that they have the keys.
 //!

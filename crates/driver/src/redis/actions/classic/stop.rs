@@ -44,7 +44,7 @@ impl UnmovedSlots {
         let mut closing: Vec<Slot> = Vec::new();
         for &slot in &decision.waiting {
             if claimed.contains(slot) {
-                // The target may already have been told to own this slot, so its move must finish.
+                // The target may already have been instructed to own this slot, so its move must finish.
                 continue;
             }
             if target.flag(slot).is_some() {

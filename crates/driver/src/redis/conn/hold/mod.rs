@@ -297,8 +297,8 @@ impl Keeper {
         rival
     }
 
-    /// Returns whether any link still replies. That shows that nobody has taken over, because a new holder closes the
-    /// links. Tries the link to `address` first, and all others if that one fails or is slow.
+    /// Returns whether any link still replies. That shows that no other process has taken over, because a new holder
+    /// closes the links. Tries the link to `address` first, and all others if that one fails or is slow.
     async fn is_unbroken(&self, address: &str) -> bool {
         let (near, far): (Vec<_>, Vec<_>) =
             self.links.lock().values().cloned().partition(|link| link.address() == address);

@@ -96,7 +96,8 @@ impl<'a> Entry<'a> {
 /// Tells own connections from those of rivals.
 ///
 /// The members of a group share their hold, and recognize each other by the cluster ID. A CLI process shares it with
-/// nobody. Its state directory, and thus its cluster ID, can have been copied, so only its `PROCESS` field counts.
+/// no other process. Its state directory, and thus its cluster ID, can have been copied, so only its `PROCESS` field
+/// counts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HolderIdentity<'a> {
     /// Our cluster ID, or `None` if we only inspect servers that belong to none of our clusters. No cluster ID then

@@ -36,7 +36,7 @@ enum Flaw {
     IgnoresEarlierElection,
     /// The controller does not notice a vote between its reading and the veto.
     IgnoresNewVotes,
-    /// The veto is placed before the claim on servers older than Redis 7.0.13, which never drop it by themselves.
+    /// The veto is placed before the claim on servers older than Redis 7.0.13, which never drop it automatically.
     LastingVeto,
 }
 
@@ -178,7 +178,7 @@ impl HandOver {
     fn can_elect(self, state: &State) -> bool {
         let mut state = state.clone();
         (1..=self.others).for_each(|index| self.ping(&mut state, index));
-        // After the claim, the replica has heard of it too and no longer asks for the slot, so nobody refuses.
+        // After the claim, the replica has heard of it too and no longer asks for the slot, so no voter refuses.
         let willing = state.voters[1..].iter().filter(|voter| state.target_owns || !voter.refuses_stale_replica());
         willing.count() + usize::from(self.target_votes) > self.size() / 2
     }
