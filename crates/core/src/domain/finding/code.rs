@@ -109,7 +109,8 @@ finding_codes! {
     PLAN {
         /// Warns if slots remain without an owner.
         Coverage = "coverage",
-        /// Says whether the controller moves the values of a cache and fills its new replicas, and warns if it does not.
+        /// Says whether the controller moves the values of a cache and fills its new replicas, and warns if it does
+        /// not.
         CacheValues = "cache-values",
         /// Slots get a new owner without their keys. Needs an acknowledgement, except for a cache.
         DataLoss = "data-loss",

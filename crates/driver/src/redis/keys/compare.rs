@@ -122,8 +122,8 @@ async fn query(conn: &Connection, keys: &[Key], queries: &[&[&str]]) -> Result<V
 
 /// Dumps each key that exists.
 async fn dump_keys(conn: &Connection, keys: &[Key]) -> Result<Vec<Option<KeyDump>>, NodeError> {
-    // Allow a reply far larger than the values, because each CRLF in a dump counts as extra bytes against the reply size
-    // limit.
+    // Allow a reply far larger than the values, because each CRLF in a dump counts as extra bytes against the reply
+    // size limit.
     conn.raise_reply_limit(10 * keys.iter().map(|key| key.bytes).sum::<u64>() + (32 << 20));
     let requested_at = Instant::now();
     let mut replies = query(conn, keys, &QUERIES).await?.into_iter();
