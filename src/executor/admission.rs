@@ -79,9 +79,9 @@ pub async fn stop_if_overloaded(
     driver: &dyn Driver,
     local: &mut LocalProgress,
 ) {
-    // `local.stops` has a signal for each move in flight. A move that is already stopping needs no check.
+    // `local.stop_signals` has a signal for each move in flight. A move that is already stopping needs no check.
     let mut moving = Vec::new();
-    for (id, signal) in &local.stops {
+    for (id, signal) in &local.stop_signals {
         if !signal.is_requested() {
             moving.push(*id);
         }
@@ -91,7 +91,7 @@ pub async fn stop_if_overloaded(
         violations.extend(check.violations);
     }
     if !violations.is_empty() {
-        for signal in local.stops.values() {
+        for signal in local.stop_signals.values() {
             // An atomic transfer may finish. If each overload cancelled it, a long one might never end.
             signal.request(StopMode::FinishTransfer);
         }

@@ -80,7 +80,7 @@ impl RolloutRunner {
                 // True in an abort or a rollback. The driver then undoes an action that it cannot complete.
                 ending: is_ending(record) || must_undo_join,
                 // The signal that asks a move to stop early, for example for a pause. The default is never raised.
-                stop: local.stops.get(id).cloned().unwrap_or_default(),
+                stop: local.stop_signals.get(id).cloned().unwrap_or_default(),
                 // The lease is valid while a quorum confirms this leader. It keeps a deposed one from changing servers.
                 lease: self.controller.rollouts().lease(self.term),
                 progress: self.progress.clone(),
@@ -134,7 +134,7 @@ impl RolloutRunner {
             }
             // Despite its name, this error makes the rollout `Blocked`, not `Paused`. An operator must intervene.
             DriverError::Pause(_) => {
-                local.block = Some(cause(CauseCode::ActionFailed));
+                local.block_request = Some(cause(CauseCode::ActionFailed));
                 local.failed.insert(id, cause(CauseCode::ActionFailed));
                 "action failed and needs an operator"
             }
@@ -154,7 +154,7 @@ impl RolloutRunner {
                 "action is incomplete; retrying"
             }
             DriverError::Abort(_) => {
-                local.abort = Some(cause(CauseCode::UnsafeToContinue));
+                local.abort_request = Some(cause(CauseCode::UnsafeToContinue));
                 local.failed.insert(id, cause(CauseCode::UnsafeToContinue));
                 "action failed; continuing the rollout is unsafe"
             }

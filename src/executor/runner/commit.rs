@@ -56,7 +56,7 @@ impl RolloutRunner {
         if matches!(step, RunnerStep::Block(_)) {
             // This flag asks the scheduler to report the latest error of an incomplete action. Clear it even if the
             // block is skipped below as a repetition, or the scheduler would choose the same block forever.
-            local.has_new_stall = false;
+            local.has_new_incomplete_error = false;
         }
         if !self.is_leader() || repeats_block(&step, record) {
             return WaitFor::Nothing;
@@ -192,11 +192,11 @@ impl RolloutRunner {
 
     /// Updates the local progress after `step` was committed. `record` is the state before the commit.
     ///
-    /// `local.block` and `local.abort` ask the scheduler for those steps, so they are cleared once that is done.
-    /// `local.reported` is the cause with which this leader has last blocked the rollout.
+    /// `local.block_request` and `local.abort_request` ask the scheduler for those steps, so they are cleared once that is done.
+    /// `local.last_block` is the cause with which this leader has last blocked the rollout.
     fn after_commit(&self, step: RunnerStep, record: &PlanRecord, local: &mut LocalProgress) {
         if matches!(step, RunnerStep::Block(_) | RunnerStep::SetCause(_)) {
-            local.reported_at_ms = self.now_ms();
+            local.cause_committed_at_ms = self.now_ms();
         }
         match step {
             RunnerStep::Fail(id, cause) => {
@@ -210,14 +210,14 @@ impl RolloutRunner {
                 }
             }
             RunnerStep::Block(cause) => {
-                local.block = None;
-                local.reported = Some(cause);
+                local.block_request = None;
+                local.last_block = Some(cause);
             }
             RunnerStep::SetCause(None) | RunnerStep::Retry => {
-                local.block = None;
-                local.reported = None;
+                local.block_request = None;
+                local.last_block = None;
             }
-            RunnerStep::Abort(_) => local.abort = None,
+            RunnerStep::Abort(_) => local.abort_request = None,
             // The driver's reports stay queued until they are committed, so that a failed commit loses none.
             RunnerStep::Warn(_) => self.progress.pop_warning(),
             RunnerStep::ReportDataLoss(_) => self.progress.pop_data_loss(),

@@ -69,7 +69,7 @@ impl RolloutRunner {
             Verification::Passed => {}
             Verification::RetryAfter(delay_ms) => return ControlFlow::Break(WaitFor::Delay(delay_ms)),
             // The operator already sees this cause, so there is nothing to commit.
-            Verification::Failed(cause) if local.reported.as_ref() == Some(&cause) => {
+            Verification::Failed(cause) if local.last_block.as_ref() == Some(&cause) => {
                 return ControlFlow::Break(WaitFor::Delay(RETRY_MS_MAX));
             }
             Verification::Failed(cause) => return ControlFlow::Continue(RunnerStep::Block(cause)),

@@ -263,12 +263,12 @@ impl RolloutRunner {
             if rollout.is_ending() {
                 // Tell the driver calls that began before the abort or the rollback.
                 self.progress.mark_ending();
-                // `local.reported` is the cause that this runner has committed. While a rollout is ending, the
+                // `local.last_block` is the cause that this runner has committed. While a rollout is ending, the
                 // scheduler clears only that cause. One that a former leader or `fence` has committed would stay
                 // forever, so treat it as this runner's own. The exception is while commits fail: the cause may then be
                 // `CommitRejected`, which the operator must keep seeing.
-                if local.reported.is_none() && self.commit_failures == 0 {
-                    local.reported.clone_from(&rollout.cause);
+                if local.last_block.is_none() && self.commit_failures == 0 {
+                    local.last_block.clone_from(&rollout.cause);
                 }
             }
         }
@@ -277,7 +277,7 @@ impl RolloutRunner {
         self.progress.set_acks(&cluster.list_acks(record));
         // The reports are read after the results were recorded and before the next step is chosen, so that the
         // scheduler never sees an action's result without its reports.
-        local.waiting = self.progress.wait_cause();
+        local.action_wait = self.progress.wait_cause();
         local.warning = self.progress.pending_warning();
         local.data_loss = self.progress.pending_data_loss();
         // Some actions read `CLUSTER NODES` from every primary, and each reply has a line per node. The larger the
@@ -286,7 +286,7 @@ impl RolloutRunner {
         local.followed_primaries = list_followed_primaries(cluster, record);
         if cluster.driver.capabilities().caches_values {
             // Make promotions and the end of the rollout wait for the jobs that copy values. This must follow the
-            // assignment of `local.waiting` above, because it adds its own reason only if the driver has none.
+            // assignment of `local.action_wait` above, because it adds its own reason only if the driver has none.
             values::hold_for_values(cluster, record, local);
         }
     }

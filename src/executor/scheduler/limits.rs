@@ -11,7 +11,7 @@
 //!
 //! `reverting` is true during a rollback. A move then runs from its planned target to its planned source.
 //!
-//! `has_live_nodes` is true for Redis Cluster. Other kinds of cluster have no config epochs, and `admit` limits their
+//! `is_redis_cluster` is true for Redis Cluster. Other kinds of cluster have no config epochs, and `admit` limits their
 //! surveys only for joins and removals.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,7 +103,7 @@ impl Stage {
 pub(super) struct ConcurrencyLimits<'a> {
     limits: &'a Limits,
     /// Whether the driver controls real servers.
-    has_live_nodes: bool,
+    is_redis_cluster: bool,
     /// The number of actions in flight that take slots from each shard.
     outgoing: BTreeMap<&'a ShardId, u32>,
     /// The number of actions in flight that give slots to each shard.
@@ -141,7 +141,7 @@ impl<'a> ConcurrencyLimits<'a> {
             scheduler.body.node_repairs().filter(|(repair, _)| repair.clears_keys()).map(|(_, node)| node).collect();
         let mut usage = Self {
             limits: scheduler.limits,
-            has_live_nodes: scheduler.has_live_nodes,
+            is_redis_cluster: scheduler.is_redis_cluster,
             outgoing: BTreeMap::new(),
             incoming: BTreeMap::new(),
             surveying: 0,
@@ -208,7 +208,7 @@ impl<'a> ConcurrencyLimits<'a> {
         if kind.changes_membership() {
             return self.admit_membership_change(reverting);
         }
-        if self.has_live_nodes && needs_survey(kind) && self.surveying >= self.surveys_max {
+        if self.is_redis_cluster && needs_survey(kind) && self.surveying >= self.surveys_max {
             return false;
         }
         let may_begin = match kind {
@@ -245,7 +245,7 @@ impl<'a> ConcurrencyLimits<'a> {
     fn may_promote(&self, shard: &ShardId, reverting: bool) -> bool {
         // A replica asks for votes for the next epoch. Its election fails if that epoch is taken meanwhile, by another
         // election or by a primary that bumps its config epoch after it has imported a slot.
-        if self.has_live_nodes && (self.electing || !self.incoming.is_empty()) {
+        if self.is_redis_cluster && (self.electing || !self.incoming.is_empty()) {
             return false;
         }
         // The promotion came before the shard's moves, so a rollback undoes it after them.
@@ -257,7 +257,7 @@ impl<'a> ConcurrencyLimits<'a> {
     fn may_change_owner(&self, kind: &ActionKind, reverting: bool) -> bool {
         let (from, to) = source_and_target(kind, reverting);
         // The new owner of a slot could take the epoch that the election needs.
-        if self.has_live_nodes && self.electing && to.is_some() {
+        if self.is_redis_cluster && self.electing && to.is_some() {
             return false;
         }
         // A server must not export and import slots at the same time. Suppose that B has just taken slot 1 from A, and
@@ -265,7 +265,7 @@ impl<'a> ConcurrencyLimits<'a> {
         // claim on slot 1 then wins, and B deletes the keys of that slot.
         let source_imports = from.is_some_and(|from| self.incoming.contains_key(from));
         let target_exports = to.is_some_and(|to| self.outgoing.contains_key(to));
-        if self.has_live_nodes && (source_imports || target_exports) {
+        if self.is_redis_cluster && (source_imports || target_exports) {
             return false;
         }
         let awaits_promotion = from.into_iter().chain(to).any(|shard| self.promoting.contains(shard));

@@ -18,19 +18,19 @@ use super::LocalProgress;
 use crate::controller::PlanRecord;
 use crate::executor::rate_limit::SlotRateLimiter;
 
-/// Gives each running move a signal in `local.stops`, and sets it if the move must stop.
+/// Gives each running move a signal in `local.stop_signals`, and sets it if the move must stop.
 ///
 /// `rollout` is the replicated state, and `local` is what only this leader knows. `now_ms` is from a monotonic clock,
 /// for the rate limiter. `now` is the wall clock, for the plan's maintenance windows.
 pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalProgress, now_ms: u64, now: Instant) {
-    // An operator can change the slots per second while the rollout runs. `local.throttle` is the limit at the previous
+    // An operator can change the slots per second while the rollout runs. `local.last_slots_per_second` is the limit at the previous
     // call, and `None` means no limit. A running move has begun under the old limit, so a lower one stops it.
-    let is_rate_lowered = match (local.throttle, rollout.slots_per_second) {
+    let is_rate_lowered = match (local.last_slots_per_second, rollout.slots_per_second) {
         (_, None) => false,
         (None, Some(_)) => true,
         (Some(old), Some(new)) => new < old,
     };
-    local.throttle = rollout.slots_per_second;
+    local.last_slots_per_second = rollout.slots_per_second;
     if is_rate_lowered {
         // Reset the token bucket. The tokens from the old rate would let a stopped move continue at once.
         local.rate_limiter = SlotRateLimiter::new(now_ms);
@@ -45,7 +45,7 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
         if !matches!(action.kind, ActionKind::MoveSlots { .. }) {
             continue;
         }
-        let signal = local.stops.entry(id).or_default();
+        let signal = local.stop_signals.entry(id).or_default();
         // A move that runs as planned is `Begun`, and one that a rollback undoes is `Reverting`. The latter ignores the
         // time windows and overloaded servers.
         let is_forward = rollout.state_of(id) == Some(ActionState::Begun);

@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{ActionProgress, ClusterName, Digest, Plan, PlanState, Remedy, Role};
+use slotkeeper_core::domain::{
+    ActionKind, ActionProgress, ActionState, Cause, CauseCode, ClusterName, DataLossReport, Digest, Plan, PlanState,
+    Remedy, Role, SlotSet,
+};
 use slotkeeper_driver::StopMode;
 
 use super::*;
@@ -289,14 +292,14 @@ fn driver_abort_does_not_interrupt_a_later_rollback() {
     set_actions(&mut record, ActionState::Done, [1]);
     let mut local = LocalProgress::new(0);
     let cause = Cause::new(CauseCode::UnsafeToContinue, "the lost node restarted");
-    local.abort = Some(cause.clone());
+    local.abort_request = Some(cause.clone());
     assert_eq!(step(&record, &mut local, 0), RunnerStep::Abort(cause.clone()));
     set_state(&mut record, RolloutState::Aborting);
     step(&record, &mut local, 0);
     set_state(&mut record, RolloutState::RollingBack);
     assert_eq!(step(&record, &mut local, 0), RunnerStep::Begin(ids([1])));
     // An abort request that arrives during the rollback, from an action that was already in flight, is ignored too.
-    local.abort = Some(cause);
+    local.abort_request = Some(cause);
     assert_eq!(step(&record, &mut local, 0), RunnerStep::Begin(ids([1])));
 }
 
@@ -407,10 +410,10 @@ fn ending_rollout_reports_one_cause_at_a_time() {
     local.observe(record.rollout.as_ref().unwrap(), 0, record.plan.created_at);
     local.executing.insert(ActionId(2));
     local.defer(ActionId(1), failure(1, "shard is down"), 0);
-    local.waiting = Some(waiting(2));
+    local.action_wait = Some(waiting(2));
     let RunnerStep::Block(reported) = step(&record, &mut local, 1) else { panic!("no cause was reported") };
     assert_eq!(reported, failure(1, "shard is down"));
-    local.reported = Some(reported);
+    local.last_block = Some(reported);
     assert!(matches!(step(&record, &mut local, 2), RunnerStep::Wait(_)));
     // An abort reverts nothing, so the failed revert no longer matters.
     set_state(&mut record, RolloutState::Aborting);
@@ -423,11 +426,11 @@ fn resume_discards_earlier_causes() {
     set_state(&mut record, RolloutState::Blocked);
     let mut local = LocalProgress::new(0);
     step(&record, &mut local, 0);
-    local.block = Some(failure(2, "disk full"));
-    local.reported = Some(Cause::new(CauseCode::VerificationFailed, "a slot is open"));
+    local.block_request = Some(failure(2, "disk full"));
+    local.last_block = Some(Cause::new(CauseCode::VerificationFailed, "a slot is open"));
     set_state(&mut record, RolloutState::Running);
     assert!(matches!(step(&record, &mut local, 1), RunnerStep::Begin(_)));
-    assert_eq!(local.reported, None, "the cause can be reported again");
+    assert_eq!(local.last_block, None, "the cause can be reported again");
 }
 
 #[test]
@@ -489,7 +492,7 @@ fn failed_revert_of_an_assignment_is_not_retried() {
     for id in ids([1, 2]) {
         local.defer(id, failure(id.0, "cannot revert"), 0);
     }
-    local.reported = Some(failure(1, "cannot revert"));
+    local.last_block = Some(failure(1, "cannot revert"));
     assert_eq!(step(&mut local, day_ms), RunnerStep::Begin(ids([2])), "only the move is retried");
 }
 
@@ -509,7 +512,7 @@ fn data_loss_cancels_begun_actions_that_were_not_dispatched() {
     set_state(&mut record, RolloutState::Blocked);
     assert!(matches!(step(&record, &mut local, 0), RunnerStep::Fail(ActionId(2), _)));
     set_actions(&mut record, ActionState::Failed, [2]);
-    local.abort = Some(Cause::new(CauseCode::UnsafeToContinue, "the lost node restarted"));
+    local.abort_request = Some(Cause::new(CauseCode::UnsafeToContinue, "the lost node restarted"));
     assert_eq!(step(&record, &mut local, 0), RunnerStep::Finish(ids([1])), "the driver cannot abort the rollout");
 }
 
@@ -557,9 +560,9 @@ fn paused_rollout_reports_an_incomplete_action() {
     local.incomplete.insert(ActionId(2), cause.clone());
     assert_eq!(step(&record, &mut local, 0), RunnerStep::SetCause(Some(cause.clone())));
     record.rollout.as_mut().unwrap().cause = Some(cause);
-    local.waiting = Some(waiting(1));
+    local.action_wait = Some(waiting(1));
     assert_eq!(step(&record, &mut local, 0), RunnerStep::Wait(None), "only one cause is reported");
-    (local.waiting, local.incomplete) = (None, BTreeMap::new());
+    (local.action_wait, local.incomplete) = (None, BTreeMap::new());
     assert_eq!(step(&record, &mut local, 0), RunnerStep::SetCause(None));
 }
 
@@ -578,7 +581,7 @@ fn many_failing_reverts_do_not_flood_the_audit_log() {
                     local.defer(id, failure(id.0, "shard is down"), now_ms);
                 }
             }
-            RunnerStep::Block(cause) => local.reported = Some(cause),
+            RunnerStep::Block(cause) => local.last_block = Some(cause),
             RunnerStep::Wait(Some(wait_ms)) => now_ms += wait_ms.max(1),
             other => panic!("{other:?}"),
         }
@@ -596,12 +599,12 @@ fn successful_revert_resets_the_backoff_of_the_others() {
     for _ in 0..10 {
         (1..=50).for_each(|id| local.defer(ActionId(id), failure(id, "shard is down"), 0));
     }
-    local.reported = Some(Cause::new(CauseCode::ActionFailed, "shard is down"));
+    local.last_block = Some(Cause::new(CauseCode::ActionFailed, "shard is down"));
     set_actions(&mut record, ActionState::Reverted, [7]);
     let tried = loop {
         match step(&record, &mut local, 0) {
             RunnerStep::Begin(actions) => break actions,
-            RunnerStep::Block(cause) => local.reported = Some(cause),
+            RunnerStep::Block(cause) => local.last_block = Some(cause),
             other => panic!("{other:?}"),
         }
     };
@@ -622,7 +625,7 @@ fn abort_or_rollback_retries_incomplete_actions_immediately() {
             local.mark_incomplete(ActionId(1), failure(1, "slot 0 is open"), 0);
         }
         // The runner has reported the stall.
-        local.has_new_stall = false;
+        local.has_new_incomplete_error = false;
         assert_eq!(step(&record, &mut local, 0), RunnerStep::Wait(Some(5_000)));
         set_state(&mut record, state);
         assert_eq!(step(&record, &mut local, 1), RunnerStep::Execute(ids([1])), "{state:?}");
@@ -637,12 +640,12 @@ fn rollback_clears_its_cause_when_the_wait_is_over() {
     let mut local = LocalProgress::new(0);
     local.executing.insert(ActionId(1));
     assert_eq!(step(&record, &mut local, 0), RunnerStep::Wait(None));
-    local.waiting = Some(waiting(1));
+    local.action_wait = Some(waiting(1));
     let RunnerStep::Block(reported) = step(&record, &mut local, 0) else { panic!("no cause was reported") };
-    (local.reported, local.waiting) = (Some(reported), None);
+    (local.last_block, local.action_wait) = (Some(reported), None);
     assert_eq!(step(&record, &mut local, 0), RunnerStep::SetCause(None));
     // Open slots stay reported until the next verification.
-    local.reported = Some(Cause::new(CauseCode::SlotsOpen, "a slot is open"));
+    local.last_block = Some(Cause::new(CauseCode::SlotsOpen, "a slot is open"));
     assert_eq!(step(&record, &mut local, 0), RunnerStep::Wait(None));
 }
 
@@ -679,7 +682,7 @@ fn requested_stop(record: &PlanRecord, local: &mut LocalProgress, now: Instant) 
     let rollout = record.rollout.as_ref().unwrap();
     local.observe(rollout, 0, now);
     request_stops(record, rollout, local, 0, now);
-    local.stops[&ActionId(1)].mode()
+    local.stop_signals[&ActionId(1)].mode()
 }
 
 #[test]

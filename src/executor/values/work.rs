@@ -169,7 +169,7 @@ pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecor
                     && let Some(cause) = refuse_partial_successor(cluster, shard, successor)
                 {
                     local.held_promotions.insert(action.id);
-                    local.block = Some(cause.for_action(action.id));
+                    local.block_request = Some(cause.for_action(action.id));
                     continue;
                 }
                 // The promotion waits while its replica is being filled, or values have yet to leave the shard's
@@ -190,16 +190,16 @@ pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecor
             _ => None,
         };
         // The operator sees only the first reason.
-        if local.waiting.is_none()
+        if local.action_wait.is_none()
             && let Some(reason) = reason
         {
-            local.waiting = Some(Cause::new(CauseCode::ActionWaiting, reason).for_action(action.id));
+            local.action_wait = Some(Cause::new(CauseCode::ActionWaiting, reason).for_action(action.id));
         }
     }
     let is_paused = matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused);
-    if local.waiting.is_none() && !rollout.unmoved_values.is_empty() && !is_paused {
+    if local.action_wait.is_none() && !rollout.unmoved_values.is_empty() && !is_paused {
         let message = "the slots have their new owners, and the controller has yet to move the remaining values";
-        local.waiting = Some(Cause::new(CauseCode::ActionWaiting, message));
+        local.action_wait = Some(Cause::new(CauseCode::ActionWaiting, message));
     }
 }
 
