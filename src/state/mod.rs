@@ -28,6 +28,7 @@ mod sessions;
 mod transitions;
 mod turns;
 mod undo;
+mod urgency;
 mod view;
 
 pub use audit::{

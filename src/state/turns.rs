@@ -1,30 +1,21 @@
 //! Decides which work goes first in a cluster, so that a failover does not wait hours for a rebalance to end.
 //!
-//! A *rollout* is the execution of a plan, and can take hours. Only one may act at a time: it is *active*, or *has the
-//! turn*. It *yields* its turn to two kinds of work, and is *interrupted* until they have ended:
+//! Only one rollout, the execution of a plan, may act at a time: it is *active*, or *has the turn*. It *yields* its
+//! turn to two kinds of work, and is *interrupted* until they have ended:
 //!
-//! - An *urgent* plan, which restores service or redundancy or changes a primary, once it is *ready*: approved, and
-//!   waiting only for its turn.
-//! - A *maintenance*, which is a request for permission to stop some servers, if the rollout has yet to change one of
-//!   their shards. A maintenance can have a plan of its own, which first switches over the primaries among them.
+//! - An urgent plan, once it is *ready*: approved, and waiting only for its turn.
+//! - A maintenance, which reserves servers so that they may be stopped, if the rollout has yet to change their shards.
 //!
-//! This file has only queries, and nothing is stored as a request to stop or to continue. After every command,
-//! `apply::turns` asks [`Cluster::find_precedence`] again and acts on the answer, so a leader can fail between any two
-//! steps.
-//!
-//! Several queries read the *undo log*, which lists the nodes and shards that a plan has added or changed.
-//!
-//! An *assignment* gives slots that no node serves to a shard, without moving data. A *repair* makes the servers match
-//! the recorded topology. A node is *lost* if it was declared dead. A plan *awaits its verdict* from the success of its
-//! rollout until the leader has checked the servers.
+//! This file has only queries. After every command, `apply::turns` asks [`Cluster::find_precedence`] again and acts on
+//! the answer, so a leader can fail between any two steps.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionKind, ActionState, Maintenance, MaintenanceState, NodeId, NodeState, PlanBody, PlanId, PlanState,
-    Rejection, RolloutState, Shard, ShardId, ShardState, Window,
+    Ack, ActionKind, ActionState, Maintenance, MaintenanceState, NodeId, NodeState, PlanId, PlanState, Rejection,
+    RolloutState, ShardId,
 };
 
 use super::{Cluster, Edit, PlanRecord, UndoLog};
@@ -52,79 +43,6 @@ pub enum Precedence<'a> {
 }
 
 impl Cluster {
-    /// Returns whether a plan restores service or redundancy, or changes a primary. The cluster must have the changes
-    /// of the plan, as after [`Self::with_changes`].
-    #[must_use]
-    pub fn is_urgent(&self, body: &PlanBody) -> bool {
-        // An assignment gives an owner to slots that no node serves. That ends an outage, whatever else the plan does.
-        if body.has_assignments() {
-            return true;
-        }
-        // A plan that rebalances is ordinary work, even if it also adds a replica.
-        if body.has_moves() || self.changes_shares() {
-            return false;
-        }
-        body.actions.iter().any(|action| match &action.kind {
-            // A replica adds redundancy only to a shard that is already in service.
-            ActionKind::Join { replica_of: Some(shard), .. } => {
-                self.shards.get(shard).is_some_and(|shard| self.has_joined(&shard.value.primary))
-            }
-            // A rollout can be waiting for the dead node.
-            ActionKind::Remove { node } => self.is_lost(node),
-            ActionKind::Promote { .. }
-            | ActionKind::SetReplicaOf { .. }
-            | ActionKind::RepairSlot { .. }
-            | ActionKind::RepairNode { .. } => true,
-            ActionKind::Join { replica_of: None, .. }
-            | ActionKind::MoveSlots { .. }
-            | ActionKind::AssignSlots { .. } => false,
-        })
-    }
-
-    /// Returns whether the edits in the undo log change the share of the slots that a shard should own: they add, drain
-    /// or resize a shard. The loss of a primary does not count.
-    #[must_use]
-    pub fn changes_shares(&self) -> bool {
-        // The plan has changed a setting such as the weight or the slot limits of a shard.
-        if !self.undo.settings.is_empty() {
-            return true;
-        }
-        for node in self.undo.added.keys().chain(self.undo.states.keys()) {
-            let shard = &self.shard_of(node).expect("every node is in a shard").value;
-            let was_active = shard.nodes().any(|id| self.was_active(id));
-            let is_active = shard.state == ShardState::Active;
-            // A shard is active if any of its nodes is, and only an active shard gets a share.
-            if was_active != is_active && !self.is_lost(&shard.primary) {
-                return true;
-            }
-        }
-        false
-    }
-
-    /// Returns whether the edits in the undo log add a node to `shard`, or change the state of one.
-    #[must_use]
-    pub fn changes_nodes_of(&self, shard: &Shard) -> bool {
-        shard.nodes().any(|id| self.changes_node(id))
-    }
-
-    /// Returns whether the edits in the undo log add the node, or change its state.
-    #[must_use]
-    pub fn changes_node(&self, node: &NodeId) -> bool {
-        self.undo.added.contains_key(node) || self.undo.states.contains_key(node)
-    }
-
-    /// Returns whether the node was active before the edits in the undo log.
-    fn was_active(&self, node: &NodeId) -> bool {
-        let state = self.undo.states.get(node).copied().unwrap_or(self.nodes[node].value.state);
-        state == NodeState::Active && !self.undo.added.contains_key(node)
-    }
-
-    /// Returns whether the node exists and is marked as lost.
-    #[must_use]
-    pub fn is_lost(&self, node: &NodeId) -> bool {
-        self.nodes.get(node).is_some_and(|node| node.value.state == NodeState::Lost)
-    }
-
     /// Returns the plans whose rollouts have not ended, in the order in which they go on.
     pub fn list_rollouts(&self) -> impl Iterator<Item = &Arc<PlanRecord>> {
         let interrupted = self.interrupted.iter().rev().map(|interruption| &interruption.plan);
@@ -228,13 +146,16 @@ impl Cluster {
         {
             return Some(Precedence::Plan(first));
         }
-        let is_urgent = record.has_urgent_work();
-        match record.rollout.as_ref()?.state {
+        let has_urgent_work = record.has_urgent_work();
+        let may_yield = match record.rollout.as_ref()?.state {
             // An abort ends by itself within a minute.
-            RolloutState::Aborting => return None,
+            RolloutState::Aborting => false,
             // Urgent work yields only while it is paused or blocked. The next urgent plan may then remove its obstacle.
-            RolloutState::Running | RolloutState::RollingBack if is_urgent => return None,
-            _ => {}
+            RolloutState::Running | RolloutState::RollingBack => !has_urgent_work,
+            _ => true,
+        };
+        if !may_yield {
+            return None;
         }
         if let Some(ready) = self.list_ready_urgent_plans().min_by_key(|ready| ready.sequence) {
             return Some(Precedence::Plan(ready));
@@ -245,7 +166,7 @@ impl Cluster {
             return Some(Precedence::Plan(done));
         }
         // Urgent work does not wait for a maintenance.
-        if is_urgent {
+        if has_urgent_work {
             return None;
         }
         self.find_holding_maintenance(record).map(Precedence::Maintenance)
@@ -327,27 +248,5 @@ impl Cluster {
     pub fn yields_to_repair(&self) -> bool {
         let mut ready = self.list_ready_urgent_plans();
         self.must_yield() && ready.any(|ready| ready.plan.body.has_repairs() || ready.plan.body.has_assignments())
-    }
-}
-
-impl PlanRecord {
-    /// Returns whether the plan is urgent, and has not yet done what makes it so. The slot moves that a plan has
-    /// besides its assignments and repairs are ordinary work.
-    #[must_use]
-    pub fn has_urgent_work(&self) -> bool {
-        if !self.is_urgent || !self.plan.body.has_moves() {
-            return self.is_urgent;
-        }
-        let Some(rollout) = &self.rollout else { return true };
-        self.plan.body.actions.iter().any(|action| {
-            let ends_outage = action.kind.is_repair() || matches!(action.kind, ActionKind::AssignSlots { .. });
-            ends_outage && rollout.state_of(action.id) != Some(ActionState::Done)
-        })
-    }
-
-    /// Returns the time windows to which the next actions are confined. An empty list means any time.
-    #[must_use]
-    pub fn windows(&self) -> &[Window] {
-        if self.has_urgent_work() { &[] } else { &self.plan.limits.windows }
     }
 }

@@ -263,7 +263,7 @@ impl NodeQueries<'_> {
         // - `at_start` is the cluster that the plan will find when it starts, so plans are made for it. If the plan
         //   waits for a running rollout (`follows_rollout`), that rollout has ended in this copy.
         // - `requested` has the slots where they are now, so the servers are compared with it.
-        let at_start = current.basis(task.follows_rollout).with_changes(&task.difference.changes).ok()?;
+        let at_start = current.at_plan_start(task.follows_rollout).with_changes(&task.difference.changes).ok()?;
         let requested = current.with_changes(&task.difference.changes).ok()?;
         let random = || self.controller.random().bits();
         let try_plan = |observations: Option<&Observations>| {

@@ -53,7 +53,7 @@ impl Attempt<'_> {
                 Err(rejection) => return Err(rejection.into()),
             }
         }
-        let before = &initial.basis(task.follows_rollout);
+        let before = &initial.at_plan_start(task.follows_rollout);
         // One server must not be listed twice, by its IP address and by a host name.
         controller.nodes().refuse_second_names(before, changes).await?;
         controller.nodes().probe_new_addresses(before, changes).await?;
@@ -98,7 +98,7 @@ impl Attempt<'_> {
         if let Some(open) = &repeated {
             task.previous = Some(Previous::Refreshed(open.plan.id.clone()));
         }
-        let before = cluster.basis(task.follows_rollout);
+        let before = cluster.at_plan_start(task.follows_rollout);
         let planned = before.with_changes(&task.difference.changes)?;
         let Draft { plan, no_plan_reason } = self.draft(&planned, &task, observations)?;
         let Some(plan) = plan.map(Arc::new) else {

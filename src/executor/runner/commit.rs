@@ -54,8 +54,7 @@ impl RolloutRunner {
             step = self.attribute_to_outage(step, cluster, record, driver).await;
         }
         if matches!(step, RunnerStep::Block(_)) {
-            // This flag asks the scheduler to report the latest error of an incomplete action. Clear it even if the
-            // block is skipped below as a repetition, or the scheduler would choose the same block forever.
+            // Clear this even if the block is skipped below as a repetition, or the scheduler would choose it forever.
             local.has_new_incomplete_error = false;
         }
         if !self.is_leader() || repeats_block(&step, record) {
@@ -191,9 +190,6 @@ impl RolloutRunner {
     }
 
     /// Updates the local progress after `step` was committed. `record` is the state before the commit.
-    ///
-    /// `local.block_request` and `local.abort_request` ask the scheduler for those steps, so they are cleared once that is done.
-    /// `local.last_block` is the cause with which this leader has last blocked the rollout.
     fn after_commit(&self, step: RunnerStep, record: &PlanRecord, local: &mut LocalProgress) {
         if matches!(step, RunnerStep::Block(_) | RunnerStep::SetCause(_)) {
             local.cause_committed_at_ms = self.now_ms();

@@ -15,10 +15,11 @@
 //! |---|---|
 //! | Start a `Supervisor` task for each cache that has work | this file |
 //! | Find the work in the replicated state | `work` |
-//! | Make a plan wait for values, for example before it promotes a replica | `work::hold_for_values` |
+//! | Make a plan wait for values, for example before it promotes a replica | `hold` |
 //! | Start and stop the jobs of one cache, and commit their results | `supervisor` |
 //! | Run one job, with its waits and retries | `job` |
 
+mod hold;
 mod job;
 mod supervisor;
 mod work;
@@ -34,8 +35,8 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tokio::time::sleep;
 
+pub(super) use self::hold::hold_for_values;
 use self::supervisor::Supervisor;
-pub(super) use self::work::hold_for_values;
 use super::leadership::run_while_leader;
 use crate::controller::Controller;
 

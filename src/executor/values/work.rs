@@ -10,19 +10,17 @@
 //!   reports them.
 //! - *Fill*: The leader copies the values of a primary to a new or restarted memcached replica.
 //!
-//! The module `supervisor` calls `list_work`, and runs one job for each entry. The task that runs a rollout calls
-//! `hold_for_values` before each step, so that a promotion or the end of the rollout waits for those jobs.
+//! The module `supervisor` calls `list_work`, and runs one job for each entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, Cause, CauseCode, FillState, Instant, NodeId, PlanId, Rollout, RolloutState, ShardId,
-    SlotSet, opens_at,
+    ActionState, Instant, NodeId, PlanId, Rollout, RolloutState, ShardId, SlotSet, opens_at,
 };
 
 use crate::controller::{Cluster, PlanRecord};
-use crate::executor::scheduler::{LocalProgress, route_of};
+use crate::executor::scheduler::route_of;
 
 /// Names the work of one job.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -147,89 +145,4 @@ fn has_queued_move(record: &PlanRecord, rollout: &Rollout, source: &ShardId) -> 
     };
     let mut queued = record.plan.body.actions.iter().filter(|action| rollout.is_queued(action.id));
     queued.any(|action| route_of(action, is_reverting).is_some_and(|(from, _)| from == *source))
-}
-
-/// Tells the scheduler which actions of the rollout of `record` must wait for values. It sets these fields of `local`,
-/// which is the leader's in-memory state of that rollout:
-///
-/// - `held_promotions`: the promotions that must not begin yet.
-/// - `filling`: the replicas whose fill must end before the rollout does.
-/// - `waiting`: the message that explains the wait to the operator.
-/// - `block`: a reason to stop the rollout until the operator decides how to go on.
-pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecord, local: &mut LocalProgress) {
-    local.held_promotions.clear();
-    local.filling.clear();
-    let Some(rollout) = &record.rollout else { return };
-    for action in &record.plan.body.actions {
-        let reason = match &action.kind {
-            ActionKind::Promote { shard, from, to } if rollout.is_queued(action.id) => {
-                // A rollback promotes the former primary again.
-                let successor = if rollout.is_ending() { from } else { to };
-                if !rollout.is_ending()
-                    && let Some(cause) = refuse_partial_successor(cluster, shard, successor)
-                {
-                    local.held_promotions.insert(action.id);
-                    local.block_request = Some(cause.for_action(action.id));
-                    continue;
-                }
-                // The promotion waits while its replica is being filled, or values have yet to leave the shard's
-                // primary.
-                let reason = describe_fill(cluster, successor).or_else(|| describe_unmoved_values(cluster, shard));
-                if reason.is_some() {
-                    local.held_promotions.insert(action.id);
-                }
-                reason
-            }
-            ActionKind::Join { node, .. } | ActionKind::SetReplicaOf { node, .. } if !rollout.is_ending() => {
-                let reason = describe_fill(cluster, node);
-                if reason.is_some() {
-                    local.filling.insert(node.clone());
-                }
-                reason
-            }
-            _ => None,
-        };
-        // The operator sees only the first reason.
-        if local.action_wait.is_none()
-            && let Some(reason) = reason
-        {
-            local.action_wait = Some(Cause::new(CauseCode::ActionWaiting, reason).for_action(action.id));
-        }
-    }
-    let is_paused = matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused);
-    if local.action_wait.is_none() && !rollout.unmoved_values.is_empty() && !is_paused {
-        let message = "the slots have their new owners, and the controller has yet to move the remaining values";
-        local.action_wait = Some(Cause::new(CauseCode::ActionWaiting, message));
-    }
-}
-
-/// Returns why a memcached replica must not replace a primary that has the values which it lacks.
-fn refuse_partial_successor(cluster: &Cluster, shard: &ShardId, successor: &NodeId) -> Option<Cause> {
-    let primary = &cluster.shards.get(shard)?.value.primary;
-    // `Partial` means that the fill has failed. Only memcached servers have a run ID on record. If the primary is lost,
-    // its values are gone anyway, and a partial replica is better than none.
-    let is_partial = cluster.fill_state(successor) == Some(FillState::Partial) && cluster.run_id(successor).is_some();
-    if !is_partial || cluster.is_lost(primary) {
-        return None;
-    }
-    let [successor, primary] = [successor, primary].map(|id| &cluster.nodes[id].value);
-    let message = format!(
-        "{successor} could not be filled, so its promotion would lose values; restart it and resume the rollout, abort \
-         the rollout, or drain {primary} as lost to give up the values"
-    );
-    Some(Cause { needs_decision: true, ..Cause::new(CauseCode::ValuesLeft, message) })
-}
-
-fn describe_fill(cluster: &Cluster, replica: &NodeId) -> Option<String> {
-    cluster.find_fill(replica)?;
-    Some(format!("{} is being filled with the values of its shard", cluster.nodes[replica].value))
-}
-
-/// Returns why the shard's primary must not be replaced yet. A promotion ends the overlaps in which that primary is the
-/// previous owner, and would strand its values.
-fn describe_unmoved_values(cluster: &Cluster, shard: &ShardId) -> Option<String> {
-    let primary = &cluster.nodes[&cluster.shards.get(shard)?.value.primary].value;
-    let moves = cluster.published_moves();
-    let is_source = moves.iter().any(|moving| moving.from == *shard && cluster.awaits_values(moving.range));
-    is_source.then(|| format!("{primary} still has values that a rollout must move first"))
 }

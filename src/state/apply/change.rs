@@ -40,9 +40,8 @@ impl Cluster {
     /// # Errors
     /// Fails if the changes of the plan no longer apply.
     pub fn with_plan(&self, record: &PlanRecord) -> Result<Self, Rejection> {
-        // An urgent plan starts from the cluster as it is now, which is `basis(false)`. Any other plan waits for the
-        // unfinished rollouts and starts from their result, which is `basis(true)`.
-        self.basis(!record.is_urgent).with_changes(&record.derivation.changes)
+        let follows_rollouts = !record.is_urgent;
+        self.at_plan_start(follows_rollouts).with_changes(&record.derivation.changes)
     }
 
     /// Returns whether `change`, which needs no plan, cannot disturb the actions of any rollout.

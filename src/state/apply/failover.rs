@@ -1,204 +1,21 @@
-//! The commands of the Raft state machine that record the health of nodes, and fail over from dead ones. They apply to
-//! caches and other nodes that have no failover of their own, and not to Redis Cluster.
+//! Fails over from dead nodes that have no failover of their own, such as caches. The leader submits two commands:
 //!
-//! The leader probes the nodes, and submits three commands:
+//! - `Op::Eject` proposes a plan that marks unhealthy nodes as lost, and has other nodes serve their slots. It also
+//!   sets `ejected` in their health records, which means that they should return to service once they recover.
+//! - `Op::Readmit` proposes the plan for that return.
 //!
-//! 1. `Op::ReportHealth` records that a node has become healthy or unhealthy.
-//! 2. `Op::Eject` *ejects* unhealthy nodes: it proposes a plan that marks them as lost and has other nodes serve their
-//!    slots.
-//! 3. `Op::Readmit` proposes a plan that returns ejected nodes to service once they have recovered.
-//!
-//! The policy's `healing` mode says how far this goes. With `report`, the leader only records health. With `propose`,
-//! each plan waits for a person. With `automatic`, the same command can also approve and start the plan. A failover
-//! then takes a single log entry, so a leader change cannot leave it half done.
-//!
-//! A *rollout* is the execution of a plan, and a plan is *open* until that starts. Only one rollout is active at a
-//! time. A failover is *urgent*, which means that it interrupts the active rollout instead of waiting for its end.
-//!
-//! A node's *health* is the result of its probes. Its *state* is a decision: active, draining (being taken out of
-//! service) or lost (declared dead). `health.ejected` marks a lost node that the leader should return to service when
-//! it recovers. A plan whose author `is_system` is one of the leader's own.
+//! The policy's `healing` mode says how far this goes. With `report`, both commands are rejected. With `propose`, each
+//! plan waits for a person. With `automatic`, the same command can also approve and start the plan. A failover then
+//! takes a single log entry, so a leader change cannot leave it half done.
 
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, Address, HealingMode, HealthStatus, Instant, Node, NodeId, NodeState, Plan, PlanId,
-    PlanState, ProbeKind, Rejection, SharedMap,
+    ActionKind, ActionState, HealingMode, HealthStatus, NodeId, NodeState, Plan, PlanId, PlanState, Rejection,
 };
 
 use super::{Context, Outcome, active, change, propose, review, rollout, turns};
-use crate::state::{Approval, AuditEvent, Change, Cluster, Edit, HealthReport, NodeHealth, PlanRecord};
-
-/// After a node has been healthy for this many milliseconds, its earlier outages no longer count as flapping.
-const STABLE_MS: u64 = 600_000;
-
-impl Cluster {
-    /// Returns the node's last recorded health.
-    #[must_use]
-    pub fn health_status(&self, node: &NodeId) -> HealthStatus {
-        self.health.get(node).map_or(HealthStatus::Unknown, |health| health.status)
-    }
-
-    /// Returns whether a person has refused the ejection of `node` during its present outage.
-    #[must_use]
-    pub fn is_ejection_declined(&self, node: &NodeId) -> bool {
-        self.health.get(node).is_some_and(|health| health.is_declined)
-    }
-
-    /// Whether so many nodes are down at the same time that failover must be suspended. A node is down if it is lost or
-    /// unhealthy, or if `is_failing` returns true for it.
-    ///
-    /// Nodes that are already out of service are not counted, so that failures one after another do not add up.
-    #[must_use]
-    pub fn exceeds_ejection_limit(&self, is_failing: impl Fn(&NodeId) -> bool) -> bool {
-        let mut total = 0_usize;
-        let mut down = 0_usize;
-        for (shard, slots) in self.shards.values().zip(self.table.counts()) {
-            for id in shard.value.nodes() {
-                let state = self.nodes[id].value.state;
-                let is_unhealthy = self.health_status(id) == HealthStatus::Unhealthy;
-                let serves_slots = shard.value.primary == *id && slots > 0;
-                let is_out_of_service = !serves_slots && (state != NodeState::Active || is_unhealthy);
-                if is_out_of_service {
-                    continue;
-                }
-                total += 1;
-                if state == NodeState::Lost || is_unhealthy || is_failing(id) {
-                    down += 1;
-                }
-            }
-        }
-        let are_all_down = down > 0 && down == total;
-        // A single failure never counts against the percentage, or a small cluster could not fail over at all.
-        let exceeds_percent = down > 1 && down * 100 > total * usize::from(self.policy.health.max_ejected_percent);
-        are_all_down || exceeds_percent
-    }
-
-    /// Whether the leader checks and changes the replication of the nodes, which it does only for Redis caches.
-    #[must_use]
-    pub fn manages_replication(&self) -> bool {
-        self.policy.health.probe == ProbeKind::Redis
-            && self.policy.healing != HealingMode::Report
-            && self.driver.capabilities().caches_values
-    }
-
-    /// Whether failover is enabled but suspended because too many nodes are down (see `exceeds_ejection_limit`). The
-    /// leader may itself be cut off then, and would eject nodes that are healthy.
-    #[must_use]
-    pub fn is_failover_suspended(&self) -> bool {
-        self.policy.health.is_enabled()
-            && self.policy.healing != HealingMode::Report
-            && self.exceeds_ejection_limit(|_| false)
-    }
-
-    /// Returns the open plan with which the leader proposes a failover or a return. There is at most one.
-    #[must_use]
-    pub fn open_failover(&self) -> Option<&Arc<PlanRecord>> {
-        self.open_plans().find(|open| open.plan.author.is_system())
-    }
-
-    /// Whether the cluster has neither a rollout nor an open failover.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
-        !self.has_rollout() && self.open_failover().is_none()
-    }
-
-    /// Called when plan `id` starts. If it is a failover, sets `ejected` on the nodes that it marks as lost, so that
-    /// the leader returns them to service once they recover.
-    pub(super) fn mark_ejected(&mut self, id: &PlanId) {
-        let record = &self.plans[id];
-        if !record.plan.author.is_system() {
-            return;
-        }
-        for edit in record.edits.iter() {
-            if let Edit::SetState { node, from: NodeState::Active, to: NodeState::Lost } = edit
-                && let Some(health) = self.health.get_mut(node)
-            {
-                health.ejected = true;
-            }
-        }
-    }
-
-    /// Removes health records that no longer apply, for example because the kind of probe has changed.
-    pub(super) fn prune_health(&mut self, before: &Self) {
-        if self.policy.health.probe != before.policy.health.probe {
-            self.health = SharedMap::new();
-        }
-        if self.health.is_empty() {
-            return;
-        }
-        for (id, old, new) in before.nodes.differences(&self.nodes, Arc::ptr_eq) {
-            if let (Some(old), Some(new)) = (old, new)
-                && !self.invalidates_health(&old.value, &new.value)
-                && let Some(health) = self.health.get_mut(id)
-            {
-                // The node has changed, but its record still applies. If it is no longer lost, it needs no return to
-                // service.
-                health.ejected &= new.value.state == NodeState::Lost;
-            } else {
-                // The node is new or removed, or its earlier probes say nothing about it any more.
-                self.health.remove(id);
-            }
-        }
-    }
-
-    /// Returns whether the earlier probes of a node say nothing about it after its change from `old` to `new`.
-    fn invalidates_health(&self, old: &Node, new: &Node) -> bool {
-        if Address::from(old) != Address::from(new) {
-            return true;
-        }
-        // The probe checks the replication link only of active replicas. One that returns to service can therefore have
-        // been healthy without following its primary.
-        let returns_to_service = old.state != NodeState::Active && new.state == NodeState::Active;
-        let is_replica = self.shard_of(&new.id).is_some_and(|shard| shard.value.primary != new.id);
-        returns_to_service && is_replica && self.manages_replication()
-    }
-}
-
-/// Records changes in node health. Skips nodes that were removed or changed their address after they were probed.
-pub(super) fn report_health(
-    cluster: &mut Cluster,
-    context: &Context<'_>,
-    reports: &[HealthReport],
-) -> Result<Outcome, Rejection> {
-    let mut outcome = Outcome::default();
-    for HealthReport { node, address, status, error } in reports.iter().cloned() {
-        let old = cluster.health.get(&node);
-        let is_current = cluster.nodes.at(&address.host, address.port) == Some(&node);
-        if !cluster.policy.health.is_enabled() || !is_current || old.is_some_and(|old| old.status == status) {
-            continue;
-        }
-        // A node that keeps failing must pass its probes for longer before it counts as healthy again.
-        let mut outages = old.map_or(0, |old| count_recent_outages(old, context.now));
-        if status == HealthStatus::Unhealthy {
-            outages = outages.saturating_add(1);
-        }
-        let ejected = old.is_some_and(|old| old.ejected);
-        let run_id = old.and_then(|old| old.run_id.clone());
-        // A person's refusal to eject the node lasts until the node is healthy. An inconclusive probe does not end it.
-        let is_declined = status != HealthStatus::Healthy && cluster.is_ejection_declined(&node);
-        let since = context.now;
-        let health = NodeHealth { status, since, error: error.clone(), outages, ejected, is_declined, run_id };
-        cluster.health.insert(node.clone(), health);
-        outcome.audit.push(AuditEvent::NodeHealthChanged { node, status, error });
-    }
-    // With the `manual` driver (`external_movers`), the user's own programs execute the actions. Some may have failed
-    // because a node was down, so they are retried when any node is back.
-    let has_recovery = !outcome.audit.is_empty() && reports.iter().any(|report| report.status == HealthStatus::Healthy);
-    if has_recovery
-        && cluster.driver.capabilities().external_movers
-        && let Some(plan) = cluster.active.clone()
-    {
-        outcome.append(rollout::retry(cluster, context, &plan)?);
-    }
-    Ok(outcome)
-}
-
-/// Returns the node's earlier outages, or 0 if it has been healthy for `STABLE_MS`.
-fn count_recent_outages(health: &NodeHealth, now: Instant) -> u8 {
-    let is_stable = health.status == HealthStatus::Healthy && now.since_ms(health.since) >= STABLE_MS;
-    if is_stable { 0 } else { health.outages }
-}
+use crate::state::{Approval, AuditEvent, Change, Cluster, Edit, PlanRecord};
 
 /// Proposes `plan`, which marks `nodes` as lost. With automatic failover, also approves the plan and runs it.
 ///
@@ -272,6 +89,54 @@ fn decide_later_returns(cluster: &Cluster, nodes: &[NodeId]) -> Vec<(NodeId, boo
     returns
 }
 
+/// Withdraws the open failover, if there is one. The plans of users stay open.
+fn withdraw_failover(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    let mut outcome = Outcome::default();
+    if let Some(open) = cluster.open_failover().map(|open| open.plan.id.clone()) {
+        outcome.audit.push(AuditEvent::PlanPreempted { plan: open.clone() });
+        outcome.append(review::end(cluster, context, &open, review::Decision::Withdrawn)?);
+    }
+    Ok(outcome)
+}
+
+/// Approves the plan of an ejection, and runs it within this command if no rollout is in its way. Otherwise the leader
+/// starts it later. That happens if the active rollout has just moved one of its slots.
+fn fail_over_at_once(cluster: &mut Cluster, context: &Context<'_>, plan: &Plan) -> Result<Outcome, Rejection> {
+    let id = &plan.id;
+    let mut outcome = approve(cluster, context, id)?;
+    // The plan is urgent and now approved, so `take_turns` interrupts an active rollout.
+    let turns = turns::take_turns(cluster, context)?;
+    outcome.audit.extend(turns.audit);
+    outcome.events.extend(turns.events);
+    let record = cluster.record(id)?;
+    // Another rollout is still active, or has changed what the plan relies on. The leader starts or refreshes the plan
+    // later.
+    if cluster.ensure_turn(record).is_err() || !cluster.stale_reasons(record).is_empty() {
+        return Ok(outcome);
+    }
+    outcome.append(rollout::start(cluster, context, id)?);
+    // A failover only changes the slot table and the primaries, so the start has completed all its actions. The plan
+    // can have others too, because it also empties the shards that were already draining. Automatic failover may not
+    // approve those, so it aborts the rollout. An abort keeps the completed actions.
+    let done = active::active_rollout(cluster, id, "complete")?.in_state(&[ActionState::Done]).count();
+    outcome.append(if done == plan.body.actions.len() {
+        rollout::complete(cluster, context, id)?
+    } else {
+        rollout::abort_at_once(cluster, context)?
+    });
+    Ok(outcome)
+}
+
+/// Approves a plan on behalf of the setting `healing`, and queues it.
+fn approve(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
+    let record = cluster.record_mut(id)?;
+    review::check_acks(&record.plan, &record.acks)?;
+    record.approvals.push(Approval { by: context.by.principal.clone(), at: context.now, digest: record.digest });
+    record.state = PlanState::Approved;
+    record.start_by = Some(context.by.clone());
+    Ok(review::plan_outcome(cluster, id, vec![AuditEvent::LeaderApproved]))
+}
+
 /// Proposes `plan`, which reactivates the recovered nodes of a failover and gives them slots again. With
 /// automatic failover, also starts the plan if the nodes cannot serve old values and no other shard receives slots.
 ///
@@ -330,50 +195,70 @@ fn check_status(cluster: &Cluster, nodes: &[NodeId], is_expected: fn(HealthStatu
     }
 }
 
-/// Withdraws the open failover, if there is one. The plans of users stay open.
-fn withdraw_failover(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
-    let mut outcome = Outcome::default();
-    if let Some(open) = cluster.open_failover().map(|open| open.plan.id.clone()) {
-        outcome.audit.push(AuditEvent::PlanPreempted { plan: open.clone() });
-        outcome.append(review::end(cluster, context, &open, review::Decision::Withdrawn)?);
+impl Cluster {
+    /// Whether failover is enabled but suspended because too many nodes are down (see `exceeds_ejection_limit`). The
+    /// leader may itself be cut off then, and would eject nodes that are healthy.
+    #[must_use]
+    pub fn is_failover_suspended(&self) -> bool {
+        self.policy.health.is_enabled()
+            && self.policy.healing != HealingMode::Report
+            && self.exceeds_ejection_limit(|_| false)
     }
-    Ok(outcome)
-}
 
-/// Approves a plan on behalf of the setting `healing`, and queues it.
-fn approve(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
-    let record = cluster.record_mut(id)?;
-    review::check_acks(&record.plan, &record.acks)?;
-    record.approvals.push(Approval { by: context.by.principal.clone(), at: context.now, digest: record.digest });
-    record.state = PlanState::Approved;
-    record.start_by = Some(context.by.clone());
-    Ok(review::plan_outcome(cluster, id, vec![AuditEvent::LeaderApproved]))
-}
-
-/// Approves the plan of an ejection, and runs it within this command if no rollout is in its way. Otherwise the leader
-/// starts it later. That happens if the active rollout has just moved one of its slots.
-fn fail_over_at_once(cluster: &mut Cluster, context: &Context<'_>, plan: &Plan) -> Result<Outcome, Rejection> {
-    let id = &plan.id;
-    let mut outcome = approve(cluster, context, id)?;
-    // The plan is urgent and now approved, so `take_turns` interrupts an active rollout.
-    let turns = turns::take_turns(cluster, context)?;
-    outcome.audit.extend(turns.audit);
-    outcome.events.extend(turns.events);
-    let record = cluster.record(id)?;
-    // Another rollout is still active, or has changed what the plan relies on. The leader starts or refreshes the plan
-    // later.
-    if cluster.ensure_turn(record).is_err() || !cluster.stale_reasons(record).is_empty() {
-        return Ok(outcome);
+    /// Whether so many nodes are down at the same time that failover must be suspended. A node is down if it is lost or
+    /// unhealthy, or if `is_failing` returns true for it.
+    ///
+    /// Nodes that are already out of service are not counted, so that failures one after another do not add up.
+    #[must_use]
+    pub fn exceeds_ejection_limit(&self, is_failing: impl Fn(&NodeId) -> bool) -> bool {
+        let mut total = 0_usize;
+        let mut down = 0_usize;
+        for (shard, slots) in self.shards.values().zip(self.table.counts()) {
+            for id in shard.value.nodes() {
+                let state = self.nodes[id].value.state;
+                let is_unhealthy = self.health_status(id) == HealthStatus::Unhealthy;
+                let serves_slots = shard.value.primary == *id && slots > 0;
+                let is_out_of_service = !serves_slots && (state != NodeState::Active || is_unhealthy);
+                if is_out_of_service {
+                    continue;
+                }
+                total += 1;
+                if state == NodeState::Lost || is_unhealthy || is_failing(id) {
+                    down += 1;
+                }
+            }
+        }
+        let are_all_down = down > 0 && down == total;
+        // A single failure never counts against the percentage, or a small cluster could not fail over at all.
+        let exceeds_percent = down > 1 && down * 100 > total * usize::from(self.policy.health.max_ejected_percent);
+        are_all_down || exceeds_percent
     }
-    outcome.append(rollout::start(cluster, context, id)?);
-    // A failover only changes the slot table and the primaries, so the start has completed all its actions. The plan
-    // can have others too, because it also empties the shards that were already draining. Automatic failover may not
-    // approve those, so it aborts the rollout. An abort keeps the completed actions.
-    let done = active::active_rollout(cluster, id, "complete")?.in_state(&[ActionState::Done]).count();
-    outcome.append(if done == plan.body.actions.len() {
-        rollout::complete(cluster, context, id)?
-    } else {
-        rollout::abort_at_once(cluster, context)?
-    });
-    Ok(outcome)
+
+    /// Returns the open plan with which the leader proposes a failover or a return. There is at most one.
+    #[must_use]
+    pub fn open_failover(&self) -> Option<&Arc<PlanRecord>> {
+        self.open_plans().find(|open| open.plan.author.is_system())
+    }
+
+    /// Whether the cluster has neither a rollout nor an open failover.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        !self.has_rollout() && self.open_failover().is_none()
+    }
+
+    /// Called when plan `id` starts. If it is a failover, sets `ejected` on the nodes that it marks as lost, so that
+    /// the leader returns them to service once they recover.
+    pub(super) fn mark_ejected(&mut self, id: &PlanId) {
+        let record = &self.plans[id];
+        if !record.plan.author.is_system() {
+            return;
+        }
+        for edit in record.edits.iter() {
+            if let Edit::SetState { node, from: NodeState::Active, to: NodeState::Lost } = edit
+                && let Some(health) = self.health.get_mut(node)
+            {
+                health.ejected = true;
+            }
+        }
+    }
 }

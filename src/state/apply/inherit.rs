@@ -6,10 +6,6 @@
 //!
 //! In both cases the new plan keeps the *scheduled start*: the user's wish that the leader start it once it is
 //! approved. A refresh also keeps the approvals, if the reviewers would see nothing new in it.
-//!
-//! `start_by` holds the scheduled start, as the user in whose name the leader starts the plan. A plan's *edits* are its
-//! changes to nodes and shards, and its *acks* are the risks that its approvers have accepted. A plan is *open* until
-//! it starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,34 +28,46 @@ pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> O
         new.earlier.remove(1);
     }
 
-    // Nothing that anyone has agreed to outlives the expiry of an open plan.
     let is_follow_up = !old.is_open();
-    let is_refresh_in_time = old.is_open() && now < old.plan.expires_at;
-    // A plan with a failed check cannot start, so it records that failure instead of the scheduled start.
-    let failures = new.plan.list_failures();
-    if old.start_by.is_some() && (is_refresh_in_time || is_follow_up) {
-        match failures.first() {
-            None => new.start_by.clone_from(&old.start_by),
-            Some(failure) => new.start_failure = Some(failure.clone()),
-        }
-    }
-    if is_refresh_in_time && is_covered_by(new, old) {
-        // Keep only the approvals that the review rules of the new plan accept.
-        new.approvals = select_approvals(&new.plan, &old.approvals);
-    }
-    // The new plan expires with the old one. Repeated refreshes could otherwise keep an approval or a scheduled start
-    // valid forever.
-    if is_refresh_in_time && (new.start_by.is_some() || !new.approvals.is_empty()) {
-        Arc::make_mut(&mut new.plan).expires_at = new.plan.expires_at.min(old.plan.expires_at);
+    if is_follow_up {
+        inherit_scheduled_start(new, old);
+    } else if now < old.plan.expires_at {
+        // Nothing that anyone has agreed to outlives the expiry of an open plan.
+        inherit_scheduled_start(new, old);
+        inherit_approvals_and_expiry(new, old);
     }
     if new.approvals.is_empty() {
         return None;
     }
     new.acks = old.acks.iter().filter(|ack| applies_to(ack, &new.plan)).cloned().collect();
-    if failures.is_empty() && new.approvals.len() >= usize::from(new.plan.approvals_required) {
+    if new.plan.list_failures().is_empty() && new.approvals.len() >= usize::from(new.plan.approvals_required) {
         new.state = PlanState::Approved;
     }
     Some(AuditEvent::ApprovalsCarriedOver { reviewed: old.plan.id.clone() })
+}
+
+/// `start_by` is the user in whose name the leader starts a plan once it is approved. A plan with a failed check cannot
+/// start, so it records that failure instead.
+fn inherit_scheduled_start(new: &mut PlanRecord, old: &PlanRecord) {
+    if old.start_by.is_none() {
+        return;
+    }
+    match new.plan.list_failures().first() {
+        None => new.start_by.clone_from(&old.start_by),
+        Some(failure) => new.start_failure = Some(failure.clone()),
+    }
+}
+
+fn inherit_approvals_and_expiry(new: &mut PlanRecord, old: &PlanRecord) {
+    if is_covered_by(new, old) {
+        // Keep only the approvals that the review rules of the new plan accept.
+        new.approvals = select_approvals(&new.plan, &old.approvals);
+    }
+    // The new plan expires with the old one. Repeated refreshes could otherwise keep an approval or a scheduled start
+    // valid forever.
+    if new.start_by.is_some() || !new.approvals.is_empty() {
+        Arc::make_mut(&mut new.plan).expires_at = new.plan.expires_at.min(old.plan.expires_at);
+    }
 }
 
 /// Returns whether an approval of `reviewed` also holds for `new`. The same slots must move between the same shards,

@@ -17,16 +17,21 @@
 
 mod actions;
 mod active;
+mod authorization;
 mod change;
 mod claims;
 mod clusters;
+mod conflicts;
 mod discard;
 mod edit;
 mod effect;
 mod election;
 mod expire;
 mod failover;
+mod feasibility;
 mod healing;
+mod health;
+mod idempotency;
 mod import;
 mod inherit;
 mod maintenance;
@@ -37,6 +42,7 @@ mod policy;
 mod propose;
 mod remainder;
 mod restarts;
+mod retention;
 mod review;
 mod roles;
 mod roll;
@@ -44,6 +50,7 @@ mod rollout;
 mod scope;
 mod sessions;
 mod staleness;
+mod structure;
 mod succession;
 mod tokens;
 mod turns;
@@ -54,19 +61,16 @@ mod tests;
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Actor, ClusterName, Instant, NodeId, PlanId, PlanState, Rejection, Role, ShardId};
+use slotkeeper_core::domain::{Actor, ClusterName, Instant, NodeId, PlanId, Rejection, ShardId};
 
-use super::cluster::{FINISHED_PLAN_SHARDS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
 use super::{
     Applied, AuditEvent, AuditRecord, BASE_VERSION, COMMAND_VERSION, Change, Cluster, Command, CommandReceipt, Event,
-    IdempotencyRecord, Op, PlanRecord, State, StateVersion, invariants,
+    Op, PlanRecord, State, StateVersion, invariants,
 };
 
 /// Maximum length in bytes of a command's reason or an error message. A longer reason is rejected. A longer error
 /// message is truncated, because the failure must still be recorded.
 const TEXT_MAX_BYTES: usize = 1024;
-/// Maximum length of an idempotency key or request hash.
-const KEY_MAX_BYTES: usize = 128;
 
 /// The metadata of the command being applied.
 struct Context<'a> {
@@ -275,80 +279,6 @@ impl State {
         *before = Arc::new(after);
         Ok(outcome)
     }
-
-    /// Repeats the API's authorization, because the token may have been revoked after the command was submitted.
-    /// Returns the most powerful role whose grant permits all of `op`. The API knows only the route.
-    fn authorize(&self, by: &Actor, op: &Op) -> Result<Role, Rejection> {
-        let forbidden = |action: String| Rejection::Forbidden { role: by.role.to_string(), action };
-        if !is_permitted(by, by.role, op) {
-            return Err(forbidden(op.name().to_owned()));
-        }
-        // An actor without a token, such as the controller itself, has nothing that could have been revoked.
-        let Some(id) = &by.token else { return Ok(by.role) };
-        // A user can ask for a plan to start as soon as it is approved. The start is then submitted in that user's
-        // name, possibly after the user's token has expired.
-        if self.is_scheduled_start(by, op) {
-            return Ok(by.role);
-        }
-        let Some(token) = self.tokens.get(id).filter(|token| token.is_valid_for(by, self.now)) else {
-            return Err(forbidden(format!("{}: token {id} is revoked or expired", op.name())));
-        };
-        // A grant is a role for a set of clusters. Each is checked alone, because the role of one grant combined with
-        // the clusters of another would permit what neither does.
-        let mut first_refusal = None;
-        for grant in token.grants.as_slice() {
-            if grant.role > by.role || !is_permitted(by, grant.role, op) {
-                continue;
-            }
-            match self.check_scope(grant, op) {
-                Ok(()) => return Ok(grant.role),
-                Err(rejection) => first_refusal = first_refusal.or(Some(rejection)),
-            }
-        }
-        Err(first_refusal.unwrap_or_else(|| forbidden(op.name().to_owned())))
-    }
-
-    /// Returns whether `op` starts a plan that `by` has earlier set to start on approval. That request was authorized
-    /// then, and revoking the token would have cancelled it.
-    fn is_scheduled_start(&self, by: &Actor, op: &Op) -> bool {
-        let Op::Start { cluster, plan } = op else { return false };
-        let record = self.clusters.get(cluster).and_then(|cluster| cluster.plans.get(plan));
-        record.is_some_and(|record| record.start_by.as_ref() == Some(by))
-    }
-
-    /// Returns the receipt of an earlier request with the same idempotency key.
-    fn cached_receipt(&self, command: &Command) -> Result<Option<CommandReceipt>, Rejection> {
-        let Some(idempotency) = &command.idempotency else { return Ok(None) };
-        if idempotency.key.is_empty()
-            || idempotency.key.len() > KEY_MAX_BYTES
-            || idempotency.request.len() > KEY_MAX_BYTES
-        {
-            return Err(Rejection::invalid(
-                "idempotency key",
-                &format!("is empty or longer than {KEY_MAX_BYTES} bytes"),
-            ));
-        }
-        match self.idempotency.get(&idempotency.scoped_key(&command.by, command.op.cluster())) {
-            None => Ok(None),
-            Some(record) if record.request == idempotency.request => {
-                Ok(Some(CommandReceipt { repeated: true, ..record.receipt.clone() }))
-            }
-            Some(_) => Err(Rejection::IdempotencyMismatch { key: idempotency.key.clone() }),
-        }
-    }
-
-    /// Saves the receipt for retries, if the command has an idempotency key.
-    fn cache_receipt(&mut self, command: &Command, receipt: &CommandReceipt) {
-        let Some(idempotency) = &command.idempotency else { return };
-        if self.idempotency.len() >= IDEMPOTENCY_KEYS_MAX {
-            let oldest = self.idempotency.oldest().map(|(_, key)| key.clone());
-            if let Some(key) = oldest {
-                self.idempotency.remove(&key);
-            }
-        }
-        let record = IdempotencyRecord { request: idempotency.request.clone(), receipt: receipt.clone(), at: self.now };
-        self.idempotency.insert(idempotency.scoped_key(&command.by, command.op.cluster()), record);
-    }
 }
 
 /// Calls the handler of an operation that changes one existing cluster.
@@ -410,7 +340,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::ObserveAddresses { addresses, .. } => observe::record_addresses(cluster, context, addresses),
         Op::ReportElection { failover, .. } => election::record(cluster, context, failover),
         Op::ReportRunIds { run_ids, .. } => Ok(restarts::report_run_ids(cluster, context, run_ids)),
-        Op::ReportHealth { reports, .. } => failover::report_health(cluster, context, reports),
+        Op::ReportHealth { reports, .. } => health::report_health(cluster, context, reports),
         Op::ReportProblems { found, ended, .. } => Ok(healing::report_problems(cluster, context, found, ended)),
         Op::Eject { nodes, plan, .. } => failover::eject(cluster, context, nodes, plan.as_ref()),
         Op::Readmit { nodes, plan, flushed, .. } => failover::readmit(cluster, context, nodes, plan, *flushed),
@@ -432,15 +362,6 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         | Op::SignOut { .. }
         | Op::CreateToken { .. }
         | Op::RevokeToken { .. } => unreachable!("`State::dispatch` handles this operation"),
-    }
-}
-
-/// Returns whether `by` may submit `op` when acting in `role`.
-fn is_permitted(by: &Actor, role: Role, op: &Op) -> bool {
-    match op.permission() {
-        Some(permission) => role.may(permission),
-        // Only the controller itself may submit such an operation.
-        None => by.principal.is_system(),
     }
 }
 
@@ -500,33 +421,6 @@ impl Cluster {
         self.revision_high = self.shards.get(id).map_or(0, |shard| shard.revision).max(self.revision_high);
         self.shards.remove(id);
         self.table.remove_shard(id).expect("the shard exists and is empty");
-    }
-
-    /// Deletes the oldest finished plans when there are more than the retention limit. Keeps any plan that the current
-    /// command finished. Superseded plans are deleted first, so that repeated proposals do not evict the plans that
-    /// actually ran.
-    fn evict_finished_plans(&mut self, before: &Self) {
-        if self.plans.is_same(&before.plans) {
-            return;
-        }
-        let finished = self.plans.values().filter(|record| record.state.is_final()).count();
-        // Every plan lists all shards, so a large cluster keeps fewer plans to bound the size of the state.
-        let limit = FINISHED_PLANS_MAX.min(FINISHED_PLAN_SHARDS_MAX / self.shards.len().max(1));
-        let surplus = finished.saturating_sub(limit);
-        if surplus == 0 {
-            return;
-        }
-        let mut old: Vec<_> = before.plans.values().filter(|record| record.state.is_final()).collect();
-        old.sort_by_key(|record| {
-            let is_kept_longer = record.state != PlanState::Superseded;
-            // A plan that has run ages from its end. Otherwise a long rollout would be the oldest plan when it ends,
-            // and could be deleted before its author has read the outcome.
-            let ended_at = record.rollout.as_ref().and_then(|rollout| rollout.ended_at);
-            (is_kept_longer, ended_at.unwrap_or(record.plan.created_at), record.sequence)
-        });
-        for id in old.iter().take(surplus).map(|record| &record.plan.id) {
-            self.plans.remove(id);
-        }
     }
 
     fn plan_changed(&self, plan: &PlanId) -> Event {

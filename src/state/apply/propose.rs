@@ -1,38 +1,22 @@
 //! Handles `Op::Propose`, which stores a new plan for review. The plan changes nothing until it starts.
 //!
-//! The command has three parts. The *request* is what the user asked for. The *derivation* has the changes to nodes and
-//! shards that the start will apply, and names the previous plan of the request, if any. The *plan* lists the actions.
-//!
-//! [`propose`] takes these steps:
-//!
-//! 1. It applies the changes to a copy of the cluster, and checks that the plan can run there. The checks do not trust
-//!    the planner.
-//! 2. It checks the plan against the cluster's policy, and decides whether a person must approve it.
-//! 3. It closes the previous plan, from which the new one can inherit approvals.
-//! 4. It stores the plan beside the other *open* ones, which are those that have not started or ended.
-//!
-//! The capability `observes_nodes` is true only for the driver `redis`.
-//!
-//! An *urgent* plan, such as a failover, interrupts a running rollout (the execution of another plan). Any other plan
-//! waits for its end.
-//!
-//! The previous plan is one of these:
+//! The command has three parts. The *request* is what the user asked for. The *plan* lists the actions. The
+//! *derivation* has the changes to nodes and shards that the start will apply, and names the previous plan, if any:
 //!
 //! - `Refreshed`: the same request is planned again, for example because the cluster has changed.
 //! - `Amended`: its author replaces it with another request.
 //! - `Finished`: it has succeeded, but the request needs a second plan, the *follow-up*.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{
-    Action, ActionKind, Actor, Address, Plan, PlanId, PlanState, PlanVerb, Rejection, SlotSet,
-};
+use slotkeeper_core::domain::{Actor, Address, Plan, PlanId, PlanState, PlanVerb, Rejection};
 
 use super::edit::apply_changes;
 use super::inherit::inherit;
 use super::policy::check_policy;
 use super::staleness::invalid_plan_state;
+use super::structure::check_actions;
 use super::{Context, Outcome, change, healing};
 use crate::state::{
     AuditEvent, Change, Cluster, CommandReceipt, Derivation, PlanRecord, Previous, ProposedPlan, Request, Verdict,
@@ -52,7 +36,7 @@ pub(super) fn propose(
     change::authorize_addresses(cluster, context, &derivation.changes)?;
     // `before` is the cluster that the plan will find: as it is now, or as the unfinished rollouts will leave it.
     // `planned` also has the plan's changes.
-    let before = cluster.basis(derivation.follows_rollout);
+    let before = cluster.at_plan_start(derivation.follows_rollout);
     let mut planned = before.clone();
     let log = apply_changes(&mut planned, &derivation.changes)?;
     let mut record = PlanRecord::new(&before, &planned, Arc::clone(plan), Arc::clone(request), Arc::clone(derivation));
@@ -126,8 +110,7 @@ fn check_plan(cluster: &Cluster, context: &Context<'_>, plan: &Plan) -> Result<(
         return Err(Rejection::invalid("plan.base", &reason));
     }
     check_actions(plan)?;
-    // The plan's *base* is the cluster for which it was computed. This lists what has changed since then.
-    let changes = cluster.base_changes(plan);
+    let changes = cluster.list_differences(plan);
     if !changes.is_empty() {
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
@@ -203,89 +186,6 @@ fn close_previous(cluster: &mut Cluster, new: &PlanRecord) -> Result<Option<Plan
         }
     }
     Ok(Some(id.clone()))
-}
-
-/// Checks the plan's structure: consecutive action ids, action sizes, no repeated slots and one wave per action.
-fn check_actions(plan: &Plan) -> Result<(), Rejection> {
-    let actions = &plan.body.actions;
-    if actions.is_empty() {
-        return Err(invalid_actions("must not be empty"));
-    }
-    let mut seen_slots = SlotSet::new();
-    let mut seen_keys = BTreeSet::new();
-    for (number, action) in (1..).zip(actions) {
-        if action.id.0 != number {
-            return Err(invalid_actions(&format!("expected a-{number}, found {}", action.id)));
-        }
-        check_action_slots(plan, action, &mut seen_slots)?;
-        // Two actions with the same key would change the same thing twice.
-        let key = match &action.kind {
-            ActionKind::Join { node, .. } | ActionKind::Remove { node } => format!("membership {node}"),
-            ActionKind::Promote { shard, .. } => format!("promote {shard}"),
-            ActionKind::SetReplicaOf { node, .. } => format!("replica {node}"),
-            ActionKind::RepairSlot { slot, .. } => format!("repair {slot}"),
-            ActionKind::RepairNode { node, repair } => format!("{} {node}", repair.as_str()),
-            kind if kind.slots() == 0 => return Err(invalid_actions(&format!("{} moves no slot", action.id))),
-            // Moves and assignments need no key, because their slots were checked above.
-            _ => continue,
-        };
-        if !seen_keys.insert(key) {
-            return Err(invalid_actions(&format!("{} duplicates an earlier action", action.id)));
-        }
-    }
-    check_slot_repairs(actions)?;
-    check_waves(plan)
-}
-
-/// Checks the slots of one action, and adds them to `seen_slots`, which has those of the earlier actions.
-fn check_action_slots(plan: &Plan, action: &Action, seen_slots: &mut SlotSet) -> Result<(), Rejection> {
-    let id = action.id;
-    let slots = action.kind.slots();
-    let limit = plan.limits.slots_per_move;
-    if slots > limit as usize {
-        return Err(invalid_actions(&format!("{id} moves {slots} slots, but slots_per_move is {limit}")));
-    }
-    if action.kind.source().is_some() && action.kind.source() == action.kind.target() {
-        return Err(invalid_actions(&format!("{id} has the same source and target")));
-    }
-    let ranges = action.kind.ranges();
-    let is_sorted = ranges.is_sorted_by(|a, b| a.last() < b.first());
-    // `insert` adds the slot, and returns `false` if it was there already.
-    let has_only_new_slots = ranges.iter().flat_map(|range| range.slots()).all(|slot| seen_slots.insert(slot));
-    if !is_sorted || !has_only_new_slots {
-        return Err(invalid_actions(&format!("{id} repeats a slot or has unsorted ranges")));
-    }
-    Ok(())
-}
-
-/// Checks that no unassigned slot has both an assignment and a repair, which could give it different owners.
-fn check_slot_repairs(actions: &[Action]) -> Result<(), Rejection> {
-    let without_source = actions.iter().filter(|action| action.kind.source().is_none());
-    let assigned: SlotSet =
-        without_source.flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect();
-    for action in actions {
-        if let ActionKind::RepairSlot { slot, .. } = &action.kind
-            && assigned.contains(*slot)
-        {
-            return Err(invalid_actions(&format!("{} repairs a slot that the plan moves", action.id)));
-        }
-    }
-    Ok(())
-}
-
-/// Checks that each action is in exactly one wave. A wave is a group of actions that can run concurrently.
-fn check_waves(plan: &Plan) -> Result<(), Rejection> {
-    let mut listed: Vec<_> = plan.body.waves.iter().flatten().map(|id| id.0).collect();
-    listed.sort_unstable();
-    // The caller has checked that the actions are numbered in ascending order.
-    if listed.into_iter().ne(plan.body.actions.iter().map(|action| action.id.0)) {
-        return Err(Rejection::invalid("plan.waves", &"the waves do not list each action exactly once"));
-    }
-    Ok(())
-}
-
-fn invalid_actions(reason: &str) -> Rejection {
-    Rejection::invalid("plan.actions", &reason)
 }
 
 /// Checks that the plan names the right author: the submitter, or the original author if the same request is planned

@@ -1,8 +1,4 @@
-//! Finds out what remains of a rollout after urgent work has changed the cluster, and how that rollout will end.
-//!
-//! A *rollout* is the execution of a plan's actions, and can take hours. *Urgent work* cannot wait that long: it is
-//! another plan that, for example, replaces a dead node or assigns slots that no node serves. The rollout is suspended
-//! for it, and continues afterwards.
+//! Finds out what remains of a rollout after urgent work, such as the replacement of a dead node, has interrupted it.
 //!
 //! Suppose that a plan moves slots from shard A to shards B and C, and that C dies and is given up. The moves to B are
 //! still valid, even after a failover of B, because moves name shards and not nodes. The remaining moves to C become
@@ -15,26 +11,19 @@
 //! - [`adapt`] marks the obsolete actions. It runs when an interrupted rollout continues, and after a change without a
 //!   plan.
 //! - [`predict_end`] gives the cluster on which a plan that waits behind the rollout will start.
-//!
-//! The start of a plan applies its *edits*, such as adding or draining a node. The *undo log* has the node states and
-//! shard settings from before that, which a rollback of the plan would restore.
-//!
-//! A node is *lost* if it was declared dead, and *drained* if it is lost or is being taken out of service. An action is
-//! *in flight* while it is being executed or undone. It is *revertible* if it is not in flight or obsolete, and has
-//! left a change that a rollback must undo. `record.plan.nodes` lists the members that each shard had when the plan was
-//! made.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, NodeId, NodeRepair, NodeState, PlanId, PlanState,
-    Rejection, Rollout, RolloutState, ShardId, ShardState, plural,
+    ActionId, ActionKind, ActionState, Cause, CauseCode, NodeId, NodeState, PlanId, PlanState, Rejection, RolloutState,
+    plural,
 };
 
 use super::active::active_rollout_mut;
 use super::discard::close_undo_log;
 use super::effect::{Direction, apply_success};
+use super::feasibility::{can_leave, can_revert, can_run, has_expected_owners, has_live_node};
 use super::{ChangeLog, Context, actions, nodes, rollout};
 use crate::state::{AuditEvent, Cluster, Edit, FollowUp, PlanRecord};
 
@@ -63,28 +52,32 @@ pub(super) fn adapt(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     if before.in_flight().any(|action| obsolete.contains(&action)) {
         return Err(cluster.refuse_during(&record));
     }
-    // An obsolete action counts as done, so that the rollout can complete.
     for action in &obsolete {
-        actions::set_progress(cluster, context, id, *action, ActionState::Done, |progress| progress.error = None)?;
-        let rollout = active_rollout_mut(cluster, id)?;
-        rollout.obsolete.insert(*action, ());
-        // Drop the record of the slots that the move's target was taking over. The leader would otherwise keep checking
-        // them for lost keys.
-        rollout.evidence.claims.remove(action);
+        mark_obsolete(cluster, context, id, *action)?;
     }
     // An action that was already done has only lost its rollback.
     let skips_work = obsolete.iter().any(|action| before.state_of(*action) != Some(ActionState::Done));
-    // A user's request is planned again after the rollout, to do the skipped work. The leader and a maintenance find
-    // out automatically what their plans have left undone.
-    if skips_work && !record.plan.author.is_system() && !cluster.is_for_maintenance(id) {
-        // The plan's `expectation` says what the leader checks and does after the rollout. `Remainder` makes it plan
-        // the request again. A follow-up that is already set is kept.
+    // The leader and a maintenance find out by themselves what their plans have left undone.
+    let is_user_request = !record.plan.author.is_system() && !cluster.is_for_maintenance(id);
+    if skips_work && is_user_request {
+        // Make the leader plan the request again after the rollout. A follow-up that is already set is kept.
         let derivation = Arc::make_mut(&mut cluster.record_mut(id)?.derivation);
         derivation.expectation.get_or_insert_default().follow_up.get_or_insert(FollowUp::Remainder);
     }
     let count = plural(cluster.plans[id].rollout.as_ref().map_or(0, |rollout| rollout.obsolete.len()), "action");
     let message = format!("{count} can no longer run or be rolled back, because urgent work has changed the cluster");
     Ok(rollout::warn(cluster, id, &Cause::new(CauseCode::ActionsObsolete, message))?.audit)
+}
+
+/// Makes the rollout skip `action`. It counts as done, so that the rollout can complete.
+fn mark_obsolete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, action: ActionId) -> Result<(), Rejection> {
+    actions::set_progress(cluster, context, id, action, ActionState::Done, |progress| progress.error = None)?;
+    let rollout = active_rollout_mut(cluster, id)?;
+    rollout.obsolete.insert(action, ());
+    // Drop the record of the slots that the move's target was taking over. The leader would otherwise keep checking
+    // them for lost keys.
+    rollout.evidence.claims.remove(&action);
+    Ok(())
 }
 
 /// Ends the active rollout of a copy of the cluster in the way in which it is heading. An abort leaves the actions as
@@ -109,7 +102,8 @@ pub(super) fn predict_end(copy: &mut Cluster, id: &PlanId) {
     close_undo_log(copy, id);
 }
 
-/// Drops the entries of the undo log that urgent work has overwritten, so that a rollback does not undo that work.
+/// Drops the entries of the *undo log* that urgent work has overwritten, so that a rollback does not undo that work.
+/// The log has the node states and shard settings from before the plan's start.
 ///
 /// For example, the plan drains an active node, and an urgent plan then marks that node as lost. A rollback must not
 /// make it active again.
@@ -152,7 +146,7 @@ fn forget_replaced_nodes(cluster: &mut Cluster, id: &PlanId) -> Result<(), Rejec
     for (shard, members) in &record.plan.nodes {
         for member in members {
             let is_gone = !cluster.nodes.contains_key(&member.id) || cluster.is_lost(&member.id);
-            if is_gone && is_in_service(cluster, shard) {
+            if is_gone && has_live_node(cluster, shard) {
                 kept.remove(&member.id);
             }
         }
@@ -237,109 +231,4 @@ fn list_irreversible(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<ActionI
         }
     }
     irreversible
-}
-
-/// Returns whether the nodes, shards and slots that `action` names are still as it needs them.
-fn can_run(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {
-    match &action.kind {
-        ActionKind::MoveSlots { from, to, .. } => {
-            is_in_service(cluster, from) && is_in_service(cluster, to) && has_expected_owners(cluster, rollout, action)
-        }
-        ActionKind::AssignSlots { to, .. } => {
-            is_in_service(cluster, to) && has_expected_owners(cluster, rollout, action)
-        }
-        ActionKind::Join { node, replica_of } => {
-            // `replica_of` is `None` if the node joins as the primary of a new shard.
-            let has_primary = replica_of.as_ref().is_none_or(|shard| is_in_service(cluster, shard));
-            cluster.unjoined.contains_key(node) && !cluster.is_lost(node) && has_primary
-        }
-        ActionKind::Promote { shard, from, to } => can_promote(cluster, shard, from, to),
-        ActionKind::SetReplicaOf { node, shard } => {
-            can_follow(cluster, node, shard) && cluster.shards.containing(node) != Some(shard)
-        }
-        ActionKind::RepairSlot { slot, owner } => {
-            // A repair may assign a slot without an owner, but must not take one from another shard.
-            is_in_service(cluster, owner) && cluster.table.owner(*slot).is_none_or(|present| present == owner)
-        }
-        // The servers may forget only a node that is not in the topology.
-        ActionKind::RepairNode { node, repair: NodeRepair::Forget } => !cluster.nodes.contains_key(node),
-        ActionKind::RepairNode { node, .. } => cluster.nodes.contains_key(node),
-        ActionKind::Remove { node } => can_leave(cluster, node),
-    }
-}
-
-/// Returns whether a rollback could still undo `action`.
-fn can_revert(cluster: &Cluster, record: &PlanRecord, action: &Action) -> bool {
-    let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
-    match &action.kind {
-        // The way back needs the same two shards in service. `can_run` checks that, and its check of the owners follows
-        // the move's progress: it expects the slots that have moved on the target.
-        ActionKind::MoveSlots { .. } => can_run(cluster, rollout, action),
-        ActionKind::AssignSlots { from, .. } => {
-            // The slots return to `from`, or become unassigned if there is none.
-            from.as_ref().is_none_or(|from| cluster.shards.contains_key(from)) && can_run(cluster, rollout, action)
-        }
-        ActionKind::Join { node, .. } => {
-            // Undoing a join makes the node leave again, so it must still exist and be alive.
-            let Some(shard) = cluster.shard_of(node).map(|shard| &shard.value) else { return false };
-            if cluster.is_lost(node) {
-                return false;
-            }
-            // A primary cannot leave if another plan has given replicas to its shard.
-            let planned = record.plan.nodes.get(&shard.id).map_or(&[][..], Vec::as_slice);
-            let has_other_replica = shard.replicas.iter().any(|id| planned.iter().all(|known| known.id != *id));
-            shard.primary != *node || !has_other_replica
-        }
-        ActionKind::Promote { shard, from, to } => can_promote(cluster, shard, to, from),
-        ActionKind::SetReplicaOf { node, shard } => {
-            let came_from = rollout.actions[&action.id].came_from.as_ref();
-            cluster.shards.containing(node) == Some(shard)
-                && came_from.is_some_and(|came_from| can_follow(cluster, node, came_from))
-        }
-        // A rollback changes nothing for these.
-        ActionKind::RepairSlot { owner, .. } => cluster.shards.contains_key(owner),
-        ActionKind::RepairNode { .. } | ActionKind::Remove { .. } => true,
-    }
-}
-
-/// Returns whether the shard exists, and has a node that is not lost.
-fn is_in_service(cluster: &Cluster, shard: &ShardId) -> bool {
-    cluster.shards.get(shard).is_some_and(|shard| shard.value.nodes().any(|node| !cluster.is_lost(node)))
-}
-
-/// Returns whether each slot of `action` belongs to the shard with which the rollout has left it.
-fn has_expected_owners(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {
-    let progress = rollout.actions.get(&action.id);
-    let state = progress.map(|progress| progress.state);
-    // Either shard can own the slots of an action in flight. In Redis Cluster they change their owner at its end, and
-    // in a cache fleet at its start.
-    if state.is_some_and(ActionState::is_in_flight) {
-        return true;
-    }
-    action.kind.ranges().iter().flat_map(|range| range.slots()).all(|slot| {
-        let has_moved =
-            state == Some(ActionState::Done) || progress.is_some_and(|progress| progress.moved.contains(slot));
-        let expected = if has_moved { action.kind.target() } else { action.kind.source() };
-        cluster.table.owner(slot) == expected
-    })
-}
-
-/// Returns whether `from` is still the primary of the shard, and `to` is a live replica of it.
-fn can_promote(cluster: &Cluster, shard: &ShardId, from: &NodeId, to: &NodeId) -> bool {
-    let Some(shard) = cluster.shards.get(shard).map(|shard| &shard.value) else { return false };
-    shard.primary == *from && shard.replicas.contains(to) && !cluster.is_lost(to)
-}
-
-/// Returns whether `node` is a live replica, and `shard` has a node that it could follow.
-fn can_follow(cluster: &Cluster, node: &NodeId, shard: &ShardId) -> bool {
-    let is_replica = cluster.nodes.contains_key(node) && !cluster.is_primary(node);
-    is_replica && !cluster.is_lost(node) && is_in_service(cluster, shard)
-}
-
-/// Returns whether the node is drained and can be removed. A live node must stay while its draining shard still has
-/// slots.
-fn can_leave(cluster: &Cluster, node: &NodeId) -> bool {
-    let Some(shard) = cluster.shard_of(node).map(|shard| &shard.value) else { return false };
-    let keeps_slots = shard.state == ShardState::Draining && cluster.table.count_of(&shard.id) > 0;
-    cluster.is_drained(node) && (cluster.is_lost(node) || !keeps_slots)
 }

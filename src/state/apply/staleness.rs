@@ -6,30 +6,14 @@
 //!
 //! A plan comes with *changes*, such as "add this node" or "drain that one", which take effect only when it starts.
 //! [`Cluster::stale_reasons`] applies them to a copy of the cluster, and compares that copy with what the plan has
-//! recorded:
-//!
-//! 1. The shards and the owners of the moved slots, by a hash called the *fingerprint*, and the needs of each action.
-//! 2. The members of each shard.
-//! 3. The slot count of each shard.
-//! 4. The *edits*, which are the net effects of the changes. "Set the weight to 2" has the edit "from 1 to 2", and none
-//!    if someone has set that weight meanwhile.
-//!
-//! The first comparison that finds a difference ends the search. The reasons are computed on demand and never stored.
-//! Each `*_conflict` method returns why something is impossible now, or `None` if it is still possible.
-//!
-//! A *rollout* is the execution of a plan, and `self.active` is the running one. An *urgent* plan, such as a failover,
-//! interrupts it, and any other plan waits for its end.
-//!
-//! `plan.body.shards` has each shard's settings and its slot counts `before` and `after` the plan. `plan.nodes` has its
-//! members. A node is *lost* if it was declared dead, and has *joined* once clients see it.
+//! recorded, until it finds a difference.
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, Address, Fingerprint, Instant, NodeId, NodeRepair, Plan, PlanId, PlanNode, PlanState,
-    Rejection, ShardBounds, ShardChange, ShardId, ShardState, SlotRange, SlotSet,
+    ActionKind, Address, Fingerprint, Instant, NodeId, Plan, PlanId, PlanNode, PlanState, Rejection, ShardBounds,
+    ShardChange, ShardId, ShardState, SlotSet,
 };
 
 use super::policy::check_policy;
-use super::roles::RoleSimulator;
 use crate::state::{Cluster, PlanRecord};
 
 /// Maximum number of cluster changes that are listed as reasons why a plan is stale.
@@ -43,7 +27,7 @@ impl Cluster {
         let plan = &record.plan;
         // `at_start` is the cluster as the plan will find it. For an urgent plan, that is the present one. For any
         // other, it is the predicted result of the unfinished rollouts. `changed` also has the plan's changes.
-        let at_start = self.basis(!record.is_urgent);
+        let at_start = self.at_plan_start(!record.is_urgent);
         let mut changed = match at_start.with_changes(&record.derivation.changes) {
             Ok(changed) => changed,
             Err(rejection) => return vec![format!("the request no longer applies: {rejection}")],
@@ -52,7 +36,7 @@ impl Cluster {
         if ignores_owners {
             changed.restore_assigned_slots(plan);
         }
-        let mut reasons = changed.base_changes(plan);
+        let mut reasons = changed.list_differences(plan);
         if reasons.is_empty() {
             reasons.extend(changed.find_member_change(plan));
         }
@@ -122,7 +106,8 @@ impl Cluster {
         None
     }
 
-    /// Describes a node or shard on which the changes of a plan no longer have the effect that its reviewers saw.
+    /// Describes a node or shard on which the changes of a plan no longer have the effect that its reviewers saw. Those
+    /// effects are its *edits*. "Set the weight to 2" has the edit "from 1 to 2", and none if the weight is 2 by now.
     fn find_edit_change(&self, at_start: &Self, record: &PlanRecord) -> Option<String> {
         let edits = self.list_edits_since(at_start);
         // This usual case avoids the quadratic searches below.
@@ -137,8 +122,8 @@ impl Cluster {
     }
 
     /// Returns the reasons why `plan` does not fit the shards and slots of this cluster, which must already have the
-    /// plan's changes. This is comparison 1 above. The *generation* rises with each restore from a backup.
-    pub(super) fn base_changes(&self, plan: &Plan) -> Vec<String> {
+    /// plan's changes. The *generation* rises with each restore from a backup.
+    pub(super) fn list_differences(&self, plan: &Plan) -> Vec<String> {
         if plan.base.cluster_id != self.id || plan.base.version.generation != self.generation {
             return vec![format!(
                 "the plan is for cluster {} of generation {}, but the current cluster is {} of generation {}",
@@ -230,127 +215,6 @@ impl Cluster {
             let current = Address::from(&self.nodes[id].value);
             (current != *address).then(|| format!("the address of node {id} changed from {address} to {current}"))
         })
-    }
-
-    /// Simulates the role changes among `kinds` in order and describes the first one that is impossible.
-    #[must_use]
-    pub fn role_conflict<'a>(&'a self, kinds: impl IntoIterator<Item = &'a ActionKind>) -> Option<String> {
-        let mut roles = RoleSimulator::of(self);
-        kinds.into_iter().find_map(|kind| match kind {
-            ActionKind::Promote { shard, from, to } => roles.promote(shard, from, to),
-            ActionKind::SetReplicaOf { node, shard } => roles.move_replica(node, shard),
-            _ => None,
-        })
-    }
-
-    /// Describes each action of `plan` that cannot run on the current cluster.
-    fn action_conflicts(&self, plan: &Plan) -> Vec<String> {
-        let changes_role =
-            |action: &Action| matches!(action.kind, ActionKind::Promote { .. } | ActionKind::SetReplicaOf { .. });
-        // The simulator indexes every node, so it is built only for a plan that needs it.
-        let mut roles = plan.body.actions.iter().any(changes_role).then(|| RoleSimulator::of(self));
-        // A plan that gives up a dead shard assigns its slots to others, and can then repair one of those slots.
-        let reassigned = plan.body.reassigned_slots();
-        let mut conflicts = Vec::new();
-        for action in &plan.body.actions {
-            // Such a repair expects the owner that the plan itself assigns, and not the present one.
-            if let ActionKind::RepairSlot { slot, owner } = &action.kind
-                && reassigned.get(slot) == Some(&owner)
-            {
-                continue;
-            }
-            if let Some(reason) = self.action_conflict(action, roles.as_mut()) {
-                let id = action.id;
-                conflicts.push(format!("{id}: {reason}"));
-            }
-        }
-        conflicts
-    }
-
-    /// Describes why one action cannot run. `roles` is set if the plan has role changes, and records each one that is
-    /// possible, so the actions must be passed in plan order.
-    fn action_conflict<'a>(&'a self, action: &'a Action, roles: Option<&mut RoleSimulator<'a>>) -> Option<String> {
-        match &action.kind {
-            ActionKind::Join { node, replica_of } => self.join_conflict(node, replica_of.as_ref()),
-            ActionKind::Remove { node } => (!self.has_joined(node)).then(|| format!("node {node} is not a member")),
-            ActionKind::MoveSlots { from, to, ranges } => self
-                .target_conflict(to)
-                .or_else(|| self.owner_conflict(ranges, Some(from)))
-                .or_else(|| self.pin_conflict(ranges, from)),
-            ActionKind::AssignSlots { from, to, ranges } => self
-                .target_conflict(to)
-                .or_else(|| self.owner_conflict(ranges, from.as_ref()))
-                .or_else(|| from.as_ref().and_then(|from| self.loss_conflict(from))),
-            ActionKind::Promote { shard, from, to } => roles?.promote(shard, from, to),
-            ActionKind::SetReplicaOf { node, shard } => roles?.move_replica(node, shard),
-            ActionKind::RepairNode { node, repair } => match (repair, self.shard_of(node)) {
-                // The servers may forget only a node that is not in the topology. Any other repair needs its node
-                // there.
-                (NodeRepair::Forget, shard) => shard.map(|_| format!("node {node} is in the topology")),
-                (_, None) => Some(format!("node {node} does not exist")),
-                (_, Some(_)) => None,
-            },
-            ActionKind::RepairSlot { owner, .. } if !self.shards.contains_key(owner) => {
-                Some(format!("shard {owner} does not exist"))
-            }
-            // A repair may assign an unassigned slot to any shard.
-            ActionKind::RepairSlot { slot, .. } if self.table.owner(*slot).is_none() => None,
-            ActionKind::RepairSlot { slot, owner } => self.owner_conflict(&[SlotRange::single(*slot)], Some(owner)),
-        }
-    }
-
-    /// Checks that `node` is waiting to join, as a replica of `replica_of` or else as a primary.
-    fn join_conflict(&self, node: &NodeId, replica_of: Option<&ShardId>) -> Option<String> {
-        let Some(shard) = self.shard_of(node).map(|shard| &shard.value) else {
-            return Some(format!("node {node} does not exist"));
-        };
-        if self.has_joined(node) {
-            return Some(format!("node {node} has already joined"));
-        }
-        let follows = if shard.primary == *node { None } else { Some(&shard.id) };
-        if follows != replica_of {
-            return Some(format!("node {node} has another role, in shard {}", shard.id));
-        }
-        None
-    }
-
-    /// Checks that shard `to` can receive slots.
-    fn target_conflict(&self, to: &ShardId) -> Option<String> {
-        match self.shards.get(to) {
-            None => Some(format!("shard {to} does not exist")),
-            Some(shard) if shard.value.state == ShardState::Draining => Some(format!("shard {to} is draining")),
-            Some(_) => None,
-        }
-    }
-
-    /// Checks that all slots in `ranges` belong to `owner`, or are unassigned if that is `None`.
-    fn owner_conflict(&self, ranges: &[SlotRange], owner: Option<&ShardId>) -> Option<String> {
-        let name = |shard: Option<&ShardId>| {
-            shard.map_or_else(|| "unassigned".to_owned(), |id| format!("owned by shard {id}"))
-        };
-        let mut slots = ranges.iter().flat_map(|range| range.slots());
-        let other = slots.find(|slot| self.table.owner(*slot) != owner)?;
-        Some(format!(
-            "slot {other} is {}, but the plan expects it to be {}",
-            name(self.table.owner(other)),
-            name(owner)
-        ))
-    }
-
-    /// Checks that no slot in `ranges` is *pinned*, which means that an operator has tied it to shard `from`.
-    fn pin_conflict(&self, ranges: &[SlotRange], from: &ShardId) -> Option<String> {
-        let pinned = &self.shards.get(from)?.value.pinned;
-        let slot = ranges.iter().flat_map(|range| range.slots()).find(|slot| pinned.contains(*slot))?;
-        Some(format!("slot {slot} is pinned to shard {from}"))
-    }
-
-    /// Describes a node of shard `from` that is not lost, if there is one. Such a node may still have the data, so the
-    /// shard's slots must not be reassigned without migrating their keys.
-    fn loss_conflict(&self, from: &ShardId) -> Option<String> {
-        let shard = &self.shards.get(from)?.value;
-        let survivor = shard.nodes().find(|node| self.may_hold_data(node))?;
-        let role = if *survivor == shard.primary { "primary" } else { "replica" };
-        Some(format!("the {role} {survivor} of shard {from} is not lost"))
     }
 }
 

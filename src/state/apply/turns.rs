@@ -104,7 +104,7 @@ impl Cluster {
     /// Returns the cluster for which a plan is made, and against which it is checked. `follows_rollouts` is true if the
     /// plan waits for the unfinished rollouts, and false if it interrupts them.
     #[must_use]
-    pub fn basis(&self, follows_rollouts: bool) -> Self {
+    pub fn at_plan_start(&self, follows_rollouts: bool) -> Self {
         if follows_rollouts { self.after_rollouts() } else { self.at_interruption() }
     }
 

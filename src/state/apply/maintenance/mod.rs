@@ -15,195 +15,23 @@
 //! same time, one for A and one for B. `check_primaries` therefore refuses a request that would leave a shard with a
 //! reserved primary, which may be down.
 
+mod conflicts;
+mod prune;
+mod queries;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionKind, Address, Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget, NodeId, NodeState,
-    Permission, Plan, PlanBody, PlanState, Rejection, RolloutState, ShardId, Version,
+    ActionKind, Maintenance, MaintenanceKey, MaintenanceState, NodeId, Permission, Plan, PlanBody, PlanState,
+    Rejection, RolloutState, Version,
 };
 
 use super::{Context, Outcome, propose, review, roll, rollout};
-use crate::state::{AuditEvent, Change, Cluster, MaintenanceStep, PlanRecord, SteerVerb};
+use crate::state::{AuditEvent, Change, Cluster, MaintenanceStep, SteerVerb};
 
 /// The longest expected duration of a maintenance.
 const DURATION_MAX_MS: u64 = 365 * 24 * 3_600_000;
-
-impl Cluster {
-    /// Returns the maintenance that has this key.
-    #[must_use]
-    pub fn maintenance_of(&self, key: &MaintenanceKey) -> Option<&Maintenance> {
-        self.maintenance.iter().find(|maintenance| maintenance.key == *key)
-    }
-
-    /// Returns the target that identifies the maintenance of `target`. If a server has rejoined with a new node ID, its
-    /// maintenance is still stored under the old one.
-    #[must_use]
-    pub fn resolve_maintenance_target(&self, target: MaintenanceTarget) -> MaintenanceTarget {
-        let MaintenanceTarget::Node(id) = &target else { return target };
-        for maintenance in &self.maintenance {
-            if matches!(maintenance.key.target, MaintenanceTarget::Node(_)) && maintenance.nodes.contains(id) {
-                return maintenance.key.target.clone();
-            }
-        }
-        target
-    }
-
-    /// Returns the plan of the maintenance that has this key, if that plan is open or running.
-    #[must_use]
-    pub fn maintenance_plan(&self, key: &MaintenanceKey) -> Option<&Arc<PlanRecord>> {
-        self.plans.get(self.maintenance_of(key)?.plan.as_ref()?).filter(|record| !record.state.is_final())
-    }
-
-    /// Returns the nodes that are in any maintenance.
-    #[must_use]
-    pub fn reserved_nodes(&self) -> BTreeSet<NodeId> {
-        self.maintenance.iter().flat_map(Maintenance::reserved_nodes).cloned().collect()
-    }
-
-    /// Whether the node is in a maintenance that is requested or granted.
-    #[must_use]
-    pub fn is_reserved(&self, node: &NodeId) -> bool {
-        let is_reserving = |maintenance: &&Maintenance| maintenance.state != MaintenanceState::Restoring;
-        self.maintenance.iter().filter(is_reserving).any(|maintenance| maintenance.nodes.contains(node))
-    }
-
-    /// Whether the node is the primary of a shard that owns slots.
-    #[must_use]
-    pub fn serves_slots(&self, node: &NodeId) -> bool {
-        self.shard_of(node)
-            .is_some_and(|shard| shard.value.primary == *node && self.table.count_of(&shard.value.id) > 0)
-    }
-
-    /// Whether an outage of the node is no cause for alarm. That holds for a node in maintenance, unless the servers
-    /// have elected it as a primary meanwhile.
-    #[must_use]
-    pub fn may_be_down(&self, node: &NodeId) -> bool {
-        self.is_reserved(node) && !self.serves_slots(node)
-    }
-
-    /// Returns the nodes that the maintenance with this key would have after a request to begin it.
-    ///
-    /// # Errors
-    /// Fails if there are none.
-    pub fn select_maintenance_nodes(&self, key: &MaintenanceKey) -> Result<BTreeSet<NodeId>, Rejection> {
-        let target = &key.target;
-        let existing = self.maintenance_of(key);
-        let covered = self.nodes.values().map(|node| &node.value).filter(|node| target.covers(node));
-        let mut nodes: BTreeSet<NodeId> =
-            covered.map(|node| node.id.clone()).filter(|id| self.has_joined(id)).collect();
-        // A repeated request keeps the nodes that it has reserved earlier, even if the target no longer covers them.
-        nodes.extend(existing.iter().flat_map(|existing| &existing.nodes).cloned());
-        if nodes.is_empty() { Err(Rejection::not_found(target.kind(), &target.name())) } else { Ok(nodes) }
-    }
-
-    /// Returns why a plan must not run during the present maintenances, or `None` if it may. A plan must not need a
-    /// reserved node. Nor may it take another node out of that node's shard, which has one copy of the data fewer
-    /// already.
-    #[must_use]
-    pub fn find_maintenance_conflict(&self, body: &PlanBody) -> Option<String> {
-        if self.maintenance.is_empty() {
-            return None;
-        }
-        let conflict = body.actions.iter().find_map(|action| self.find_needed_reserved_node(&action.kind));
-        conflict.or_else(|| self.find_leaving_copy(body))
-    }
-
-    /// Describes a node that `action` needs, but that is in maintenance and may therefore be down.
-    fn find_needed_reserved_node(&self, action: &ActionKind) -> Option<String> {
-        let primary_of = |shard: &ShardId| Some(&self.shards.get(shard)?.value.primary);
-        // `needed` has up to two nodes that must be running, and `task` completes the message.
-        let (needed, task) = match action {
-            // In a cache cluster (memcached or standalone Redis), even a reserved replica may replace a primary that
-            // was declared dead. The slots would otherwise have no server at all.
-            ActionKind::Promote { from, .. } if self.is_lost(from) && self.driver.capabilities().caches_values => {
-                return None;
-            }
-            ActionKind::Promote { to, .. } => ([Some(to), None], "be promoted"),
-            ActionKind::MoveSlots { from, to, .. } => ([primary_of(to), primary_of(from)], "move slots"),
-            ActionKind::AssignSlots { to, .. } => ([primary_of(to), None], "receive slots"),
-            ActionKind::SetReplicaOf { node, shard } => ([Some(node), primary_of(shard)], "change its replication"),
-            ActionKind::Join { replica_of, .. } => ([replica_of.as_ref().and_then(primary_of), None], "get a replica"),
-            ActionKind::Remove { .. } | ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => return None,
-        };
-        let node = needed.into_iter().flatten().find(|node| self.is_reserved(node))?;
-        Some(format!("{} is in maintenance and cannot {task}", self.nodes[node].value))
-    }
-
-    /// Describes a node that the plan takes out of a shard while another node of that shard stays in maintenance.
-    fn find_leaving_copy(&self, body: &PlanBody) -> Option<String> {
-        for action in &body.actions {
-            let (node, new_shard) = match &action.kind {
-                ActionKind::Remove { node } => (node, None),
-                ActionKind::SetReplicaOf { node, shard } => (node, Some(shard)),
-                _ => continue,
-            };
-            let Some(shard) = self.shard_of(node).map(|shard| &shard.value) else { continue };
-            let stays_in_shard = new_shard == Some(&shard.id);
-            let copy = &self.nodes[node].value;
-            // No maintenance relies on a node that is lost or in maintenance itself.
-            if stays_in_shard || copy.state == NodeState::Lost || self.is_reserved(node) {
-                continue;
-            }
-            // A reserved node that the plan removes too needs no protection.
-            for other in shard.nodes() {
-                if self.is_reserved(other) && body.removed_nodes().all(|removed| removed != other) {
-                    let reserved = &self.nodes[other].value;
-                    return Some(format!("{copy} cannot leave its shard while {reserved} is in maintenance"));
-                }
-            }
-        }
-        None
-    }
-
-    /// If the running plan takes a server back under a new node ID, adds that ID wherever a maintenance has the old
-    /// one. Otherwise the server would leave its maintenance when the plan removes the old node.
-    fn reserve_rejoining_nodes(&mut self) {
-        let Some(record) = self.active_plan().cloned() else { return };
-        if !self.is_for_maintenance(&record.plan.id) {
-            return;
-        }
-        for new in record.derivation.changes.iter().flat_map(Change::new_nodes) {
-            // The old and the new node have the same address, which the state does not allow. The old one is therefore
-            // stored under a placeholder address until its removal, and this finds it there.
-            let Some(old) = self.find_replaced_at(&Address::from(new)).cloned() else { continue };
-            for maintenance in &mut self.maintenance {
-                for nodes in [&mut maintenance.nodes, &mut maintenance.former_primaries] {
-                    if nodes.contains(&old) {
-                        nodes.insert(new.id.clone());
-                    }
-                }
-            }
-        }
-    }
-
-    /// Drops removed nodes from each maintenance. Ends a maintenance that has no node left, that has restored its
-    /// primaries, or whose plan has ended without success before it was granted.
-    ///
-    /// This runs after every command that changes the cluster.
-    pub(super) fn prune_maintenance(&mut self) -> Vec<AuditEvent> {
-        self.reserve_rejoining_nodes();
-        let mut events = Vec::new();
-        self.maintenance.retain_mut(|maintenance| {
-            maintenance.nodes.retain(|node| self.nodes.contains_key(node));
-            maintenance.former_primaries.retain(|node| self.nodes.contains_key(node));
-            let plan = maintenance.plan.as_ref().and_then(|id| self.plans.get(id)).map(|record| record.state);
-            let final_plan_state = plan.filter(|state| state.is_final());
-            let is_over = match (maintenance.state, final_plan_state) {
-                // After a successful switchover, the maintenance stays, and the caller's next request is granted.
-                (MaintenanceState::Requested, Some(state)) => state != PlanState::Succeeded,
-                (MaintenanceState::Restoring, Some(_)) => true,
-                _ => false,
-            };
-            let has_ended = is_over || maintenance.nodes.is_empty();
-            if has_ended {
-                events.push(AuditEvent::MaintenanceEnded { target: maintenance.key.target.clone(), forced: false });
-            }
-            !has_ended
-        });
-        events
-    }
-}
 
 /// Applies one step to the maintenance with this key. The key consists of the target and the principal that began it.
 pub(super) fn advance(
@@ -248,11 +76,7 @@ fn begin(
     if duration_ms.is_some_and(|duration_ms| !(1..=DURATION_MAX_MS).contains(&duration_ms)) {
         return Err(Rejection::invalid("duration", &"must be between 1ms and 365d"));
     }
-    // The controller's check of the live nodes is void if a node or a shard has changed since `base`. A topology
-    // version has a `generation`, which changes when the cluster is recreated or restored, and an `epoch`, which counts
-    // the changes. `members_epoch` is the last epoch that changed a node or a shard. Later epochs have only moved
-    // slots, which is harmless, because `check_primaries` below sees their present owners.
-    if base.generation != cluster.generation || !(cluster.members_epoch..=cluster.epoch).contains(&base.epoch) {
+    if have_members_changed_since(cluster, base) {
         let changes = vec!["the topology changed while the nodes were checked".to_owned()];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
@@ -299,6 +123,13 @@ fn begin(
         outcome.audit.push(AuditEvent::MaintenanceGranted { target });
     }
     Ok(outcome)
+}
+
+/// Returns whether a node or a shard has changed since the topology version `base`. Moves of slots do not count,
+/// because `check_primaries` sees their present owners.
+fn have_members_changed_since(cluster: &Cluster, base: Version) -> bool {
+    let epochs_with_present_members = cluster.members_epoch..=cluster.epoch;
+    base.generation != cluster.generation || !epochs_with_present_members.contains(&base.epoch)
 }
 
 /// Runs a plan that takes the servers which have lost their node IDs back as replicas.

@@ -1,0 +1,196 @@
+//! Records that actions of a rollout are done, or that a rollback has reverted them.
+//!
+//! In a cache, slots change their owner when the action begins. The action then stays in flight for the *overlap*, in
+//! which clients that miss on the new owner also try the previous one. If it must finish sooner, its overlap goes on
+//! without it.
+
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{
+    Action, ActionId, ActionKind, ActionState, Address, Arrival, NodeId, NodeState, PlanId, Rejection, Rollout, SlotSet,
+};
+
+use super::{direction_in_flight, is_in, reject, resolve, set_progress, unchanged, with_merged};
+use crate::state::apply::active::{active_rollout, active_rollout_mut, end_when_idle};
+use crate::state::apply::effect::{Direction, apply_success};
+use crate::state::apply::{Context, Outcome, nodes};
+use crate::state::{ActionBatch, AuditEvent, Cluster, Overlap};
+
+/// Marks actions in flight, and those that were merged into them, as done or reverted. `arrivals` says how many keys
+/// each move has delivered, so that any later leader can detect their loss.
+///
+/// A mover passes `undone` as `Some(true)` if it has reverted the actions, and `Some(false)` if it has executed them.
+/// The executor passes `None`, which accepts either.
+pub(in crate::state::apply) fn finish(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    ids: &[ActionId],
+    undone: Option<bool>,
+    arrivals: &[(ActionId, Arrival)],
+) -> Result<Outcome, Rejection> {
+    let (actions, rollout) = resolve(cluster, context, id, &with_merged(cluster, id, ids), "finish")?;
+    for action in &actions {
+        check_reported_direction(rollout, action.id, undone)?;
+    }
+    let already_finished = [ActionState::Done, ActionState::Reverted];
+    let pending: Vec<_> = actions.iter().filter(|action| !is_in(rollout, action.id, &already_finished)).collect();
+    if pending.is_empty() {
+        return Ok(unchanged(id));
+    }
+    let rollout = active_rollout(cluster, id, "finish")?;
+    let mut steps = Vec::new();
+    for action in pending {
+        steps.push((action, direction_in_flight(rollout, action.id)?));
+    }
+
+    // The events come first, because a removed node has no address once its action is complete.
+    let mut audit = Vec::new();
+    for direction in [Direction::Forward, Direction::Reverse] {
+        let batch: Vec<_> = steps.iter().filter(|(_, own)| *own == direction).map(|(action, _)| *action).collect();
+        if !batch.is_empty() {
+            audit.push(AuditEvent::ActionsFinished(ActionBatch::new(&batch, direction == Direction::Reverse)));
+        }
+    }
+    for (action, direction) in &steps {
+        audit.extend(membership_event(cluster, action, *direction));
+    }
+
+    for (action, direction) in steps {
+        // An abort or a rollback does not wait for the overlap of a cache move, so the overlap must outlast the action.
+        if active_rollout(cluster, id, "finish")?.finishes_early(action.id) {
+            keep_overlap(cluster, context, id, action)?;
+        }
+        complete(cluster, context, id, action, direction)?;
+        record_arrival(active_rollout_mut(cluster, id)?, action, arrivals);
+    }
+    Ok(end_when_idle(cluster, context, id, audit))
+}
+
+/// Checks `undone`, which says whether the caller has reverted the action or executed it, against the action's state.
+/// Otherwise a delayed report of the execution could mark the revert as finished, or vice versa.
+fn check_reported_direction(rollout: &Rollout, action: ActionId, undone: Option<bool>) -> Result<(), Rejection> {
+    use ActionState as S;
+    let reason = match (undone, rollout.state_of(action)) {
+        (Some(false), Some(S::Reverting)) => "reported as completed, but it is already being reverted",
+        (Some(false), Some(S::Reverted)) => "reported as completed, but it was already reverted",
+        (Some(true), Some(S::Begun)) => "reported as reverted, but it is still being executed",
+        (Some(true), Some(S::Done)) => "reported as reverted, but no revert was started",
+        _ => return Ok(()),
+    };
+    Err(reject(action, reason.to_owned()))
+}
+
+/// Returns the audit event that names the server, if completing the action makes one join or leave.
+pub(super) fn membership_event(cluster: &Cluster, action: &Action, direction: Direction) -> Option<AuditEvent> {
+    let address = |node| Some(Address::from(&cluster.nodes.get::<NodeId>(node)?.value));
+    match (&action.kind, direction) {
+        (ActionKind::Join { node, .. }, Direction::Forward) => {
+            Some(AuditEvent::NodeJoined { node: node.clone(), address: address(node)? })
+        }
+        (ActionKind::Join { node, .. }, Direction::Reverse) | (ActionKind::Remove { node }, Direction::Forward) => {
+            Some(AuditEvent::NodeLeft { node: node.clone(), address: address(node)? })
+        }
+        _ => None,
+    }
+}
+
+/// Lets the overlap of a cache move continue although its action is about to finish. Finishing removes the slots from
+/// `Cluster::moving`, and clients would then stop looking for values on the previous owner.
+fn keep_overlap(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, action: &Action) -> Result<(), Rejection> {
+    let rollout = active_rollout(cluster, id, "finish")?;
+    let until = rollout.actions[&action.id].since.plus_ms(cluster.plans[id].plan.limits.overlap_ms);
+    let is_needed = until > context.now || rollout.awaits_values(action);
+    if !cluster.driver.capabilities().moves_data && is_needed {
+        let moves = cluster.moving.iter().filter(|moving| action.kind.ranges().contains(&moving.range));
+        cluster.ownership.overlaps.extend(moves.map(|moving| Overlap { moving: moving.clone(), until }));
+    }
+    Ok(())
+}
+
+/// Marks an in-flight action as done or reverted and applies its result.
+pub(super) fn complete(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    action: &Action,
+    direction: Direction,
+) -> Result<(), Rejection> {
+    // If the action moves a replica to another shard, `came_from` is its former shard. The forward run records that,
+    // and the revert uses it.
+    let came_from = active_rollout(cluster, id, "finish")?.actions[&action.id].came_from.clone();
+    if let (ActionKind::Remove { node }, Direction::Forward) = (&action.kind, direction) {
+        nodes::remove_departed(cluster, node)?;
+    }
+    let came_from = apply_success(cluster, action, direction, came_from.as_ref());
+    set_progress(cluster, context, id, action.id, direction.finished_state(), |progress| {
+        progress.came_from = came_from;
+        progress.moved = SlotSet::new();
+        progress.error = None;
+    })
+}
+
+/// Records the keys that have arrived in the slots of `part`, which have just changed their owner.
+pub(super) fn record_arrival(rollout: &mut Rollout, part: &Action, arrivals: &[(ActionId, Arrival)]) {
+    let arrival = arrivals.iter().find(|(id, _)| *id == part.id).map(|(_, arrival)| arrival);
+    if let (Some(arrival), ActionKind::MoveSlots { .. }) = (arrival, &part.kind) {
+        let counts = arrival.keys.iter().map(|(_, keys)| *keys);
+        rollout.arrived_keys = counts.fold(rollout.arrived_keys, u64::saturating_add);
+    }
+    // The *evidence* is what the leader compares with the servers to detect lost keys.
+    rollout.evidence.add_arrival(part, arrival);
+}
+
+/// Finishes the actions in flight, to make way for urgent work. Does nothing if the driver moves data. With the other
+/// drivers, the slots have their new owners already, and their overlaps continue.
+pub(in crate::state::apply) fn finish_early(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+) -> Result<Outcome, Rejection> {
+    let Some(record) = cluster.active_plan().cloned() else { return Ok(Outcome::default()) };
+    let id = &record.plan.id;
+    let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
+    let in_flight: Vec<ActionId> = rollout.in_flight().collect();
+    if in_flight.is_empty() || cluster.driver.capabilities().moves_data {
+        return Ok(Outcome::default());
+    }
+    for action in in_flight.iter().filter_map(|action| record.plan.body.action(*action)) {
+        // `finishes_early` is true for the moves that an abort or a rollback cuts short. `finish` keeps their overlap
+        // itself, and it must not be stored twice.
+        if !rollout.finishes_early(action.id) {
+            keep_overlap(cluster, context, id, action)?;
+        }
+    }
+    // The rollout must not end before its overlaps do. Its end removes the drained nodes, which clients still read.
+    active_rollout_mut(cluster, id)?.overlap_ends_at = record.find_overlap_end();
+    finish(cluster, context, id, &in_flight, None, &[])
+}
+
+/// Completes the actions for slots that no node serves: assignments, and promotions that replace a lost primary. It
+/// runs at the start of a rollout whose driver moves no data. These actions ignore limits and time windows, because a
+/// delay would only prolong the outage.
+pub(in crate::state::apply) fn restore_service(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+) -> Result<Option<AuditEvent>, Rejection> {
+    let plan = Arc::clone(&cluster.plans[id].plan);
+    let is_urgent = |action: &&Action| match &action.kind {
+        ActionKind::AssignSlots { .. } => true,
+        ActionKind::Promote { shard, from, to } => {
+            cluster.nodes[from].value.state == NodeState::Lost
+                && cluster.has_joined(to)
+                && cluster.shards[shard].value.replicas.contains(to)
+        }
+        _ => false,
+    };
+    let urgent: Vec<_> = plan.body.actions.iter().filter(is_urgent).collect();
+    for action in &urgent {
+        apply_success(cluster, action, Direction::Forward, None);
+        set_progress(cluster, context, id, action.id, ActionState::Done, |progress| {
+            progress.attempts = 1;
+            progress.by = Some(context.by.principal.id());
+        })?;
+    }
+    Ok((!urgent.is_empty()).then(|| AuditEvent::ActionsFinished(ActionBatch::new(&urgent, false))))
+}

@@ -1,0 +1,119 @@
+//! Records the health of nodes that have no failover of their own, such as caches. The leader probes them, and submits
+//! `Op::ReportHealth` when one has become healthy or unhealthy.
+//!
+//! A node's *health* is only the result of its probes. To *eject* an unhealthy node, which marks it as lost, is a
+//! separate decision of the module `failover`.
+
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{
+    Address, HealingMode, HealthStatus, Instant, Node, NodeId, NodeState, ProbeKind, Rejection, SharedMap,
+};
+
+use super::{Context, Outcome, rollout};
+use crate::state::{AuditEvent, Cluster, HealthReport, NodeHealth};
+
+/// After a node has been healthy for this many milliseconds, its earlier outages no longer count as flapping.
+const STABLE_MS: u64 = 600_000;
+
+/// Records changes in node health. Skips nodes that were removed or changed their address after they were probed.
+pub(super) fn report_health(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    reports: &[HealthReport],
+) -> Result<Outcome, Rejection> {
+    let mut outcome = Outcome::default();
+    for HealthReport { node, address, status, error } in reports.iter().cloned() {
+        let old = cluster.health.get(&node);
+        let is_current = cluster.nodes.at(&address.host, address.port) == Some(&node);
+        if !cluster.policy.health.is_enabled() || !is_current || old.is_some_and(|old| old.status == status) {
+            continue;
+        }
+        // A node that keeps failing must pass its probes for longer before it counts as healthy again.
+        let mut outages = old.map_or(0, |old| count_recent_outages(old, context.now));
+        if status == HealthStatus::Unhealthy {
+            outages = outages.saturating_add(1);
+        }
+        let ejected = old.is_some_and(|old| old.ejected);
+        let run_id = old.and_then(|old| old.run_id.clone());
+        // A person's refusal to eject the node lasts until the node is healthy. An inconclusive probe does not end it.
+        let is_declined = status != HealthStatus::Healthy && cluster.is_ejection_declined(&node);
+        let since = context.now;
+        let health = NodeHealth { status, since, error: error.clone(), outages, ejected, is_declined, run_id };
+        cluster.health.insert(node.clone(), health);
+        outcome.audit.push(AuditEvent::NodeHealthChanged { node, status, error });
+    }
+    // With the `manual` driver (`external_movers`), the user's own programs execute the actions. Some may have failed
+    // because a node was down, so they are retried when any node is back.
+    let has_recovery = !outcome.audit.is_empty() && reports.iter().any(|report| report.status == HealthStatus::Healthy);
+    if has_recovery
+        && cluster.driver.capabilities().external_movers
+        && let Some(plan) = cluster.active.clone()
+    {
+        outcome.append(rollout::retry(cluster, context, &plan)?);
+    }
+    Ok(outcome)
+}
+
+/// Returns the node's earlier outages, or 0 if it has been healthy for `STABLE_MS`.
+fn count_recent_outages(health: &NodeHealth, now: Instant) -> u8 {
+    let is_stable = health.status == HealthStatus::Healthy && now.since_ms(health.since) >= STABLE_MS;
+    if is_stable { 0 } else { health.outages }
+}
+
+impl Cluster {
+    /// Returns the node's last recorded health.
+    #[must_use]
+    pub fn health_status(&self, node: &NodeId) -> HealthStatus {
+        self.health.get(node).map_or(HealthStatus::Unknown, |health| health.status)
+    }
+
+    /// Returns whether a person has refused the ejection of `node` during its present outage.
+    #[must_use]
+    pub fn is_ejection_declined(&self, node: &NodeId) -> bool {
+        self.health.get(node).is_some_and(|health| health.is_declined)
+    }
+
+    /// Whether the leader checks and changes the replication of the nodes, which it does only for Redis caches.
+    #[must_use]
+    pub fn manages_replication(&self) -> bool {
+        self.policy.health.probe == ProbeKind::Redis
+            && self.policy.healing != HealingMode::Report
+            && self.driver.capabilities().caches_values
+    }
+
+    /// Removes health records that no longer apply, for example because the kind of probe has changed.
+    pub(super) fn prune_health(&mut self, before: &Self) {
+        if self.policy.health.probe != before.policy.health.probe {
+            self.health = SharedMap::new();
+        }
+        if self.health.is_empty() {
+            return;
+        }
+        for (id, old, new) in before.nodes.differences(&self.nodes, Arc::ptr_eq) {
+            if let (Some(old), Some(new)) = (old, new)
+                && !self.invalidates_health(&old.value, &new.value)
+                && let Some(health) = self.health.get_mut(id)
+            {
+                // The node has changed, but its record still applies. If it is no longer lost, it needs no return to
+                // service.
+                health.ejected &= new.value.state == NodeState::Lost;
+            } else {
+                // The node is new or removed, or its earlier probes say nothing about it any more.
+                self.health.remove(id);
+            }
+        }
+    }
+
+    /// Returns whether the earlier probes of a node say nothing about it after its change from `old` to `new`.
+    fn invalidates_health(&self, old: &Node, new: &Node) -> bool {
+        if Address::from(old) != Address::from(new) {
+            return true;
+        }
+        // The probe checks the replication link only of active replicas. One that returns to service can therefore have
+        // been healthy without following its primary.
+        let returns_to_service = old.state != NodeState::Active && new.state == NodeState::Active;
+        let is_replica = self.shard_of(&new.id).is_some_and(|shard| shard.value.primary != new.id);
+        returns_to_service && is_replica && self.manages_replication()
+    }
+}

@@ -1,0 +1,79 @@
+//! Checks the *acks* with which an operator steers a rollout. An ack accepts a named risk, and is given with `--ack`.
+
+use std::collections::BTreeSet;
+
+use slotkeeper_core::domain::{Ack, ActionKind, ActionState, FindingCode, NodeId, PlanId, Rejection, Rollout};
+
+use crate::state::{AuditEvent, Cluster};
+
+/// The ack that an operator must give to roll back a cache cluster with *plain keys*, which do not change when their
+/// slot changes its owner. The slots return to their previous owners, where clients may then find outdated values.
+const STALE_CACHE: Ack = Ack::Check(FindingCode::StaleCache);
+
+/// Checks that what the rollout has done so far can be undone, and that the operator accepts the risk of that.
+pub(super) fn check_rollback(
+    cluster: &Cluster,
+    id: &PlanId,
+    rollout: &Rollout,
+    acks: &BTreeSet<Ack>,
+) -> Result<(), Rejection> {
+    let body = &cluster.plans[id].plan.body;
+    let mut has_removed = false;
+    let mut has_assigned = false;
+    for action in &body.actions {
+        // Only the actions that have begun, and were not skipped as obsolete, have an effect to undo.
+        if rollout.state_of(action.id).is_some() && !rollout.is_obsolete(action.id) {
+            has_removed |= matches!(action.kind, ActionKind::Remove { .. });
+            has_assigned |= matches!(action.kind, ActionKind::AssignSlots { .. });
+        }
+    }
+    // Slots cannot return to a removed node. A plan that only removes nodes has no slots to return.
+    if has_removed && !body.is_removal() {
+        return Err(Rejection::conflict(format!(
+            "cannot roll back plan {id}: it has begun to remove the drained nodes; let the rollout finish, or abort it"
+        )));
+    }
+    // Assigned slots had no live owner, so movers would have nowhere to return their data.
+    if has_assigned && cluster.driver.capabilities().external_movers {
+        return Err(Rejection::conflict(format!(
+            "cannot roll back plan {id}: no node could take the data that was written to the assigned slots; let the \
+             rollout finish, or abort it"
+        )));
+    }
+    let has_progress =
+        rollout.in_state(&[ActionState::Begun, ActionState::Done, ActionState::Reverting]).next().is_some();
+    if has_progress && cluster.can_revive_values() && !acks.contains(&STALE_CACHE) {
+        return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing: vec![STALE_CACHE] });
+    }
+    Ok(())
+}
+
+/// Returns those of `acks` for which an action in flight can wait, each with its audit event. An ack can name its node
+/// by a prefix of the ID, which this expands.
+pub(super) fn resolve_action_acks(
+    cluster: &Cluster,
+    acks: &BTreeSet<Ack>,
+) -> Result<Vec<(Ack, AuditEvent)>, Rejection> {
+    let mut resolved = Vec::new();
+    for ack in acks.iter().filter(|ack| ack.answers_action()) {
+        let Some(prefix) = ack.node() else {
+            resolved.push((ack.clone(), AuditEvent::RiskAcknowledged { ack: ack.clone() }));
+            continue;
+        };
+        let node = resolve_node_prefix(cluster, prefix)?;
+        resolved.push(match ack {
+            Ack::DiscardValues(_) => (Ack::DiscardValues(node.clone()), AuditEvent::ValueLossAcknowledged { node }),
+            _ => (Ack::LostNode(node.clone()), AuditEvent::NodeLossAcknowledged { node }),
+        });
+    }
+    Ok(resolved)
+}
+
+/// Returns the only node whose ID starts with `prefix`.
+fn resolve_node_prefix(cluster: &Cluster, prefix: &NodeId) -> Result<NodeId, Rejection> {
+    let mut matches = cluster.nodes.keys().filter(|node| node.as_str().starts_with(prefix.as_str()));
+    match (matches.next(), matches.next()) {
+        (Some(node), None) => Ok(node.clone()),
+        _ => Err(Rejection::invalid("acks", &format!("expected the id of one node, got {prefix}"))),
+    }
+}

@@ -1,0 +1,106 @@
+//! Decides whether a plan is *urgent*, and so may interrupt a running rollout instead of waiting for its end.
+//!
+//! Replacing a dead node, adding a replica and switching a primary over are urgent. Rebalancing is not.
+//!
+//! The queries of `Cluster` here read its *undo log*, which lists the nodes and shards that a plan adds or changes.
+
+use slotkeeper_core::domain::{ActionKind, ActionState, NodeId, NodeState, PlanBody, Shard, ShardState, Window};
+
+use super::{Cluster, PlanRecord};
+
+impl Cluster {
+    /// Returns whether a plan restores service or redundancy, or changes a primary. The cluster must have the changes
+    /// of the plan, as after [`Self::with_changes`].
+    #[must_use]
+    pub fn is_urgent(&self, body: &PlanBody) -> bool {
+        // An assignment gives an owner to slots that no node serves. That ends an outage, whatever else the plan does.
+        if body.has_assignments() {
+            return true;
+        }
+        // A plan that rebalances is ordinary work, even if it also adds a replica.
+        if body.has_moves() || self.changes_shares() {
+            return false;
+        }
+        body.actions.iter().any(|action| match &action.kind {
+            // A replica adds redundancy only to a shard that is already in service.
+            ActionKind::Join { replica_of: Some(shard), .. } => {
+                self.shards.get(shard).is_some_and(|shard| self.has_joined(&shard.value.primary))
+            }
+            // A rollout can be waiting for the dead node.
+            ActionKind::Remove { node } => self.is_lost(node),
+            ActionKind::Promote { .. }
+            | ActionKind::SetReplicaOf { .. }
+            | ActionKind::RepairSlot { .. }
+            | ActionKind::RepairNode { .. } => true,
+            ActionKind::Join { replica_of: None, .. }
+            | ActionKind::MoveSlots { .. }
+            | ActionKind::AssignSlots { .. } => false,
+        })
+    }
+
+    /// Returns whether the edits in the undo log change the share of the slots that a shard should own: they add, drain
+    /// or resize a shard. The loss of a primary does not count.
+    #[must_use]
+    pub fn changes_shares(&self) -> bool {
+        let changes_shard_settings = !self.undo.settings.is_empty();
+        if changes_shard_settings {
+            return true;
+        }
+        for node in self.undo.added.keys().chain(self.undo.states.keys()) {
+            let shard = &self.shard_of(node).expect("every node is in a shard").value;
+            let was_active = shard.nodes().any(|id| self.was_active(id));
+            let is_active = shard.state == ShardState::Active;
+            // A shard is active if any of its nodes is, and only an active shard gets a share.
+            if was_active != is_active && !self.is_lost(&shard.primary) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns whether the edits in the undo log add a node to `shard`, or change the state of one.
+    #[must_use]
+    pub fn changes_nodes_of(&self, shard: &Shard) -> bool {
+        shard.nodes().any(|id| self.changes_node(id))
+    }
+
+    /// Returns whether the edits in the undo log add the node, or change its state.
+    #[must_use]
+    pub fn changes_node(&self, node: &NodeId) -> bool {
+        self.undo.added.contains_key(node) || self.undo.states.contains_key(node)
+    }
+
+    /// Returns whether the node was active before the edits in the undo log.
+    fn was_active(&self, node: &NodeId) -> bool {
+        let state = self.undo.states.get(node).copied().unwrap_or(self.nodes[node].value.state);
+        state == NodeState::Active && !self.undo.added.contains_key(node)
+    }
+
+    /// Returns whether the node exists and is marked as lost.
+    #[must_use]
+    pub fn is_lost(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.value.state == NodeState::Lost)
+    }
+}
+
+impl PlanRecord {
+    /// Returns whether the plan is urgent, and has not yet done what makes it so. The slot moves that a plan has
+    /// besides its assignments and repairs are ordinary work.
+    #[must_use]
+    pub fn has_urgent_work(&self) -> bool {
+        if !self.is_urgent || !self.plan.body.has_moves() {
+            return self.is_urgent;
+        }
+        let Some(rollout) = &self.rollout else { return true };
+        self.plan.body.actions.iter().any(|action| {
+            let ends_outage = action.kind.is_repair() || matches!(action.kind, ActionKind::AssignSlots { .. });
+            ends_outage && rollout.state_of(action.id) != Some(ActionState::Done)
+        })
+    }
+
+    /// Returns the time windows to which the next actions are confined. An empty list means any time.
+    #[must_use]
+    pub fn windows(&self) -> &[Window] {
+        if self.has_urgent_work() { &[] } else { &self.plan.limits.windows }
+    }
+}
