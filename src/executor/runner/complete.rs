@@ -102,26 +102,23 @@ impl RolloutRunner {
             self.verification_retries = 0;
         }
 
-        // The full verification compares every node with the slot table. An abort, a rollback and a plan that only adds
-        // or removes nodes must be able to end even if those disagree. They only check the slots that they have
-        // touched.
-        let (mut result, retries_max, base_delay_ms) = if ending || record.plan.body.changes_only_membership() {
-            (driver.verify_slots_closed(&topology, &begun_slots(record)).await, ATTEMPTS_MAX, RETRY_MS)
+        // An abort, a rollback and a plan that only adds or removes nodes must be able to end even if the nodes
+        // disagree with the slot table. They only check the slots that they have touched.
+        let checks_only_own_slots = ending || record.plan.body.changes_only_membership();
+        let mut result = if checks_only_own_slots {
+            driver.verify_slots_closed(&topology, &begun_slots(record)).await
         } else {
-            (driver.verify(&topology).await, VERIFICATIONS_MAX, VERIFY_RETRY_MS)
+            driver.verify(&topology).await
         };
-        // Look for lost keys on the shards that have received slots. The empty list adds no further shards. A loss is
-        // queued in `self.progress`. `report.outage` is set if a shard is down, so that its keys could not be checked.
+        // This looks for lost keys on the shards that have received slots, and queues a loss in `self.progress`.
         let report = self.shards(cluster, record, driver).check(&[]).await;
         if result.is_ok()
             && let Some(outage) = report.outage
         {
-            // An abort or a rollback must be able to end while a shard is down, so it only warns. It first retries
-            // once, because a pooled connection fails after a restart although the server is up. If an action was
-            // abandoned, there are no retries (see below), so it warns at once. A warning must name an action, so it
-            // names the plan's first.
-            let may_end_unchecked = ending && (self.verification_retries > 0 || has_abandoned_action(record));
-            if may_end_unchecked && let Some(first) = record.plan.body.actions.first() {
+            // A warning must name an action, so it names the plan's first.
+            if self.may_end_unchecked(record)
+                && let Some(first) = record.plan.body.actions.first()
+            {
                 let slots = report.unchecked;
                 self.progress.warn(first.id, &format!("the moved keys could not be checked in slots {slots}"));
             } else {
@@ -142,15 +139,23 @@ impl RolloutRunner {
             warn!(cluster = %self.cluster, %error, "verification failed after an address change; retrying");
             return Verification::RetryAfter(REJOIN_RETRY_MS);
         }
-        if matches!(error, DriverError::Retry(_))
-            && self.verification_retries < retries_max
-            && !has_abandoned_action(record)
-        {
+        let (retries_max, base_delay_ms) =
+            if checks_only_own_slots { (ATTEMPTS_MAX, RETRY_MS) } else { (VERIFICATIONS_MAX, VERIFY_RETRY_MS) };
+        let may_pass_later = matches!(error, DriverError::Retry(_)) && !has_abandoned_action(record);
+        if may_pass_later && self.verification_retries < retries_max {
             self.verification_retries += 1;
             warn!(cluster = %self.cluster, %error, "nodes do not match the slot table yet; retrying");
             return Verification::RetryAfter((base_delay_ms << self.verification_retries).min(RETRY_MS_MAX));
         }
         self.give_up_verification(&error, record).await
+    }
+
+    /// Returns whether the rollout may end with a warning although a shard is down, so that its keys cannot be checked.
+    ///
+    /// An abort or a rollback may, after one retry, because a pooled connection fails after a restart although the
+    /// server is up. With an abandoned action there are no retries, so it may at once.
+    fn may_end_unchecked(&self, record: &PlanRecord) -> bool {
+        is_ending(record) && (self.verification_retries > 0 || has_abandoned_action(record))
     }
 
     /// Decides what becomes of a rollout whose verification has failed and is not retried.

@@ -16,6 +16,7 @@ mod limits;
 mod merge;
 mod progress;
 mod roles;
+mod stages;
 mod step;
 mod stops;
 #[cfg(test)]

@@ -21,10 +21,9 @@ use crate::executor::rate_limit::SlotRateLimiter;
 /// Gives each running move a signal in `local.stop_signals`, and sets it if the move must stop.
 ///
 /// `rollout` is the replicated state, and `local` is what only this leader knows. `now_ms` is from a monotonic clock,
-/// for the rate limiter. `now` is the wall clock, for the plan's maintenance windows.
+/// for the rate limiter. `now` is the wall clock, for the plan's time windows.
 pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalProgress, now_ms: u64, now: Instant) {
-    // An operator can change the slots per second while the rollout runs. `local.last_slots_per_second` is the limit at the previous
-    // call, and `None` means no limit. A running move has begun under the old limit, so a lower one stops it.
+    // A running move has begun under the operator's former limit, so a lower one stops it. `None` means no limit.
     let is_rate_lowered = match (local.last_slots_per_second, rollout.slots_per_second) {
         (_, None) => false,
         (None, Some(_)) => true,
@@ -35,9 +34,9 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
         // Reset the token bucket. The tokens from the old rate would let a stopped move continue at once.
         local.rate_limiter = SlotRateLimiter::new(now_ms);
     }
-    // `recovery_wait` is set while a server exceeds its limit on latency, memory or replica lag. `opens_at` returns the
-    // start of the next maintenance window, or `None` if moves may run now.
-    let must_wait = local.recovery_wait.is_some() || opens_at(record.windows(), now).is_some();
+    let is_overloaded = local.recovery_wait.is_some();
+    // `opens_at` returns the start of the next time window, or `None` if moves may run now.
+    let is_outside_windows = opens_at(record.windows(), now).is_some();
 
     // `jobs` lists the running actions. Moves that were merged into one transfer count as one.
     for id in rollout.jobs() {
@@ -46,11 +45,10 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
             continue;
         }
         let signal = local.stop_signals.entry(id).or_default();
-        // A move that runs as planned is `Begun`, and one that a rollback undoes is `Reverting`. The latter ignores the
-        // time windows and overloaded servers.
+        // A move that a rollback undoes is `Reverting`. It ignores the time windows and overloaded servers.
         let is_forward = rollout.state_of(id) == Some(ActionState::Begun);
+        let must_wait = is_forward && (is_overloaded || is_outside_windows);
         let is_halted = matches!(rollout.state, RolloutState::Pausing | RolloutState::Aborting);
-        // `is_ending` is true during an abort or a rollback.
         let must_turn_back = is_forward && rollout.is_ending();
         // A rollout is blocked if it cannot go on, for example because a target is down. It then stops its moves,
         // except those that have failed and are being retried. Such a move may be what has blocked it, and only a
@@ -59,7 +57,7 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
         if is_halted || must_turn_back || local.must_yield {
             // Someone is waiting for this stop: an operator or, with `must_yield`, an urgent plan such as a repair.
             signal.request(StopMode::CancelTransfer);
-        } else if (is_forward && must_wait) || is_blocked || is_rate_lowered {
+        } else if must_wait || is_blocked || is_rate_lowered {
             // These reasons can recur. For example, a transfer that itself overloads a server would be cancelled on
             // every attempt, and never end.
             signal.request(StopMode::FinishTransfer);

@@ -7,66 +7,12 @@
 //! - A *drain* (marking a node to be emptied) or a removal applies if its node is *lost* (declared dead) or not part of
 //!   any rollout. The active rollout then skips the actions that have become impossible.
 //! - Any other change is rejected until the rollouts have ended.
-//!
-//! Only one rollout is *active*. An *urgent* plan, such as a failover, interrupts it, so several can be unfinished.
-//!
-//! `with_changes` and `with_plan` let the controller try changes on a copy of the cluster.
-//!
-//! A plan's start records the values that it replaces in the *undo log*, from which a rollback restores them.
-//! `apply_changes` writes to the same log, so the log also shows what a list of changes has done.
 
 use slotkeeper_core::domain::{NodeId, Permission, Rejection, ShardId};
 
 use super::edit::apply_changes;
 use super::{ChangeLog, Context, Outcome, actions, remainder};
 use crate::state::{Change, Cluster, CommandReceipt, PlanRecord};
-
-impl Cluster {
-    /// Returns a copy of the cluster with `changes` applied, for use as planner input. In the copy, the active rollout
-    /// counts as interrupted where it is now, and has taken its undo log along. The copy's undo log therefore shows the
-    /// effect of `changes` and nothing else. The copy keeps the epoch of the original.
-    ///
-    /// # Errors
-    /// Fails if the changes do not apply.
-    pub fn with_changes(&self, changes: &[Change]) -> Result<Self, Rejection> {
-        let mut after = self.at_interruption();
-        apply_changes(&mut after, changes)?;
-        Ok(after)
-    }
-
-    /// Returns a copy of the cluster as it will be right after the plan starts: with the plan's changes to nodes and
-    /// shards, but before any of its actions.
-    ///
-    /// # Errors
-    /// Fails if the changes of the plan no longer apply.
-    pub fn with_plan(&self, record: &PlanRecord) -> Result<Self, Rejection> {
-        let follows_rollouts = !record.is_urgent;
-        self.at_plan_start(follows_rollouts).with_changes(&record.derivation.changes)
-    }
-
-    /// Returns whether `change`, which needs no plan, cannot disturb the actions of any rollout.
-    fn is_harmless(&self, change: &Change) -> bool {
-        match change {
-            Change::SetNode { host: None, port: None, .. } => true,
-            // A new address is harmless only for Redis Cluster (`observes_nodes`). Plans refer to nodes by ID, and that
-            // driver checks the ID of the server at each address.
-            Change::SetNode { .. } => self.driver.capabilities().observes_nodes,
-            _ => false,
-        }
-    }
-
-    /// Returns whether `change`, which needs no plan, may take effect before the unfinished rollouts have ended.
-    fn may_overtake_rollouts(&self, change: &Change) -> bool {
-        match change {
-            // A node can die at any time, so declaring it lost never waits.
-            Change::DrainNode { lost: true, .. } => true,
-            Change::DrainNode { node, .. } | Change::RemoveNode { node, .. } => {
-                self.is_lost(node) || !self.list_rollouts().any(|record| record.involves_node(node))
-            }
-            _ => self.is_harmless(change),
-        }
-    }
-}
 
 /// Applies `changes` that need no plan.
 pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Change]) -> Result<Outcome, Rejection> {
@@ -88,7 +34,7 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
         outcome.events = finished.events;
     }
 
-    // The changes are final. If they entered the undo log of the rollout, its rollback would undo them.
+    // The changes are final. If they entered the rollout's log of replaced values, its rollback would undo them.
     let undo = std::mem::take(&mut cluster.undo);
     let log = apply_changes(cluster, changes)?;
     // This reads the fresh undo log, so it must come before the old one is put back. It is true if a whole shard was
@@ -173,4 +119,51 @@ pub(super) fn unverified_move<'a>(cluster: &Cluster, change: &'a Change) -> Opti
     let moves =
         host.as_ref().is_some_and(|host| *host != current.host) || port.is_some_and(|port| port != current.port);
     moves.then_some(node)
+}
+
+impl Cluster {
+    /// Returns a copy of the cluster with `changes` applied, for use as planner input. In the copy, the active rollout
+    /// counts as interrupted where it is now, and has taken its undo log along. The copy's undo log therefore shows the
+    /// effect of `changes` and nothing else. The copy keeps the epoch of the original.
+    ///
+    /// # Errors
+    /// Fails if the changes do not apply.
+    pub fn with_changes(&self, changes: &[Change]) -> Result<Self, Rejection> {
+        let mut after = self.at_interruption();
+        apply_changes(&mut after, changes)?;
+        Ok(after)
+    }
+
+    /// Returns a copy of the cluster as it will be right after the plan starts: with the plan's changes to nodes and
+    /// shards, but before any of its actions.
+    ///
+    /// # Errors
+    /// Fails if the changes of the plan no longer apply.
+    pub fn with_plan(&self, record: &PlanRecord) -> Result<Self, Rejection> {
+        let follows_rollouts = !record.is_urgent;
+        self.at_plan_start(follows_rollouts).with_changes(&record.derivation.changes)
+    }
+
+    /// Returns whether `change`, which needs no plan, cannot disturb the actions of any rollout.
+    fn is_harmless(&self, change: &Change) -> bool {
+        match change {
+            Change::SetNode { host: None, port: None, .. } => true,
+            // A new address is harmless only for Redis Cluster (`observes_nodes`). Plans refer to nodes by ID, and that
+            // driver checks the ID of the server at each address.
+            Change::SetNode { .. } => self.driver.capabilities().observes_nodes,
+            _ => false,
+        }
+    }
+
+    /// Returns whether `change`, which needs no plan, may take effect before the unfinished rollouts have ended.
+    fn may_overtake_rollouts(&self, change: &Change) -> bool {
+        match change {
+            // A node can die at any time, so declaring it lost never waits.
+            Change::DrainNode { lost: true, .. } => true,
+            Change::DrainNode { node, .. } | Change::RemoveNode { node, .. } => {
+                self.is_lost(node) || !self.list_rollouts().any(|record| record.involves_node(node))
+            }
+            _ => self.is_harmless(change),
+        }
+    }
 }

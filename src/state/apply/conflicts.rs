@@ -3,7 +3,7 @@
 
 use slotkeeper_core::domain::{Action, ActionKind, NodeId, NodeRepair, Plan, ShardId, ShardState, SlotRange};
 
-use super::roles::RoleSimulator;
+use super::role_simulator::RoleSimulator;
 use crate::state::Cluster;
 
 impl Cluster {

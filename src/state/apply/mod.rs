@@ -44,6 +44,7 @@ mod remainder;
 mod restarts;
 mod retention;
 mod review;
+mod role_simulator;
 mod roles;
 mod roll;
 mod rollout;

@@ -1,107 +1,13 @@
-//! Checks whether an action fits the roles that the nodes have: primary, replica, or not yet joined. A node has
-//! *joined* once a plan has made it a member of the cluster. Until then it is recorded, but clients do not see it.
-//!
-//! There are two checks:
-//!
-//! - Before a plan starts, `staleness` replays its promotions and replica moves with a [`RoleSimulator`].
-//! - Before each action begins, `actions` calls [`find_blocker`]. A failover can change the roles at any time, and the
-//!   result of an action must be applicable when it finishes.
+//! Checks, just before an action begins, whether it fits the roles that the nodes have: primary, replica, or not yet
+//! joined. A failover can change the roles at any time, and the action's result must be applicable when it finishes.
 //!
 //! With the `manual` driver, external programs called *movers* execute the actions in an order of their own choice, so
-//! that driver has a few more rules.
-//!
-//! The capability `observes_nodes` is true only for the driver `redis`, and `external_movers` for `manual`.
-//!
-//! `Direction::Reverse` means that a rollback undoes the action. A node is *lost* if it was declared dead, and
-//! *drained* if it is lost or is being taken out of service.
+//! that driver has a few more rules. `Direction::Reverse` means that a rollback undoes the action.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use slotkeeper_core::domain::{
-    Action, ActionKind, ActionState, HealthStatus, NodeId, NodeState, PlanBody, Rollout, ShardId, ShardState,
-};
+use slotkeeper_core::domain::{Action, ActionKind, ActionState, NodeId, NodeState, PlanBody, Rollout, ShardId};
 
 use super::effect::Direction;
 use crate::state::Cluster;
-
-/// Simulates a plan's promotions and replica moves without modifying the cluster.
-pub(super) struct RoleSimulator<'a> {
-    cluster: &'a Cluster,
-    /// The shard of each node after the simulated actions.
-    shard_of: BTreeMap<&'a NodeId, &'a ShardId>,
-    /// The primary of each shard after the simulated actions.
-    primary: BTreeMap<&'a ShardId, &'a NodeId>,
-    /// Active nodes of each shard.
-    active: BTreeMap<&'a ShardId, BTreeSet<&'a NodeId>>,
-}
-
-impl<'a> RoleSimulator<'a> {
-    pub fn of(cluster: &'a Cluster) -> Self {
-        let mut shard_of = BTreeMap::new();
-        let mut primary = BTreeMap::new();
-        let mut active = BTreeMap::new();
-        for (id, shard) in &cluster.shards {
-            primary.insert(id, &shard.value.primary);
-            shard_of.extend(shard.value.nodes().map(|node| (node, id)));
-            let is_active = |node: &&NodeId| cluster.nodes[*node].value.state == NodeState::Active;
-            active.insert(id, shard.value.nodes().filter(is_active).collect());
-        }
-        Self { cluster, shard_of, primary, active }
-    }
-
-    /// Promotes `to` and returns `None`, or returns the reason why that is impossible.
-    pub fn promote(&mut self, shard: &'a ShardId, from: &NodeId, to: &'a NodeId) -> Option<String> {
-        let Some(current) = self.primary.get(shard) else {
-            return Some(format!("shard {shard} does not exist"));
-        };
-        if *current != from {
-            return Some(format!("the primary of shard {shard} is {current}, not {from}"));
-        }
-        if self.shard_of.get(to) != Some(&shard) {
-            return Some(format!("node {to} is not a replica of shard {shard}"));
-        }
-        if self.cluster.nodes[to].value.state == NodeState::Lost {
-            return Some(format!("node {to} is lost"));
-        }
-        if self.cluster.driver.capabilities().external_movers
-            && self.cluster.health_status(to) == HealthStatus::Unhealthy
-        {
-            return Some(format!("node {to} is unhealthy, and may lack the data of shard {shard}"));
-        }
-        self.primary.insert(shard, to);
-        None
-    }
-
-    /// Makes `node` a replica of `shard` and returns `None`, or returns the reason why that is impossible.
-    pub fn move_replica(&mut self, node: &'a NodeId, shard: &'a ShardId) -> Option<String> {
-        let Some(current) = self.shard_of.get(node).copied() else {
-            return Some(format!("node {node} does not exist"));
-        };
-        if self.primary[current] == node {
-            return Some(format!("node {node} is the primary of shard {current}"));
-        }
-        if current == shard {
-            return Some(format!("node {node} is already a replica of shard {shard}"));
-        }
-        match self.cluster.shards.get(shard) {
-            None => return Some(format!("shard {shard} does not exist")),
-            Some(shard) if shard.value.state == ShardState::Draining => {
-                return Some(format!("shard {} is draining", shard.value.id));
-            }
-            Some(_) => {}
-        }
-        let is_active = self.active[current].contains(node);
-        if is_active && self.active[current].len() == 1 {
-            return Some(format!("node {node} is the last active node of shard {current}"));
-        }
-        if is_active {
-            self.active.get_mut(current).expect("`active` has an entry for every shard").remove(node);
-            self.active.get_mut(shard).expect("`active` has an entry for every shard").insert(node);
-        }
-        self.shard_of.insert(node, shard);
-        None
-    }
-}
 
 /// Returns the reason why `action` cannot begin now, or `None` if it can.
 pub(super) fn find_blocker(
@@ -142,18 +48,7 @@ fn role_change_blocker(
     match &action.kind {
         ActionKind::Promote { shard, from, to } => {
             let (from, to) = if direction == Direction::Reverse { (to, from) } else { (from, to) };
-            let current = &cluster.shards[shard].value;
-            // The promotion may already have happened: Redis fails over on its own, and a replica takes over from a
-            // memcached primary that has restarted. Only memcached servers have a run ID on record. The action may then
-            // begin, and leaves the topology as it is.
-            let can_fail_over = cluster.driver.capabilities().observes_nodes || cluster.run_id(to).is_some();
-            if current.primary == *to && current.replicas.contains(from) && can_fail_over {
-                return None;
-            }
-            if current.primary != *from {
-                return Some(format!("the primary of shard {shard} is {}, not {from}", current.primary));
-            }
-            (!current.replicas.contains(to)).then(|| format!("node {to} is not a replica of shard {shard}"))
+            promotion_blocker(cluster, shard, from, to)
         }
         ActionKind::SetReplicaOf { node, shard } => {
             let current = &cluster.shard_of(node)?.value;
@@ -168,6 +63,24 @@ fn role_change_blocker(
         }
         _ => None,
     }
+}
+
+/// Returns the reason why `to` cannot replace `from` as the primary of `shard`, or `None` if it can.
+fn promotion_blocker(cluster: &Cluster, shard: &ShardId, from: &NodeId, to: &NodeId) -> Option<String> {
+    let current = &cluster.shards[shard].value;
+    let is_redis_cluster = cluster.driver.capabilities().observes_nodes;
+    // Only memcached servers have a run ID on record.
+    let is_memcached = cluster.run_id(to).is_some();
+    // Redis fails over on its own, and a replica takes over from a memcached primary that has restarted. The action may
+    // then begin, and leaves the topology as it is.
+    let has_happened = current.primary == *to && current.replicas.contains(from);
+    if has_happened && (is_redis_cluster || is_memcached) {
+        return None;
+    }
+    if current.primary != *from {
+        return Some(format!("the primary of shard {shard} is {}, not {from}", current.primary));
+    }
+    (!current.replicas.contains(to)).then(|| format!("node {to} is not a replica of shard {shard}"))
 }
 
 /// Returns an action that movers must finish before `action`. A shard gets its replicas before its slots, and a
