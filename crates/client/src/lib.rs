@@ -39,21 +39,25 @@
 mod backoff;
 mod cache;
 mod error;
+mod hot_copies;
 mod http;
 mod keyslot;
 mod placement;
 mod routes;
+mod stored_key;
 mod topology_file;
 mod worker;
 
 pub use cache::{CacheError, CacheOptions, CacheStatus, TopologyCache};
 pub use error::ClientError;
+pub use hot_copies::HotPath;
 pub use http::{
     ApiRequest, Client, ClientBuilder, ClusterClient, Download, PlanHandle, PollResponse, RawResponse, Steer, Transport,
 };
 pub use keyslot::slot_of_key;
-pub use placement::{HotPath, Location, Placement, ServerKind};
+pub use placement::{Location, Placement};
 pub use routes::Routes;
 pub use slotkeeper_core::{domain, wire};
+pub use stored_key::ServerKind;
 pub use topology_file::{read_topology_file, write_topology_file};
 pub use worker::{SlotChange, SlotChanges, Unhealthy, Worker, WorkerRange};

@@ -47,53 +47,6 @@ pub struct Worker {
     is_stopping: Arc<AtomicBool>,
 }
 
-/// Adjacent slots that have the same ownership number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WorkerRange {
-    /// The slots.
-    pub range: SlotRange,
-    /// Each later owner of these slots has a higher number. The number is below 2^53.
-    pub ownership: u64,
-}
-
-/// How the slots of a [`Worker`] have changed. A slot whose number has changed is in both lists, because another
-/// process may have owned it meanwhile. Handle `lost` first.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SlotChange {
-    /// The slots that the worker has lost, with their former numbers, in ascending order.
-    pub lost: Vec<WorkerRange>,
-    /// The slots that the worker has gained, in ascending order.
-    pub gained: Vec<WorkerRange>,
-}
-
-/// The changes to the slots of a [`Worker`].
-#[derive(Debug)]
-pub struct SlotChanges {
-    worker: Worker,
-    versions: watch::Receiver<Option<Version>>,
-    /// The version from which `owned` was computed.
-    version: Option<Version>,
-    /// The ownership number of each slot that the last change has left with the worker, and 0 for all other slots.
-    owned: SlotNumbers,
-}
-
-/// Why a worker should fail its health probe.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unhealthy {
-    /// [`Worker::stop`] was called.
-    #[error("the worker is stopping")]
-    Stopping,
-    /// The worker would not notice new slots. Has the error of the last poll.
-    #[error("the worker has no current topology: {0}")]
-    NoCurrentTopology(String),
-    /// The controller knows the worker under another address than this one, so the worker would not find its slots.
-    #[error("the address of this worker is {0}")]
-    OtherAddress(Address),
-    /// The cluster has the wrong driver.
-    #[error("the topology has no ownership numbers: a worker needs a cluster with the driver none")]
-    NoOwnershipNumbers,
-}
-
 impl Worker {
     /// Follows the slots of `address`, which must be written as in the topology. A `client` token is enough.
     #[must_use]
@@ -118,7 +71,7 @@ impl Worker {
     /// Returns the slot of `key` and its ownership number, or `None` if the worker does not own that slot.
     #[must_use]
     pub fn find_ownership(&self, key: &[u8]) -> Option<(Slot, u64)> {
-        let routes = self.routes()?;
+        let routes = self.routes_unless_released()?;
         let slot = routes.slot_of(key);
         let ownership = routes.topology().keys.numbers.get(slot);
         // The number is 0 if the cluster has no ownership numbers. The worker then owns nothing.
@@ -150,8 +103,7 @@ impl Worker {
             };
             return Err(Unhealthy::NoCurrentTopology(reason));
         }
-        // `is_plain` means that no slot has an ownership number.
-        if self.cache.routes().is_some_and(|routes| routes.topology().keys.is_plain()) {
+        if self.cache.routes().is_some_and(|routes| routes.topology().keys.numbers.is_empty()) {
             return Err(Unhealthy::NoOwnershipNumbers);
         }
         Ok(())
@@ -175,8 +127,8 @@ impl Worker {
         timeout(limit, released).await.is_ok()
     }
 
-    /// Returns the routes, unless the worker has let go of its slots.
-    fn routes(&self) -> Option<Arc<Routes>> {
+    /// Returns `None` while the worker has let go of its slots. See [`Self::release_after`].
+    fn routes_unless_released(&self) -> Option<Arc<Routes>> {
         match self.release_after {
             Some(limit) if !self.cache.is_current(limit) => None,
             _ => self.cache.routes(),
@@ -201,6 +153,53 @@ impl Worker {
     }
 }
 
+/// Adjacent slots that have the same ownership number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WorkerRange {
+    /// The slots.
+    pub range: SlotRange,
+    /// Each later owner of these slots has a higher number. The number is below 2^53.
+    pub ownership: u64,
+}
+
+/// How the slots of a [`Worker`] have changed. A slot whose number has changed is in both lists, because another
+/// process may have owned it meanwhile. Handle `lost` first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SlotChange {
+    /// The slots that the worker has lost, with their former numbers, in ascending order.
+    pub lost: Vec<WorkerRange>,
+    /// The slots that the worker has gained, in ascending order.
+    pub gained: Vec<WorkerRange>,
+}
+
+/// Why a worker should fail its health probe.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unhealthy {
+    /// [`Worker::stop`] was called.
+    #[error("the worker is stopping")]
+    Stopping,
+    /// The worker would not notice new slots. Has the error of the last poll.
+    #[error("the worker has no current topology: {0}")]
+    NoCurrentTopology(String),
+    /// The controller knows the worker under another address than this one, so the worker would not find its slots.
+    #[error("the address of this worker is {0}")]
+    OtherAddress(Address),
+    /// The cluster has the wrong driver.
+    #[error("the topology has no ownership numbers: a worker needs a cluster with the driver none")]
+    NoOwnershipNumbers,
+}
+
+/// The changes to the slots of a [`Worker`].
+#[derive(Debug)]
+pub struct SlotChanges {
+    worker: Worker,
+    versions: watch::Receiver<Option<Version>>,
+    /// The version from which `owned` was computed.
+    version: Option<Version>,
+    /// The ownership number of each slot that the last change has left with the worker, and 0 for all other slots.
+    owned: SlotNumbers,
+}
+
 impl SlotChanges {
     /// Waits until the worker's slots differ from those of the previous change. This method is cancel safe.
     pub async fn next(&mut self) -> SlotChange {
@@ -216,7 +215,7 @@ impl SlotChanges {
     /// Brings `owned` up to date, and returns the difference if there is one. While the worker has let go of its slots,
     /// there are no routes, and it owns nothing.
     fn update(&mut self) -> Option<SlotChange> {
-        let routes = self.worker.routes();
+        let routes = self.worker.routes_unless_released();
         let version = routes.as_deref().map(Routes::version);
         if version == self.version {
             return None;

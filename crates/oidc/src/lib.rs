@@ -6,8 +6,10 @@
 
 mod claims;
 mod http;
+mod id_token;
 mod mapping;
 mod provider;
+mod secrets;
 
 use std::fmt::Write as _;
 use std::sync::Arc;

@@ -63,9 +63,7 @@ impl Mapping {
     /// Returns a message that names the first invalid setting.
     pub(crate) fn validate(&self) -> Result<(), String> {
         let claim = &self.groups_claim;
-        // A person who can edit the groups claim could choose their own role. Compare only its first part, which also
-        // covers a nested claim such as `address.country`, and a translated one such as `name#de`.
-        if claim.split(['.', '#']).next().is_some_and(|first| PROFILE_CLAIMS.contains(&first)) {
+        if is_profile_claim(claim) {
             return Err(format!(
                 "groups_claim {claim:?} would grant roles by a value that people may be able to choose; use \
                  [[oidc.emails]] or [[oidc.domains]], which accept only verified addresses"
@@ -76,25 +74,16 @@ impl Mapping {
                 "no person has a role: add an [[oidc.groups]], [[oidc.emails]] or [[oidc.domains]] table".to_owned()
             );
         }
-        for Rule { name, role, clusters } in self.groups.iter().chain(&self.emails).chain(&self.domains) {
-            // `OF_TOKENS` has the roles that users may hold, which are all but `system` and `joiner`.
-            if !Role::OF_TOKENS.contains(role) {
-                return Err(format!("{name:?}: role {role} is reserved for internal use"));
-            }
-            // `names` is `None` if the rule applies to all clusters.
-            if clusters.names().is_some_and(BTreeSet::is_empty) {
-                return Err(format!("{name:?}: clusters is empty; omit it to allow all clusters"));
-            }
+        for rule in self.groups.iter().chain(&self.emails).chain(&self.domains) {
+            rule.validate_grant()?;
         }
-        // Rules have no wildcards, so reject a `*` instead of comparing it literally.
-        if let Some(rule) = self.emails.iter().find(|rule| !is_email(&rule.name) || rule.name.contains('*')) {
+        if let Some(rule) = self.emails.iter().find(|rule| !is_literal_email(&rule.name)) {
             return Err(format!("emails: {:?} is not an address such as olga@example.org", rule.name));
         }
-        let is_domain = |name: &str| is_email(&format!("user@{name}")) && !name.contains('*');
-        match self.domains.iter().find(|rule| !is_domain(&rule.name)) {
-            Some(rule) => Err(format!("domains: {:?} is not a domain such as example.org", rule.name)),
-            None => Ok(()),
+        if let Some(rule) = self.domains.iter().find(|rule| !is_literal_email(&format!("user@{}", rule.name))) {
+            return Err(format!("domains: {:?} is not a domain such as example.org", rule.name));
         }
+        Ok(())
     }
 
     /// Returns whether some rules need a claim that `claims` lacks. The caller then asks the provider for more claims.
@@ -148,6 +137,32 @@ impl Mapping {
     const fn uses_email(&self) -> bool {
         !self.emails.is_empty() || !self.domains.is_empty()
     }
+}
+
+impl Rule {
+    fn validate_grant(&self) -> Result<(), String> {
+        let Self { name, role, clusters } = self;
+        let is_internal_role = !Role::OF_TOKENS.contains(role);
+        if is_internal_role {
+            return Err(format!("{name:?}: role {role} is reserved for internal use"));
+        }
+        let allows_no_cluster = clusters.names().is_some_and(BTreeSet::is_empty);
+        if allows_no_cluster {
+            return Err(format!("{name:?}: clusters is empty; omit it to allow all clusters"));
+        }
+        Ok(())
+    }
+}
+
+/// A person who can edit the groups claim could choose their own role. Only the first part of `path` is compared, which
+/// also covers a nested claim such as `address.country`, and a translated one such as `name#de`.
+fn is_profile_claim(path: &str) -> bool {
+    path.split(['.', '#']).next().is_some_and(|first| PROFILE_CLAIMS.contains(&first))
+}
+
+/// Rules have no wildcards, so a `*` is rejected instead of being compared literally.
+fn is_literal_email(text: &str) -> bool {
+    is_email(text) && !text.contains('*')
 }
 
 #[cfg(test)]

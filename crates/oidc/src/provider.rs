@@ -5,36 +5,30 @@
 //! 2. The person signs in on that page. The provider then sends the browser back with a one-time *code*.
 //! 3. [`Provider::finish`] gets the attempt and that code. It exchanges the code for an *ID token*, verifies the token,
 //!    and maps its *claims* (the provider's statements about the person) to roles.
-//!
-//! The flow needs three secrets. The *state* ties the browser's return to this sign-in, the *nonce* ties the ID token
-//! to it, and the PKCE *verifier* keeps anyone else from using the code. All three are derived from the attempt. The
-//! members of a controller group therefore store nothing between the steps, and any of them can finish a sign-in.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use openidconnect::core::{
-    CoreAuthenticationFlow, CoreClient, CoreClientAuthMethod, CoreGenderClaim, CoreJweContentEncryptionAlgorithm,
-    CoreJwsSigningAlgorithm, CoreProviderMetadata, CoreTokenResponse,
+    CoreAuthenticationFlow, CoreClient, CoreClientAuthMethod, CoreGenderClaim, CoreProviderMetadata, CoreTokenResponse,
 };
 use openidconnect::{
-    AccessToken, AdditionalClaims, AuthType, AuthorizationCode, ClaimsVerificationError, ClientId, ClientSecret,
-    CsrfToken, EndpointMaybeSet, EndpointNotSet, EndpointSet, IdToken, IssuerUrl, Nonce, OAuth2TokenResponse as _,
-    PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, RequestTokenError, Scope, SubjectIdentifier, TokenResponse as _,
-    UserInfoClaims, UserInfoError,
+    AccessToken, AuthType, AuthorizationCode, ClaimsVerificationError, ClientId, ClientSecret, CsrfToken, IssuerUrl,
+    OAuth2TokenResponse as _, PkceCodeChallenge, RedirectUrl, RequestTokenError, Scope, SubjectIdentifier,
+    TokenResponse as _, UserInfoClaims, UserInfoError,
 };
 use secrecy::ExposeSecret as _;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Map, Value};
-use sha2::{Digest as _, Sha256};
-use slotkeeper_core::domain::{Grants, Person, hex};
+use slotkeeper_core::domain::{Grants, Person};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
 use crate::SignInError::{NoAccess, Refused, Unavailable};
 use crate::claims::Claims;
 use crate::http::Http;
-use crate::{OidcConfig, SignInError, describe};
+use crate::id_token::{Client, OtherClaims, Token, VerifiedToken, explain_rejection, to_map, verify};
+use crate::{OidcConfig, SignInError, describe, secrets};
 
 /// How long the provider's metadata and keys are reused.
 const METADATA_MAX_AGE: Duration = Duration::from_secs(300);
@@ -49,12 +43,6 @@ const SUBJECT_MAX_BYTES: usize = 255;
 /// The name of a person for whom the provider sends none.
 const UNNAMED: &str = "unnamed";
 
-/// The library's client. The parameters say that it has an authorization endpoint, and may have a token endpoint and a
-/// `UserInfo` endpoint.
-type Client =
-    CoreClient<EndpointSet, EndpointNotSet, EndpointNotSet, EndpointNotSet, EndpointMaybeSet, EndpointMaybeSet>;
-/// An ID token that also keeps its non-standard claims, such as the groups.
-type Token = IdToken<OtherClaims, CoreGenderClaim, CoreJweContentEncryptionAlgorithm, CoreJwsSigningAlgorithm>;
 /// The provider's published metadata (endpoints and signing keys), or the reason why it could not be fetched.
 type Discovery = Result<Arc<CoreProviderMetadata>, String>;
 
@@ -64,15 +52,6 @@ struct CachedDiscovery {
     fetched_at: Instant,
     result: Discovery,
 }
-
-/// All claims that OIDC does not define. The library would otherwise discard them.
-#[derive(Debug, Deserialize, Serialize)]
-struct OtherClaims {
-    #[serde(flatten)]
-    claims: Map<String, Value>,
-}
-
-impl AdditionalClaims for OtherClaims {}
 
 /// The query with which the provider sends the browser back.
 #[derive(Deserialize)]
@@ -103,11 +82,7 @@ impl Provider {
     /// # Errors
     /// Returns a message that names the invalid setting.
     pub fn new(config: OidcConfig) -> Result<Self, String> {
-        // Codes and secrets travel to this URL, so plain HTTP is accepted only for a provider on this machine.
-        let issuer = IssuerUrl::new(config.issuer.clone()).ok().filter(|issuer| {
-            let is_loopback = matches!(issuer.url().host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
-            config.issuer.starts_with("https://") || config.issuer.starts_with("http://") && is_loopback
-        });
+        let issuer = IssuerUrl::new(config.issuer.clone()).ok().filter(|issuer| is_secure(&config.issuer, issuer));
         let issuer = issuer.ok_or_else(|| format!("invalid issuer {:?}: expected an https:// URL", config.issuer))?;
         if config.client_id.is_empty() {
             return Err("client_id is empty".to_owned());
@@ -132,10 +107,10 @@ impl Provider {
     /// Fails if the provider's metadata cannot be fetched.
     pub async fn begin(&self, redirect_url: &str) -> Result<(String, String), SignInError> {
         let metadata = self.discover(METADATA_MAX_AGE).await?;
-        let attempt = hex(&rand::random::<[u8; 32]>());
-        let state = CsrfToken::new(derive("state", &attempt));
-        let nonce = Nonce::new(derive("nonce", &attempt));
-        let verifier = PkceCodeVerifier::new(derive("verifier", &attempt));
+        let attempt = secrets::generate_attempt();
+        let state = CsrfToken::new(secrets::derive_state(&attempt));
+        let nonce = secrets::derive_nonce(&attempt);
+        let verifier = secrets::derive_verifier(&attempt);
         let (url, ..) = self
             .build_client(&metadata, redirect_url)?
             .authorize_url(CoreAuthenticationFlow::AuthorizationCode, || state, || nonce)
@@ -161,40 +136,17 @@ impl Provider {
         let _permit = self.exchanges.acquire().await;
         let client = self.build_client(&*self.discover(METADATA_MAX_AGE).await?, redirect_url)?;
         let response = self.exchange(&client, code, attempt).await?;
-        // Parse the token again as `Token`, because the type in the response has only the standard claims.
-        let token = response.id_token().and_then(|token| token.to_string().parse::<Token>().ok());
-        let token = token.ok_or_else(|| Refused("the identity provider returned no valid ID token".to_owned()))?;
-        let mut verified = verify(&client, &token, attempt);
-        if matches!(verified, Err(ClaimsVerificationError::SignatureVerification(_))) {
-            // The provider may have replaced its signing key since the metadata was cached. Fetch it again, once.
-            let client = self.build_client(&*self.discover(Duration::ZERO).await?, redirect_url)?;
-            verified = verify(&client, &token, attempt);
-        }
-        let (subject, claims) = verified.map_err(|error| Refused(explain(&error)))?;
-        if !(1..=SUBJECT_MAX_BYTES).contains(&subject.len()) {
-            return Err(Refused(format!("the ID token's subject does not have 1 to {SUBJECT_MAX_BYTES} bytes")));
-        }
-        // Some providers keep the ID token small, and return the other claims only from their `UserInfo` endpoint. Ask
-        // it if a claim is missing that the role mapping reads (`needs_more`), or that would name the person.
-        let mut claims = Claims(vec![claims]);
-        let needs_more = self.config.mapping.needs_more_than(&claims);
-        if needs_more || claims.find_name().is_none() || claims.find_verified_email().is_none() {
-            match self.fetch_user_info(&client, response.access_token(), &subject).await {
-                Ok(more) => claims.0.push(more),
-                Err(error) if needs_more => return Err(error),
-                // The ID token has all claims that decide the roles, so the sign-in continues. A missing name becomes
-                // `UNNAMED`, and the subject is displayed in place of a missing email address.
-                Err(_) => {}
-            }
-        }
-        self.authorize(subject.to_string(), &claims)
+        let token = self.verify_id_token(&client, &response, redirect_url, attempt).await?;
+        let subject = token.subject.to_string();
+        let claims = self.complete_claims(&client, response.access_token(), token).await?;
+        self.authorize(subject, &claims)
     }
 
     /// Returns the code from the provider's redirect, after checking that the redirect belongs to `attempt`.
     fn read_code(&self, attempt: &str, query: &str) -> Result<AuthorizationCode, SignInError> {
         let callback: Callback = serde_urlencoded::from_str(query)
             .map_err(|error| Refused(format!("the response of the identity provider is malformed: {error}")))?;
-        if callback.state != Some(derive("state", attempt)) {
+        if callback.state != Some(secrets::derive_state(attempt)) {
             return Err(Refused("the response has the wrong state: it belongs to another sign-in".to_owned()));
         }
         // A provider may name itself in the redirect, so that the code of another provider is not sent to it (RFC
@@ -217,13 +169,59 @@ impl Provider {
         attempt: &str,
     ) -> Result<CoreTokenResponse, SignInError> {
         let request = client.exchange_code(code).map_err(|error| self.to_unavailable(&error))?;
-        let request = request.set_pkce_verifier(PkceCodeVerifier::new(derive("verifier", attempt)));
+        let request = request.set_pkce_verifier(secrets::derive_verifier(attempt));
         request.request_async(&self.http).await.map_err(|error| match error {
             RequestTokenError::ServerResponse(reason) => {
                 Refused(format!("the identity provider refused to issue an ID token: {reason}"))
             }
             other => self.to_unavailable(&other),
         })
+    }
+
+    async fn verify_id_token(
+        &self,
+        client: &Client,
+        response: &CoreTokenResponse,
+        redirect_url: &str,
+        attempt: &str,
+    ) -> Result<VerifiedToken, SignInError> {
+        // Parse the token again as `Token`, because the type in the response has only the standard claims.
+        let token = response.id_token().and_then(|token| token.to_string().parse::<Token>().ok());
+        let token = token.ok_or_else(|| Refused("the identity provider returned no valid ID token".to_owned()))?;
+        let mut verified = verify(client, &token, attempt);
+        if matches!(verified, Err(ClaimsVerificationError::SignatureVerification(_))) {
+            // The provider may have replaced its signing key since the metadata was cached. Fetch it again, once.
+            let client = self.build_client(&*self.discover(Duration::ZERO).await?, redirect_url)?;
+            verified = verify(&client, &token, attempt);
+        }
+        let verified = verified.map_err(|error| Refused(explain_rejection(&error)))?;
+        if !(1..=SUBJECT_MAX_BYTES).contains(&verified.subject.len()) {
+            return Err(Refused(format!("the ID token's subject does not have 1 to {SUBJECT_MAX_BYTES} bytes")));
+        }
+        Ok(verified)
+    }
+
+    /// Returns the claims of `token`, and asks the `UserInfo` endpoint for any that are missing. Some providers keep
+    /// the ID token small, and return the other claims only there.
+    async fn complete_claims(
+        &self,
+        client: &Client,
+        access_token: &AccessToken,
+        token: VerifiedToken,
+    ) -> Result<Claims, SignInError> {
+        let mut claims = Claims(vec![token.claims]);
+        let lacks_role_claims = self.config.mapping.needs_more_than(&claims);
+        let lacks_display_claims = claims.find_name().is_none() || claims.find_verified_email().is_none();
+        if !lacks_role_claims && !lacks_display_claims {
+            return Ok(claims);
+        }
+        match self.fetch_user_info(client, access_token, &token.subject).await {
+            Ok(more) => claims.0.push(more),
+            Err(error) if lacks_role_claims => return Err(error),
+            // A missing name becomes `UNNAMED`, and the subject is displayed in place of a missing email address.
+            Err(_) => {}
+        }
+        Ok(claims)
     }
 
     /// Returns the claims from the `UserInfo` endpoint, or none if the provider has no such endpoint. The library
@@ -303,46 +301,8 @@ impl Provider {
     }
 }
 
-/// Returns 64 hex digits that reveal neither the attempt nor what is derived from it for another purpose.
-fn derive(purpose: &str, attempt: &str) -> String {
-    hex(&Sha256::digest(format!("slotkeeper.oidc.{purpose}.{attempt}")))
-}
-
-/// Checks the issuer, audience, signature, expiry and nonce of an ID token. Returns its subject and its claims.
-fn verify(
-    client: &Client,
-    token: &Token,
-    attempt: &str,
-) -> Result<(SubjectIdentifier, Map<String, Value>), ClaimsVerificationError> {
-    // By default, the library rejects a token that names further audiences. The check of `azp` below replaces that.
-    let verifier = client.id_token_verifier().set_other_audience_verifier_fn(|_| true);
-    let claims = token.claims(&verifier, &Nonce::new(derive("nonce", attempt)))?;
-    // `azp` names the client to which the token was issued. Without it, this client must be the only audience.
-    let is_own = claims.authorized_party().map_or(claims.audiences().len() == 1, |party| party == client.client_id());
-    if !is_own {
-        return Err(ClaimsVerificationError::InvalidAudience("its claim `azp` does not name this client".to_owned()));
-    }
-    Ok((claims.subject().clone(), to_map(claims)))
-}
-
-/// Converts typed claims back to JSON, so that the configuration can name any of them.
-fn to_map(claims: &impl Serialize) -> Map<String, Value> {
-    match serde_json::to_value(claims) {
-        Ok(Value::Object(map)) => map,
-        _ => Map::new(),
-    }
-}
-
-/// Says why an ID token was rejected.
-fn explain(error: &ClaimsVerificationError) -> String {
-    match error {
-        ClaimsVerificationError::Expired(detail) => format!("the ID token has expired: {detail}"),
-        ClaimsVerificationError::InvalidAudience(detail) => format!("the ID token has the wrong audience: {detail}"),
-        ClaimsVerificationError::InvalidIssuer(detail) => format!("the ID token has the wrong issuer: {detail}"),
-        ClaimsVerificationError::InvalidNonce(_) => "the ID token has the wrong nonce".to_owned(),
-        ClaimsVerificationError::SignatureVerification(cause) => {
-            format!("the ID token has an invalid signature: {cause}")
-        }
-        other => format!("the ID token is invalid: {}", describe(other)),
-    }
+/// Codes and secrets travel to the issuer, so plain HTTP is accepted only for a provider on this machine.
+fn is_secure(configured: &str, parsed: &IssuerUrl) -> bool {
+    let is_loopback = matches!(parsed.url().host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
+    configured.starts_with("https://") || (configured.starts_with("http://") && is_loopback)
 }

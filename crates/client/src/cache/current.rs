@@ -1,10 +1,6 @@
 //! Holds the topology by which a `TopologyCache` routes keys, and decides whether another one may replace it.
 //!
-//! A *topology* is a cluster's slot table with the addresses of its nodes. The background poller and
-//! `TopologyCache::refresh` pass each one that they receive to [`CurrentTopology::offer`]. Only a newer version
-//! replaces the cached one, because a lagging controller can return an old table. It must also have the same cluster
-//! ID, or an ID that the application has passed to `TopologyCache::accept`. A cluster gets a new ID when it is
-//! recreated.
+//! Only a newer version replaces the cached one, because a lagging controller can return an old table.
 
 use std::sync::Arc;
 
@@ -28,6 +24,84 @@ pub(super) struct CurrentTopology {
     saved: Mutex<Option<Topology>>,
     /// Announces the version of each stored topology.
     versions: watch::Sender<Option<Version>>,
+}
+
+impl CurrentTopology {
+    pub(super) fn new(saved: Option<Topology>) -> Self {
+        Self {
+            routes: ArcSwapOption::empty(),
+            accepted: Mutex::new(None),
+            saved: Mutex::new(saved),
+            versions: watch::Sender::new(None),
+        }
+    }
+
+    pub(super) fn routes(&self) -> Option<Arc<Routes>> {
+        self.routes.load_full()
+    }
+
+    /// Calls `read` with the cached routes, if there are any. Unlike `routes`, this does not clone the `Arc`.
+    #[inline]
+    pub(super) fn with<R>(&self, read: impl FnOnce(&Routes) -> Option<R>) -> Option<R> {
+        self.routes.load().as_deref().and_then(read)
+    }
+
+    pub(super) fn watch(&self) -> watch::Receiver<Option<Version>> {
+        self.versions.subscribe()
+    }
+
+    /// Lets later offers switch to the cluster with this ID. The cached topology stays until then.
+    pub(super) fn accept(&self, cluster: &ClusterId) {
+        *self.accepted.lock() = Some(cluster.clone());
+    }
+
+    /// Stores `topology` if it is newer than the cached one.
+    pub(super) fn offer(&self, topology: Topology) -> Result<OfferOutcome, CacheError> {
+        let accepted = self.accepted.lock();
+        if let Some(cached) = self.routes() {
+            let is_same_cluster = *cached.cluster_id() == topology.cluster_id;
+            let is_accepted_cluster = accepted.as_ref() == Some(&topology.cluster_id);
+            if !is_same_cluster && !is_accepted_cluster {
+                return Err(CacheError::OtherCluster {
+                    cached: cached.cluster_id().clone(),
+                    offered: topology.cluster_id,
+                });
+            }
+            // This also applies to an accepted cluster ID. A version begins with the time at which the cluster was
+            // created or last restored, so a recreated cluster has a higher version than the one it replaces.
+            if topology.version <= cached.version() {
+                return Ok(OfferOutcome::Ignored(cached.version()));
+            }
+        }
+        // The saved topology exists only until the first one is stored. If the first controller to reply lags behind
+        // the file, use the file, so that a restart does not take the application back to an older table.
+        let newer_saved = self
+            .take_saved()
+            .filter(|saved| saved.cluster_id == topology.cluster_id && saved.version > topology.version);
+        Ok(OfferOutcome::Stored(self.store(newer_saved.unwrap_or(topology))))
+    }
+
+    /// Starts routing with the topology that was loaded from disk, unless a controller has already supplied one.
+    pub(super) fn fall_back_to_saved(&self) {
+        // Exclude a concurrent `offer`, whose newer topology this one could otherwise overwrite.
+        let _update = self.accepted.lock();
+        if let Some(saved) = self.take_saved() {
+            tracing::warn!(version = %saved.version, "no controller supplied a topology; using the topology file");
+            self.store(saved);
+        }
+    }
+
+    fn take_saved(&self) -> Option<Topology> {
+        self.saved.lock().take()
+    }
+
+    /// Replaces the cached topology and notifies the watchers. The caller must hold the lock of `accepted`.
+    fn store(&self, topology: Topology) -> Version {
+        let version = topology.version;
+        self.routes.store(Some(Arc::new(Routes::new(topology))));
+        self.versions.send_replace(Some(version));
+        version
+    }
 }
 
 /// The result of [`CurrentTopology::offer`].
@@ -72,81 +146,5 @@ impl OfferOutcome {
         match self {
             Self::Stored(version) | Self::Ignored(version) => version,
         }
-    }
-}
-
-impl CurrentTopology {
-    pub(super) fn new(saved: Option<Topology>) -> Self {
-        Self {
-            routes: ArcSwapOption::empty(),
-            accepted: Mutex::new(None),
-            saved: Mutex::new(saved),
-            versions: watch::Sender::new(None),
-        }
-    }
-
-    pub(super) fn routes(&self) -> Option<Arc<Routes>> {
-        self.routes.load_full()
-    }
-
-    /// Calls `read` with the cached routes, if there are any. Unlike `routes`, this does not clone the `Arc`.
-    #[inline]
-    pub(super) fn with<R>(&self, read: impl FnOnce(&Routes) -> Option<R>) -> Option<R> {
-        self.routes.load().as_deref().and_then(read)
-    }
-
-    pub(super) fn watch(&self) -> watch::Receiver<Option<Version>> {
-        self.versions.subscribe()
-    }
-
-    /// Lets later offers switch to the cluster with this ID. The cached topology stays until then.
-    pub(super) fn accept(&self, cluster: &ClusterId) {
-        *self.accepted.lock() = Some(cluster.clone());
-    }
-
-    /// Stores `topology` if it is newer than the cached one.
-    pub(super) fn offer(&self, topology: Topology) -> Result<OfferOutcome, CacheError> {
-        let accepted = self.accepted.lock();
-        if let Some(cached) = self.routes() {
-            if *cached.cluster_id() != topology.cluster_id && accepted.as_ref() != Some(&topology.cluster_id) {
-                return Err(CacheError::OtherCluster {
-                    cached: cached.cluster_id().clone(),
-                    offered: topology.cluster_id,
-                });
-            }
-            // This also applies to an accepted cluster ID. A version begins with the time at which the cluster was
-            // created or last restored, so a recreated cluster has a higher version than the one it replaces.
-            if topology.version <= cached.version() {
-                return Ok(OfferOutcome::Ignored(cached.version()));
-            }
-        }
-        // The saved topology exists only until the first one is stored. If the first controller to reply lags behind
-        // the file, use the file, so that a restart does not take the application back to an older table.
-        let newer_saved = self
-            .take_saved()
-            .filter(|saved| saved.cluster_id == topology.cluster_id && saved.version > topology.version);
-        Ok(OfferOutcome::Stored(self.store(newer_saved.unwrap_or(topology))))
-    }
-
-    /// Starts routing with the topology that was loaded from disk, unless a controller has already supplied one.
-    pub(super) fn fall_back_to_saved(&self) {
-        // Exclude a concurrent `offer`, whose newer topology this one could otherwise overwrite.
-        let _update = self.accepted.lock();
-        if let Some(saved) = self.take_saved() {
-            tracing::warn!(version = %saved.version, "no controller supplied a topology; using the topology file");
-            self.store(saved);
-        }
-    }
-
-    fn take_saved(&self) -> Option<Topology> {
-        self.saved.lock().take()
-    }
-
-    /// Replaces the cached topology and notifies the watchers. The caller must hold the lock of `accepted`.
-    fn store(&self, topology: Topology) -> Version {
-        let version = topology.version;
-        self.routes.store(Some(Arc::new(Routes::new(topology))));
-        self.versions.send_replace(Some(version));
-        version
     }
 }

@@ -1,15 +1,11 @@
-//! [`TopologyCache`]: an application's copy of a cluster's *topology* (the slot table and the node addresses), kept up
-//! to date in the background.
-//!
-//! The topology comes from the *controllers*, which are the members of a Raft group. Their URLs are the
-//! *endpoints*. A background task (the module `poller`) sends them *long polls*, which a controller answers when the
-//! topology changes, or reads a stream of changes in which periodic *heartbeats* confirm that nothing has changed. The
-//! module `current` holds the newest topology in memory, and `disk` saves it to a file.
+//! [`TopologyCache`]: an application's copy of a cluster's slot table and node addresses, kept up to date in the
+//! background.
 //!
 //! Lookups never block, and they keep using the cached topology while the controllers are unreachable. The cached
-//! version never decreases.
+//! version never decreases. `poller` fetches the changes, `current` holds the newest topology, and `disk` saves it.
 
 mod poller;
+mod rotation;
 mod current;
 mod disk;
 
@@ -36,86 +32,6 @@ pub struct TopologyCache {
     _task: Arc<AbortOnDrop>,
 }
 
-/// Options of a [`TopologyCache`].
-#[derive(Clone, Debug)]
-pub struct CacheOptions {
-    /// The duration of a long poll and the interval of heartbeats, at most 55 s. If a controller stays silent for this
-    /// time plus 1.5 s, the cache tries another. The timeout of any proxy in between must be longer than this.
-    pub wait: Duration,
-    /// Whether to shuffle the endpoints periodically, which spreads clients across members. If `false`, endpoints are
-    /// tried in the configured order.
-    pub spread: bool,
-    /// Where to keep a copy of the topology. Use one file per cluster, in an existing directory.
-    ///
-    /// At startup, the cache uses the topology in this file if every endpoint fails, if [`TopologyCache::ready`] times
-    /// out, or if the first topology from a controller is older. It ignores a damaged file and logs a `tracing`
-    /// warning.
-    pub file: Option<PathBuf>,
-}
-
-/// The health of a [`TopologyCache`].
-#[derive(Clone, Debug, Default)]
-pub struct CacheStatus {
-    /// Cached version.
-    pub version: Option<Version>,
-    /// Most recently polled endpoint.
-    pub endpoint: String,
-    /// Time of the last successful poll or heartbeat.
-    pub confirmed: Option<Instant>,
-    /// Number of consecutive failed polls.
-    pub failures: u64,
-    /// Error of the last poll, or `None` if it succeeded.
-    pub error: Option<CacheError>,
-}
-
-impl CacheStatus {
-    /// Returns the time since the last successful poll, or `None` before the first one.
-    #[must_use]
-    pub fn poll_age(&self) -> Option<Duration> {
-        self.confirmed.map(|at| at.elapsed())
-    }
-}
-
-/// The state that the handles share with the background task.
-#[derive(Debug)]
-struct Shared {
-    cluster: ClusterClient,
-    endpoints: Vec<String>,
-    current: CurrentTopology,
-    status: parking_lot::Mutex<CacheStatus>,
-    /// See [`CacheOptions::wait`].
-    wait: Duration,
-    /// When a controller that was in contact with the Raft leader last confirmed the cached topology. A controller that
-    /// is cut off can still answer with an outdated topology. That updates `CacheStatus::confirmed`, but not this.
-    /// `Worker`, which tells a process which slots it owns, uses this to notice that its slots may be outdated.
-    current_at: parking_lot::Mutex<Option<Instant>>,
-    /// The most recent request made by `TopologyCache::refresh`. The lock is held during a request, so that concurrent
-    /// callers wait for it.
-    refresh: Mutex<Option<LastRefresh>>,
-}
-
-/// A completed refresh.
-#[derive(Debug)]
-struct LastRefresh {
-    started: Instant,
-    outcome: Result<Version, CacheError>,
-}
-
-#[derive(Debug)]
-struct AbortOnDrop(AbortHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-impl Default for CacheOptions {
-    fn default() -> Self {
-        Self { wait: Duration::from_secs(3), spread: true, file: None }
-    }
-}
-
 impl TopologyCache {
     /// Starts polling in the background. Use [`TopologyCache::ready`] to wait for the first topology.
     ///
@@ -129,7 +45,7 @@ impl TopologyCache {
             current: CurrentTopology::new(options.file.as_deref().and_then(disk::load)),
             status: parking_lot::Mutex::default(),
             wait: options.wait,
-            current_at: parking_lot::Mutex::default(),
+            fresh_confirmed_at: parking_lot::Mutex::default(),
             refresh: Mutex::default(),
         });
         let save = disk::save_updates(Arc::clone(&shared), options.file.clone());
@@ -195,7 +111,7 @@ impl TopologyCache {
 
     /// Returns whether an up-to-date member has confirmed the cached topology within `age_max`.
     pub(crate) fn is_current(&self, age_max: Duration) -> bool {
-        self.shared.current_at.lock().is_some_and(|at| at.elapsed() < age_max)
+        self.shared.fresh_confirmed_at.lock().is_some_and(|at| at.elapsed() < age_max)
     }
 
     /// Fetches the topology now, for example after a `MOVED` reply.
@@ -208,10 +124,10 @@ impl TopologyCache {
     /// Returns [`CacheError`] if the update fails. The cached topology is kept.
     pub async fn refresh(&self) -> Result<Version, CacheError> {
         let called = Instant::now();
-        let cached = self.version();
+        let version_at_call = self.version();
         let mut last = self.shared.refresh.lock().await;
         // The poller or another caller may have stored a newer version while this call waited for the lock.
-        if let Some(newer) = self.version().filter(|version| Some(*version) > cached) {
+        if let Some(newer) = self.version().filter(|version| Some(*version) > version_at_call) {
             return Ok(newer);
         }
         if let Some(done) = last.as_ref() {
@@ -223,16 +139,19 @@ impl TopologyCache {
             tokio::time::sleep_until(done.started + REFRESH_INTERVAL).await;
         }
         let started = Instant::now();
-        let cached = self.routes();
-        let outcome = match self.shared.cluster.fetch_newer(cached.as_deref().map(Routes::topology)).await {
-            // `offer` stores the topology only if it is newer. `cached` is the version that the cache holds afterwards.
-            Ok(Some(topology)) => self.shared.current.offer(topology).map(OfferOutcome::cached),
-            // The controller has nothing newer. That is only reported if a topology is cached, so there is a version.
-            Ok(None) => Ok(self.version().unwrap_or_default()),
-            Err(error) => Err(error.into()),
-        };
+        let outcome = self.fetch_and_store().await;
         *last = Some(LastRefresh { started, outcome: outcome.clone() });
         outcome
+    }
+
+    /// Asks a controller for a newer topology. Returns the version that the cache holds afterwards.
+    async fn fetch_and_store(&self) -> Result<Version, CacheError> {
+        let cached = self.routes();
+        match self.shared.cluster.fetch_newer(cached.as_deref().map(Routes::topology)).await? {
+            Some(topology) => self.shared.current.offer(topology).map(OfferOutcome::cached),
+            // The controller has nothing newer. That is only reported if a topology is cached, so there is a version.
+            None => Ok(self.version().unwrap_or_default()),
+        }
     }
 
     /// Allows switching to the cluster ID reported by [`CacheError::OtherCluster`], then refreshes.
@@ -253,10 +172,90 @@ impl TopologyCache {
     }
 }
 
+/// Options of a [`TopologyCache`].
+#[derive(Clone, Debug)]
+pub struct CacheOptions {
+    /// The duration of a long poll and the interval of heartbeats, at most 55 s. If a controller stays silent for this
+    /// time plus 1.5 s, the cache tries another. The timeout of any proxy in between must be longer than this.
+    pub wait: Duration,
+    /// Whether to shuffle the endpoints periodically, which spreads clients across members. If `false`, endpoints are
+    /// tried in the configured order.
+    pub spread: bool,
+    /// Where to keep a copy of the topology. Use one file per cluster, in an existing directory.
+    ///
+    /// At startup, the cache uses the topology in this file if every endpoint fails, if [`TopologyCache::ready`] times
+    /// out, or if the first topology from a controller is older. It ignores a damaged file and logs a `tracing`
+    /// warning.
+    pub file: Option<PathBuf>,
+}
+
+/// The health of a [`TopologyCache`].
+#[derive(Clone, Debug, Default)]
+pub struct CacheStatus {
+    /// Cached version.
+    pub version: Option<Version>,
+    /// Most recently polled endpoint.
+    pub endpoint: String,
+    /// Time of the last successful poll or heartbeat.
+    pub confirmed: Option<Instant>,
+    /// Number of consecutive failed polls.
+    pub failures: u64,
+    /// Error of the last poll, or `None` if it succeeded.
+    pub error: Option<CacheError>,
+}
+
+impl CacheStatus {
+    /// Returns the time since the last successful poll, or `None` before the first one.
+    #[must_use]
+    pub fn poll_age(&self) -> Option<Duration> {
+        self.confirmed.map(|at| at.elapsed())
+    }
+}
+
+/// The state that the handles share with the background task.
+#[derive(Debug)]
+struct Shared {
+    cluster: ClusterClient,
+    endpoints: Vec<String>,
+    current: CurrentTopology,
+    status: parking_lot::Mutex<CacheStatus>,
+    /// See [`CacheOptions::wait`].
+    wait: Duration,
+    /// When a controller that was in contact with the Raft leader last confirmed the cached topology. A controller that
+    /// is cut off can still answer with an outdated topology. That updates `CacheStatus::confirmed`, but not this.
+    /// `Worker`, which tells a process which slots it owns, uses this to notice that its slots may be outdated.
+    fresh_confirmed_at: parking_lot::Mutex<Option<Instant>>,
+    /// The most recent request made by `TopologyCache::refresh`. The lock is held during a request, so that concurrent
+    /// callers wait for it.
+    refresh: Mutex<Option<LastRefresh>>,
+}
+
+/// A completed refresh.
+#[derive(Debug)]
+struct LastRefresh {
+    started: Instant,
+    outcome: Result<Version, CacheError>,
+}
+
+#[derive(Debug)]
+struct AbortOnDrop(AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Default for CacheOptions {
+    fn default() -> Self {
+        Self { wait: Duration::from_secs(3), spread: true, file: None }
+    }
+}
+
 impl Shared {
     /// Notes that an up-to-date member has just confirmed the cached topology.
-    fn record_current(&self) {
-        *self.current_at.lock() = Some(Instant::now());
+    fn record_fresh_confirmation(&self) {
+        *self.fresh_confirmed_at.lock() = Some(Instant::now());
     }
 
     /// Updates the status that [`TopologyCache::status`] returns.

@@ -22,14 +22,14 @@ pub(super) struct Failures {
     /// The connection errors of the current round, each prefixed with its endpoint. A round tries each endpoint once.
     tried: Vec<String>,
     /// Whether an attempt in this round ended in anything other than a connection error.
-    reached: bool,
+    reached_in_round: bool,
 }
 
 impl Failures {
     /// Starts another round over all endpoints.
     pub(super) fn begin_round(&mut self) {
         self.tried.clear();
-        self.reached = false;
+        self.reached_in_round = false;
     }
 
     /// Records a failed attempt. Only transient failures arrive here: connection errors, error responses and timeouts.
@@ -49,23 +49,32 @@ impl Failures {
             }
             timeout => self.timeout = Some(timeout),
         }
-        self.reached = true;
+        self.reached_in_round = true;
     }
 
-    /// Returns the error to report, normally a controller's error response. If an attempt of a write timed out, the
-    /// write may have been applied, so the result is that timeout or an `outcome-unknown` response.
-    pub(super) fn into_error(self, is_write: bool) -> ClientError {
+    /// Returns the error to report for a request that changes nothing.
+    pub(super) fn into_read_error(self) -> ClientError {
+        if let Some(problem) = self.problem {
+            return ClientError::Problem(problem);
+        }
+        match self.timeout {
+            Some(timeout) if self.reached_in_round => timeout,
+            // An earlier timeout no longer matters if the last round had only connection errors.
+            _ => ClientError::Unreachable { tried: self.tried },
+        }
+    }
+
+    /// Returns the error to report for a write. If an attempt timed out, the write may have been applied, so the result
+    /// is that timeout or an `outcome-unknown` response.
+    pub(super) fn into_write_error(self) -> ClientError {
         match (self.problem, self.timeout) {
             // The error response alone would suggest that the write has had no effect.
-            (Some(problem), Some(ClientError::Timeout { endpoint, after, .. }))
-                if is_write && problem.code != OUTCOME_UNKNOWN =>
-            {
+            (Some(problem), Some(ClientError::Timeout { endpoint, after, .. })) if problem.code != OUTCOME_UNKNOWN => {
                 ClientError::Timeout { endpoint, after, last_problem: Some(problem) }
             }
             (Some(problem), _) => ClientError::Problem(problem),
-            // For a read, an earlier timeout no longer matters if the last round had only connection errors.
-            (None, Some(timeout)) if is_write || self.reached => timeout,
-            (None, _) => ClientError::Unreachable { tried: self.tried },
+            (None, Some(timeout)) => timeout,
+            (None, None) => ClientError::Unreachable { tried: self.tried },
         }
     }
 }

@@ -1,16 +1,19 @@
 //! [`Client`], which calls the HTTP API of a group of slotkeeper controllers, and its configuration.
 //!
 //! An *endpoint* is the URL of one controller. Any of them can answer a request, so `send` retries on the others. The
-//! typed requests are in `controller`, `cluster`, `plans` and `snapshot`.
+//! typed requests are in `controller`, `cluster`, `topology`, `plans` and `snapshot`.
 
+mod attempt;
 mod cluster;
 mod controller;
 mod failures;
 mod plans;
+mod request;
 mod send;
 mod snapshot;
 mod stream;
 mod tls;
+mod topology;
 mod topology_response;
 
 use std::fmt;
@@ -18,14 +21,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+pub(crate) use attempt::Failure;
+pub use attempt::RawResponse;
 pub use cluster::ClusterClient;
 use futures::future::BoxFuture;
 pub use plans::{PlanHandle, Steer};
-pub(crate) use send::Failure;
-pub use send::{ApiRequest, RawResponse};
+pub use request::ApiRequest;
 use slotkeeper_core::domain::ClusterName;
 pub use snapshot::Download;
 pub(crate) use stream::StreamEnd;
+pub(crate) use topology::LongPoll;
 pub use topology_response::PollResponse;
 
 use super::ClientError;

@@ -1,174 +1,27 @@
 //! Sends a request to a group of controllers, with retries and failover.
 //!
-//! An *endpoint* is the URL of one controller. An *attempt* sends the request to one endpoint, and a *round* makes one
-//! attempt on each, beginning with the one that last succeeded. A *transient* failure, such as a connection error or a
-//! 503, leads to the next attempt. A *permanent* one, such as a 404, ends the request.
-//!
-//! All attempts of a write carry the same idempotency key, by which the controllers apply it only once. It is therefore
-//! safe to retry after a lost response.
+//! A *round* tries each controller's endpoint once, beginning with the one that last succeeded. A transient failure,
+//! such as a connection error or a 503, leads to the next endpoint. A permanent one, such as a 404, ends the request.
+//! Retrying a write is safe, because all attempts carry the same idempotency key.
 
-use std::fmt::Write as _;
+use std::iter::Chain;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, IF_MATCH, RETRY_AFTER};
-use reqwest::{Method, StatusCode};
-use serde::Serialize;
+use reqwest::Method;
 use serde::de::DeserializeOwned;
-use slotkeeper_core::wire::{Problem, Revision};
 use tokio::time::Instant;
 
 use super::failures::Failures;
-use super::{Client, TIMEOUT, root_cause};
+use super::{ApiRequest, Client, Failure, RawResponse, TIMEOUT};
 use crate::ClientError;
 use crate::backoff::Backoff;
 
-/// Maximum response body size.
-pub(super) const RESPONSE_MAX_BYTES: usize = 64 << 20;
 /// Maximum number of rounds for one request. A round tries each endpoint once.
 const ROUNDS_MAX: u32 = 4;
 /// Minimum timeout for one attempt on one endpoint. An attempt gets less only if the request's deadline comes first.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(250);
-
-/// A request, independent of the endpoint.
-#[derive(Clone, Debug)]
-pub struct ApiRequest {
-    method: Method,
-    path: String,
-    /// The encoded query with its leading `?`, or an empty string.
-    query: String,
-    accept: &'static str,
-    body: Option<Vec<u8>>,
-    /// The revision that the resource must still have, as an entity tag.
-    if_match: Option<String>,
-    idempotency_key: Option<String>,
-    /// See [`Self::with_nodes_timeout`].
-    contacts_nodes: bool,
-}
-
-/// A buffered HTTP response.
-#[derive(Clone, Debug)]
-pub struct RawResponse {
-    /// The status.
-    pub status: u16,
-    /// The headers.
-    pub headers: HeaderMap,
-    /// The body.
-    pub body: Vec<u8>,
-    /// Endpoint that responded.
-    pub endpoint: String,
-}
-
-/// The failure of one attempt.
-#[derive(Debug)]
-pub(crate) enum Failure {
-    /// Another endpoint, or a retry after the given delay, may succeed.
-    Transient(ClientError, Duration),
-    /// Retrying will not help.
-    Permanent(ClientError),
-}
-
-impl Failure {
-    pub(crate) fn into_error(self) -> ClientError {
-        match self {
-            Self::Transient(error, _) | Self::Permanent(error) => error,
-        }
-    }
-}
-
-impl ApiRequest {
-    /// Creates a `GET` request. `path` must start with a slash.
-    #[must_use]
-    pub fn get(path: impl Into<String>) -> Self {
-        let method = Method::GET;
-        let query = String::new();
-        Self {
-            method,
-            path: path.into(),
-            query,
-            accept: "application/json",
-            body: None,
-            if_match: None,
-            idempotency_key: None,
-            contacts_nodes: false,
-        }
-    }
-
-    /// Creates a `POST` request with a JSON body.
-    #[must_use]
-    pub fn post(path: impl Into<String>, body: &impl Serialize) -> Self {
-        Self { method: Method::POST, body: Some(json(body)), ..Self::get(path) }.with_idempotency_key()
-    }
-
-    /// Creates a `POST` request without a body.
-    #[must_use]
-    pub fn post_empty(path: impl Into<String>) -> Self {
-        Self { method: Method::POST, ..Self::get(path) }.with_idempotency_key()
-    }
-
-    /// Creates a `PATCH` request that is conditional on `revision`.
-    #[must_use]
-    pub fn patch(path: impl Into<String>, revision: Revision, body: &impl Serialize) -> Self {
-        Self::patch_unconditional(path, body).if_match(revision)
-    }
-
-    /// Creates a `PATCH` request for a resource without revisions.
-    #[must_use]
-    pub fn patch_unconditional(path: impl Into<String>, body: &impl Serialize) -> Self {
-        Self { method: Method::PATCH, ..Self::post(path, body) }
-    }
-
-    /// Creates a `DELETE` request.
-    #[must_use]
-    pub fn delete(path: impl Into<String>) -> Self {
-        Self { method: Method::DELETE, ..Self::get(path) }.with_idempotency_key()
-    }
-
-    /// Makes the request conditional on `revision`.
-    #[must_use]
-    pub fn if_match(mut self, revision: Revision) -> Self {
-        self.if_match = Some(revision.etag());
-        self
-    }
-
-    /// Marks the request as one that makes the controller query the cluster's nodes. Its default timeout is then 60 s
-    /// instead of 10 s.
-    #[must_use]
-    pub const fn with_nodes_timeout(mut self) -> Self {
-        self.contacts_nodes = true;
-        self
-    }
-
-    /// Appends a query parameter and percent-encodes its value.
-    #[must_use]
-    pub fn query(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
-        self.query.push(if self.query.is_empty() { '?' } else { '&' });
-        self.query.push_str(name);
-        self.query.push('=');
-        for &byte in value.as_ref() {
-            if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-                self.query.push(char::from(byte));
-            } else {
-                write!(self.query, "%{byte:02X}").expect("writing to a String cannot fail");
-            }
-        }
-        self
-    }
-
-    pub(super) const fn accept(mut self, media_type: &'static str) -> Self {
-        self.accept = media_type;
-        self
-    }
-
-    fn with_idempotency_key(mut self) -> Self {
-        self.idempotency_key = Some(format!("{:032x}", rand::random::<u128>()));
-        self
-    }
-}
-
-fn json(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).expect("a request body serializes to JSON: all of its map keys are strings")
-}
 
 impl Client {
     /// Sends a request and parses the JSON response.
@@ -205,14 +58,13 @@ impl Client {
         request: &ApiRequest,
         deadline: Instant,
     ) -> Result<RawResponse, ClientError> {
-        let first = self.preferred();
-        let count = self.inner.endpoints.len();
+        let endpoints = self.list_preferred_first();
         let mut backoff = Backoff::new();
         let mut failures = Failures::default();
         for round in 1.. {
             let mut retry_after = Duration::ZERO;
             failures.begin_round();
-            for index in (0..count).map(|offset| (first + offset) % count) {
+            for index in endpoints.clone() {
                 match self.attempt(index, request, self.attempt_timeout(deadline)).await {
                     Ok(received) => return Ok(received),
                     Err(Failure::Permanent(error)) => return Err(error),
@@ -224,9 +76,8 @@ impl Client {
             }
             let delay = backoff.next().max(retry_after);
             if round == ROUNDS_MAX || Instant::now() + delay >= deadline {
-                // Report the most informative failure. For a write, that is one which says that it may have been
-                // applied.
-                return Err(failures.into_error(request.method != Method::GET));
+                let is_read = request.method == Method::GET;
+                return Err(if is_read { failures.into_read_error() } else { failures.into_write_error() });
             }
             tokio::time::sleep(delay).await;
         }
@@ -243,11 +94,9 @@ impl Client {
         request: &ApiRequest,
         deadline: Instant,
     ) -> Option<Result<RawResponse, ClientError>> {
-        let first = self.preferred();
-        let count = self.inner.endpoints.len();
         let mut permanent_error = None;
         let mut can_retry = false;
-        for index in (0..count).map(|offset| (first + offset) % count) {
+        for index in self.list_preferred_first() {
             match self.attempt(index, request, self.attempt_timeout(deadline).min(self.inner.timeout / 2)).await {
                 Ok(received) => return Some(Ok(received)),
                 Err(Failure::Permanent(error)) => permanent_error = Some(Err(error)),
@@ -255,6 +104,12 @@ impl Client {
             }
         }
         if can_retry { None } else { permanent_error }
+    }
+
+    /// Returns the indexes of all endpoints in the order of a round, such as 2, 3, 0, 1.
+    fn list_preferred_first(&self) -> Chain<Range<usize>, Range<usize>> {
+        let preferred = self.preferred();
+        (preferred..self.inner.endpoints.len()).chain(0..preferred)
     }
 
     /// Returns the index of the last successful endpoint.
@@ -267,107 +122,4 @@ impl Client {
         let left = deadline.saturating_duration_since(Instant::now());
         if self.inner.endpoints.len() > 1 { (left / 2).max(ATTEMPT_TIMEOUT_MIN).min(left) } else { left }
     }
-
-    /// Sends the request to the endpoint at `index`, without retrying. A success makes that endpoint the preferred one.
-    pub(crate) async fn attempt(
-        &self,
-        index: usize,
-        request: &ApiRequest,
-        limit: Duration,
-    ) -> Result<RawResponse, Failure> {
-        let endpoint = &self.inner.endpoints[index];
-        let timeout_error = || ClientError::Timeout { endpoint: endpoint.clone(), after: limit, last_problem: None };
-        let outcome = tokio::time::timeout(limit, self.exchange(endpoint, request)).await;
-        if let Ok(Ok(_)) = &outcome {
-            self.inner.preferred.store(index, Ordering::Relaxed);
-        }
-        outcome.unwrap_or_else(|_| Err(Failure::Transient(timeout_error(), Duration::ZERO)))
-    }
-
-    /// Sends the request and reads the whole response. Status 304 is a success, because it ends an idle long poll.
-    async fn exchange(&self, endpoint: &str, request: &ApiRequest) -> Result<RawResponse, Failure> {
-        let unreachable = |error| connection_failure(endpoint, &error);
-        let mut response = self.begin(endpoint, request).await?;
-        let status = response.status();
-        let headers = response.headers().clone();
-        let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
-            if body.len() + chunk.len() > RESPONSE_MAX_BYTES {
-                let reason = format!("response too large (limit {RESPONSE_MAX_BYTES} bytes)");
-                return Err(Failure::Permanent(ClientError::Protocol { endpoint: endpoint.to_owned(), reason }));
-            }
-            body.extend_from_slice(&chunk);
-        }
-        let received = RawResponse { status: status.as_u16(), headers, body, endpoint: endpoint.to_owned() };
-        if status.is_success() || status == StatusCode::NOT_MODIFIED {
-            Ok(received)
-        } else {
-            Err(classify_error_response(&received))
-        }
-    }
-
-    /// Sends the request and waits for the response headers.
-    pub(super) async fn begin(&self, endpoint: &str, request: &ApiRequest) -> Result<reqwest::Response, Failure> {
-        let url = format!("{endpoint}{}{}", request.path, request.query);
-        let mut outgoing = self.inner.http.request(request.method.clone(), url).header(ACCEPT, request.accept);
-        if let Some(authorization) = &self.inner.authorization {
-            outgoing = outgoing.header(AUTHORIZATION, authorization.clone());
-        }
-        if let Some(revision) = &request.if_match {
-            outgoing = outgoing.header(IF_MATCH, revision);
-        }
-        if let Some(key) = &request.idempotency_key {
-            outgoing = outgoing.header("idempotency-key", key);
-        }
-        if let Some(body) = &request.body {
-            outgoing = outgoing.header(CONTENT_TYPE, "application/json").body(body.clone());
-        }
-        let outgoing = outgoing.build().map_err(|error| connection_failure(endpoint, &error))?;
-        match &self.inner.transport {
-            Some(transport) => Ok(transport(outgoing).await),
-            None => self.inner.http.execute(outgoing).await.map_err(|error| connection_failure(endpoint, &error)),
-        }
-    }
-}
-
-/// Converts a connection error to a transient failure.
-pub(super) fn connection_failure(endpoint: &str, error: &reqwest::Error) -> Failure {
-    let tried = vec![format!("{endpoint}: {}", root_cause(error))];
-    Failure::Transient(ClientError::Unreachable { tried }, Duration::ZERO)
-}
-
-impl RawResponse {
-    /// Parses the body as JSON.
-    ///
-    /// # Errors
-    /// Returns [`ClientError::Protocol`] if the body is not a valid `T`.
-    pub fn read<T: DeserializeOwned>(&self) -> Result<T, ClientError> {
-        serde_json::from_slice(&self.body).map_err(|error| ClientError::Protocol {
-            endpoint: self.endpoint.clone(),
-            reason: format!("status {} with an invalid body: {error}", self.status),
-        })
-    }
-}
-
-/// Converts an HTTP error response to a `Failure`. Statuses 429, 502, 503 and 504 are transient; all others are
-/// permanent.
-pub(super) fn classify_error_response(received: &RawResponse) -> Failure {
-    let endpoint = received.endpoint.clone();
-    let is_transient = matches!(received.status, 429 | 502 | 503 | 504);
-    let error = match serde_json::from_slice::<Problem>(&received.body) {
-        Ok(problem) => ClientError::Problem(Box::new(problem)),
-        // A controller sends a problem details body with its errors. A proxy in front of one that is down does not.
-        Err(_) if is_transient => {
-            ClientError::Unreachable { tried: vec![format!("{endpoint}: status {}", received.status)] }
-        }
-        Err(_) => {
-            let reason = format!("status {} without a problem details body", received.status);
-            return Failure::Permanent(ClientError::Protocol { endpoint, reason });
-        }
-    };
-    if !is_transient {
-        return Failure::Permanent(error);
-    }
-    let wait = received.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-    Failure::Transient(error, wait.map_or(Duration::ZERO, Duration::from_secs))
 }

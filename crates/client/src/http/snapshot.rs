@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use slotkeeper_core::wire::SnapshotTaken;
 
+use super::attempt::{Failure, RawResponse, classify_error_response, connection_failure};
 use super::failures::Failures;
-use super::send::{Failure, RawResponse, classify_error_response, connection_failure};
 use super::{ApiRequest, Client};
 use crate::ClientError;
 
@@ -56,8 +56,7 @@ impl Client {
                 Err(_) => failures.add(timeout_error()),
             }
         }
-        let is_write = false;
-        Err(failures.into_error(is_write))
+        Err(failures.into_read_error())
     }
 }
 

@@ -1,10 +1,4 @@
-//! Reads the stream on which a controller (a *member* of the Raft group) sends each new *topology* of a cluster, which
-//! is its slot table and node addresses.
-//!
-//! The background task of a `TopologyCache` has two ways to wait for a change. It starts with a *long poll*, a request
-//! that the member answers when it has a newer topology or when a time limit passes. After a poll without a change, the
-//! task opens this stream, because a heartbeat costs the member less than a request. Whenever the stream ends, the task
-//! returns to long polls.
+//! Reads the stream on which a controller sends each new topology of a cluster.
 //!
 //! The stream consists of server-sent events, whose lines have the form `FIELD: VALUE`:
 //!
@@ -19,48 +13,10 @@ use reqwest::header::HeaderMap;
 use slotkeeper_core::domain::{Topology, Version};
 use tokio::time::timeout;
 
-use super::send::RESPONSE_MAX_BYTES;
+use super::attempt::RESPONSE_MAX_BYTES;
 use super::topology_response::{PollResponse, read_update};
 use super::{ApiRequest, Client, RawResponse};
 use crate::ClientError;
-
-/// Why a stream ended.
-#[derive(Debug)]
-pub(crate) enum StreamEnd {
-    /// Nothing arrived in time: the member hangs, or a proxy buffers the stream.
-    Silent(ClientError),
-    /// The connection was closed or lost.
-    Closed,
-    /// The member refused or ended the stream, or sent something that cannot be used. A long poll reports the reason.
-    Unusable,
-}
-
-/// What a member sends on a stream.
-pub(crate) enum StreamItem {
-    /// The member is running and has no newer topology.
-    Heartbeat,
-    /// A topology, or the changes since an earlier one. `version` is `None` if the event has no valid `id`. `data` is
-    /// wrapped like an HTTP response, so that the parser of long polls can read it.
-    Topology { version: Option<Version>, data: Box<RawResponse> },
-}
-
-impl StreamItem {
-    /// Converts the item to the response of a long poll, so that the caller handles both alike. `cached` is the
-    /// topology that the client has now. Changes are applied to a copy of it.
-    pub(crate) fn apply(self, cached: &Topology) -> Result<PollResponse, StreamEnd> {
-        match self {
-            // `Unchanged` carries the member's version, which a heartbeat does not tell.
-            Self::Heartbeat => Ok(PollResponse::Unchanged(None)),
-            // The client already has this version, for example because the application has called
-            // `TopologyCache::refresh`.
-            Self::Topology { version: Some(version), .. } if version <= cached.version => {
-                Ok(PollResponse::Unchanged(Some(version)))
-            }
-            // If the data is invalid, or its changes do not fit `cached`, a long poll takes over.
-            Self::Topology { data, .. } => read_update(&data, cached).ok().flatten().ok_or(StreamEnd::Unusable),
-        }
-    }
-}
 
 /// An open stream of one member.
 pub(crate) struct TopologyStream {
@@ -102,9 +58,10 @@ impl TopologyStream {
                 event.clear();
                 continue;
             };
+            let field = &line[..colon];
             let value = line[colon + 1..].trim_ascii();
-            // Match the field of this line, and the event's name so far. Unknown fields and events are skipped.
-            match (&line[..colon], event.as_slice()) {
+            // Unknown fields and events are skipped.
+            match (field, event.as_slice()) {
                 (b"", _) => return Ok(StreamItem::Heartbeat),
                 (b"event", _) => event = value.to_vec(),
                 (b"id", _) => version = std::str::from_utf8(value).ok().and_then(|id| id.parse().ok()),
@@ -135,6 +92,44 @@ impl TopologyStream {
             let chunk = timeout(self.silence_limit, self.response.chunk()).await;
             let chunk = chunk.map_err(|_| silent(&self.endpoint, self.silence_limit))?;
             self.unread.extend_from_slice(&chunk.ok().flatten().ok_or(StreamEnd::Closed)?);
+        }
+    }
+}
+
+/// Why a stream ended.
+#[derive(Debug)]
+pub(crate) enum StreamEnd {
+    /// Nothing arrived in time: the member hangs, or a proxy buffers the stream.
+    Silent(ClientError),
+    /// The connection was closed or lost.
+    Closed,
+    /// The member refused or ended the stream, or sent something that cannot be used. A long poll reports the reason.
+    Unusable,
+}
+
+/// What a member sends on a stream.
+pub(crate) enum StreamItem {
+    /// The member is running and has no newer topology.
+    Heartbeat,
+    /// A topology, or the changes since an earlier one. `version` is `None` if the event has no valid `id`. `data` is
+    /// wrapped like an HTTP response, so that the parser of long polls can read it.
+    Topology { version: Option<Version>, data: Box<RawResponse> },
+}
+
+impl StreamItem {
+    /// Converts the item to the response of a long poll, so that the caller handles both alike. `cached` is the
+    /// topology that the client has now. Changes are applied to a copy of it.
+    pub(crate) fn into_poll_response(self, cached: &Topology) -> Result<PollResponse, StreamEnd> {
+        match self {
+            // `Unchanged` carries the member's version, which a heartbeat does not tell.
+            Self::Heartbeat => Ok(PollResponse::Unchanged(None)),
+            // The client already has this version, for example because the application has called
+            // `TopologyCache::refresh`.
+            Self::Topology { version: Some(version), .. } if version <= cached.version => {
+                Ok(PollResponse::Unchanged(Some(version)))
+            }
+            // If the data is invalid, or its changes do not fit `cached`, a long poll takes over.
+            Self::Topology { data, .. } => read_update(&data, cached).ok().flatten().ok_or(StreamEnd::Unusable),
         }
     }
 }

@@ -1,0 +1,157 @@
+//! Fetches a cluster's topology: at once, with a long poll, or as a stream.
+//!
+//! A controller is *stale* if it has been out of contact with its leader, so that it may lack changes. A *delta* has
+//! only the changes since the version that the client has cached.
+
+use std::time::Duration;
+
+use slotkeeper_core::domain::{Topology, Version};
+use slotkeeper_core::wire::TopologyBody;
+use tokio::time::Instant;
+
+use super::stream::{StreamEnd, TopologyStream};
+use super::topology_response::{PollResponse, read_poll_response, read_topology, read_update};
+use super::{ApiRequest, ClusterClient, Failure, RawResponse};
+use crate::ClientError;
+
+/// The `max_stale` value of topology requests: a controller rejects the request if its state may be older than this. A
+/// leader election takes much less than 10 s, so it does not cause rejections.
+const STALE_MAX: &str = "10s";
+
+/// How long to wait for the response to a long poll after its `wait` duration has passed.
+const POLL_GRACE_PERIOD: Duration = Duration::from_millis(1500);
+
+/// A request that one controller answers as soon as it has a newer topology. It is not retried.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LongPoll {
+    /// An index into `Client::endpoints`.
+    pub(crate) endpoint: usize,
+    /// The time after which the controller answers "unchanged".
+    pub(crate) wait: Duration,
+    /// Whether a stale controller must reject the poll.
+    pub(crate) requires_fresh: bool,
+}
+
+impl ClusterClient {
+    /// Fetches the topology from an up-to-date member, or from any member if all are stale.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn topology(&self) -> Result<Topology, ClientError> {
+        read_topology(&self.send_prefer_fresh(&ApiRequest::get(self.path("/topology")), self.deadline()).await?)
+    }
+
+    /// Like [`Self::topology`], but returns the response body without converting it.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn topology_body(&self) -> Result<TopologyBody, ClientError> {
+        self.send_prefer_fresh(&ApiRequest::get(self.path("/topology")), self.deadline()).await?.read()
+    }
+
+    /// Fetches a topology that includes all writes committed before the call. Requires a leader.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn topology_linearizable(&self) -> Result<Topology, ClientError> {
+        let request = ApiRequest::get(self.path("/topology")).query("consistency", "linearizable");
+        read_topology(&self.client.send(request).await?)
+    }
+
+    /// Fetches the topology if it is newer than `cached`.
+    pub(crate) async fn fetch_newer(&self, cached: Option<&Topology>) -> Result<Option<Topology>, ClientError> {
+        let Some(cached) = cached else { return self.topology().await.map(Some) };
+        let full = ApiRequest::get(self.path("/topology"));
+        let deadline = self.deadline();
+        let delta = since(full.clone(), cached.version).query("delta", "true");
+        let received = self.send_prefer_fresh(&delta, deadline).await?;
+        match read_update(&received, cached)? {
+            Some(PollResponse::Newer(topology)) => Ok(Some(*topology)),
+            Some(PollResponse::Unchanged(_)) => Ok(None),
+            // The delta does not fit the cached topology, so fetch the whole one.
+            None => read_topology(&self.client.send_with_deadline(&full, deadline).await?).map(Some),
+        }
+    }
+
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.client.inner.timeout
+    }
+
+    /// Sends `request` to an up-to-date member, or to any member if all are stale.
+    async fn send_prefer_fresh(&self, request: &ApiRequest, deadline: Instant) -> Result<RawResponse, ClientError> {
+        match self.client.try_each_endpoint(&with_max_stale(request.clone()), deadline).await {
+            Some(received) => received,
+            // Every attempt has failed, and at least one member was stale or unreachable. Repeat without `max_stale`.
+            None => self.client.send_with_deadline(request, deadline).await,
+        }
+    }
+
+    /// Waits up to `wait` (capped at 55 s) for a topology newer than `after`, without retrying. Use
+    /// [`crate::TopologyCache`] for continuous updates.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn wait_topology(&self, after: Option<Version>, wait: Duration) -> Result<PollResponse, ClientError> {
+        let poll = LongPoll { endpoint: self.client.preferred(), wait, requires_fresh: false };
+        self.poll_full(poll, after).await.map_err(Failure::into_error)
+    }
+
+    /// Long-polls for the changes since `cached`. Fetches the full topology if nothing is cached or the delta cannot be
+    /// applied.
+    pub(crate) async fn poll_delta(&self, poll: LongPoll, cached: Option<&Topology>) -> Result<PollResponse, Failure> {
+        if let Some(cached) = cached {
+            let request = self.poll_request(Some(cached.version), poll.wait).query("delta", "true");
+            let received = self.send_poll(poll, request).await?;
+            if let Some(response) = read_update(&received, cached).map_err(Failure::Permanent)? {
+                return Ok(response);
+            }
+        }
+        self.poll_full(poll, cached.map(|cached| cached.version)).await
+    }
+
+    /// Long-polls for the full topology. Returns immediately if `after` is `None`.
+    async fn poll_full(&self, poll: LongPoll, after: Option<Version>) -> Result<PollResponse, Failure> {
+        let received = self.send_poll(poll, self.poll_request(after, poll.wait)).await?;
+        read_poll_response(&received).map_err(Failure::Permanent)
+    }
+
+    fn poll_request(&self, after: Option<Version>, wait: Duration) -> ApiRequest {
+        let request = ApiRequest::get(self.path("/topology"));
+        match after {
+            Some(after) => since(request, after).query("wait", format!("{}ms", wait.as_millis())),
+            None => request,
+        }
+    }
+
+    async fn send_poll(&self, poll: LongPoll, request: ApiRequest) -> Result<RawResponse, Failure> {
+        let request = if poll.requires_fresh { with_max_stale(request) } else { request };
+        self.client.attempt(poll.endpoint, &request, self.silence_limit(poll.wait)).await
+    }
+
+    /// Opens one endpoint's stream of the versions after `after`, with a heartbeat every `heartbeat`.
+    pub(crate) async fn open_stream(
+        &self,
+        endpoint: usize,
+        after: Version,
+        heartbeat: Duration,
+    ) -> Result<TopologyStream, StreamEnd> {
+        let request = with_max_stale(since(ApiRequest::get(self.path("/topology/events")), after));
+        let request = request.query("heartbeat", format!("{}ms", heartbeat.as_millis()));
+        TopologyStream::open(&self.client, endpoint, request, self.silence_limit(heartbeat)).await
+    }
+
+    /// Returns the time after which a member counts as hung if it should respond within `wait`.
+    fn silence_limit(&self, wait: Duration) -> Duration {
+        wait + self.client.inner.timeout.min(POLL_GRACE_PERIOD)
+    }
+}
+
+/// Asks only for a topology that is newer than `version`.
+fn since(request: ApiRequest, version: Version) -> ApiRequest {
+    request.query("after", version.to_string())
+}
+
+/// Makes a partitioned member reject the request instead of returning stale state.
+fn with_max_stale(request: ApiRequest) -> ApiRequest {
+    request.query("max_stale", STALE_MAX)
+}
