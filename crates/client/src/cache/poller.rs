@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::current::{CacheError, OfferOutcome};
 use super::rotation::{CONNECTED_THRESHOLD, EndpointRotation, Update};
 use super::{CacheOptions, Shared};
-use crate::http::{Failure, LongPoll, StreamEnd};
+use crate::http::{Failure, StreamEnd};
 use crate::{PollResponse, Routes};
 
 /// The clients of a member whose streams have closed wait for a random part of this time, so that they do not all reach
