@@ -17,23 +17,23 @@ pub const NAME_MAX_BYTES: usize = 64;
 /// Accepts `[A-Za-z0-9][A-Za-z0-9._-]*` up to [`NAME_MAX_BYTES`]. This excludes control characters, spaces, slashes and
 /// bidirectional overrides.
 fn check_name(what: &'static str, text: &str) -> Result<(), Invalid> {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-    let starts_alphanumeric = text.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric);
-    if starts_alphanumeric && text.len() <= NAME_MAX_BYTES && text.bytes().all(is_plain) {
-        return Ok(());
-    }
-    let reason = if text.is_empty() {
-        "is empty".to_owned()
-    } else if text.len() > NAME_MAX_BYTES {
-        format!("is longer than {NAME_MAX_BYTES} bytes")
-    } else if !text.starts_with(|c: char| c.is_ascii_alphanumeric()) {
-        "does not start with a letter or digit".to_owned()
-    } else {
-        let bad = text.chars().find(|&c| !(c.is_ascii_alphanumeric() || "._-".contains(c)));
-        format!("has the character {:?}; only letters, digits, '.', '_' and '-' are allowed", bad.unwrap_or_default())
-    };
+    let Some(reason) = find_name_fault(text) else { return Ok(()) };
     let shown: String = text.chars().take(NAME_MAX_BYTES).collect();
     Err(Invalid::new(what, format!("{shown:?} {reason}")))
+}
+
+fn find_name_fault(text: &str) -> Option<String> {
+    if text.is_empty() {
+        return Some("is empty".to_owned());
+    }
+    if text.len() > NAME_MAX_BYTES {
+        return Some(format!("is longer than {NAME_MAX_BYTES} bytes"));
+    }
+    if !text.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+        return Some("does not start with a letter or digit".to_owned());
+    }
+    let bad = text.chars().find(|&c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')))?;
+    Some(format!("has the character {bad:?}; only letters, digits, '.', '_' and '-' are allowed"))
 }
 
 /// Returns whether `id` has the form of a Redis node ID: 40 hex digits. People know such a node by its address.
@@ -160,9 +160,9 @@ const PEER_ADDRESS_MAX_BYTES: usize = 261;
 /// Whether `text` is a valid `HOST:PORT` address for a Raft peer.
 #[must_use]
 pub fn is_peer_address(text: &str) -> bool {
-    let port = text.rsplit_once(':').filter(|(_, port)| is_plain_number(port));
-    let port = port.and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
-    text.len() <= PEER_ADDRESS_MAX_BYTES && port.is_some_and(|(host, port)| !host.is_empty() && port > 0)
+    let Some((host, port)) = text.rsplit_once(':') else { return false };
+    let is_port = is_plain_number(port) && port.parse::<u16>().is_ok_and(|port| port > 0);
+    text.len() <= PEER_ADDRESS_MAX_BYTES && !host.is_empty() && is_port
 }
 
 /// A member of the Raft group.

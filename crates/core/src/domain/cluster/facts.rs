@@ -1,21 +1,15 @@
-//! What slotkeeper has read from the Redis servers of a cluster, and simple questions about it.
+//! What slotkeeper has read from one Redis server, mostly with `INFO` and `CONFIG GET`. The planner uses it to tell
+//! whether a plan is safe.
 //!
-//! [`NodeFacts`] has the state and the settings of one Redis server, mostly from `INFO` and `CONFIG GET`. A [`Sample`]
-//! has the key counts and sizes of the slots that a plan moves. The planner uses both to tell whether a plan is safe,
-//! for example whether a target has enough memory. It reports each problem as a [`Finding`].
-//!
-//! A *survey* is one reading of all nodes. A node is *lost* if it has been declared dead, so that plans no longer rely
-//! on it. *Stray keys* are keys in slots that their node does not own, so clients cannot read them. They remain, for
-//! example, if someone sends `CLUSTER SETSLOT STABLE` in the middle of a migration.
+//! A *survey* is one reading of all nodes. *Stray keys* are keys in slots that their node does not own, so clients
+//! cannot read them. They remain, for example, after a `CLUSTER SETSLOT STABLE` in the middle of a migration.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{
-    Address, Diagnosis, Finding, Host, MemoryFacts, NodeId, ServerVersion, ShardId, Slot, SlotSet, plural,
-};
+use crate::domain::{Address, Diagnosis, Finding, Host, MemoryFacts, NodeId, ServerVersion, SlotSet, plural};
 
 /// The observed state of one node. A fact that was not read, or could not be read, is `None`.
 ///
@@ -35,7 +29,7 @@ pub struct NodeFacts {
     /// A hash of the server's process, role, epochs and counts of slots and peers. It changes with most changes of the
     /// server's `CLUSTER NODES` output, but not when a slot is opened or closed.
     pub cluster_hash: u64,
-    /// Whether the node is marked as lost.
+    /// Whether the node has been declared dead, so that plans no longer rely on it.
     pub lost: bool,
     /// Whether the node is running despite being marked as lost.
     pub alive: bool,
@@ -112,58 +106,6 @@ pub struct NodeFacts {
     pub denied: Option<Vec<String>>,
 }
 
-/// The result of counting stray keys.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum StrayCount {
-    /// The survey did not count, because it was not asked to or because the node cannot have such keys.
-    #[default]
-    Skipped,
-    /// The survey has asked the server, but got no count.
-    Failed,
-    /// The server has this many.
-    Counted(u64),
-}
-
-impl StrayCount {
-    /// Returns the number of keys that were found.
-    #[must_use]
-    pub const fn found(self) -> u64 {
-        if let Self::Counted(keys) = self { keys } else { 0 }
-    }
-}
-
-impl From<Option<u64>> for StrayCount {
-    fn from(keys: Option<u64>) -> Self {
-        keys.map_or(Self::Failed, Self::Counted)
-    }
-}
-
-/// The role that a server reports in `INFO replication`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum ReplicationRole {
-    /// The server has not reported a role.
-    #[default]
-    Unknown,
-    /// The server replicates no other server.
-    Primary,
-    /// The server replicates another server, or tries to.
-    Replica(ReplicaFacts),
-}
-
-/// The state of a replica's link to its primary.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaFacts {
-    /// Whether the replication link is up.
-    pub is_linked: bool,
-    /// The address from which the replica replicates, or tries to.
-    pub upstream: Option<Address>,
-    /// How many bytes of its primary's stream the replica has not applied. `None` without a link to the primary.
-    pub lag_bytes: Option<u64>,
-    /// When the replication link went down, in Unix milliseconds on the server's clock. `None` while it is up, and 0 if
-    /// it was never up.
-    pub link_lost_ms: Option<u64>,
-}
-
 impl NodeFacts {
     /// Returns the product and its version.
     #[must_use]
@@ -234,20 +176,10 @@ impl NodeFacts {
         self.stray_keys.found() > 0 && self.is_replica()
     }
 
-    /// Returns whether the node is a disconnected replica that may have more keys than its running `primary`. It loses
-    /// the difference when it reconnects, for example to a primary that has restarted without persistence.
-    #[must_use]
-    pub fn is_ahead_of(&self, primary: &Self) -> bool {
-        let is_running = |node: &Self| !node.lost && node.outage().is_none();
-        // An unknown count is taken in the way that is least safe: as many on this node, and as none on the primary.
-        let may_have_more = self.keys.is_none_or(|keys| keys > primary.keys.unwrap_or(0));
-        self.is_unlinked_replica() && is_running(self) && is_running(primary) && may_have_more
-    }
-
     /// Reports the node if it replies and its stray keys could not be counted.
     #[must_use]
     pub fn find_uncounted_keys(&self) -> Option<Finding> {
-        let is_uncounted = self.outage().is_none() && !self.lost && self.has_failed_count();
+        let is_uncounted = self.is_in_service() && self.has_failed_count();
         is_uncounted.then(|| Finding::UncountedStrayKeys(self.address.clone()))
     }
 
@@ -269,67 +201,68 @@ impl NodeFacts {
         self.keys.map_or_else(|| "an unknown number of keys".to_owned(), |keys| plural(keys, "key"))
     }
 
+    /// Returns whether the node runs the controller's commands, and has not been declared dead.
+    pub(super) fn is_in_service(&self) -> bool {
+        !self.lost && self.outage().is_none()
+    }
+
     /// Returns why the node does not run the controller's commands, or `None` if it does.
     #[must_use]
     pub fn outage(&self) -> Option<&Diagnosis> {
         self.diagnosis.as_ref().filter(|diagnosis| !diagnosis.condition.is_available())
     }
+}
 
-    /// Reports this replica if it could not hold the data of `primary`.
-    ///
-    /// A replica ignores its `maxmemory` until it is promoted. A full cache with the same limit on both is no problem.
-    #[must_use]
-    pub fn find_memory_shortage(&self, primary: &Self) -> Option<Finding> {
-        let (address, MemoryFacts { used_bytes, max_bytes, .. }) = (&self.address, self.memory.as_ref()?);
-        let primary_max_bytes = primary.memory.as_ref().map_or(0, |memory| memory.max_bytes);
-        // A `maxmemory` of 0 means that there is no limit.
-        let is_lower = *max_bytes > 0 && (primary_max_bytes == 0 || *max_bytes < primary_max_bytes);
-        (is_lower && primary.outage().is_none() && used_bytes > max_bytes).then(|| Finding::ReplicaTooSmall {
-            node: address.clone(),
-            used_bytes: *used_bytes,
-            max_bytes: *max_bytes,
-        })
-    }
+/// The result of counting stray keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StrayCount {
+    /// The survey did not count, because it was not asked to or because the node cannot have such keys.
+    #[default]
+    Skipped,
+    /// The survey has asked the server, but got no count.
+    Failed,
+    /// The server has this many.
+    Counted(u64),
+}
 
-    /// Returns the ACL users that `member` has and this server is known to lack.
+impl StrayCount {
+    /// Returns the number of keys that were found.
     #[must_use]
-    pub fn list_missing_users<'a>(&'a self, member: &'a Self) -> Vec<&'a String> {
-        let (Some(own), Some(expected)) = (&self.users, &member.users) else { return Vec::new() };
-        // The controller can have another user on each server.
-        expected.difference(own).filter(|user| member.user.as_ref() != Some(*user)).collect()
+    pub const fn found(self) -> u64 {
+        if let Self::Counted(keys) = self { keys } else { 0 }
     }
+}
 
-    /// Describes each way in which this new server would serve clients worse than `member`, or differently. Every
-    /// entry is a phrase whose subject is the new server. [`Self::list_unknown`] has what cannot be compared.
-    #[must_use]
-    pub fn compare_with(&self, member: &Self) -> Vec<String> {
-        let users = self.list_missing_users(member).into_iter();
-        let mut differences: Vec<String> = users.map(|user| format!("lacks the ACL user {user:?}")).collect();
-        if let Some((own, expected)) = self.memory.as_ref().zip(member.memory.as_ref()) {
-            // More memory is a common reason to add a server, but no limit at all lets it exhaust its host. No limit is
-            // written as 0, so this comparison covers it.
-            let is_lower_or_unlimited = own.max_bytes < expected.max_bytes;
-            let is_newly_limited = own.max_bytes > 0 && expected.max_bytes == 0;
-            if is_lower_or_unlimited || is_newly_limited {
-                differences.push(format!("has maxmemory {} instead of {}", own.max_bytes, expected.max_bytes));
-            }
-            let (own, expected) = (&own.eviction_policy, &expected.eviction_policy);
-            if own != expected {
-                differences.push(format!("has maxmemory-policy {own:?} instead of {expected:?}"));
-            }
-        }
-        if let Some((own, expected)) =
-            self.bulk_max_bytes.zip(member.bulk_max_bytes).filter(|(own, expected)| own < expected)
-        {
-            differences.push(format!("has proto-max-bulk-len {own} instead of {expected}"));
-        }
-        if let Some((own, expected)) = self.keyspace_events.as_ref().zip(member.keyspace_events.as_ref())
-            && !expected.chars().all(|class| own.contains(class))
-        {
-            differences.push(format!("has notify-keyspace-events {own:?} instead of {expected:?}"));
-        }
-        differences
+impl From<Option<u64>> for StrayCount {
+    fn from(keys: Option<u64>) -> Self {
+        keys.map_or(Self::Failed, Self::Counted)
     }
+}
+
+/// The role that a server reports in `INFO replication`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum ReplicationRole {
+    /// The server has not reported a role.
+    #[default]
+    Unknown,
+    /// The server replicates no other server.
+    Primary,
+    /// The server replicates another server, or tries to.
+    Replica(ReplicaFacts),
+}
+
+/// The state of a replica's link to its primary.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaFacts {
+    /// Whether the replication link is up.
+    pub is_linked: bool,
+    /// The address from which the replica replicates, or tries to.
+    pub upstream: Option<Address>,
+    /// How many bytes of its primary's stream the replica has not applied. `None` without a link to the primary.
+    pub lag_bytes: Option<u64>,
+    /// When the replication link went down, in Unix milliseconds on the server's clock. `None` while it is up, and 0 if
+    /// it was never up.
+    pub link_lost_ms: Option<u64>,
 }
 
 /// The addresses at which clients and peers reach a server.
@@ -379,78 +312,4 @@ impl Durability {
             Self::Always => "appendfsync always",
         }
     }
-}
-
-/// Key counts and sampled key sizes for a set of slots.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sample {
-    /// The key count of each requested slot.
-    pub keys: BTreeMap<u16, u64>,
-    /// The estimated size of each slot in bytes, if available. The estimates for all slots of a server add up to the
-    /// data that it reports.
-    pub slot_bytes: BTreeMap<u16, u64>,
-    /// The data that a server reports beyond what its measured keys explain, by the address of that server.
-    pub unexplained: BTreeMap<Address, Unexplained>,
-    /// The cumulative CPU time of each slot in microseconds, if the server tracks it.
-    pub slot_busy_us: BTreeMap<u16, u64>,
-    /// The number of keys whose size was measured.
-    pub measured: u64,
-    /// The largest measured keys, in descending order of size.
-    pub largest: Vec<LargeKey>,
-    /// A lower bound on the keys that a shard's primary holds in slots that it does not own. Known only for shards
-    /// whose slots were all requested.
-    pub stray_keys: BTreeMap<ShardId, u64>,
-    /// One message per shard that could not be sampled.
-    pub errors: Vec<String>,
-}
-
-impl Sample {
-    /// Returns the total key count of `slots`, or `None` if any of them was not counted.
-    #[must_use]
-    pub fn keys_in(&self, slots: impl IntoIterator<Item = Slot>) -> Option<u64> {
-        slots.into_iter().map(|slot| self.keys.get(&slot.get()).copied()).sum()
-    }
-
-    /// Returns the estimated total size of `slots` in bytes, or `None` if the size of any of them is unknown.
-    #[must_use]
-    pub fn bytes_in(&self, slots: impl IntoIterator<Item = Slot>) -> Option<u64> {
-        slots.into_iter().try_fold(0_u64, |sum, slot| Some(sum.saturating_add(*self.slot_bytes.get(&slot.get())?)))
-    }
-
-    /// Like [`Self::bytes_in`], in the worst case that the sample allows.
-    ///
-    /// A sample can miss a few large keys. Suppose that a server with 100 slots reports 1,000 MB, and its measured keys
-    /// explain only 800 MB. `slot_bytes` spreads the other 200 MB over the slots, say 2 MB on each. For 10 of these
-    /// slots, `bytes_in` includes 20 MB of that data. This function includes all 200 MB, because the missed keys could
-    /// all be there. It does so for each server that has one of `slots`.
-    #[must_use]
-    pub fn worst_bytes_in(&self, slots: &SlotSet) -> Option<u64> {
-        let remainders = self.unexplained.values().filter_map(|memory| {
-            let shares = slots.iter().filter_map(|slot| memory.shares.get(&slot.get()).copied());
-            // `bytes_in` already includes the shares. Without any, `reduce` yields `None` and the server is skipped.
-            Some(memory.bytes.saturating_sub(shares.reduce(u64::saturating_add)?))
-        });
-        Some(remainders.fold(self.bytes_in(slots.iter())?, u64::saturating_add))
-    }
-}
-
-/// The data of one server that its measured keys do not explain, and whose slots are therefore unknown.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Unexplained {
-    /// The size of the data.
-    pub bytes: u64,
-    /// For each sampled slot that could hold this data, how many of `bytes` were added to its estimate in
-    /// [`Sample::slot_bytes`].
-    pub shares: BTreeMap<u16, u64>,
-}
-
-/// A key and its size.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LargeKey {
-    /// The key's slot.
-    pub slot: u16,
-    /// The key name, escaped and truncated.
-    pub name: String,
-    /// The size reported by `MEMORY USAGE`.
-    pub bytes: u64,
 }

@@ -5,16 +5,20 @@
 //! from its servers.
 
 mod address;
+mod auto_approval;
+mod comparison;
 mod condition;
 mod driver_kind;
 mod epoch;
 mod exposure;
 mod facts;
+mod full_cache;
 mod health;
 mod maintenance;
 mod memory;
 mod node;
 mod policy;
+mod sample;
 mod server_version;
 mod shard;
 mod status;
@@ -28,14 +32,14 @@ pub use condition::{Condition, Diagnosis};
 pub use driver_kind::{Capabilities, DriverKind};
 pub use epoch::{Epoch, Generation, Version};
 pub use exposure::Exposure;
-pub use facts::{
-    Durability, Endpoints, LargeKey, NodeFacts, ReplicaFacts, ReplicationRole, Sample, StrayCount, Unexplained,
-};
+pub use facts::{Durability, Endpoints, NodeFacts, ReplicaFacts, ReplicationRole, StrayCount};
+pub use full_cache::SlotCounts;
 pub use health::{HealthPolicy, HealthStatus, ProbeKind};
 pub use maintenance::{Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget};
-pub use memory::{Growth, MemoryFacts, Payload, SlotCounts, TargetMemory};
+pub use memory::{Growth, MemoryFacts, Payload, TargetMemory};
 pub use node::{Host, Node, NodeState};
 pub use policy::{HealingMode, Policy};
+pub use sample::{LargeKey, Sample, Unexplained};
 pub use server_version::{RdbVersion, ServerVersion};
 pub use shard::{Shard, ShardState, Weight};
 pub use status::{LoadFigures, NodeStatus, ServerFigures};

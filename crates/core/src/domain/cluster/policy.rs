@@ -1,52 +1,10 @@
-//! The *policy* of a cluster: the settings that an administrator chooses for all of its plans.
-//!
-//! It says who must approve a plan, how fast a rollout (the execution of a plan) may run, and what the leading
-//! controller does by itself about problems that it finds, such as a dead node.
-//!
-//! The *driver* of a cluster determines the defaults. It is `Redis` for Redis Cluster, `Cache` for independent
-//! memcached or Redis servers, `Manual` if the user's own programs move the data, and `None` if there is no data to
-//! move.
-
-use std::collections::BTreeSet;
+//! The *policy* of a cluster: who must approve its plans, how fast they may run, and what the leader does by itself
+//! about a problem such as a dead node. The cluster's driver determines the defaults.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
-use crate::domain::{
-    ActionKind, BackoffLimits, DriverKind, HealthPolicy, Invalid, Limits, NodeId, PlanBody, SLOT_COUNT, ShardId,
-    ValueHandling,
-};
-
-/// What the leader does about a problem that a plan can resolve.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr)]
-#[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case")]
-pub enum HealingMode {
-    /// Only report the problem.
-    Report,
-    /// Also propose a plan, which starts once a reviewer has approved it.
-    Propose,
-    /// Also approve that plan, unless it needs the decision of a person.
-    Automatic,
-}
-
-impl HealingMode {
-    /// Returns the mode of a new cluster. Outside Redis Cluster, the plan for a dead node gives up that node's data, so
-    /// users must turn such plans on.
-    #[must_use]
-    pub const fn default_for(driver: DriverKind) -> Self {
-        match driver {
-            DriverKind::Redis => Self::Propose,
-            DriverKind::Cache | DriverKind::Manual | DriverKind::None => Self::Report,
-        }
-    }
-
-    /// Returns the name used in the API.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
+use crate::domain::{BackoffLimits, DriverKind, HealthPolicy, Invalid, Limits, ValueHandling, format_millis};
 
 /// The approval rules and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -87,40 +45,6 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Whether a plan is small enough to need no approval.
-    ///
-    /// The size is a number of slots, and the limit is `auto_approve_max_slots`. Besides the slots that the plan moves,
-    /// it counts those that the plan puts at risk in other ways.
-    ///
-    /// If the driver can query the nodes to verify a replica, promoting that replica does not count toward the size.
-    /// With other drivers, a promotion could redirect a whole shard to any host, so a plan with one is never small.
-    ///
-    /// A plan that joins a server is at least as large as the largest shard, because a member of a Redis cluster can
-    /// replicate any shard.
-    ///
-    /// A plan that removes a node, or makes it replicate another shard, erases a copy of the node's shard. The slots of
-    /// that shard count too. `shard_of` returns a node's shard before the plan.
-    #[must_use]
-    pub fn is_small<'a>(
-        &self,
-        body: &PlanBody,
-        driver: DriverKind,
-        shard_of: impl Fn(&NodeId) -> Option<&'a ShardId>,
-    ) -> bool {
-        let promotes = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Promote { .. }));
-        let joins = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Join { .. }));
-        if promotes && !driver.capabilities().observes_nodes {
-            return false;
-        }
-        let mut size = count_affected_slots(body, shard_of);
-        if joins {
-            // `before` and `after` are a shard's slot counts before and after the plan.
-            let largest_shard = body.shards.iter().map(|shard| shard.before as usize).max().unwrap_or(0);
-            size = size.max(largest_shard);
-        }
-        self.auto_approve_max_slots.is_some_and(|limit| size <= limit as usize)
-    }
-
     /// Returns the default policy: one approval by someone other than the author, a 24 h TTL and the driver's default
     /// limits and health checks.
     #[must_use]
@@ -152,9 +76,6 @@ impl Policy {
     #[must_use]
     pub fn default_limits(&self, driver: DriverKind) -> Limits {
         let mut limits = driver.default_limits();
-        // The controller copies values under three conditions. The keys are not plain. The kind of health probe shows
-        // that it can send commands to the servers. And there is an *overlap*, a time after a move in which clients
-        // still read from the previous owner.
         let handling = ValueHandling::of(self.plain_keys, self.health.probe, self.limits.overlap_ms);
         if driver.capabilities().caches_values && handling == ValueHandling::Moved {
             limits.slots_per_second = None;
@@ -191,13 +112,10 @@ impl Policy {
             return Err(Invalid::new("approvals", format!("{} is not in 0..=2", self.approvals)));
         }
         if !(1000..=30 * 24 * 3600 * 1000).contains(&self.ttl_ms) {
-            return Err(Invalid::new(
-                "ttl",
-                format!("{} is not between 1s and 30d", crate::domain::format_millis(self.ttl_ms)),
-            ));
+            return Err(Invalid::new("ttl", format!("{} is not between 1s and 30d", format_millis(self.ttl_ms))));
         }
         if !(1000..=24 * 3600 * 1000).contains(&self.claim_timeout_ms) {
-            let timeout = crate::domain::format_millis(self.claim_timeout_ms);
+            let timeout = format_millis(self.claim_timeout_ms);
             return Err(Invalid::new("claim_timeout", format!("{timeout} is not between 1s and 1d")));
         }
         self.backoff.validate()?;
@@ -206,22 +124,33 @@ impl Policy {
     }
 }
 
-/// Returns the number of slots that a plan moves, assigns or repairs, or of which it erases a copy.
-fn count_affected_slots<'a>(body: &PlanBody, shard_of: impl Fn(&NodeId) -> Option<&'a ShardId>) -> usize {
-    let mut losing_a_copy = BTreeSet::new();
-    for action in &body.actions {
-        if let ActionKind::Remove { node } | ActionKind::SetReplicaOf { node, .. } = &action.kind {
-            losing_a_copy.extend(shard_of(node));
+/// What the leader does about a problem that a plan can resolve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum HealingMode {
+    /// Only report the problem.
+    Report,
+    /// Also propose a plan, which starts once a reviewer has approved it.
+    Propose,
+    /// Also approve that plan, unless it needs the decision of a person.
+    Automatic,
+}
+
+impl HealingMode {
+    /// Returns the mode of a new cluster. Outside Redis Cluster, the plan for a dead node gives up that node's data, so
+    /// users must turn such plans on.
+    #[must_use]
+    pub const fn default_for(driver: DriverKind) -> Self {
+        match driver {
+            DriverKind::Redis => Self::Propose,
+            DriverKind::Cache | DriverKind::Manual | DriverKind::None => Self::Report,
         }
     }
-    let mut slots = body.touched();
-    if losing_a_copy.is_empty() {
-        return slots;
+
+    /// Returns the name used in the API.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
-    for shard in body.shards.iter().filter(|shard| losing_a_copy.contains(&shard.id)) {
-        // The slots that the shard gains or gives up are already counted.
-        slots += shard.before.min(shard.after) as usize;
-    }
-    // A limit of zero must not let anyone reset or stop a server, even one without slots.
-    slots.clamp(1, SLOT_COUNT)
 }

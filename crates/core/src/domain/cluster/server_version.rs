@@ -31,16 +31,26 @@ impl ServerVersion {
     /// Returns the data format that this release writes, if the release is known.
     #[must_use]
     pub const fn rdb_version(self) -> Option<RdbVersion> {
-        Some(RdbVersion(match (self.is_valkey, self.number) {
-            (false, (6, ..)) => 9,
-            (false, (7, 0 | 1, _)) => 10,
-            (false, (7, 2 | 3, _)) | (true, (7 | 8, ..)) => 11,
-            (false, (7, 4, _)) => 12,
-            (false, (8, 6, _)) => 13,
-            (false, (8, 8, _)) => 14,
-            (true, (9, ..)) => RdbVersion::FIRST_VALKEY,
-            _ => return None,
-        }))
+        if self.is_valkey {
+            return match self.number {
+                (7 | 8, ..) => Some(RdbVersion(11)),
+                (9, ..) => Some(RdbVersion(RdbVersion::FIRST_VALKEY)),
+                _ => None,
+            };
+        }
+        match self.number {
+            (6, ..) => Some(RdbVersion(9)),
+            (7, 0 | 1, _) => Some(RdbVersion(10)),
+            (7, 2 | 3, _) => Some(RdbVersion(11)),
+            (7, 4, _) => Some(RdbVersion(12)),
+            (8, 6, _) => Some(RdbVersion(13)),
+            (8, 8, _) => Some(RdbVersion(14)),
+            _ => None,
+        }
+    }
+
+    const fn major(self) -> u32 {
+        self.number.0
     }
 
     /// Returns whether this release is known to load the data that `source` writes. If either format is unknown, this
@@ -58,13 +68,13 @@ impl ServerVersion {
     /// promoted. Valkey 9.1 does and 8.0 does not, so all releases from 9 on are assumed to.
     #[must_use]
     pub const fn deletes_stray_keys_on_promotion(self) -> bool {
-        self.is_valkey && self.number.0 >= 9
+        self.is_valkey && self.major() >= 9
     }
 
     /// Returns whether this release is too old to have `ACL DRYRUN`.
     #[must_use]
     pub const fn lacks_acl_dry_run(self) -> bool {
-        self.number.0 < 7
+        self.major() < 7
     }
 
     /// Returns whether a delayed cluster message can make this release drop a slot and its keys.
@@ -77,7 +87,7 @@ impl ServerVersion {
     /// cluster bus in conflicting ways, and Valkey records an invalid address for the Redis node.
     #[must_use]
     pub const fn shares_bus_protocol(self, other: Self) -> bool {
-        self.is_valkey == other.is_valkey || self.number.0 < 8 || other.number.0 < 8
+        self.is_valkey == other.is_valkey || self.major() < 8 || other.major() < 8
     }
 }
 

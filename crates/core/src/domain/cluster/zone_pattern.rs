@@ -30,13 +30,13 @@ impl ZonePattern {
         let host = host.as_str();
         // Wildcards before `{zone}` are greedy too, so try the rightmost start of the zone first.
         for start in host.char_indices().map(|(at, _)| at).rev() {
-            if !matches(&self.before, &host[..start]) {
+            if !matches_glob(&self.before, &host[..start]) {
                 continue;
             }
-            let label = host[start..].find('.').map_or(host.len(), |dot| start + dot);
+            let label_end = host[start..].find('.').map_or(host.len(), |dot| start + dot);
             // The zone may end inside a DNS label. Try the longest candidate first.
-            for end in (start + 1..=label).rev() {
-                if matches(&self.after, &host[end..]) {
+            for end in (start + 1..=label_end).rev() {
+                if matches_glob(&self.after, &host[end..]) {
                     return Zone::new(&host[start..end]).ok();
                 }
             }
@@ -46,24 +46,16 @@ impl ZonePattern {
 }
 
 /// Matches `text` against a glob in which `*` matches zero or more characters.
-fn matches(pattern: &str, text: &str) -> bool {
-    // The first literal part must begin the text, and the last must end it. Those in between match at their earliest
-    // position, which leaves the most text for the others.
-    let mut parts = pattern.split('*');
-    let first = parts.next().unwrap_or_default();
-    let Some(mut rest) = text.strip_prefix(first) else { return false };
-    let mut parts = parts.peekable();
-    if parts.peek().is_none() {
-        return rest.is_empty();
+fn matches_glob(pattern: &str, text: &str) -> bool {
+    let Some((prefix, after_prefix)) = pattern.split_once('*') else { return text == pattern };
+    let (middle, suffix) = after_prefix.rsplit_once('*').unwrap_or(("", after_prefix));
+    let Some(mut rest) = text.strip_prefix(prefix) else { return false };
+    // Each part in between matches at its earliest position, which leaves the most text for the others.
+    for part in middle.split('*') {
+        let Some((_, after_part)) = rest.split_once(part) else { return false };
+        rest = after_part;
     }
-    while let Some(part) = parts.next() {
-        if parts.peek().is_none() {
-            return rest.ends_with(part);
-        }
-        let Some(at) = rest.find(part) else { return false };
-        rest = &rest[at + part.len()..];
-    }
-    true
+    rest.ends_with(suffix)
 }
 
 impl FromStr for ZonePattern {

@@ -24,22 +24,20 @@ impl Zones {
         if self.named.is_empty() && self.pattern.is_none() {
             return Vec::new();
         }
-        // An operator may spell an address differently, for example in upper case. Entries are therefore also found by
-        // their standard spelling. `find` returns the entry as it was written, to track which ones are unused.
-        let normalized: BTreeMap<_, _> = self.named.iter().map(|entry| (normalize_address(entry.0), entry)).collect();
-        let find = |key: &String| self.named.get_key_value(key).or_else(|| normalized.get(key).copied());
+        // An operator may spell an address differently, for example in upper case.
+        let spellings: BTreeMap<String, &String> =
+            self.named.keys().map(|name| (normalize_address(name), name)).collect();
         let mut used = BTreeSet::new();
         let mut unzoned = Vec::new();
         for node in nodes {
-            let name = announced.get(&node.id);
-            let named = list_lookup_keys(node, name).iter().find_map(find);
-            used.extend(named.map(|(name, _)| name.as_str()));
-            let by_host = self.pattern.as_ref().and_then(|pattern| {
-                name.and_then(|name| pattern.zone_of(name)).or_else(|| pattern.zone_of(&node.host))
-            });
-            // An entry for the node beats the pattern, and the pattern beats a zone that the node already has.
-            node.zone = named.map(|(_, zone)| zone.clone()).or(by_host).or(node.zone.take());
-            if node.zone.is_none() {
+            let announced_host = announced.get(&node.id);
+            let keys = list_lookup_keys(node, announced_host);
+            if let Some((name, zone)) = keys.iter().find_map(|key| self.find_entry(key, &spellings)) {
+                used.insert(name.as_str());
+                node.zone = Some(zone.clone());
+            } else if let Some(zone) = self.match_pattern(node, announced_host) {
+                node.zone = Some(zone);
+            } else if node.zone.is_none() {
                 unzoned.push(node.to_string());
             }
         }
@@ -52,6 +50,16 @@ impl Zones {
             warnings.push(format!("zones specified for unknown nodes: {}", unused.join(", ")));
         }
         warnings
+    }
+
+    /// Returns the entry of `named` for `key`. `spellings` maps the standard spelling of each name to the written one.
+    fn find_entry(&self, key: &str, spellings: &BTreeMap<String, &String>) -> Option<(&String, &Zone)> {
+        self.named.get_key_value(key).or_else(|| self.named.get_key_value(spellings.get(key)?.as_str()))
+    }
+
+    fn match_pattern(&self, node: &Node, announced: Option<&Host>) -> Option<Zone> {
+        let pattern = self.pattern.as_ref()?;
+        announced.and_then(|host| pattern.zone_of(host)).or_else(|| pattern.zone_of(&node.host))
     }
 }
 

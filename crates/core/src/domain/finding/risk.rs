@@ -65,14 +65,18 @@ impl Risk {
     #[must_use]
     pub fn is_accepted(&self, reviewed: &[Check], acks: &BTreeSet<Ack>) -> bool {
         let name = self.check_name();
-        let covers = |check: &Check| {
-            // A check that has passed lists no risks, so acknowledging it normally accepts nothing. But `big-key` and
-            // `memory` rest on a sample, which can pass at the review and find a big key later. A reviewer who
-            // acknowledges one of them although it has passed accepts its risk on every shard.
-            let covers_all = check.risks.is_empty() && matches!(name, FindingCode::BigKey | FindingCode::Memory);
-            covers_all || check.risks.iter().any(|risk| risk.includes(self))
-        };
-        acks.contains(&name.into()) && reviewed.iter().filter(|check| check.name == name).any(covers)
+        let is_acknowledged = acks.contains(&name.into());
+        is_acknowledged && reviewed.iter().any(|check| check.name == name && self.is_covered_by(check))
+    }
+
+    fn is_covered_by(&self, check: &Check) -> bool {
+        // A check that has passed lists no risks, so acknowledging it normally accepts nothing. But a sample can pass
+        // at the review and find a big key later. Acknowledging such a check accepts its risk on every shard.
+        let rests_on_sample = matches!(check.name, FindingCode::BigKey | FindingCode::Memory);
+        if rests_on_sample && check.risks.is_empty() {
+            return true;
+        }
+        check.risks.iter().any(|risk| risk.includes(self))
     }
 
     fn includes(&self, other: &Self) -> bool {

@@ -1,28 +1,25 @@
 //! Combines findings into the *checks* that the reviewer of a plan reads.
 //!
-//! A *plan* is a proposed change of a cluster, such as moving slots to a new shard, the *target*.
-//!
 //! A [`Finding`] is one fact, such as "this target has no replica". A [`Check`] is the stored text of one or more
-//! findings. Adjacent findings of the same kind share a check, which lists the first few and counts the rest. A *frame*
-//! is the text around that list, such as advice that would otherwise be repeated for each node. For example, two
-//! `NoReplica` findings become "one failure can lose all keys that have moved: FIRST; SECOND".
+//! adjacent findings of the same kind. For example, two `NoReplica` findings become "one failure can lose all keys that
+//! have moved: FIRST; SECOND".
 
 use super::sentences::summarize;
 use super::{Finding, Severity};
 use crate::domain::{Check, CheckLevel};
 
-/// The text before and after a list of findings.
-type Frame = (&'static str, &'static str);
+/// The text around a list of findings, such as advice that would otherwise be repeated for each node.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Frame {
+    before: &'static str,
+    after: &'static str,
+}
 
 impl Check {
     /// Returns a check for each finding. Neighbors that say the same about different nodes share one check.
     #[must_use]
     pub fn list(findings: &[Finding]) -> Vec<Self> {
-        // Two findings share a check if they have the same frame, code and severity. One without a frame has no class,
-        // and is never combined.
-        let class = |finding: &Finding| Some((frame(finding)?, finding.code(), finding.severity()));
-        let groups = findings.chunk_by(|first, second| class(first).is_some() && class(first) == class(second));
-        groups.map(|group| combine(&group[0], group)).collect()
+        findings.chunk_by(share_check).map(|group| combine(&group[0], group)).collect()
     }
 }
 
@@ -40,9 +37,17 @@ impl From<Check> for Finding {
     }
 }
 
+fn share_check(first: &Finding, second: &Finding) -> bool {
+    let is_combinable = frame(first).is_some();
+    is_combinable
+        && frame(first) == frame(second)
+        && first.code() == second.code()
+        && first.severity() == second.severity()
+}
+
 /// Builds the check for `group`. `first` is its first finding, whose code, severity and frame all others share.
 fn combine(first: &Finding, group: &[Finding]) -> Check {
-    let (before, after) = frame(first).unwrap_or_default();
+    let Frame { before, after } = frame(first).unwrap_or_default();
     let severity = first.severity();
     Check {
         name: first.code(),
@@ -64,9 +69,9 @@ fn combine(first: &Finding, group: &[Finding]) -> Check {
 
 /// Returns the text that goes before and after a list of findings of this kind.
 ///
-/// The frame `("", "")` combines the findings without adding text. `None` gives each finding a check of its own.
+/// An empty frame combines the findings without adding text. `None` gives each finding a check of its own.
 const fn frame(finding: &Finding) -> Option<Frame> {
-    Some(match finding {
+    let (before, after) = match finding {
         Finding::NoReplica { .. } | Finding::NoReachableReplica { .. } | Finding::NoPersistence { .. } => {
             ("one failure can lose all keys that have moved: ", "")
         }
@@ -116,7 +121,8 @@ const fn frame(finding: &Finding) -> Option<Frame> {
         | Finding::UnexplainedMemory(_)
         | Finding::UnknownMemory(_) => ("", ""),
         _ => return None,
-    })
+    };
+    Some(Frame { before, after })
 }
 
 #[cfg(test)]

@@ -1,23 +1,9 @@
-//! A plan: an immutable list of actions that takes a cluster to a requested state.
+//! The stored form of a plan: an immutable list of actions that takes a cluster to a requested state.
 //!
-//! The planner computes the [`PlanBody`]. It has the *actions*, such as moving a batch of slots, grouped into *waves*
-//! that can run concurrently. Its [`Certificate`] proves that no plan needs fewer moves, from each shard's *band*: the
-//! range of slot counts that the goal accepts.
+//! The planner computes the [`PlanBody`]. The controller wraps it in a [`Plan`], which adds the request, the results of
+//! the checks and the limits. People review and approve that.
 //!
-//! The controller wraps the body in a [`Plan`], which adds what was asked for, the cluster state that it was based on,
-//! the results of its checks, and its limits. People review and approve that. Nothing changes in the cluster until the
-//! plan starts.
-//!
-//! Other terms in this file:
-//!
-//! - A *rollout* is the execution of a plan, and the *driver* sends its commands to Redis Cluster, to standalone cache
-//!   servers or to another kind of node.
-//! - The *topology* is the controller's record of the nodes and the slot owners. *Drift* is a difference between it and
-//!   the servers, such as a slot that was left `MIGRATING`. *Repair* actions end drift.
-//! - A shard is *lost* once its primary is declared dead.
-//! - The *desired state* is what operators have set for the shards, such as their weights.
-//! - A *check* is one result of examining the plan. If it finds a risk, such as too little memory on a target, the
-//!   approver must name that check to *acknowledge* it.
+//! `effects` answers what a plan does, and `review` what its reviewers must know and accept.
 
 use std::collections::BTreeMap;
 
@@ -25,10 +11,46 @@ use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
 use crate::domain::{
-    Ack, ActionId, Address, ApprovalRules, Check, CheckLevel, ClusterId, DriverKind, FindingCode, Fingerprint, Instant,
-    Intent, Limits, NodeId, PlanId, PlanMetrics, Principal, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotRange,
-    SlotSet, Version, Weight, ranges_of,
+    ActionId, Address, Check, ClusterId, DriverKind, Fingerprint, Instant, Intent, Limits, NodeId, PlanId, PlanMetrics,
+    Principal, Shard, ShardId, ShardState, Slot, SlotRange, Version, Weight, ranges_of,
 };
+
+/// An immutable plan. Its state, approvals and rollout are stored separately.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    /// The id.
+    pub id: PlanId,
+    /// The plan this one replaces.
+    pub supersedes: Option<PlanId>,
+    /// The plan this one undoes.
+    pub reverts: Option<PlanId>,
+    /// The goal and the desired-state changes.
+    pub intent: Intent,
+    /// The cluster state at planning time.
+    pub base: Base,
+    /// The driver that executes the actions. It determines whether keys move with their slots.
+    pub driver: DriverKind,
+    /// The nodes of each shard at planning time, primary first.
+    pub nodes: BTreeMap<ShardId, Vec<PlanNode>>,
+    /// The actions, and the proof of how many slots must move.
+    pub body: PlanBody,
+    /// Results of the review and preflight checks.
+    pub checks: Vec<Check>,
+    /// Concurrency and rate limits for the rollout.
+    pub limits: Limits,
+    /// Approvals needed, `0..=2`.
+    pub approvals_required: u8,
+    /// Whether the author's approval counts.
+    pub author_may_approve: bool,
+    /// Whether an approval that is made with an API token counts.
+    pub tokens_may_approve: bool,
+    /// The user, API token or controller that proposed the plan.
+    pub author: Principal,
+    /// Creation time.
+    pub created_at: Instant,
+    /// Deadline for approving and starting the plan.
+    pub expires_at: Instant,
+}
 
 /// The cluster state from which a plan was computed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +61,35 @@ pub struct Base {
     pub version: Version,
     /// Hash of the state that must not change before the rollout starts.
     pub fingerprint: Fingerprint,
+}
+
+/// A node as it was when a plan was proposed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanNode {
+    /// The id.
+    pub id: NodeId,
+    /// The address that the controller connects to.
+    pub address: Address,
+}
+
+/// The planner's output: a plan without its author, timestamps and policy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanBody {
+    /// The main figures, such as the number of moved slots.
+    pub summary: Summary,
+    /// Proof of the lower bound on the number of moved slots.
+    pub certificate: Certificate,
+    /// Every shard, sorted by id.
+    pub shards: Vec<ShardChange>,
+    /// The actions in id order, starting at `a-1`.
+    pub actions: Vec<Action>,
+    /// Ordered groups of actions that may run concurrently. Each action appears exactly once.
+    pub waves: Vec<Vec<ActionId>>,
+    /// Informational metrics.
+    #[serde(default, skip_serializing_if = "PlanMetrics::is_empty")]
+    pub figures: PlanMetrics,
+    /// Explains why `actions` is empty.
+    pub no_plan_reason: Option<String>,
 }
 
 /// One step of a plan.
@@ -129,48 +180,6 @@ pub enum ActionKind {
         /// What to restore.
         repair: NodeRepair,
     },
-}
-
-/// The kinds of [`ActionKind::RepairNode`], in the order in which a plan starts them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr, VariantArray)]
-#[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case")]
-pub enum NodeRepair {
-    /// Send `CLUSTER MEET` so that the other nodes know this node at its address in the topology. All other repairs
-    /// wait for this one.
-    Meet,
-    /// Move the node's keys in slots that it does not own to the owners.
-    CollectKeys,
-    /// Like `CollectKeys`, but delete the keys in the slots that the reviewers have acknowledged.
-    DiscardKeys,
-    /// Make a node that the topology lists as a replica replicate from its shard's primary again.
-    Reattach,
-    /// Make all nodes forget (`CLUSTER FORGET`) a dead node that is not in the topology.
-    Forget,
-}
-
-impl NodeRepair {
-    /// Returns whether the repair takes stray keys off its node. A key is stray if the node does not own its slot.
-    #[must_use]
-    pub const fn clears_keys(self) -> bool {
-        matches!(self, Self::CollectKeys | Self::DiscardKeys)
-    }
-
-    /// Returns the words that precede the node in a sentence.
-    #[must_use]
-    pub fn describe(self) -> &'static str {
-        match self {
-            Self::CollectKeys => "collect the stray keys of",
-            Self::DiscardKeys => "delete the stray keys of",
-            other => other.as_str(),
-        }
-    }
-
-    /// Returns the stable name used in the API and in the plan digest.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
 }
 
 impl ActionKind {
@@ -265,6 +274,48 @@ impl std::fmt::Display for ActionKind {
     }
 }
 
+/// The kinds of [`ActionKind::RepairNode`], in the order in which a plan starts them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr, VariantArray)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum NodeRepair {
+    /// Send `CLUSTER MEET` so that the other nodes know this node at its address in the topology. All other repairs
+    /// wait for this one.
+    Meet,
+    /// Move the node's keys in slots that it does not own to the owners.
+    CollectKeys,
+    /// Like `CollectKeys`, but delete the keys in the slots that the reviewers have acknowledged.
+    DiscardKeys,
+    /// Make a node that the topology lists as a replica replicate from its shard's primary again.
+    Reattach,
+    /// Make all nodes forget (`CLUSTER FORGET`) a dead node that is not in the topology.
+    Forget,
+}
+
+impl NodeRepair {
+    /// Returns whether the repair takes stray keys off its node. A key is stray if the node does not own its slot.
+    #[must_use]
+    pub const fn clears_keys(self) -> bool {
+        matches!(self, Self::CollectKeys | Self::DiscardKeys)
+    }
+
+    /// Returns the words that precede the node in a sentence.
+    #[must_use]
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::CollectKeys => "collect the stray keys of",
+            Self::DiscardKeys => "delete the stray keys of",
+            other => other.as_str(),
+        }
+    }
+
+    /// Returns the stable name used in the API and in the plan digest.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
+
 /// The range `lo..=hi` in which a shard's slot count must lie to meet the plan's goal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Band {
@@ -278,6 +329,9 @@ pub struct Band {
 
 /// The numbers that prove a lower bound on slot moves. Any plan that brings every shard into its allowed range of slot
 /// counts must move at least `max(surplus, deficit − unassigned, 0)` slots.
+///
+/// For example, two shards own 8,192 slots each, a third is added, and each may end with 5,461 or 5,462. The surplus
+/// is 2 × 2,730 = 5,460 and the deficit is 5,461, so at least 5,461 slots must move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     /// The total number of slots that shards must give up to get down to their maximum slot counts (`Band::hi`).
@@ -402,302 +456,4 @@ pub struct Summary {
     pub worst_before: i64,
     /// Like `worst_before`, but after the rollout.
     pub worst_after: i64,
-}
-
-/// The planner's output: a plan without its author, timestamps and policy.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlanBody {
-    /// The main figures, such as the number of moved slots.
-    pub summary: Summary,
-    /// Proof of the lower bound on the number of moved slots.
-    pub certificate: Certificate,
-    /// Every shard, sorted by id.
-    pub shards: Vec<ShardChange>,
-    /// The actions in id order, starting at `a-1`.
-    pub actions: Vec<Action>,
-    /// Ordered groups of actions that may run concurrently. Each action appears exactly once.
-    pub waves: Vec<Vec<ActionId>>,
-    /// Informational metrics.
-    #[serde(default, skip_serializing_if = "PlanMetrics::is_empty")]
-    pub figures: PlanMetrics,
-    /// Explains why `actions` is empty.
-    pub no_plan_reason: Option<String>,
-}
-
-/// A node as it was when a plan was proposed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlanNode {
-    /// The id.
-    pub id: NodeId,
-    /// The address that the controller connects to.
-    pub address: Address,
-}
-
-/// An immutable plan. Its state, approvals and rollout are stored separately.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Plan {
-    /// The id.
-    pub id: PlanId,
-    /// The plan this one replaces.
-    pub supersedes: Option<PlanId>,
-    /// The plan this one undoes.
-    pub reverts: Option<PlanId>,
-    /// The goal and the desired-state changes.
-    pub intent: Intent,
-    /// The cluster state at planning time.
-    pub base: Base,
-    /// The driver that executes the actions. It determines whether keys move with their slots.
-    pub driver: DriverKind,
-    /// The nodes of each shard at planning time, primary first.
-    pub nodes: BTreeMap<ShardId, Vec<PlanNode>>,
-    /// The actions, and the proof of how many slots must move.
-    pub body: PlanBody,
-    /// Results of the review and preflight checks.
-    pub checks: Vec<Check>,
-    /// Concurrency and rate limits for the rollout.
-    pub limits: Limits,
-    /// Approvals needed, `0..=2`.
-    pub approvals_required: u8,
-    /// Whether the author's approval counts.
-    pub author_may_approve: bool,
-    /// Whether an approval that is made with an API token counts.
-    pub tokens_may_approve: bool,
-    /// The user, API token or controller that proposed the plan.
-    pub author: Principal,
-    /// Creation time.
-    pub created_at: Instant,
-    /// Deadline for approving and starting the plan.
-    pub expires_at: Instant,
-}
-
-impl Plan {
-    /// Returns the rules for the plan's approvers.
-    #[must_use]
-    pub const fn approval_rules(&self) -> ApprovalRules<'_> {
-        let Self { author_may_approve, tokens_may_approve, .. } = *self;
-        ApprovalRules { author: &self.author, author_may_approve, tokens_may_approve }
-    }
-
-    /// Whether the plan has a result of the check `name`, at any level.
-    #[must_use]
-    pub fn has_check(&self, name: FindingCode) -> bool {
-        self.checks.iter().any(|check| check.name == name)
-    }
-
-    /// Whether the plan is meant to bring the shards to their desired state. That is false for a plan that only repairs
-    /// drift, only removes nodes, or only swaps running primaries with their replicas (a *switchover*).
-    #[must_use]
-    pub fn implements_desired_state(&self) -> bool {
-        !self.body.is_repair() && !self.body.is_removal() && !self.intent.switchover
-    }
-
-    /// Returns the goal that the user has requested. Returns `None` if they only named changes, such as a new shard,
-    /// and the plan moves just the slots that those need.
-    #[must_use]
-    pub fn requested_goal(&self) -> Option<super::Goal> {
-        // `goal` always has a value. `scope` lists the shards to resize, and is set only if the user gave no goal.
-        self.intent.scope.is_none().then_some(self.intent.goal)
-    }
-
-    /// Returns the nodes that are no longer in the topology once the plan has succeeded.
-    pub fn list_removals(&self) -> impl Iterator<Item = &NodeId> {
-        self.body.removed_nodes().chain(&self.intent.remove)
-    }
-
-    /// Returns the servers that join with their keys, because they were nodes of the cluster under another ID.
-    pub fn list_returning_servers(&self) -> impl Iterator<Item = &NodeId> {
-        // No action marks these servers. The check that asks the reviewer to accept them is their only record.
-        let risks = self.checks.iter().flat_map(|check| &check.risks);
-        risks.filter_map(|risk| if let crate::domain::Risk::NewIdentity(node) = risk { Some(node) } else { None })
-    }
-
-    /// Describes each check that has failed, as `NAME: TEXT`.
-    #[must_use]
-    pub fn list_failures(&self) -> Vec<String> {
-        let failing = self.checks.iter().filter(|check| check.level == CheckLevel::Fail);
-        failing.map(|check| format!("{}: {}", check.name, check.text)).collect()
-    }
-
-    /// Whether every slot that changes its owner takes its keys along.
-    #[must_use]
-    pub fn migrates_keys(&self) -> bool {
-        let abandons_keys = |action: &Action| matches!(action.kind, ActionKind::AssignSlots { from: Some(_), .. });
-        // Redis Cluster moves the keys as part of each action (`moves_data`). Standalone caches do not, but the
-        // controller can move their values afterwards. The check `CacheValues` is `Ok` if it will.
-        let keeps_values = |check: &Check| check.name == FindingCode::CacheValues && check.level == CheckLevel::Ok;
-        let can_migrate = self.driver.capabilities().moves_data || self.checks.iter().any(keeps_values);
-        can_migrate && !self.body.actions.iter().any(abandons_keys)
-    }
-
-    /// Whether the plan needs an acknowledgement that the approval of `reviewed` does not include.
-    #[must_use]
-    pub fn has_risks_beyond(&self, reviewed: &Self) -> bool {
-        // A check is known if `reviewed` needed the same acknowledgement, for at least the same nodes and causes.
-        let is_known = |check: &Check| {
-            let mut known = reviewed.checks.iter().filter(|known| known.needs_ack && known.name == check.name);
-            known.any(|known| check.risks.is_subset(&known.risks))
-        };
-        self.checks.iter().any(|check| check.needs_ack && !is_known(check))
-    }
-
-    /// Returns the acknowledgements that an approval needs.
-    pub fn required_acks(&self) -> impl Iterator<Item = Ack> {
-        self.checks.iter().filter(|check| check.needs_ack).map(|check| check.name.into())
-    }
-}
-
-/// All slots that a plan moves from one shard to another, combined across its actions for display to reviewers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PairMove {
-    /// The source shard, or `None` for unassigned slots.
-    pub from: Option<ShardId>,
-    /// The target shard.
-    pub to: ShardId,
-    /// The slots that move from `from` to `to`.
-    pub slots: SlotSet,
-}
-
-impl PlanBody {
-    /// Whether the plan reaches its goal with a move count that is proven to be the minimum.
-    #[must_use]
-    pub fn is_minimal(&self) -> bool {
-        // A plan that balances load, such as memory, can fall short of its goal, and then sets `unreached`.
-        self.summary.slots == self.summary.lower_bound
-            && self.figures.load.as_ref().is_none_or(|load| load.unreached.is_none())
-    }
-
-    /// Whether the plan repairs drift instead of implementing the desired state.
-    #[must_use]
-    pub fn is_repair(&self) -> bool {
-        self.has_repairs() && self.actions.iter().all(|action| action.kind.is_repair())
-    }
-
-    /// Whether any action repairs drift. Unlike `is_repair`, this allows other actions too. For example, a plan that
-    /// replaces a dead primary also closes the slots that its crash has left open.
-    #[must_use]
-    pub fn has_repairs(&self) -> bool {
-        self.actions.iter().any(|action| action.kind.is_repair())
-    }
-
-    /// Whether any action moves slots between two shards that are in service.
-    #[must_use]
-    pub fn has_moves(&self) -> bool {
-        self.actions.iter().any(|action| matches!(action.kind, ActionKind::MoveSlots { .. }))
-    }
-
-    /// Whether any action gives an owner to slots that no node serves.
-    #[must_use]
-    pub fn has_assignments(&self) -> bool {
-        self.actions.iter().any(|action| matches!(action.kind, ActionKind::AssignSlots { .. }))
-    }
-
-    /// Returns the `RepairNode` actions.
-    pub fn node_repairs(&self) -> impl Iterator<Item = (NodeRepair, &NodeId)> {
-        self.actions.iter().filter_map(|action| match &action.kind {
-            ActionKind::RepairNode { node, repair } => Some((*repair, node)),
-            _ => None,
-        })
-    }
-
-    /// Returns the slots that are taken from lost shards, each with its new owner.
-    #[must_use]
-    pub fn reassigned_slots(&self) -> BTreeMap<Slot, &ShardId> {
-        let mut owners = BTreeMap::new();
-        for action in &self.actions {
-            if let ActionKind::AssignSlots { from: Some(_), to, ranges } = &action.kind {
-                owners.extend(ranges.iter().flat_map(|range| range.slots()).map(|slot| (slot, to)));
-            }
-        }
-        owners
-    }
-
-    /// Returns the nodes that the plan removes, in order.
-    pub fn removed_nodes(&self) -> impl Iterator<Item = &NodeId> {
-        self.actions.iter().filter_map(|action| match &action.kind {
-            ActionKind::Remove { node } => Some(node),
-            _ => None,
-        })
-    }
-
-    /// Whether the plan only removes nodes. Other plans can end with the removal of the nodes that they drain.
-    #[must_use]
-    pub fn is_removal(&self) -> bool {
-        !self.actions.is_empty() && self.removed_nodes().count() == self.actions.len()
-    }
-
-    /// Whether the plan only makes servers join or leave. Such a plan does not depend on the slots, so it can run in a
-    /// cluster that has drift.
-    #[must_use]
-    pub fn changes_only_membership(&self) -> bool {
-        !self.actions.is_empty() && self.actions.iter().all(|action| action.kind.changes_membership())
-    }
-
-    /// Whether the plan is exempt from rollout limits because it only assigns cache slots that no node serves. Such
-    /// slots have no cached values, so assigning them slowly would prevent no misses.
-    #[must_use]
-    pub fn is_unpaced(&self, driver: DriverKind) -> bool {
-        !driver.capabilities().moves_data && self.has_assignments() && !self.has_moves()
-    }
-
-    /// Whether an action may contain more slots than the policy's `slots_per_move`. This is allowed in two cases. One
-    /// is a plan that is exempt from rollout limits (see `is_unpaced`). The other is the initial slot assignment of a
-    /// Redis cluster, where every action waits for a round of gossip, so small actions would only add delay.
-    #[must_use]
-    pub fn allows_large_actions(&self, driver: DriverKind) -> bool {
-        // Only the Redis Cluster driver has `observes_nodes`. Only a new cluster has no owner for any slot.
-        let unowned = self.actions.iter().filter(|action| action.kind.source().is_none());
-        let assigns_all_slots = unowned.map(|action| action.kind.slots()).sum::<usize>() == SLOT_COUNT;
-        self.is_unpaced(driver) || (driver.capabilities().observes_nodes && assigns_all_slots)
-    }
-
-    /// The action with this id.
-    #[must_use]
-    pub fn action(&self, id: ActionId) -> Option<&Action> {
-        // IDs count from 1, in the order of `actions`.
-        self.actions.get(usize::try_from(id.0).ok()?.checked_sub(1)?).filter(|action| action.id == id)
-    }
-
-    /// Returns the number of slots that the plan moves, assigns or repairs. Promotions count as zero.
-    #[must_use]
-    pub fn touched(&self) -> usize {
-        self.actions.iter().map(|action| action.kind.touched()).sum()
-    }
-
-    /// Returns the slots of all `RepairSlot` actions.
-    #[must_use]
-    pub fn repaired_slots(&self) -> SlotSet {
-        let repaired = |action: &Action| match action.kind {
-            ActionKind::RepairSlot { slot, .. } => Some(slot),
-            _ => None,
-        };
-        self.actions.iter().filter_map(repaired).collect()
-    }
-
-    /// The slots whose owner changes.
-    #[must_use]
-    pub fn moved_slots(&self) -> SlotSet {
-        let mut moved = SlotSet::new();
-        for range in self.actions.iter().flat_map(|action| action.kind.ranges()) {
-            moved.insert_range(*range);
-        }
-        moved
-    }
-
-    /// Groups the moves by source and target. Sorted by descending slot count, then by source and target.
-    #[must_use]
-    pub fn moves(&self) -> Vec<PairMove> {
-        let mut pairs: BTreeMap<(Option<&ShardId>, &ShardId), SlotSet> = BTreeMap::new();
-        for action in &self.actions {
-            if let Some(to) = action.kind.target() {
-                let slots = pairs.entry((action.kind.source(), to)).or_default();
-                action.kind.ranges().iter().for_each(|range| slots.insert_range(*range));
-            }
-        }
-        let mut moves: Vec<PairMove> = pairs
-            .into_iter()
-            .map(|((from, to), slots)| PairMove { from: from.cloned(), to: to.clone(), slots })
-            .collect();
-        moves.sort_by_cached_key(|pair| std::cmp::Reverse(pair.slots.len()));
-        moves
-    }
 }

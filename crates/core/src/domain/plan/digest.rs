@@ -7,17 +7,10 @@
 use std::collections::BTreeSet;
 
 use crate::domain::digest::Encoder;
-use crate::domain::{ActionKind, Digest, Goal, Intent, LoadMetric, Pace, Plan, SlotRange};
+use crate::domain::{ActionKind, Base, Digest, Goal, Intent, Limits, LoadMetric, Pace, Plan, PlanBody, SlotRange};
 
 impl Digest {
-    /// Hashes these parts of the plan:
-    ///
-    /// - its ID, and those of the plans that it replaces (`supersedes`) or undoes (`reverts`),
-    /// - the `intent`, which is what the user asked for,
-    /// - the `base`, which identifies the cluster state from which the plan was computed,
-    /// - the driver and the node addresses,
-    /// - the actions, and their `waves`, which are the groups that may run concurrently,
-    /// - the names of the risks that a reviewer must acknowledge, the limits and the approval policy.
+    /// Hashes everything that determines what the plan does, and who must approve it.
     ///
     /// Estimates, author and timestamps are excluded. `PlanDiff`, which shows a reviewer how two plans differ, must
     /// show every field that is hashed.
@@ -27,69 +20,18 @@ impl Digest {
         bytes.text(plan.id.as_str());
         bytes.text(plan.supersedes.as_ref().map_or("", |id| id.as_str()));
         bytes.text(plan.reverts.as_ref().map_or("", |id| id.as_str()));
-        bytes.goal(plan.intent.goal);
-        for list in [&plan.intent.add, &plan.intent.reweight] {
-            bytes.number(list.len());
-            for (shard, weight) in list {
-                bytes.text(shard.as_str());
-                bytes.number(weight.get());
-            }
-        }
-        bytes.number(plan.intent.drain.len());
-        plan.intent.drain.iter().for_each(|shard| bytes.text(shard.as_str()));
-        bytes.text(&plan.intent.reason);
-        bytes.text(plan.base.cluster_id.as_str());
-        bytes.number(plan.base.version.generation.0);
-        bytes.number(plan.base.version.epoch.0);
-        bytes.raw(&plan.base.fingerprint.0);
+        bytes.intent(&plan.intent);
+        bytes.base(&plan.base);
         bytes.text(plan.driver.as_str());
-        bytes.number(plan.nodes.len());
-        for (shard, nodes) in &plan.nodes {
-            bytes.text(shard.as_str());
-            bytes.number(nodes.len());
-            for node in nodes {
-                bytes.text(node.id.as_str());
-                bytes.text(&node.address.to_string());
-            }
-        }
-        bytes.number(plan.body.actions.len());
-        for action in &plan.body.actions {
-            bytes.number(action.id.0);
-            bytes.action(&action.kind);
-        }
-        bytes.number(plan.body.waves.len());
-        for wave in &plan.body.waves {
-            bytes.number(wave.len());
-            for id in wave {
-                bytes.number(id.0);
-            }
-        }
-        let acks = plan.checks.iter().filter(|check| check.needs_ack);
-        let acks: BTreeSet<&str> = acks.map(|check| check.name.as_str()).collect();
-        bytes.number(acks.len());
-        for name in acks {
-            bytes.text(name);
-        }
-        let limits = &plan.limits;
-        bytes.number(limits.moves_per_source);
-        bytes.number(limits.moves_per_target);
-        bytes.number(limits.slots_per_move);
-        bytes.optional(limits.slots_per_second.map(u64::from));
-        bytes.optional(limits.bytes_per_second);
-        bytes.number(limits.overlap_ms);
+        bytes.nodes(plan);
+        bytes.actions_and_waves(&plan.body);
+        bytes.required_acks(plan);
+        bytes.limits(&plan.limits);
         bytes.number(plan.approvals_required);
         bytes.number(u8::from(plan.author_may_approve));
         // Optional fields come last and are omitted when empty, so they do not affect the digest of a plan that does
         // not use them. A new field must be added in the same way, after a label of its own.
-        if !limits.windows.is_empty() {
-            bytes.text("windows");
-            bytes.number(limits.windows.len());
-            limits.windows.iter().for_each(|window| bytes.text(&window.to_string()));
-        }
-        if limits.pace != Pace::Normal {
-            bytes.text("pace");
-            bytes.text(limits.pace.as_str());
-        }
+        bytes.optional_limits(&plan.limits);
         if !plan.tokens_may_approve {
             bytes.text("approval by people");
         }
@@ -99,6 +41,84 @@ impl Digest {
 }
 
 impl Encoder {
+    fn intent(&mut self, intent: &Intent) {
+        self.goal(intent.goal);
+        for list in [&intent.add, &intent.reweight] {
+            self.number(list.len());
+            for (shard, weight) in list {
+                self.text(shard.as_str());
+                self.number(weight.get());
+            }
+        }
+        self.number(intent.drain.len());
+        intent.drain.iter().for_each(|shard| self.text(shard.as_str()));
+        self.text(&intent.reason);
+    }
+
+    fn base(&mut self, base: &Base) {
+        self.text(base.cluster_id.as_str());
+        self.number(base.version.generation.0);
+        self.number(base.version.epoch.0);
+        self.raw(&base.fingerprint.0);
+    }
+
+    fn nodes(&mut self, plan: &Plan) {
+        self.number(plan.nodes.len());
+        for (shard, nodes) in &plan.nodes {
+            self.text(shard.as_str());
+            self.number(nodes.len());
+            for node in nodes {
+                self.text(node.id.as_str());
+                self.text(&node.address.to_string());
+            }
+        }
+    }
+
+    fn actions_and_waves(&mut self, body: &PlanBody) {
+        self.number(body.actions.len());
+        for action in &body.actions {
+            self.number(action.id.0);
+            self.action(&action.kind);
+        }
+        self.number(body.waves.len());
+        for wave in &body.waves {
+            self.number(wave.len());
+            for id in wave {
+                self.number(id.0);
+            }
+        }
+    }
+
+    fn required_acks(&mut self, plan: &Plan) {
+        let acks = plan.checks.iter().filter(|check| check.needs_ack);
+        let acks: BTreeSet<&str> = acks.map(|check| check.name.as_str()).collect();
+        self.number(acks.len());
+        for name in acks {
+            self.text(name);
+        }
+    }
+
+    fn limits(&mut self, limits: &Limits) {
+        self.number(limits.moves_per_source);
+        self.number(limits.moves_per_target);
+        self.number(limits.slots_per_move);
+        self.optional(limits.slots_per_second.map(u64::from));
+        self.optional(limits.bytes_per_second);
+        self.number(limits.overlap_ms);
+    }
+
+    fn optional_limits(&mut self, limits: &Limits) {
+        if !limits.windows.is_empty() {
+            self.text("windows");
+            self.number(limits.windows.len());
+            limits.windows.iter().for_each(|window| self.text(&window.to_string()));
+        }
+        if limits.pace != Pace::Normal {
+            self.text("pace");
+            self.text(limits.pace.as_str());
+        }
+    }
+
     /// Writes the parts of the request that most plans lack. Each is omitted if unset, and otherwise follows its name.
     fn optional_intent(&mut self, intent: &Intent) {
         if intent.shutdown {

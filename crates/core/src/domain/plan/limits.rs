@@ -1,90 +1,10 @@
-//! How fast a plan may run: its limits on concurrency and rates, its pace, and its time windows.
-//!
-//! A plan splits its slot moves into *actions*, each of which moves some slots from a source shard to a target shard.
-//! The limits set the size of the actions, and how many of them run at once during the *rollout*, which is the
-//! execution of the plan. The limits are part of the plan, so its reviewer approves them too.
-//!
-//! The *pace* applies to *classic* migration, which works through an action in *turns*. In each turn, the driver:
-//!
-//! 1. Marks a few slots `IMPORTING` on the target and `MIGRATING` on the source.
-//! 2. Moves their keys with `MIGRATE`. The keys of one such command are a *batch*, which blocks the servers while it
-//!    runs.
-//! 3. Makes the target the owner with `CLUSTER SETSLOT ... NODE`.
-//!
-//! `MIGRATE` deletes a key on the source before the target's replicas have it, so a failover of the target can lose it.
-//! The driver therefore waits whenever too many moved keys are unconfirmed by those replicas. That limit is the
-//! *window*, as in TCP. It is unrelated to the *time windows*, the hours of the week in which actions may start.
+//! How fast a plan may run: its limits on concurrency and rates, its pace, and its time windows. The limits are part of
+//! the plan, so its reviewer approves them too.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
-use crate::domain::{Invalid, WINDOWS_MAX, Window, are_within};
-
-/// The trade-off between the speed of a classic migration and its effect on clients, from the slowest to the fastest.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, IntoStaticStr)]
-#[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case")]
-pub enum Pace {
-    /// Batches block a server for a quarter of the normal time.
-    Gentle,
-    /// The default.
-    #[default]
-    Normal,
-    /// Batches may block a server five times as long, and a failover of a target can lose ten times as many keys.
-    Fast,
-}
-
-impl Pace {
-    /// Every pace.
-    pub const ALL: [Self; 3] = [Self::Gentle, Self::Normal, Self::Fast];
-
-    /// Returns the name used in the API.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-
-    /// Returns how long a batch may block a server, in percent of the driver's `max_block_time` (2 ms by default).
-    #[must_use]
-    pub const fn block_percent(self) -> u32 {
-        match self {
-            Self::Gentle => 25,
-            Self::Normal => 100,
-            Self::Fast => 500,
-        }
-    }
-
-    /// Returns the factor for the number of keys in a window, a batch and a turn, relative to the normal pace.
-    #[must_use]
-    pub const fn width(self) -> u64 {
-        match self {
-            Self::Gentle | Self::Normal => 1,
-            Self::Fast => 10,
-        }
-    }
-
-    /// Returns the factor for the size of a turn in a cluster of this many nodes.
-    ///
-    /// Every node must learn of the new owner at the end of each turn, so a turn costs more in a larger cluster. To
-    /// keep the cost per key the same, the factor is at least a tenth of the node count: 5 for 50 nodes.
-    #[must_use]
-    pub fn turn_width(self, nodes: usize) -> u64 {
-        self.width().max(nodes as u64 / 10)
-    }
-
-    /// Returns the size of the window: the most moved keys that the target's replicas may lack, and so the most that a
-    /// failover of the target can lose. The documentation promises these numbers to users.
-    #[must_use]
-    pub const fn window_keys(self) -> u64 {
-        200 * self.width()
-    }
-
-    /// Like [`Self::window_keys`], in bytes. A single key may be larger.
-    #[must_use]
-    pub const fn window_bytes(self) -> u64 {
-        (1 << 20) * self.width()
-    }
-}
+use crate::domain::{DriverKind, Invalid, PlanBody, SLOT_COUNT, WINDOWS_MAX, Window, are_within};
 
 /// Concurrency and rate limits of a rollout. A plan's approval covers these limits, so an operator can later slow
 /// the rollout down, but cannot speed it up beyond them.
@@ -164,5 +84,99 @@ impl Limits {
             0..=WINDOWS_MAX => Ok(()),
             count => Err(Invalid::new("windows", format!("{count} windows given; at most {WINDOWS_MAX} are allowed"))),
         }
+    }
+}
+
+/// The trade-off between the speed of a classic migration and its effect on clients, from the slowest to the fastest.
+///
+/// A classic migration opens a few slots at a time (a *turn*), and moves their keys with `MIGRATE`. The keys of one
+/// command are a *batch*, which blocks the servers while it runs. A failover of the target can lose the moved keys that
+/// its replicas have not confirmed, so their number is limited to a *window*, as in TCP.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, IntoStaticStr)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum Pace {
+    /// Batches block a server for a quarter of the normal time.
+    Gentle,
+    /// The default.
+    #[default]
+    Normal,
+    /// Batches may block a server five times as long, and a failover of a target can lose ten times as many keys.
+    Fast,
+}
+
+impl Pace {
+    /// Every pace.
+    pub const ALL: [Self; 3] = [Self::Gentle, Self::Normal, Self::Fast];
+
+    /// Returns the name used in the API.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+
+    /// Returns how long a batch may block a server, in percent of the driver's `max_block_time` (2 ms by default).
+    #[must_use]
+    pub const fn block_percent(self) -> u32 {
+        match self {
+            Self::Gentle => 25,
+            Self::Normal => 100,
+            Self::Fast => 500,
+        }
+    }
+
+    /// Returns the factor for the number of keys in a window, a batch and a turn, relative to the normal pace.
+    #[must_use]
+    pub const fn width(self) -> u64 {
+        match self {
+            Self::Gentle | Self::Normal => 1,
+            Self::Fast => 10,
+        }
+    }
+
+    /// Returns the factor for the size of a turn in a cluster of this many nodes.
+    ///
+    /// Every node must learn of the new owner at the end of each turn, so a turn costs more in a larger cluster. To
+    /// keep the cost per key the same, the factor is at least a tenth of the node count: 5 for 50 nodes.
+    #[must_use]
+    pub fn turn_width(self, nodes: usize) -> u64 {
+        self.width().max(nodes as u64 / 10)
+    }
+
+    /// Returns the size of the window: the most moved keys that the target's replicas may lack, and so the most that a
+    /// failover of the target can lose. The documentation promises these numbers to users.
+    #[must_use]
+    pub const fn window_keys(self) -> u64 {
+        200 * self.width()
+    }
+
+    /// Like [`Self::window_keys`], in bytes. A single key may be larger.
+    #[must_use]
+    pub const fn window_bytes(self) -> u64 {
+        (1 << 20) * self.width()
+    }
+}
+
+impl PlanBody {
+    /// Whether the plan is exempt from rollout limits because it only assigns cache slots that no node serves. Such
+    /// slots have no cached values, so assigning them slowly would prevent no misses.
+    #[must_use]
+    pub fn is_unpaced(&self, driver: DriverKind) -> bool {
+        !driver.capabilities().moves_data && self.has_assignments() && !self.has_moves()
+    }
+
+    /// Whether an action may contain more slots than the policy's `slots_per_move`. This is allowed in two cases. One
+    /// is a plan that is exempt from rollout limits (see `is_unpaced`). The other is the initial slot assignment of a
+    /// Redis cluster, where every action waits for a round of gossip, so small actions would only add delay.
+    #[must_use]
+    pub fn allows_large_actions(&self, driver: DriverKind) -> bool {
+        let is_redis_cluster = driver.capabilities().observes_nodes;
+        self.is_unpaced(driver) || (is_redis_cluster && self.is_initial_assignment())
+    }
+
+    /// Whether the plan gives every slot its first owner, as in a new cluster.
+    fn is_initial_assignment(&self) -> bool {
+        let without_source = self.actions.iter().filter(|action| action.kind.source().is_none());
+        without_source.map(|action| action.kind.slots()).sum::<usize>() == SLOT_COUNT
     }
 }

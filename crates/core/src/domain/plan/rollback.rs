@@ -1,9 +1,7 @@
 //! Predicts how much of a plan a rollback could undo, so that its reviewer knows before approving it.
 //!
-//! A *rollout* is the execution of a plan. A *rollback* stops it and reverts its completed actions. Moves, joins and
-//! promotions can be reverted. Other actions are *final*: a repair, for example, cannot restore the broken state.
-//!
-//! The planner attaches notes and warnings to a plan, which are called *checks*. `has_check` looks one up by its code.
+//! Moves, joins and promotions can be reverted. Other actions are *final*: a repair, for example, cannot restore the
+//! broken state.
 
 use serde::{Deserialize, Serialize};
 
@@ -30,34 +28,37 @@ impl Plan {
     /// Returns what a rollback would do, according to the actions and to the checks made at planning time.
     #[must_use]
     pub fn rollback(&self) -> Rollback {
-        let is_final = |action: &Action| match action.kind {
+        if self.refuses_rollback() {
+            return Rollback::Refused;
+        }
+        let actions = &self.body.actions;
+        if actions.iter().any(|action| self.is_final(action)) {
+            let are_all_final = actions.iter().all(|action| self.is_final(action));
+            return if are_all_final { Rollback::Ineffective } else { Rollback::Partial };
+        }
+        if self.has_check(FindingCode::StaleCache) { Rollback::StaleCache } else { Rollback::Full }
+    }
+
+    fn refuses_rollback(&self) -> bool {
+        let cannot_migrate_back = self.has_check(FindingCode::NoRollback);
+        // An assigned slot has no source, so a mover has no node that could take back the data written to it since.
+        let strands_data = self.driver.capabilities().external_movers && self.body.has_assignments();
+        cannot_migrate_back || strands_data
+    }
+
+    fn is_final(&self, action: &Action) -> bool {
+        match action.kind {
             ActionKind::Join { .. }
             | ActionKind::MoveSlots { .. }
             | ActionKind::Promote { .. }
             | ActionKind::SetReplicaOf { .. } => false,
-            // An assignment gives slots an owner without moving keys. It can be reverted if it changes only the
-            // controller's slot table, but not if it also changes the servers. In that case, the planner has added the
-            // check `one-way`, which lists the actions that a rollback does not undo.
+            // An assignment can be reverted if it changes only the controller's slot table. If it also changes the
+            // servers, the planner has added the check `one-way`.
             ActionKind::AssignSlots { .. } => self.has_check(FindingCode::OneWay),
             ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => true,
             // A removal is final in a plan that does nothing else. Any other plan removes nodes last, and refuses a
             // rollback from then on, so a rollback that is accepted never meets a completed removal.
             ActionKind::Remove { .. } => self.body.is_removal(),
-        };
-        let actions = &self.body.actions;
-        let assigns = |action: &Action| matches!(action.kind, ActionKind::AssignSlots { .. });
-        // `external_movers` means that the user's own programs move the data, as with the `manual` driver. An assigned
-        // slot has no source, so no node could take back the data that has been written to it since.
-        let strands_data = self.driver.capabilities().external_movers && actions.iter().any(assigns);
-        // The check `no-rollback` says that no migration method works from the targets back to their sources.
-        if self.has_check(FindingCode::NoRollback) || strands_data {
-            Rollback::Refused
-        } else if actions.iter().any(is_final) {
-            if actions.iter().all(is_final) { Rollback::Ineffective } else { Rollback::Partial }
-        } else if self.has_check(FindingCode::StaleCache) {
-            Rollback::StaleCache
-        } else {
-            Rollback::Full
         }
     }
 }

@@ -1,13 +1,8 @@
 //! Reports that a rollout has lost keys or may have, and the operator's acknowledgement of them.
 //!
-//! A *rollout* executes a plan, whose *actions* move slots, and a *driver* sends the commands to the servers. If the
-//! driver cannot show that the moved keys still exist, for example after a failover of a target, it files a
-//! [`DataLossReport`]. The rollout is then blocked until an operator *acknowledges* the loss, and it can no longer end
-//! as a success. Two other kinds of report are only recorded; see [`LossKind`]. The reports are part of the replicated
-//! state.
-//!
-//! A loss is *proven* if the report's evidence has the code `CauseCode::DataLoss`, and *possible* if it has
-//! `CauseCode::PossibleDataLoss`.
+//! A driver files a [`DataLossReport`] if it cannot show that the moved keys still exist, for example after a failover
+//! of a target. The rollout is then blocked until an operator acknowledges the loss, and can no longer end as a
+//! success. Two other kinds of report are only recorded; see [`LossKind`].
 
 use std::fmt;
 
@@ -68,11 +63,29 @@ impl DataLossReport {
     pub const fn new(slots: SlotSet, evidence: Cause) -> Self {
         Self { slots, evidence, keys: Vec::new(), keys_omitted: 0, kind: LossKind::Missing }
     }
+
+    /// Returns whether the loss is proven, and not only possible.
+    fn is_certain(&self) -> bool {
+        self.evidence.code == CauseCode::DataLoss
+    }
+
+    fn add_keys(&mut self, keys: Vec<String>) {
+        for key in keys {
+            if self.keys.contains(&key) {
+                continue;
+            }
+            if self.keys.len() < KEYS_MAX {
+                self.keys.push(key);
+            } else {
+                self.keys_omitted += 1;
+            }
+        }
+    }
 }
 
 impl fmt::Display for DataLossReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let certainty = if self.evidence.code == CauseCode::DataLoss { "" } else { "possible " };
+        let certainty = if self.is_certain() { "" } else { "possible " };
         write!(f, "{certainty}data loss in slots {}: {}", self.slots, self.evidence)?;
         if self.keys.is_empty() { Ok(()) } else { write!(f, "; keys: {}", self.keys.join(" ")) }
     }
@@ -100,7 +113,7 @@ impl DataLoss {
     /// Returns whether any loss is proven, and not only possible.
     #[must_use]
     pub fn is_certain(&self) -> bool {
-        self.reports.iter().any(|report| report.evidence.code == CauseCode::DataLoss)
+        self.reports.iter().any(DataLossReport::is_certain)
     }
 
     /// Records a report that needs no acknowledgement.
@@ -110,27 +123,21 @@ impl DataLoss {
     pub fn add_without_ack(&mut self, report: DataLossReport) {
         // `report` comes from a driver, which lists all keys that it knows, so it has no `keys_omitted` to add.
         let DataLossReport { slots, evidence, keys, kind, .. } = report;
-        let evidence = Cause { action: None, ..evidence };
-        let known = self.reports.iter().position(|known| known.kind == kind && known.evidence == evidence);
-        let index = known.unwrap_or(self.acknowledged);
-        if known.is_none() {
-            // Insert an empty report at the end of the acknowledged part, ahead of any older ones that still wait.
-            let empty = DataLossReport { kind, ..DataLossReport::new(SlotSet::new(), evidence) };
-            self.reports.insert(index, empty);
-            self.acknowledged += 1;
-        }
-        let merged = &mut self.reports[index];
+        let merged = self.find_or_insert_acknowledged(kind, Cause { action: None, ..evidence });
         merged.slots = merged.slots.iter().chain(slots.iter()).collect();
-        for key in keys {
-            if merged.keys.contains(&key) {
-                continue;
-            }
-            if merged.keys.len() < KEYS_MAX {
-                merged.keys.push(key);
-            } else {
-                merged.keys_omitted += 1;
-            }
+        merged.add_keys(keys);
+    }
+
+    /// Returns the report with this kind and evidence. If there is none, inserts an empty one at the end of the
+    /// acknowledged part, ahead of any older reports that still wait.
+    fn find_or_insert_acknowledged(&mut self, kind: LossKind, evidence: Cause) -> &mut DataLossReport {
+        if let Some(index) = self.reports.iter().position(|known| known.kind == kind && known.evidence == evidence) {
+            return &mut self.reports[index];
         }
+        let index = self.acknowledged;
+        self.reports.insert(index, DataLossReport { kind, ..DataLossReport::new(SlotSet::new(), evidence) });
+        self.acknowledged += 1;
+        &mut self.reports[index]
     }
 
     /// Returns the reports that no operator has acknowledged.

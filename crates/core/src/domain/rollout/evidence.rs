@@ -1,26 +1,11 @@
 //! The evidence from which any leader can tell whether a failover or a restart has lost keys that a rollout moved.
 //!
-//! A *rollout* executes a plan, whose *actions* move slots to other shards. Redis replicates asynchronously, so a
-//! target that fails over or restarts can lose moved keys that no longer exist on their source. The leader of the
-//! controllers can change too, so the evidence is part of the replicated state.
+//! Redis replicates asynchronously, so a target that fails over or restarts can lose moved keys that no longer exist on
+//! their source. A server's writes form one sequence, and a replica or a file on disk holds a prefix of it. A
+//! [`Checkpoint`] names a position in that sequence, and an [`Arrival`] records the one after an action's last key.
 //!
-//! A server's writes form one sequence, and a replica or a file on disk holds a prefix of it. A [`Checkpoint`] names a
-//! position in that sequence, and an [`Arrival`] records the one after an action's last key. The keys of the action
-//! survive if the shard's current primary holds the sequence up to that checkpoint. Client traffic does not affect this
-//! test. See `shiftReplicationId` in Redis 7.0 and `docs/decisions/0010-data-safety.md`.
-//!
-//! In Redis, the sequence is the replication stream. A promoted replica begins a new stream, and remembers as its
-//! [`Fork`] how much of the old one it had. Three things can therefore prove that a primary has the writes before a
-//! checkpoint:
-//!
-//! 1. It is the same process, was not promoted in between, and has reached the checkpoint's offset.
-//! 2. Its fork lies on the checkpoint's stream, at or after that offset.
-//! 3. It has restarted from an append-only file (AOF) that had those writes.
-//!
-//! An arrival for which nothing proves this is *unproven*. The driver then counts its keys, and can report a loss.
-//!
-//! For example, an action's last key reaches the target at offset 5000 of stream X, and the target then fails over. If
-//! the promoted replica has the fork (X, 5200), it has all the keys. With the fork (X, 4800), the arrival is unproven.
+//! This file stores them. `checkpoint_order` compares two checkpoints, and `survival` draws the conclusions. See
+//! `docs/decisions/0010-data-safety.md`.
 
 use std::sync::Arc;
 
@@ -28,9 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::domain::{Action, ActionId, Durability, Instant, NodeId, ShardId, SharedMap, Slot, SlotSet, TargetMemory};
 
-/// With `appendfsync everysec`, a write counts as on disk after this time. Redis delays a write by at most two seconds,
-/// and the rest is a margin.
-const EVERY_SECOND_FLUSHED_MS: u64 = 5_000;
 /// The number of checkpoints that a rollout keeps per shard, in addition to those of its actions.
 const CHECKPOINTS_MAX: usize = 16;
 
@@ -75,73 +57,6 @@ impl Fork {
     #[must_use]
     pub fn after(earlier: &Checkpoint) -> Self {
         Self { replication_id: earlier.replication_id.clone(), offset: u64::MAX }
-    }
-}
-
-impl Checkpoint {
-    /// Returns whether the server has neither restarted nor been promoted since `earlier`.
-    ///
-    /// A restart changes `run_id`, and a promotion sets a new `fork`. A different replication ID would not show a
-    /// promotion, because the ID also changes when the first replica attaches. That clears `fork` too, so a missing
-    /// fork does not count as a change.
-    #[must_use]
-    pub fn continues(&self, earlier: &Self) -> bool {
-        self.run_id == earlier.run_id && (self.fork.is_none() || self.fork == earlier.fork)
-    }
-
-    /// Returns whether the server has restarted since `earlier`, from a file that had every acknowledged write.
-    #[must_use]
-    pub fn has_reloaded(&self, earlier: &Self) -> bool {
-        self.has_restarted_from_log(earlier) && earlier.durability == Durability::Always
-    }
-
-    /// Returns whether the server provably has every write that precedes `earlier`.
-    #[must_use]
-    pub fn contains(&self, earlier: &Self) -> bool {
-        if self.continues(earlier) && self.offset >= earlier.offset {
-            return true;
-        }
-        // After a promotion or the loading of a snapshot, the fork says how much of the earlier stream the server has.
-        if let Some(fork) = &self.fork
-            && fork.replication_id == earlier.replication_id
-            && fork.offset >= earlier.offset
-        {
-            return true;
-        }
-        self.has_reloaded(earlier)
-    }
-
-    /// Returns whether this server has replaced the primary of `earlier` and has all of its writes, including those
-    /// after `earlier`. `former` is the present position of that primary, which is now a replica of this server.
-    ///
-    /// A former primary that rejoins asks to continue from its own offset. Its successor refuses that if the former
-    /// primary has a write that the successor lacks, and the full resynchronization then clears the fork. A fork on the
-    /// former primary therefore shows that nothing was lost, and its offset is where the old stream ended. See
-    /// `slaveTryPartialResynchronization` and `clearReplicationId2` in Redis 7.0.
-    #[must_use]
-    pub fn has_all_writes_of(&self, earlier: &Self, former: &Self) -> bool {
-        let (Some(own), Some(end)) = (&self.fork, &former.fork) else { return false };
-        let has_replaced_former = self.node != earlier.node && former.replication_id == self.replication_id;
-        let former_kept_running = former.run_id == earlier.run_id;
-        let both_left_earlier_stream = [own, end].iter().all(|fork| fork.replication_id == earlier.replication_id);
-        let has_stream_to_its_end = (earlier.offset..=own.offset).contains(&end.offset);
-        has_replaced_former && former_kept_running && both_left_earlier_stream && has_stream_to_its_end
-    }
-
-    /// Returns whether the server has restarted since `earlier`, and keeps an append-only file.
-    ///
-    /// The levels from `Durability::System` up are those with `appendonly yes`.
-    #[must_use]
-    pub fn has_restarted_from_log(&self, earlier: &Self) -> bool {
-        self.node == earlier.node && self.run_id != earlier.run_id && self.durability >= Durability::System
-    }
-
-    /// Returns whether the writes before `earlier` were on disk by this checkpoint. With `appendfsync everysec`, that
-    /// is so once the same process has run for `EVERY_SECOND_FLUSHED_MS` longer.
-    fn has_flushed(&self, earlier: &Self) -> bool {
-        [self, earlier].iter().all(|checkpoint| checkpoint.durability == Durability::EverySecond)
-            && self.continues(earlier)
-            && self.uptime_ms >= earlier.uptime_ms.saturating_add(EVERY_SECOND_FLUSHED_MS)
     }
 }
 
@@ -249,82 +164,10 @@ impl Evidence {
         }
     }
 
-    /// Returns the actions whose keys cannot be shown to be on `current`, the latest checkpoint of `shard`.
-    #[must_use]
-    pub fn unproven_arrivals(&self, shard: &ShardId, current: &Checkpoint) -> Vec<(ActionId, &Arrival)> {
-        // Try the direct proof first, which succeeds unless the shard has failed over or restarted.
-        let arrivals = self.arrivals_at(shard).filter(|(_, arrival)| !arrival.keys.is_empty());
-        let mut unproven: Vec<(ActionId, &Arrival)> =
-            arrivals.filter(|(_, arrival)| !current.contains(&arrival.checkpoint)).collect();
-        if !unproven.is_empty() {
-            let proven = self.proven_checkpoints(shard, current);
-            unproven.retain(|(_, arrival)| !proven.contains(&&arrival.checkpoint));
-        }
-        unproven
-    }
-
-    /// Returns the actions whose keys `current` can only have read from disk, if it is the first checkpoint of `shard`
-    /// after a restart. The server's settings say nothing about whether its files were still there.
-    ///
-    /// `unproven_arrivals` trusts those settings, so the driver counts the keys of these arrivals once, as a second
-    /// check.
-    #[must_use]
-    pub fn reloaded_arrivals(&self, shard: &ShardId, current: &Checkpoint) -> Vec<(ActionId, &Arrival)> {
-        let latest = self.checkpoints.get(shard).and_then(|known| known.last());
-        // This process already has a committed checkpoint, so its restart was examined earlier.
-        if latest.is_some_and(|(_, latest)| current.continues(latest)) {
-            return Vec::new();
-        }
-        self.arrivals_at(shard).filter(|(_, arrival)| current.has_restarted_from_log(&arrival.checkpoint)).collect()
-    }
-
-    /// Returns whether committing `current` would let a later leader prove more about `shard`.
-    #[must_use]
-    pub fn needs_checkpoint(&self, shard: &ShardId, current: &Checkpoint) -> bool {
-        // A checkpoint is needed for a new shard, and after a restart, a promotion or any other change of the stream.
-        let Some((_, latest)) = self.checkpoints.get(shard).and_then(|known| known.last()) else { return true };
-        if !current.continues(latest) || current.replication_id != latest.replication_id {
-            return true;
-        }
-        // The stream is unchanged. A new checkpoint helps only if it is the first to show that the newest arrival is on
-        // disk.
-        let arrivals = self.arrivals_at(shard).map(|(_, arrival)| &arrival.checkpoint);
-        let newest = arrivals.filter(|arrival| current.continues(arrival)).max_by_key(|arrival| arrival.uptime_ms);
-        newest.is_some_and(|newest| current.has_flushed(newest) && !latest.has_flushed(newest))
-    }
-
     /// Returns the arrivals at `shard` with their actions.
     pub fn arrivals_at(&self, shard: &ShardId) -> impl Iterator<Item = (ActionId, &Arrival)> {
         let all = self.arrivals.iter().flat_map(|(id, arrivals)| arrivals.iter().map(|arrival| (*id, arrival)));
         all.filter(move |(_, arrival)| arrival.shard == *shard)
-    }
-
-    /// Returns the recorded checkpoints that `current` contains, directly or through other checkpoints. A server
-    /// remembers only its last promotion, so two failovers need the checkpoint between them.
-    fn proven_checkpoints<'a>(&'a self, shard: &ShardId, current: &'a Checkpoint) -> Vec<&'a Checkpoint> {
-        let committed = self.checkpoints.get(shard).into_iter().flat_map(|known| known.iter().map(|(_, one)| one));
-        let all: Vec<&Checkpoint> =
-            committed.chain(self.arrivals_at(shard).map(|(_, arrival)| &arrival.checkpoint)).collect();
-        // Search backwards from `current`. `proven` is also the work list: each of its checkpoints in turn moves those
-        // that it contains from `open` to `proven`. The candidate in `open` is called `earlier`.
-        let mut open = all.clone();
-        let mut proven = vec![current];
-        let mut next = 0;
-        while let Some(&later) = proven.get(next) {
-            let was_flushed = |earlier: &Checkpoint| all.iter().any(|other| other.has_flushed(earlier));
-            proven.extend(open.extract_if(.., |earlier| {
-                // Without replicas, the offset does not advance. `contains` then also accepts a checkpoint that the
-                // same process has reached only after `later`, so the uptime must tell their order.
-                let is_in_wrong_order = later.continues(earlier) && later.uptime_ms < earlier.uptime_ms;
-                if later.contains(earlier) && !is_in_wrong_order {
-                    return true;
-                }
-                // With `appendfsync everysec`, a restart keeps the writes that some checkpoint shows to be on disk.
-                later.has_restarted_from_log(earlier) && was_flushed(earlier)
-            }));
-            next += 1;
-        }
-        proven
     }
 }
 

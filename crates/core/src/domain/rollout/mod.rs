@@ -1,16 +1,22 @@
 //! The types of a *rollout*, which is the execution of an approved plan.
 //!
-//! `progress` has its state and that of each action. `cause`, `window` and `backoff` describe why and when it waits.
-//! `evidence` and `data_loss` detect and record lost keys. `migration` and `key_size` describe how keys move between
-//! Redis servers.
+//! - State: `progress` stores it, `transitions` lists how it can change, and `actions` reads that of each action.
+//! - Why and when a rollout waits: `cause`, `effective_cause`, `window` and `backoff`.
+//! - Lost keys: `evidence`, `checkpoint_order` and `survival` detect them, and `data_loss` records them.
+//! - How keys move between Redis servers: `migration` and `key_size`.
 
+mod actions;
 mod backoff;
 mod cause;
+mod checkpoint_order;
 mod data_loss;
+mod effective_cause;
 mod evidence;
 mod key_size;
 mod migration;
 mod progress;
+mod survival;
+mod transitions;
 mod window;
 
 pub use backoff::BackoffLimits;

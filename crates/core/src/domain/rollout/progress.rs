@@ -1,25 +1,138 @@
-//! The state of a *rollout*, which is the execution of an approved plan.
+//! The stored state of a *rollout*, which is the execution of an approved plan.
 //!
-//! A plan is an immutable list of *actions*, such as moving a batch of slots. A [`Rollout`] records how far each of
-//! them has come, and whether an operator has paused, aborted or rolled back the whole. It is part of the replicated
-//! state, so a new leader continues where the old one stopped. The state machine changes it, and the *executor* on the
-//! leader reads it to decide which action runs next.
+//! A [`Rollout`] records how far each action has come, and whether an operator has paused, aborted or rolled back the
+//! whole. It is part of the replicated state, so a new leader continues where the old one stopped.
 //!
-//! An action is *pending* until it begins, and *in flight* while a driver executes or reverts it. A move can stop part
-//! of the way, and continue later. An *abort* keeps the completed actions, and a *rollback* undoes them. In a cache,
-//! the *overlap* is the time after a move in which clients can still fetch values from the previous owner.
+//! An action is *pending* until it begins, and *in flight* while a driver executes or reverts it.
 
-use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
 use crate::domain::{
-    Action, ActionId, Cause, CauseCode, DataLoss, Evidence, Instant, PlanId, Principal, PrincipalId, Remedy, ShardId,
-    SharedMap, SlotSet, Version,
+    ActionId, Cause, DataLoss, Evidence, Instant, PlanId, Principal, PrincipalId, ShardId, SharedMap, SlotSet, Version,
 };
+
+/// The execution state of a plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollout {
+    /// The plan being executed.
+    pub plan: PlanId,
+    /// The current state.
+    pub state: RolloutState,
+    /// What the executor last reported as blocking or delaying the rollout. See also [`Self::effective_cause`].
+    pub cause: Option<Cause>,
+    /// The reason given with the pause, abort or rollback that is in effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Reports of lost keys. The rollout cannot continue or roll back until an operator has acknowledged all of them.
+    #[serde(default, skip_serializing_if = "DataLoss::is_empty")]
+    pub data_loss: DataLoss,
+    /// What the leader needs to detect the loss of moved keys, such as how far the primaries had written.
+    #[serde(default, skip_serializing_if = "Evidence::is_empty")]
+    pub evidence: Evidence,
+    /// True if a data loss report interrupted a rollback. Resuming then continues the rollback instead of the plan.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rollback_interrupted: bool,
+    /// The principal that started the rollout.
+    pub started_by: Principal,
+    /// Start time.
+    pub started_at: Instant,
+    /// End time.
+    pub ended_at: Option<Instant>,
+    /// The rate limit that an operator set while the rollout was in progress. It cannot exceed the plan's rate limit.
+    pub slots_per_second: Option<u32>,
+    /// Set after the controller state is restored from a backup, because the recorded progress may be outdated. No
+    /// action runs, including those in flight, until an operator resumes, aborts or rolls back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restored: bool,
+    /// The most recent warnings about permanent side effects of actions, oldest first. They are kept after the rollout
+    /// ends.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<Cause>,
+    /// The keys that the targets held in the slots of finished moves. A leader change loses none of this count.
+    #[serde(default)]
+    pub arrived_keys: u64,
+    /// The data that the leaders have counted. It can lack their last seconds, so read [`Self::total_migrated`].
+    #[serde(default, skip_serializing_if = "Migrated::is_empty")]
+    pub migrated: Migrated,
+    /// The actions whose nodes or slots an *urgent* plan has changed, such as a failover that interrupted this rollout.
+    /// They count as done, and a rollback leaves them out. The map is used as a set.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub obsolete: SharedMap<ActionId, ()>,
+    /// A cache move normally stays in flight during its overlap, but finishes early if an urgent plan must begin. This
+    /// is when the last overlap of such moves ends. The rollout waits for that time before it completes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overlap_ends_at: Option<Instant>,
+    /// The slots of a cache whose values the leader has yet to move from their previous owner. Their overlap and the
+    /// rollout last until it has done that or has given up.
+    #[serde(default, skip_serializing_if = "SlotSet::is_empty")]
+    pub unmoved_values: SlotSet,
+    /// Progress of every action that was begun.
+    pub actions: RolloutActions,
+}
+
+impl Rollout {
+    /// Creates a running rollout in which no action has begun.
+    #[must_use]
+    pub fn new(plan: PlanId, started_by: Principal, started_at: Instant) -> Self {
+        Self {
+            plan,
+            state: RolloutState::Running,
+            cause: None,
+            reason: None,
+            data_loss: DataLoss::default(),
+            evidence: Evidence::default(),
+            rollback_interrupted: false,
+            started_by,
+            started_at,
+            ended_at: None,
+            slots_per_second: None,
+            restored: false,
+            warnings: Vec::new(),
+            arrived_keys: 0,
+            migrated: Migrated::default(),
+            obsolete: SharedMap::new(),
+            overlap_ends_at: None,
+            unmoved_values: SlotSet::new(),
+            actions: RolloutActions::default(),
+        }
+    }
+
+    /// Returns the data sent so far. Keys that no leader has counted are assumed to have the mean size of the others.
+    ///
+    /// `migrated` can lack what a leader had not yet committed when it failed. `arrived_keys` reveals that gap.
+    #[must_use]
+    pub fn total_migrated(&self) -> Migrated {
+        let Migrated { keys, bytes } = self.migrated;
+        let uncounted_keys = self.arrived_keys.saturating_sub(keys);
+        let uncounted_bytes = bytes.checked_div(keys).unwrap_or(0).saturating_mul(uncounted_keys);
+        Migrated { keys: keys + uncounted_keys, bytes: bytes.saturating_add(uncounted_bytes) }
+    }
+
+    /// Returns whether an abort or a rollback is in progress, including a rollback that is blocked.
+    #[must_use]
+    pub const fn is_ending(&self) -> bool {
+        self.rollback_interrupted || matches!(self.state, RolloutState::Aborting | RolloutState::RollingBack)
+    }
+
+    /// Ids of the actions in one of the states, ascending.
+    pub fn in_state(&self, states: &[ActionState]) -> impl Iterator<Item = ActionId> {
+        // If only states in flight are asked for, read the small index instead of all actions. Exactly one of the two
+        // iterators below exists.
+        let can_use_index = states.iter().all(|state| state.is_in_flight());
+        let indexed = can_use_index.then(|| self.actions.in_flight.iter().map(|(id, state)| (*id, *state)));
+        let all = (!can_use_index).then(|| self.actions.all.iter().map(|(id, progress)| (*id, progress.state)));
+        let found = indexed.into_iter().flatten().chain(all.into_iter().flatten());
+        found.filter(move |(_, state)| states.contains(state)).map(|(id, _)| id)
+    }
+
+    /// Ids of the actions in flight (begun or reverting), ascending.
+    pub fn in_flight(&self) -> impl Iterator<Item = ActionId> {
+        self.in_state(&[ActionState::Begun, ActionState::Reverting])
+    }
+}
 
 /// The lifecycle state of a rollout.
 #[derive(
@@ -83,64 +196,6 @@ pub enum RolloutVerb {
     EndRollBack,
 }
 
-impl RolloutState {
-    /// All states.
-    pub const ALL: &[Self] = Self::VARIANTS;
-
-    /// All valid transitions as `(from, verb, to)`.
-    pub const TRANSITIONS: [(Self, RolloutVerb, Self); 25] = [
-        (Self::Running, RolloutVerb::Pause, Self::Pausing),
-        (Self::Running, RolloutVerb::Block, Self::Blocked),
-        (Self::Running, RolloutVerb::Abort, Self::Aborting),
-        (Self::Running, RolloutVerb::RollBack, Self::RollingBack),
-        (Self::Running, RolloutVerb::Succeed, Self::Succeeded),
-        (Self::Pausing, RolloutVerb::EndPause, Self::Paused),
-        (Self::Pausing, RolloutVerb::Resume, Self::Running),
-        (Self::Pausing, RolloutVerb::Abort, Self::Aborting),
-        (Self::Pausing, RolloutVerb::RollBack, Self::RollingBack),
-        (Self::Pausing, RolloutVerb::ReportDataLoss, Self::Blocked),
-        (Self::Paused, RolloutVerb::Resume, Self::Running),
-        (Self::Paused, RolloutVerb::Abort, Self::Aborting),
-        (Self::Paused, RolloutVerb::RollBack, Self::RollingBack),
-        (Self::Blocked, RolloutVerb::Resume, Self::Running),
-        (Self::Blocked, RolloutVerb::Abort, Self::Aborting),
-        (Self::Blocked, RolloutVerb::RollBack, Self::RollingBack),
-        (Self::Aborting, RolloutVerb::EndAbort, Self::Aborted),
-        (Self::Aborting, RolloutVerb::RollBack, Self::RollingBack),
-        (Self::RollingBack, RolloutVerb::EndRollBack, Self::RolledBack),
-        (Self::RollingBack, RolloutVerb::Abort, Self::Aborting),
-        (Self::Running, RolloutVerb::ReportDataLoss, Self::Blocked),
-        (Self::Paused, RolloutVerb::ReportDataLoss, Self::Blocked),
-        (Self::RollingBack, RolloutVerb::ReportDataLoss, Self::Blocked),
-        (Self::Running, RolloutVerb::CompleteWithDataLoss, Self::CompletedWithDataLoss),
-        (Self::Running, RolloutVerb::CompleteWithPossibleLoss, Self::CompletedWithPossibleLoss),
-    ];
-
-    /// Returns the next state, or `None` if the transition is invalid.
-    #[must_use]
-    pub fn after(self, verb: RolloutVerb) -> Option<Self> {
-        Self::TRANSITIONS.iter().find(|(from, by, _)| (*from, *by) == (self, verb)).map(|(_, _, to)| *to)
-    }
-
-    /// Whether every action is done, with or without a loss of keys.
-    #[must_use]
-    pub const fn is_complete(self) -> bool {
-        matches!(self, Self::Succeeded | Self::CompletedWithDataLoss | Self::CompletedWithPossibleLoss)
-    }
-
-    /// Whether the rollout has ended.
-    #[must_use]
-    pub const fn is_final(self) -> bool {
-        self.is_complete() || matches!(self, Self::Aborted | Self::RolledBack)
-    }
-
-    /// Returns the name used in the API.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
-
 /// The state of a started action. Pending actions have no state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -158,6 +213,14 @@ pub enum ActionState {
     Reverting,
     /// Undone.
     Reverted,
+}
+
+impl ActionState {
+    /// Whether the action is being executed or reverted.
+    #[must_use]
+    pub const fn is_in_flight(self) -> bool {
+        matches!(self, Self::Begun | Self::Reverting)
+    }
 }
 
 /// Progress of one action.
@@ -210,65 +273,6 @@ impl Migrated {
     }
 }
 
-/// The execution state of a plan.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rollout {
-    /// The plan being executed.
-    pub plan: PlanId,
-    /// The current state.
-    pub state: RolloutState,
-    /// What the executor last reported as blocking or delaying the rollout. See also [`Self::effective_cause`].
-    pub cause: Option<Cause>,
-    /// The reason given with the pause, abort or rollback that is in effect.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
-    /// Reports of lost keys. The rollout cannot continue or roll back until an operator has acknowledged all of them.
-    #[serde(default, skip_serializing_if = "DataLoss::is_empty")]
-    pub data_loss: DataLoss,
-    /// What the leader needs to detect the loss of moved keys, such as how far the primaries had written.
-    #[serde(default, skip_serializing_if = "Evidence::is_empty")]
-    pub evidence: Evidence,
-    /// True if a data loss report interrupted a rollback. Resuming then continues the rollback instead of the plan.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub rollback_interrupted: bool,
-    /// The principal that started the rollout.
-    pub started_by: Principal,
-    /// Start time.
-    pub started_at: Instant,
-    /// End time.
-    pub ended_at: Option<Instant>,
-    /// The rate limit that an operator set while the rollout was in progress. It cannot exceed the plan's rate limit.
-    pub slots_per_second: Option<u32>,
-    /// Set after the controller state is restored from a backup, because the recorded progress may be outdated. No
-    /// action runs, including those in flight, until an operator resumes, aborts or rolls back.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub restored: bool,
-    /// The most recent warnings about permanent side effects of actions, oldest first. They are kept after the rollout
-    /// ends.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<Cause>,
-    /// The keys that the targets held in the slots of finished moves. A leader change loses none of this count.
-    #[serde(default)]
-    pub arrived_keys: u64,
-    /// The data that the leaders have counted. It can lack their last seconds, so read [`Self::total_migrated`].
-    #[serde(default, skip_serializing_if = "Migrated::is_empty")]
-    pub migrated: Migrated,
-    /// The actions whose nodes or slots an *urgent* plan has changed, such as a failover that interrupted this rollout.
-    /// They count as done, and a rollback leaves them out. The map is used as a set.
-    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
-    pub obsolete: SharedMap<ActionId, ()>,
-    /// A cache move normally stays in flight during its overlap, but finishes early if an urgent plan must begin. This
-    /// is when the last overlap of such moves ends. The rollout waits for that time before it completes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub overlap_ends_at: Option<Instant>,
-    /// The slots of a cache whose values the leader has yet to move from their previous owner. Their overlap and the
-    /// rollout last until it has done that or has given up.
-    #[serde(default, skip_serializing_if = "SlotSet::is_empty")]
-    pub unmoved_values: SlotSet,
-    /// Progress of every action that was begun.
-    pub actions: RolloutActions,
-}
-
 /// The progress of all started actions. In-flight actions have a separate index, so that listing them does not require
 /// a scan of all completed actions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -277,14 +281,6 @@ pub struct RolloutActions {
     all: SharedMap<ActionId, ActionProgress>,
     /// An index of the entries in `all` that are in flight. Rebuilt on deserialization.
     in_flight: SharedMap<ActionId, ActionState>,
-}
-
-impl ActionState {
-    /// Whether the action is being executed or reverted.
-    #[must_use]
-    pub const fn is_in_flight(self) -> bool {
-        matches!(self, Self::Begun | Self::Reverting)
-    }
 }
 
 impl RolloutActions {
@@ -352,208 +348,5 @@ impl From<SharedMap<ActionId, ActionProgress>> for RolloutActions {
 impl From<RolloutActions> for SharedMap<ActionId, ActionProgress> {
     fn from(actions: RolloutActions) -> Self {
         actions.all
-    }
-}
-
-impl Rollout {
-    /// Creates a running rollout in which no action has begun.
-    #[must_use]
-    pub fn new(plan: PlanId, started_by: Principal, started_at: Instant) -> Self {
-        Self {
-            plan,
-            state: RolloutState::Running,
-            cause: None,
-            reason: None,
-            data_loss: DataLoss::default(),
-            evidence: Evidence::default(),
-            rollback_interrupted: false,
-            started_by,
-            started_at,
-            ended_at: None,
-            slots_per_second: None,
-            restored: false,
-            warnings: Vec::new(),
-            arrived_keys: 0,
-            migrated: Migrated::default(),
-            obsolete: SharedMap::new(),
-            overlap_ends_at: None,
-            unmoved_values: SlotSet::new(),
-            actions: RolloutActions::default(),
-        }
-    }
-
-    /// Returns the data sent so far. Keys that no leader has counted are assumed to have the mean size of the others.
-    ///
-    /// `migrated` can lack what a leader had not yet committed when it failed. `arrived_keys` reveals that gap.
-    #[must_use]
-    pub fn total_migrated(&self) -> Migrated {
-        let Migrated { keys, bytes } = self.migrated;
-        let uncounted_keys = self.arrived_keys.saturating_sub(keys);
-        let uncounted_bytes = bytes.checked_div(keys).unwrap_or(0).saturating_mul(uncounted_keys);
-        Migrated { keys: keys + uncounted_keys, bytes: bytes.saturating_add(uncounted_bytes) }
-    }
-
-    /// Returns whether an abort or a rollback is in progress, including a rollback that is blocked.
-    #[must_use]
-    pub const fn is_ending(&self) -> bool {
-        self.rollback_interrupted || matches!(self.state, RolloutState::Aborting | RolloutState::RollingBack)
-    }
-
-    /// Whether a cache move in flight finishes before its overlap ends, so that an abort or a rollback need not wait.
-    ///
-    /// In a rollback, that applies only to the moves that still run forward. A move that is being reverted keeps its
-    /// overlap.
-    #[must_use]
-    pub fn finishes_early(&self, action: ActionId) -> bool {
-        match self.state {
-            RolloutState::Aborting => true,
-            RolloutState::RollingBack => self.state_of(action) == Some(ActionState::Begun),
-            _ => false,
-        }
-    }
-
-    /// Returns whether the leader has yet to move the values of a slot of `action`.
-    #[must_use]
-    pub fn awaits_values(&self, action: &Action) -> bool {
-        action.kind.ranges().iter().any(|range| self.unmoved_values.overlaps(*range))
-    }
-
-    /// Returns the explanation to show to the operator of why the rollout is waiting, is blocked or needs attention.
-    ///
-    /// The messages about a restored backup and about data loss are built here instead of being stored, so they can be
-    /// reworded without changing the replicated state.
-    #[must_use]
-    pub fn effective_cause(&self) -> Option<Cause> {
-        if self.restored {
-            let message = "the controller state was restored; the rollout is suspended until an operator resumes it";
-            return Some(Cause::new(CauseCode::Restored, message).with_remedy(Remedy::ReviewRestore));
-        }
-        if let (RolloutState::Blocked, Some(ack)) = (self.state, self.data_loss.required_ack()) {
-            let summary = self.data_loss.summary();
-            // An action in flight may be stuck as well, which the code `ActionIncomplete` says. The operator then needs
-            // both messages and both remedies.
-            let is_stall = |cause: &&Cause| cause.code == CauseCode::ActionIncomplete && self.jobs().next().is_some();
-            let Some(stall) = self.cause.as_ref().filter(is_stall) else {
-                return Some(summary.with_remedy(Remedy::ReviewLoss { ack, in_flight: None }));
-            };
-            let message = format!("{}; {stall}", summary.message);
-            let remedy = Remedy::ReviewLoss { ack, in_flight: stall.remedy.clone().map(Box::new) };
-            return Some(Cause { message, needs_decision: stall.needs_decision, ..summary }.with_remedy(remedy));
-        }
-        if self.state.is_final() && !self.data_loss.is_empty() {
-            return Some(self.data_loss.summary());
-        }
-        self.cause.clone()
-    }
-
-    /// Returns the state of an action, or `None` if it is pending.
-    #[must_use]
-    pub fn state_of(&self, action: ActionId) -> Option<ActionState> {
-        self.actions.get(&action).map(|progress| progress.state)
-    }
-
-    /// Returns whether an action waits to begin, or to continue after a stop.
-    #[must_use]
-    pub fn is_pending(&self, action: ActionId) -> bool {
-        matches!(self.state_of(action), None | Some(ActionState::Stopped))
-    }
-
-    /// Returns whether an urgent plan has made it impossible to run or to revert an action.
-    #[must_use]
-    pub fn is_obsolete(&self, action: ActionId) -> bool {
-        self.obsolete.contains_key(&action)
-    }
-
-    /// Returns whether an action is not in flight, and has left a change that a rollback must undo.
-    #[must_use]
-    pub fn is_revertible(&self, action: ActionId) -> bool {
-        let Some(progress) = self.actions.get(&action) else { return false };
-        match progress.state {
-            ActionState::Done => !self.is_obsolete(action),
-            ActionState::Stopped => true,
-            ActionState::Failed => !progress.moved.is_empty(),
-            ActionState::Begun | ActionState::Reverting | ActionState::Reverted => false,
-        }
-    }
-
-    /// Returns whether a rollback would have an action to begin.
-    #[must_use]
-    pub fn has_revertible(&self) -> bool {
-        self.actions.keys().any(|id| self.is_revertible(*id))
-    }
-
-    /// Returns whether an action waits to begin in the direction that the rollout has now.
-    #[must_use]
-    pub fn is_queued(&self, action: ActionId) -> bool {
-        if self.state == RolloutState::RollingBack { self.is_revertible(action) } else { self.is_pending(action) }
-    }
-
-    /// Returns the part of `action` that is in effect: all of it if it is done, and the moved slots if it has stopped.
-    /// A part that is being reverted does not count.
-    #[must_use]
-    pub fn completed_part<'a>(&self, action: &'a Action) -> Option<Cow<'a, Action>> {
-        let progress = self.actions.get(&action.id)?;
-        match progress.state {
-            ActionState::Done => Some(Cow::Borrowed(action)),
-            ActionState::Reverting => None,
-            _ if progress.moved.is_empty() => None,
-            _ => Some(Cow::Owned(action.filter_slots(|slot| progress.moved.contains(slot)))),
-        }
-    }
-
-    /// Returns the part of `action` that is in flight, or that would begin next. After a stop, this is the rest of the
-    /// move, or the moved slots in a rollback.
-    #[must_use]
-    pub fn active_part<'a>(&self, action: &'a Action) -> Cow<'a, Action> {
-        let Some(progress) = self.actions.get(&action.id).filter(|progress| !progress.moved.is_empty()) else {
-            return Cow::Borrowed(action);
-        };
-        let is_reverting = match progress.state {
-            ActionState::Begun => false,
-            ActionState::Reverting => true,
-            // The action is not in flight, so the direction of the rollout decides which part is next.
-            _ => self.state == RolloutState::RollingBack,
-        };
-        if is_reverting {
-            Cow::Owned(action.filter_slots(|slot| progress.moved.contains(slot)))
-        } else {
-            Cow::Owned(action.filter_slots(|slot| !progress.moved.contains(slot)))
-        }
-    }
-
-    /// Ids of the actions in one of the states, ascending.
-    pub fn in_state(&self, states: &[ActionState]) -> impl Iterator<Item = ActionId> {
-        // If only states in flight are asked for, read the small index instead of all actions. Exactly one of the two
-        // iterators below exists.
-        let in_flight = states.iter().all(|state| state.is_in_flight());
-        let indexed = in_flight.then(|| self.actions.in_flight.iter().map(|(id, state)| (*id, *state)));
-        let all = (!in_flight).then(|| self.actions.all.iter().map(|(id, progress)| (*id, progress.state)));
-        let found = indexed.into_iter().flatten().chain(all.into_iter().flatten());
-        found.filter(move |(_, state)| states.contains(state)).map(|(id, _)| id)
-    }
-
-    /// Returns the id of the job that executes action `id`. A job is one or more actions that the driver runs together.
-    /// Its id is that of the action into which the others were merged.
-    #[must_use]
-    pub fn job_of(&self, id: ActionId) -> ActionId {
-        self.actions.get(&id).and_then(|progress| progress.merged_into).unwrap_or(id)
-    }
-
-    /// Ids of the actions in flight that are not merged into another, ascending.
-    pub fn jobs(&self) -> impl Iterator<Item = ActionId> {
-        self.in_flight().filter(|id| self.job_of(*id) == *id)
-    }
-
-    /// Returns `ids`, followed by the actions that are merged with any of them.
-    #[must_use]
-    pub fn with_merged(&self, ids: &[ActionId]) -> Vec<ActionId> {
-        let jobs: BTreeSet<ActionId> = ids.iter().map(|id| self.job_of(*id)).collect();
-        let others = self.in_flight().filter(|id| jobs.contains(&self.job_of(*id)) && !ids.contains(id));
-        ids.iter().copied().chain(others).collect()
-    }
-
-    /// Ids of the actions in flight (begun or reverting), ascending.
-    pub fn in_flight(&self) -> impl Iterator<Item = ActionId> {
-        self.in_state(&[ActionState::Begun, ActionState::Reverting])
     }
 }

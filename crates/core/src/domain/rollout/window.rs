@@ -36,27 +36,42 @@ pub struct Window {
     to: u16,
 }
 
+/// One day's opening of a window, in minutes. `tue 22:00-06:00` has the start 2,760 and the length 480.
+#[derive(Clone, Copy)]
+struct Span {
+    start: u32,
+    length: u32,
+}
+
 impl Window {
-    /// Returns `(start minute of the week, length in minutes)` for each day of the window.
-    fn spans(self) -> impl Iterator<Item = (u32, u32)> {
-        let days = (u32::from(self.last_day) + 7 - u32::from(self.first_day)) % 7 + 1;
+    fn spans(self) -> impl Iterator<Item = Span> {
+        let first_day = u32::from(self.first_day);
+        let day_count = (u32::from(self.last_day) + 7 - first_day) % 7 + 1;
         let from = u32::from(self.from);
         let to = u32::from(self.to);
         let length = if to > from { to - from } else { to + DAY_MINUTES - from };
-        (0..days).map(move |day| ((u32::from(self.first_day) + day) % 7 * DAY_MINUTES + from, length))
+        (first_day..first_day + day_count).map(move |day| Span { start: day % 7 * DAY_MINUTES + from, length })
     }
 
     /// Whether the window is open at `minute`, counted from Monday 00:00 UTC.
     fn contains(self, minute: u32) -> bool {
-        // Take the distance modulo a week, because a span can run from Sunday into Monday.
-        self.spans().any(|(start, length)| (minute + WEEK_MINUTES - start) % WEEK_MINUTES < length)
+        self.spans().any(|span| minutes_between(span.start, minute) < span.length)
     }
+}
+
+/// Returns the minutes from one minute of the week to the next occurrence of another, which can be in the next week.
+const fn minutes_between(earlier: u32, later: u32) -> u32 {
+    (later + WEEK_MINUTES - earlier) % WEEK_MINUTES
 }
 
 /// Whether `now` is inside one of the windows. Always true if the list is empty.
 #[must_use]
 pub fn is_open(windows: &[Window], now: Instant) -> bool {
-    windows.is_empty() || windows.iter().any(|window| window.contains(minute_of_week(now)))
+    is_open_in_minute(windows, minute_of_week(now))
+}
+
+fn is_open_in_minute(windows: &[Window], minute: u32) -> bool {
+    windows.is_empty() || windows.iter().any(|window| window.contains(minute))
 }
 
 /// Returns the start of the next window, or `None` if one is open at `now`.
@@ -66,19 +81,21 @@ pub fn opens_at(windows: &[Window], now: Instant) -> Option<Instant> {
         return None;
     }
     let minute = minute_of_week(now);
-    let starts = windows.iter().flat_map(|window| window.spans()).map(|(start, _)| start);
-    let minutes = starts.map(|start| (start + WEEK_MINUTES - minute) % WEEK_MINUTES).min()?;
+    let spans = windows.iter().flat_map(|window| window.spans());
+    let minutes = spans.map(|span| minutes_between(minute, span.start)).min()?;
     Some(Instant((now.0 / MINUTE_MS + u64::from(minutes)) * MINUTE_MS))
 }
 
 /// Returns the milliseconds that pass from `now` until the windows have been open for `work_ms`.
+///
+/// With `mon-fri 22:00-24:00`, 3 h of work that begin on Monday at 22:00 end on Tuesday at 23:00, after 25 h.
 #[must_use]
 pub fn stretch_over_windows(windows: &[Window], now: Instant, work_ms: u64) -> u64 {
     if windows.is_empty() || work_ms == 0 {
         return work_ms;
     }
     let mut is_open_at = vec![false; WEEK_MINUTES as usize];
-    for (start, length) in windows.iter().flat_map(|window| window.spans()) {
+    for Span { start, length } in windows.iter().flat_map(|window| window.spans()) {
         for minute in start..start + length {
             is_open_at[(minute % WEEK_MINUTES) as usize] = true;
         }
@@ -104,8 +121,7 @@ pub fn stretch_over_windows(windows: &[Window], now: Instant, work_ms: u64) -> u
 /// Whether `outer` is open whenever `inner` is.
 #[must_use]
 pub fn are_within(inner: &[Window], outer: &[Window]) -> bool {
-    let open = |windows: &[Window], minute| windows.is_empty() || windows.iter().any(|window| window.contains(minute));
-    (0..WEEK_MINUTES).all(|minute| !open(inner, minute) || open(outer, minute))
+    (0..WEEK_MINUTES).all(|minute| !is_open_in_minute(inner, minute) || is_open_in_minute(outer, minute))
 }
 
 /// Minutes since Monday 00:00 UTC.
@@ -132,12 +148,12 @@ impl FromStr for Window {
             let (days, times) = text.split_once(' ')?;
             let (first, last) = days.split_once('-').unwrap_or((days, days));
             let (from, to) = times.split_once('-')?;
-            let (from, to) = (minutes(from)?, minutes(to)?);
+            let (from, to) = (parse_time(from)?, parse_time(to)?);
             if u32::from(from) >= DAY_MINUTES || from == to {
                 return None;
             }
             let to = if to == 0 { END_OF_DAY_MINUTES } else { to };
-            Some(Self { first_day: day(first)?, last_day: day(last)?, from, to })
+            Some(Self { first_day: parse_day(first)?, last_day: parse_day(last)?, from, to })
         };
         parse().ok_or_else(|| {
             let shown: String = text.chars().take(40).collect();
@@ -146,12 +162,12 @@ impl FromStr for Window {
     }
 }
 
-fn day(name: &str) -> Option<u8> {
+fn parse_day(name: &str) -> Option<u8> {
     u8::try_from(DAYS.iter().position(|day| *day == name)?).ok()
 }
 
 /// Parses `00:00` to `24:00` as minutes since midnight.
-fn minutes(text: &str) -> Option<u16> {
+fn parse_time(text: &str) -> Option<u16> {
     let (hour, minute) = text.split_once(':')?;
     let two_digits = |digits: &str| {
         let plain = digits.len() == 2 && digits.bytes().all(|b| b.is_ascii_digit());

@@ -17,7 +17,7 @@ use crate::domain::{Slot, SlotRange};
 #[serde(from = "Vec<(SlotRange, u64)>", into = "Vec<(SlotRange, u64)>")]
 pub struct SlotNumbers {
     /// The first slot of each run, with its number. Adjacent runs differ, and the slots before the first entry have the
-    /// number 0.
+    /// number 0. If only the slots 100-199 have a number, 7, this is `{100: 7, 200: 0}`.
     starts: Arc<BTreeMap<Slot, u64>>,
 }
 
@@ -36,19 +36,24 @@ impl SlotNumbers {
 
     /// Sets the number of every slot in `range`.
     pub fn set(&mut self, range: SlotRange, number: u64) {
-        // Remember the numbers just before and after the range, remove all starts up to the slot after it, and add back
-        // those at which the number changes.
-        let before = range.first().index().checked_sub(1).map_or(0, |index| self.get(Slot::at(index)));
-        let after = Slot::new(range.last().get() + 1).ok().map(|slot| (slot, self.get(slot)));
-        let end = after.map_or(Slot::LAST, |(slot, _)| slot);
+        let number_before = range.first().index().checked_sub(1).map_or(0, |index| self.get(Slot::at(index)));
+        let slot_after = Slot::new(range.last().get() + 1).ok();
+        let run_after = slot_after.map(|slot| (slot, self.get(slot)));
+
+        // Remove all starts up to the slot after the range, and add back those at which the number changes.
         let starts = Arc::make_mut(&mut self.starts);
-        while let Some((&start, _)) = starts.range(range.first()..=end).next() {
+        let affected = range.first()..=slot_after.unwrap_or(Slot::LAST);
+        while let Some((&start, _)) = starts.range(affected.clone()).next() {
             starts.remove(&start);
         }
-        if before != number {
+        if number_before != number {
             starts.insert(range.first(), number);
         }
-        starts.extend(after.filter(|(_, next)| *next != number));
+        if let Some((slot, number_after)) = run_after
+            && number_after != number
+        {
+            starts.insert(slot, number_after);
+        }
     }
 
     /// Returns the runs of slots that have a number, in ascending order.

@@ -6,11 +6,11 @@
 //!
 //! A *shard* is a primary with its replicas. A *run* is a longest range of consecutive slots with the same owner.
 
-use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
 
+use super::owner_list::{differing_owners, owner_runs};
 use crate::domain::{Invalid, SLOT_COUNT, ShardId, Slot, SlotRange, SlotSet};
 
 /// Marks an unassigned slot in [`SlotTable::owners`].
@@ -29,27 +29,11 @@ pub struct SlotTable {
     by_shard: Arc<OnceLock<ByShard>>,
 }
 
-/// The contiguous slot ranges that each shard owns.
-#[derive(Debug)]
-struct ByShard {
-    /// Shard `i` owns `ranges[starts[i]..starts[i + 1]]`.
-    starts: Vec<usize>,
-    /// The ranges, ascending within a shard.
-    ranges: Vec<SlotRange>,
-}
-
-impl ByShard {
-    fn of(&self, shard: u16) -> &[SlotRange] {
-        let shard = usize::from(shard);
-        &self.ranges[self.starts[shard]..self.starts[shard + 1]]
-    }
-}
-
 impl SlotTable {
     /// A table without shards: every slot is unassigned.
     #[must_use]
     pub fn new() -> Self {
-        Self::of(Vec::new())
+        Self::from_sorted_shards(Vec::new())
     }
 
     /// A table of these shards, in any order, in which every slot is unassigned.
@@ -64,10 +48,10 @@ impl SlotTable {
         if shards.len() > SLOT_COUNT {
             return Err(Invalid::new("shards", format!("too many shards: {} (limit {SLOT_COUNT})", shards.len())));
         }
-        Ok(Self::of(shards))
+        Ok(Self::from_sorted_shards(shards))
     }
 
-    fn of(shards: Vec<ShardId>) -> Self {
+    fn from_sorted_shards(shards: Vec<ShardId>) -> Self {
         let owners = std::iter::repeat_n(UNASSIGNED, SLOT_COUNT).collect();
         Self { shards: Arc::new(shards), owners, by_shard: Arc::default() }
     }
@@ -203,7 +187,7 @@ impl SlotTable {
     #[must_use]
     pub fn count_of(&self, shard: &ShardId) -> u32 {
         let Some(index) = self.index_of(shard) else { return 0 };
-        let ranges = self.by_shard.get_or_init(|| self.by_shard()).of(index);
+        let ranges = self.ranges_by_shard().of(index);
         let count: usize = ranges.iter().map(|range| range.count()).sum();
         u32::try_from(count).expect("a shard owns at most 16384 slots")
     }
@@ -212,15 +196,11 @@ impl SlotTable {
     #[must_use]
     pub fn ranges_of(&self, shard: &ShardId) -> Vec<SlotRange> {
         let Some(index) = self.index_of(shard) else { return Vec::new() };
-        self.by_shard.get_or_init(|| self.by_shard()).of(index).to_vec()
+        self.ranges_by_shard().of(index).to_vec()
     }
 
-    /// Computes the cache. The sort is stable, so the ranges of each shard stay ascending.
-    fn by_shard(&self) -> ByShard {
-        let mut runs: Vec<(u16, SlotRange)> = self.owned_runs().collect();
-        runs.sort_by_key(|(index, _)| *index);
-        let starts = (0..=self.shards.len()).map(|index| runs.partition_point(|run| usize::from(run.0) < index));
-        ByShard { starts: starts.collect(), ranges: runs.into_iter().map(|(_, range)| range).collect() }
+    fn ranges_by_shard(&self) -> &ByShard {
+        self.by_shard.get_or_init(|| ByShard::new(self.owned_runs().collect(), self.shards.len()))
     }
 
     /// Returns the slots whose owner differs in `other`, in ascending order. Both tables must list the same shards.
@@ -265,37 +245,27 @@ impl SlotTable {
     }
 }
 
-/// Returns the indexes at which two owner lists differ, up to the shorter length. Compares in chunks for speed.
-pub fn differing_owners<'a>(mine: &'a [u16], theirs: &'a [u16]) -> impl Iterator<Item = usize> + 'a {
-    const CHUNK: usize = 64;
-    let len = mine.len().min(theirs.len());
-    let chunks = mine[..len].chunks(CHUNK).zip(theirs[..len].chunks(CHUNK)).enumerate();
-    chunks.filter(|(_, (mine, theirs))| mine != theirs).flat_map(|(chunk, (mine, theirs))| {
-        let pairs = mine.iter().zip(theirs).enumerate().filter(|(_, (a, b))| a != b);
-        pairs.map(move |(at, _)| chunk * CHUNK + at)
-    })
+/// The slot ranges of each shard. If shard 0 owns 0-99 and 200-299, and shard 1 owns 100-199, then `ranges` is
+/// `[0-99, 200-299, 100-199]` and `starts` is `[0, 2, 3]`.
+#[derive(Debug)]
+struct ByShard {
+    starts: Vec<usize>,
+    ranges: Vec<SlotRange>,
 }
 
-/// Yields `(owner, index range)` for each stretch of consecutive equal values in `owners`. Scans in chunks for speed.
-pub fn owner_runs(owners: &[u16]) -> impl Iterator<Item = (u16, Range<usize>)> + '_ {
-    const CHUNK: usize = 32;
-    let mut first = 0;
-    std::iter::from_fn(move || {
-        let rest = &owners[first..];
-        let owner = *rest.first()?;
-        // This has no early exit, so that the compiler can vectorize it.
-        let is_uniform = |chunk: &&[u16]| chunk.iter().fold(0, |differs, other| differs | (other ^ owner)) == 0;
-        let run_length = |slots: &[u16]| slots.iter().take_while(|other| **other == owner).count();
-        // Scan the first chunk slot by slot. If the run fills it, skip whole chunks, and then scan the remainder.
-        let mut len = run_length(&rest[..rest.len().min(CHUNK)]);
-        if len == CHUNK {
-            len += rest[len..].chunks_exact(CHUNK).take_while(is_uniform).count() * CHUNK;
-            len += run_length(&rest[len..]);
-        }
-        let slots = first..first + len;
-        first = slots.end;
-        Some((owner, slots))
-    })
+impl ByShard {
+    /// Groups `runs`, which are ascending ranges with the indexes of their owners.
+    fn new(mut runs: Vec<(u16, SlotRange)>, shard_count: usize) -> Self {
+        // The sort is stable, so the ranges of each shard stay ascending.
+        runs.sort_by_key(|(owner, _)| *owner);
+        let starts = (0..=shard_count).map(|shard| runs.partition_point(|(owner, _)| usize::from(*owner) < shard));
+        Self { starts: starts.collect(), ranges: runs.into_iter().map(|(_, range)| range).collect() }
+    }
+
+    fn of(&self, shard: u16) -> &[SlotRange] {
+        let shard = usize::from(shard);
+        &self.ranges[self.starts[shard]..self.starts[shard + 1]]
+    }
 }
 
 impl PartialEq for SlotTable {
