@@ -1,21 +1,6 @@
-//! The JSON form of a *finding*, which is a fact that slotkeeper reports. There are three sources:
+//! The JSON form of a *finding*: a check of a plan, drift, or a risk that the cluster has without any plan.
 //!
-//! - A *check* from the review of a plan, such as "the target shard has no replica".
-//! - *Drift*, a difference between the nodes and the recorded topology, such as a slot that was left `MIGRATING`.
-//! - A risk that the cluster has without any plan.
-//!
-//! The approver of a plan must *acknowledge* some warnings by their code. `risks` records what exactly is accepted. If
-//! the warning was about shard A and shard B later loses its replica too, the code is the same but the risk is new, so
-//! the plan does not start.
-//!
-//! A *remedy* says what the operator can do. It has a `hint` in words, the same as structured `data`, and `choices`,
-//! which are API requests that carry it out. If `data` is missing or comes from a newer release that this client cannot
-//! parse, `FindingView::remedy` returns `Remedy::Newer`, which has only the hint.
-//!
-//! A check names a node by its ID, its address or its shard's ID. `NodeNames` converts all three to node IDs.
-//!
-//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
-//! `OpenAPI` document.
+//! The doc comments of the JSON types become descriptions in the `OpenAPI` document.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -104,7 +89,8 @@ impl FindingView {
         plan.checks.iter().map(|check| Self::of_check(check, &names)).collect()
     }
 
-    /// Returns what the operator can do, if that is known.
+    /// Returns what the operator can do, if that is known. If this release cannot parse the remedy of a newer one, the
+    /// result is `Remedy::Newer`, which has only the hint.
     #[must_use]
     pub fn remedy(&self) -> Option<Remedy> {
         let remedy = self.remedy.as_ref()?;
@@ -118,7 +104,8 @@ impl FindingView {
     }
 }
 
-/// The IDs of nodes by the names that findings have for them.
+/// The IDs of nodes by the names that findings have for them. A check names a node by its ID, its address or its
+/// shard's ID.
 #[derive(Debug, Default)]
 pub struct NodeNames {
     by_node: BTreeMap<String, NodeId>,

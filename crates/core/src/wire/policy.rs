@@ -1,13 +1,5 @@
 //! The bodies that show and change a cluster's *policy*: who must approve its plans, and how fast they may run.
 //!
-//! A *rollout* executes the *actions* of a plan, such as moving slots. The cluster's *driver* says how:
-//!
-//! - `redis` migrates the keys of a Redis Cluster. A *classic* migration sends them in batches with `MIGRATE`, and an
-//!   *atomic* one lets the servers transfer whole slots.
-//! - `cache` is for independent cache servers. Its clients put an *ownership number* into each key. The number changes
-//!   when the slot moves, so that a slot that returns to a server does not expose outdated values.
-//! - `manual` leaves the work to external programs, the *movers*. A mover reserves an action with a *claim*.
-//!
 //! In a patch, a field of type `Option<Option<T>>` is `None` if it was omitted, and `Some(None)` if it was `null`.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
@@ -264,7 +256,8 @@ impl PolicyPatch {
         // over time, but has no limit if the controller copies its values. A patch can switch between the two, for
         // example by setting `plain_keys`. A rate that the operator has customized stays.
         let sets_rate = self.limits.as_ref().is_some_and(|limits| limits.slots_per_second.is_some());
-        if !sets_rate && base.limits.slots_per_second == base.default_limits(driver).slots_per_second {
+        let had_default_rate = base.limits.slots_per_second == base.default_limits(driver).slots_per_second;
+        if had_default_rate && !sets_rate {
             policy.limits.slots_per_second = policy.default_limits(driver).slots_per_second;
         }
         policy.validate().map_err(|invalid| FieldError::in_field(format!("{path}.{}", invalid.what), &invalid))?;

@@ -278,16 +278,16 @@ impl PlanRequest {
     /// # Errors
     /// Returns [`FieldError`] if a list has duplicates, or if it has fields that cannot be combined.
     pub fn validate(&self) -> Result<(), FieldError> {
-        check_unique("drain", self.drain.iter().cloned().map(String::from).collect())?;
-        check_unique("drain_shards", self.drain_shards.iter().map(ToString::to_string).collect())?;
-        check_unique("add", self.add.iter().filter_map(|node| node.name.as_ref()).map(NodeId::to_string).collect())?;
+        self.validate_unique_names()?;
         for (shard, bounds) in &self.bounds {
             bounds
                 .validate()
                 .map_err(|error| FieldError::new(format!("bounds.{shard}.{}", error.field), error.reason))?;
         }
         if let Some(named) = &self.move_slots {
-            if self.drains() || !self.reweight.is_empty() || !self.bounds.is_empty() || self.rebalance.is_some() {
+            let moves_other_slots =
+                self.drains() || !self.reweight.is_empty() || !self.bounds.is_empty() || self.rebalance.is_some();
+            if moves_other_slots {
                 return Err(FieldError::new(
                     "move_slots",
                     "cannot be combined with a drain, reweight, bounds or rebalance",
@@ -301,10 +301,23 @@ impl PlanRequest {
             }
             desired.validate()?;
         }
+        self.validate_modifiers()?;
+        self.validate_kind()
+    }
+
+    fn validate_unique_names(&self) -> Result<(), FieldError> {
+        check_unique("drain", self.drain.iter().cloned().map(String::from).collect())?;
+        check_unique("drain_shards", self.drain_shards.iter().map(ToString::to_string).collect())?;
+        check_unique("add", self.add.iter().filter_map(|node| node.name.as_ref()).map(NodeId::to_string).collect())
+    }
+
+    /// Checks the flags that only change the meaning of another field.
+    fn validate_modifiers(&self) -> Result<(), FieldError> {
         if self.discard_stray_keys && !self.repair {
             return Err(FieldError::new("discard_stray_keys", "needs repair"));
         }
-        if self.repair && !self.drain.is_empty() && !self.lost {
+        let drains_running_nodes = !self.drain.is_empty() && !self.lost;
+        if self.repair && drains_running_nodes {
             return Err(FieldError::new("repair", "can drain only lost nodes"));
         }
         if self.lost && !self.drains() {
@@ -313,7 +326,7 @@ impl PlanRequest {
         if self.shutdown && self.keep {
             return Err(FieldError::new("shutdown", "cannot be combined with keep"));
         }
-        self.validate_kind()
+        Ok(())
     }
 
     /// Checks that the request is of only one kind.

@@ -1,24 +1,13 @@
 //! The bodies that show and steer a *rollout*, which is the execution of an approved plan.
 //!
-//! A plan consists of *actions*, such as moving a batch of slots. Operators pause, resume, throttle, abort or roll back
-//! a rollout. An *urgent* plan, such as one that replaces a failed primary, can interrupt it.
+//! With the `manual` driver, the user's own programs (*movers*) execute the actions:
 //!
-//! The cluster's *driver* executes the actions. The `manual` driver leaves that to the user's own programs, called
-//! *movers*:
+//! 1. A mover calls the action's `begin` endpoint. It gets a *claim*, which is a lease on the action. Each claim has a
+//!    higher [`Fence`] than the previous one, so that a mover whose claim has expired can be refused.
+//! 2. It copies the data, and sends a [`RenewRequest`] regularly so that the claim does not expire.
+//! 3. It sends a [`DoneRequest`] or a [`FailedRequest`].
 //!
-//! 1. A mover calls the action's `begin` endpoint. It gets a *claim*, which is a lease on the action.
-//! 2. It copies the data, and sends a `RenewRequest` regularly so that the claim does not expire.
-//! 3. It sends a `DoneRequest` or a `FailedRequest`.
-//!
-//! Each claim has a higher `Fence` than the previous one, so that a mover whose claim has expired can be refused. The
-//! fence is a version of the cluster's slot owners and nodes: its *epoch* rises with each change, and its *generation*
-//! with each restore from a backup.
-//!
-//! A *principal* is a signed-in person or a program with a token. An *ack* is the name of a risk that the caller
-//! accepts. The *overlap* is the time after a move in a cache during which clients still read from the previous owner.
-//!
-//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
-//! `OpenAPI` document.
+//! The doc comments of the JSON types become descriptions in the `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 
@@ -357,7 +346,7 @@ impl RolloutAction {
         self.error.as_ref()?.remedy()
     }
 
-    /// Builds the view of `action` in the `pending` state, for a plan that has no rollout yet.
+    /// Builds the view of `action` in the `pending` state, before it has ever begun.
     #[must_use]
     pub fn pending(action: &Action) -> Self {
         Self {
@@ -376,24 +365,18 @@ impl RolloutAction {
     /// Combines a plan action with its progress in `rollout`.
     #[must_use]
     pub fn new(action: &Action, rollout: &Rollout) -> Self {
-        // The rollout has no entry for an action that has never begun.
-        let progress = rollout.actions.get(&action.id);
-        let error = progress.and_then(|progress| progress.error.as_ref());
-        let state = match progress {
-            None => ActionStatus::Pending,
-            Some(_) if rollout.is_obsolete(action.id) => ActionStatus::Obsolete,
-            Some(progress) => progress.state.into(),
-        };
+        let Some(progress) = rollout.actions.get(&action.id) else { return Self::pending(action) };
+        let state = if rollout.is_obsolete(action.id) { ActionStatus::Obsolete } else { progress.state.into() };
         Self {
             action: action.into(),
             state,
-            since: progress.map(|progress| progress.since.into()),
-            attempts: progress.map_or(0, |progress| progress.attempts),
-            by: progress.and_then(|progress| progress.by.clone()),
-            fence: progress.and_then(|progress| progress.fence).map(Fence),
-            came_from: progress.and_then(|progress| progress.came_from.clone()),
-            moved: progress.map(|progress| progress.moved.ranges()).unwrap_or_default(),
-            error: error.map(|error| CauseView::of_action_error(error, rollout)),
+            since: Some(progress.since.into()),
+            attempts: progress.attempts,
+            by: progress.by.clone(),
+            fence: progress.fence.map(Fence),
+            came_from: progress.came_from.clone(),
+            moved: progress.moved.ranges(),
+            error: progress.error.as_ref().map(|error| CauseView::of_action_error(error, rollout)),
         }
     }
 }

@@ -7,6 +7,7 @@
 //! `OpenAPI` document.
 
 mod diff;
+mod diff_fields;
 mod metrics;
 mod parts;
 mod rebalance;

@@ -8,13 +8,12 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    MovingBody, TopologyBody, TopologyNodeBody, check_nodes, moving_bodies, parse_moving_ranges, parse_shard,
-    parse_triple, range, triple,
-};
+use super::encode::{encode_run, moving_bodies};
+use super::parse::{check_distinct_nodes, parse_moving_ranges, parse_range, parse_run, parse_shard};
+use super::{MovingBody, TopologyBody, TopologyNodeBody};
 use crate::domain::{
-    ClusterId, Epoch, Generation, Invalid, KeyLayout, Node, SLOT_COUNT, ShardId, ShardState, SlotSet, Topology,
-    TopologyShard, Version,
+    ClusterId, Epoch, Generation, Invalid, KeyLayout, Node, SLOT_COUNT, ShardId, ShardState, SlotSet, SlotTable,
+    Topology, TopologyShard, Version,
 };
 
 /// A full topology or a delta. A delta is sent only if `delta=true` was requested and the delta is available and
@@ -116,15 +115,6 @@ impl TopologyDelta {
     #[must_use]
     pub fn new(from: Epoch, topology: &Topology, slots: &SlotSet, shards: &BTreeSet<ShardId>) -> Self {
         let table = &topology.table;
-        let mut ranges: Vec<OwnedRange> = Vec::new();
-        for slot in slots.iter() {
-            let number = slot.get();
-            let owner = table.owner(slot);
-            match ranges.last_mut() {
-                Some(last) if last.range[1] + 1 == number && last.shard.as_ref() == owner => last.range[1] = number,
-                _ => ranges.push(OwnedRange { range: [number, number], shard: owner.cloned() }),
-            }
-        }
         let exists = |id: &&ShardId| table.index_of(id).is_some();
         let keys = &topology.keys;
         let changed = topology.shards.iter().filter(|shard| shards.contains(&shard.id));
@@ -136,9 +126,14 @@ impl TopologyDelta {
             to: topology.version.epoch.0,
             shards: changed.map(|shard| ShardChangeBody::new(shard, keys)).collect(),
             removed: shards.iter().filter(|id| !exists(id)).cloned().collect(),
-            ranges,
+            ranges: list_owned_ranges(table, slots),
             moving: moving_bodies(topology),
-            ownership: slots.ranges().into_iter().flat_map(|range| keys.numbers.runs_in(range)).map(triple).collect(),
+            ownership: slots
+                .ranges()
+                .into_iter()
+                .flat_map(|range| keys.numbers.runs_in(range))
+                .map(encode_run)
+                .collect(),
         }
     }
 
@@ -147,6 +142,28 @@ impl TopologyDelta {
     /// # Errors
     /// Returns [`Invalid`] if `base` has a different cluster ID or version, or if the result is inconsistent.
     pub fn apply(self, base: &Topology) -> Result<Topology, Invalid> {
+        let version = self.check_follows(base)?;
+        let mut topology = Topology { version, ..base.clone() };
+        set_ownership_numbers(&mut topology.keys, &self.ownership)?;
+        // Add shards first and remove them last, because slots can only be assigned to a shard in the table, and only
+        // an empty shard can be removed.
+        for change in self.shards {
+            put_shard(&mut topology, change)?;
+        }
+        for owned in self.ranges {
+            topology.table.assign(parse_range(owned.range)?, owned.shard.as_ref())?;
+        }
+        for removed in &self.removed {
+            remove_shard(&mut topology, removed)?;
+        }
+        check_distinct_nodes(&topology.shards)?;
+        forget_numbers_of_removed_nodes(&mut topology);
+        topology.moving = parse_moving_ranges(self.moving, &topology.table, &mut topology.keys)?;
+        Ok(topology)
+    }
+
+    /// Checks that the delta begins where `base` ends. Returns the version to which it leads.
+    fn check_follows(&self, base: &Topology) -> Result<Version, Invalid> {
         let version = Version { generation: Generation(self.generation), epoch: Epoch(self.to) };
         let from = Version { epoch: Epoch(self.from), ..version };
         if ClusterId::new(&self.cluster_id)? != base.cluster_id {
@@ -160,45 +177,62 @@ impl TopologyDelta {
             let reason = format!("from {from} to {version} cannot be applied to version {}", base.version);
             return Err(Invalid::new("delta", reason));
         }
-        let mut shards = base.shards.clone();
-        let mut table = base.table.clone();
-        let mut keys = base.keys.clone();
-        if keys.is_plain() && !self.ownership.is_empty() {
-            return Err(Invalid::new("delta", "has ownership numbers, but the cached topology has none"));
-        }
-        for triple in self.ownership {
-            let (range, number) = parse_triple(triple)?;
-            keys.numbers.set(range, number);
-        }
-        // Add shards first and remove them last, because slots can only be assigned to a shard in the table, and only
-        // an empty shard can be removed.
-        for change in self.shards {
-            let shard = parse_shard(change, &mut keys.nodes)?;
-            match shards.binary_search_by(|known| known.id.cmp(&shard.id)) {
-                Ok(index) => shards[index] = shard,
-                Err(index) => {
-                    // Enforce the same shard limit as for a full topology.
-                    if shards.len() == SLOT_COUNT {
-                        return Err(Invalid::new("delta", "more shards than slots".to_owned()));
-                    }
-                    table.insert_shard(shard.id.clone());
-                    shards.insert(index, shard);
-                }
-            }
-        }
-        for owned in self.ranges {
-            table.assign(range(owned.range)?, owned.shard.as_ref())?;
-        }
-        for removed in self.removed {
-            if let Ok(index) = shards.binary_search_by(|shard| shard.id.cmp(&removed)) {
-                table.remove_shard(&removed)?;
-                shards.remove(index);
-            }
-        }
-        check_nodes(&shards)?;
-        let listed: BTreeSet<_> = shards.iter().flat_map(TopologyShard::nodes).map(|node| &node.id).collect();
-        keys.nodes.retain(|id, _| listed.contains(id));
-        let moving = parse_moving_ranges(self.moving, &table, &mut keys)?;
-        Ok(Topology { cluster_id: base.cluster_id.clone(), version, shards, table, moving, keys })
+        Ok(version)
     }
+}
+
+/// Groups `slots` into ranges of adjacent slots with the same owner.
+fn list_owned_ranges(table: &SlotTable, slots: &SlotSet) -> Vec<OwnedRange> {
+    let mut ranges: Vec<OwnedRange> = Vec::new();
+    for slot in slots.iter() {
+        let number = slot.get();
+        let owner = table.owner(slot);
+        match ranges.last_mut() {
+            Some(last) if last.range[1] + 1 == number && last.shard.as_ref() == owner => last.range[1] = number,
+            _ => ranges.push(OwnedRange { range: [number, number], shard: owner.cloned() }),
+        }
+    }
+    ranges
+}
+
+fn set_ownership_numbers(keys: &mut KeyLayout, runs: &[[u64; 3]]) -> Result<(), Invalid> {
+    if keys.is_plain() && !runs.is_empty() {
+        return Err(Invalid::new("delta", "has ownership numbers, but the cached topology has none"));
+    }
+    for &run in runs {
+        let (range, number) = parse_run(run)?;
+        keys.numbers.set(range, number);
+    }
+    Ok(())
+}
+
+/// Adds a shard, or replaces the one with its ID.
+fn put_shard(topology: &mut Topology, change: ShardChangeBody) -> Result<(), Invalid> {
+    let shard = parse_shard(change, &mut topology.keys.nodes)?;
+    match topology.shards.binary_search_by(|known| known.id.cmp(&shard.id)) {
+        Ok(index) => topology.shards[index] = shard,
+        Err(index) => {
+            // Enforce the same shard limit as for a full topology.
+            if topology.shards.len() == SLOT_COUNT {
+                return Err(Invalid::new("delta", "more shards than slots".to_owned()));
+            }
+            topology.table.insert_shard(shard.id.clone());
+            topology.shards.insert(index, shard);
+        }
+    }
+    Ok(())
+}
+
+/// Removes a shard, unless the client has never known it.
+fn remove_shard(topology: &mut Topology, id: &ShardId) -> Result<(), Invalid> {
+    if let Ok(index) = topology.shards.binary_search_by(|shard| shard.id.cmp(id)) {
+        topology.table.remove_shard(id)?;
+        topology.shards.remove(index);
+    }
+    Ok(())
+}
+
+fn forget_numbers_of_removed_nodes(topology: &mut Topology) {
+    let listed: BTreeSet<_> = topology.shards.iter().flat_map(TopologyShard::nodes).map(|node| &node.id).collect();
+    topology.keys.nodes.retain(|id, _| listed.contains(id));
 }

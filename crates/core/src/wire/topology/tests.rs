@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::domain::{ShardId, Slot, Topology};
 
 fn body() -> Value {
     json!({
