@@ -4,6 +4,9 @@
 //! Every member retains a tail of the log for lagging followers, and all entries after the previous snapshot in case
 //! the latest one is corrupt. The leader also retains entries for followers that are catching up; otherwise a slow
 //! snapshot transfer would be followed by another, forever. Retention is bounded in both entries and bytes.
+//!
+//! For example, the snapshots end at 950 and 1000, and the tail has 100 entries. The log is then purged up to 900, or
+//! only up to 700 if a follower has replicated that far.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,56 +39,33 @@ const BATCH_MAX: u64 = 256;
 pub(crate) async fn run(core: Core, outgoing: Arc<OutgoingSnapshots>, store: Store, tuning: Tuning) {
     let Tuning { entries_kept, log_bytes, .. } = tuning;
     // The last index whose purge was requested. openraft reports it as purged only later.
-    let mut requested = 0;
+    let mut last_requested = 0;
     let mut snapshots = Snapshots::default();
     loop {
         sleep(POLL_INTERVAL).await;
-        let (log, applied) = {
-            let metrics = core.metrics();
-            let now = metrics.borrow_watched();
-            if now.running_state.is_err() {
-                return;
-            }
-            let snapshot = index(now.snapshot.as_ref());
-            // The tail to keep: at most `entries_kept` entries before the snapshot, and at most `log_bytes`.
-            let retained = store.entries_within(snapshot, entries_kept, log_bytes);
-            let log = LogPositions {
-                snapshot,
-                previous: snapshots.previous(snapshot),
-                purged: index(now.purged.as_ref()),
-                retained,
-            };
-            (log, index(now.last_applied.as_ref()))
-        };
+        let Some((log, applied)) = read_positions(&core, &store, &tuning, &mut snapshots) else { return };
         // Repeating the trigger is harmless: openraft ignores it while a snapshot is being built.
         if store.bytes_between(log.snapshot, applied) > log_bytes && core.trigger().snapshot().await.is_err() {
             return;
         }
 
-        let batch = (log.retained / 8).clamp(1, BATCH_MAX);
-        let worthwhile_from = log.purged.max(requested) + batch;
+        let batch_min = (log.retained / 8).clamp(1, BATCH_MAX);
+        let upto_min = log.purged.max(last_requested) + batch_min;
         // Followers can only lower the limit, so they need not be considered if it is too low already.
-        if log.local_purge_limit() < worthwhile_from {
+        if log.local_purge_limit() < upto_min {
             continue;
         }
-        let others = followers(&core.metrics().borrow_watched(), &outgoing);
+        let followers = list_active_followers(&core.metrics().borrow_watched(), &outgoing);
         let max_lag_entries = entries_kept.saturating_mul(MAX_RETENTION_FACTOR);
         let max_lag_bytes = log_bytes.saturating_mul(MAX_RETENTION_BYTES_FACTOR);
         let max_lag = store.entries_within(log.snapshot, max_lag_entries, max_lag_bytes);
-        let upto = log.purge_limit(&others, max_lag);
-        if upto < worthwhile_from {
+        let upto = log.purge_limit(&followers, max_lag);
+        if upto < upto_min {
             continue;
         }
 
-        // Warn about each follower that loses the entries it needs with this purge.
-        for (id, matched) in others.iter().filter(|(_, matched)| (log.purged..upto).contains(matched)) {
-            let behind = log.snapshot - matched;
-            tracing::warn!(
-                "member {id} is {behind} entries behind and needs a snapshot; its disk or network cannot keep \
-                 up with the write rate"
-            );
-        }
-        requested = upto;
+        warn_about_lagging_followers(&log, &followers, upto);
+        last_requested = upto;
         // openraft does not purge entries while it is sending them, so stop their replication first.
         outgoing.mark_purged(upto);
         if core.trigger().purge_log(upto).await.is_err() {
@@ -94,17 +74,49 @@ pub(crate) async fn run(core: Core, outgoing: Arc<OutgoingSnapshots>, store: Sto
     }
 }
 
+/// Returns the positions in the log and the applied index, or `None` if Raft has stopped.
+fn read_positions(
+    core: &Core,
+    store: &Store,
+    tuning: &Tuning,
+    snapshots: &mut Snapshots,
+) -> Option<(LogPositions, u64)> {
+    let metrics = core.metrics();
+    let now = metrics.borrow_watched();
+    if now.running_state.is_err() {
+        return None;
+    }
+    let snapshot = index(now.snapshot.as_ref());
+    let retained = store.entries_within(snapshot, tuning.entries_kept, tuning.log_bytes);
+    let previous = snapshots.previous(snapshot);
+    let log = LogPositions { snapshot, previous, purged: index(now.purged.as_ref()), retained };
+    Some((log, index(now.last_applied.as_ref())))
+}
+
 /// Returns the highest replicated log index of each follower that responded recently. A snapshot that is still being
 /// sent counts as received.
-fn followers(metrics: &RaftMetrics<Types>, outgoing: &OutgoingSnapshots) -> BTreeMap<MemberId, u64> {
+fn list_active_followers(metrics: &RaftMetrics<Types>, outgoing: &OutgoingSnapshots) -> BTreeMap<MemberId, u64> {
     let is_active = |id: &MemberId| {
         let last = metrics.heartbeat.as_ref().and_then(|times| times.get(id)?.as_ref());
         last.is_some_and(|last| last.elapsed() < ACTIVE_WINDOW)
     };
     // Only a leader's metrics have this map, so the result is empty on a follower.
     let all = metrics.replication.iter().flatten();
-    let others = all.filter(|(id, _)| **id != metrics.id && is_active(id));
-    others.map(|(&id, matching)| (id, index(matching.as_ref()).max(outgoing.sent_upto(id)))).collect()
+    let followers = all.filter(|(id, _)| **id != metrics.id && is_active(id));
+    followers.map(|(&id, matching)| (id, index(matching.as_ref()).max(outgoing.sent_upto(id)))).collect()
+}
+
+/// Warns about each follower that loses the entries it needs if the log is purged up to `upto`.
+fn warn_about_lagging_followers(log: &LogPositions, followers: &BTreeMap<MemberId, u64>, upto: u64) {
+    for (id, matched) in followers {
+        if (log.purged..upto).contains(matched) {
+            let behind = log.snapshot - matched;
+            tracing::warn!(
+                "member {id} is {behind} entries behind and needs a snapshot; its disk or network cannot keep up \
+                 with the write rate"
+            );
+        }
+    }
 }
 
 fn index(id: Option<&LogId>) -> u64 {
@@ -150,11 +162,11 @@ impl LogPositions {
         self.snapshot.saturating_sub(self.retained).min(self.previous)
     }
 
-    /// The last index that can be purged. `others` has the last replicated index of each follower. Ignores followers
+    /// The last index that can be purged. `followers` has the last replicated index of each follower. Ignores followers
     /// that already need a snapshot or lag by more than `max_lag` entries.
-    fn purge_limit(&self, others: &BTreeMap<MemberId, u64>, max_lag: u64) -> u64 {
+    fn purge_limit(&self, followers: &BTreeMap<MemberId, u64>, max_lag: u64) -> u64 {
         let can_catch_up = |matched: &u64| *matched >= self.purged && self.snapshot.saturating_sub(*matched) <= max_lag;
-        let slowest = others.values().copied().filter(can_catch_up).min();
+        let slowest = followers.values().copied().filter(can_catch_up).min();
         self.local_purge_limit().min(slowest.unwrap_or(u64::MAX))
     }
 }
@@ -166,7 +178,7 @@ mod tests {
     #[test]
     fn entries_are_retained_for_lagging_followers() {
         let log = LogPositions { snapshot: 1000, previous: 950, purged: 300, retained: 100 };
-        let upto = |others: &[(MemberId, u64)]| log.purge_limit(&others.iter().copied().collect(), 2000);
+        let upto = |followers: &[(MemberId, u64)]| log.purge_limit(&followers.iter().copied().collect(), 2000);
         assert_eq!(upto(&[]), 900);
         assert_eq!(upto(&[(2, 950), (3, 1200)]), 900, "both are within the retained tail");
         assert_eq!(upto(&[(2, 950), (3, 700)]), 700);
@@ -178,7 +190,7 @@ mod tests {
     #[test]
     fn retention_for_followers_is_bounded() {
         let log = LogPositions { snapshot: 5000, previous: 4900, purged: 0, retained: 100 };
-        let upto = |others: &[(MemberId, u64)]| log.purge_limit(&others.iter().copied().collect(), 2000);
+        let upto = |followers: &[(MemberId, u64)]| log.purge_limit(&followers.iter().copied().collect(), 2000);
         assert_eq!(upto(&[(2, 3000)]), 3000);
         assert_eq!(upto(&[(2, 2999)]), 4900);
         assert_eq!(upto(&[(2, 2999), (3, 4000)]), 4000);

@@ -1,49 +1,62 @@
-//! Background tasks that `Raft::start` spawns on every member of the controllers' Raft group:
-//!
-//! - [`initialize_group`] writes the first log entry of a new group.
-//! - [`run_handshakes`] keeps contacting all other members, to detect one that has lost its Raft state.
-//! - [`watch_removal`] stops a member that has been removed from the group.
-//!
-//! Raft is unsafe if a member forgets its votes or its log. A *handshake* is an empty request whose headers, like those
-//! of the response, describe the sender's *store* (its data directory). They have the store's random ID, and a
-//! *watermark*: a log index that is committed and on disk. If a member reports index 900 and later restarts with only
-//! 700 entries, its peers know that its disk was rolled back. The module `identity` makes these comparisons.
+//! The background tasks that run on every member. [`Raft::start`] spawns them, and `Raft::shutdown` aborts them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use openraft::BasicNode;
 use openraft::async_runtime::watch::WatchReceiver;
 use slotkeeper_core::domain::MemberId;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::timeout;
 
-use super::config::RETRY_DELAY;
-use super::leader::membership::OwnAddress;
+use super::FatalHook;
+use super::handle::{Inner, Raft};
+use super::leader::reconcile::{OwnAddress, must_record_address, reconcile};
+use super::leader::term::current_leader_term;
 use super::peer::auth::PeerAuthenticator;
-use super::peer::client::{PeerClient, PeerError};
+use super::peer::handshakes::{HANDSHAKE_INTERVAL, run_handshakes};
 use super::state_machine::{AppliedState, Core};
 use super::status::{is_member, members};
-
-/// Maximum delay between handshakes.
-const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(2);
-
-/// How often the watermarks that peers report are saved to disk.
-const PERSIST_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Membership information available at startup.
 pub(crate) struct Bootstrap {
     /// Initial members of a new group. Empty if this member joined an existing group.
     pub(crate) members: BTreeMap<MemberId, BasicNode>,
     /// The members that the group has listed in its response to this member's request to join.
-    pub(crate) known: BTreeMap<MemberId, BasicNode>,
+    pub(crate) listed_at_join: BTreeMap<MemberId, BasicNode>,
     /// The configured peer address. `None` if this member joined an existing group.
     pub(crate) own_address: Option<OwnAddress>,
 }
 
-/// Initializes the group if necessary. All initial members write the same first entry, so racing is safe. `core` is the
-/// `openraft` handle. `bootstrap_members` is empty if this member has joined an existing group.
-pub(crate) async fn initialize_group(core: Core, bootstrap_members: BTreeMap<MemberId, BasicNode>) {
+impl Raft {
+    /// Creates the handle and spawns its background tasks.
+    pub(crate) fn start(inner: Inner, bootstrap: Bootstrap, on_fatal: FatalHook) -> Self {
+        let raft = Self { inner: Arc::new(inner) };
+        // The tasks must not hold a clone of `raft`: the clone would keep `Inner` alive after all callers have dropped
+        // their handles.
+        let core = raft.inner.core.clone();
+        let peers = raft.inner.peers.clone();
+        let id = raft.id();
+        // Contact the initial members, those of the join response and those in the log. The log's addresses win.
+        let mut others = bootstrap.members.clone();
+        others.extend(bootstrap.listed_at_join);
+        others.extend(members(&raft.metrics()).map(|(id, node)| (id, node.clone())));
+        others.remove(&id);
+        raft.spawn(run_handshakes(peers, core.clone(), Arc::clone(&raft.inner.applied_state), others));
+        raft.spawn(initialize_group(core.clone(), bootstrap.members));
+        raft.spawn(reconcile(core.clone(), raft.inner.change_lock.clone(), bootstrap.own_address.clone()));
+        let applied_state = Arc::clone(&raft.inner.applied_state);
+        raft.spawn(watch_removal(id, applied_state, core.clone(), Arc::clone(&raft.inner.auth)));
+        raft.spawn(watch_core(Arc::downgrade(&raft.inner), core.clone(), on_fatal));
+        raft.spawn(report_recovery(core, bootstrap.own_address, raft.inner.recovered.clone()));
+        raft
+    }
+}
+
+/// Initializes the group if necessary. All initial members write the same first entry, so racing is safe.
+/// `bootstrap_members` is empty if this member has joined an existing group.
+async fn initialize_group(core: Core, bootstrap_members: BTreeMap<MemberId, BasicNode>) {
     if bootstrap_members.is_empty() {
         return;
     }
@@ -64,95 +77,8 @@ pub(crate) async fn initialize_group(core: Core, bootstrap_members: BTreeMap<Mem
     }
 }
 
-/// Periodically exchanges store IDs and watermarks with all peers. `others` has the peers that are known at startup.
-/// Never returns.
-///
-/// Every pair of members does this, because only a peer that recorded a store's earlier identity can detect that the
-/// store was replaced or rolled back. The responses also tell this member if its own store is rejected.
-pub(crate) async fn run_handshakes(
-    peers: PeerClient,
-    core: Core,
-    applied_state: Arc<AppliedState>,
-    mut others: BTreeMap<MemberId, BasicNode>,
-) {
-    let own = peers.auth.identity.member_id;
-    let mut pause = RETRY_DELAY;
-    let mut persisted_at = Instant::now();
-    let mut unreachable = UnreachablePeers::default();
-    loop {
-        let applied = *applied_state.applied().borrow();
-        // Flush the store, and make the applied index the watermark that this member sends from now on. Then, now and
-        // again, save the watermarks of the peers, so that this member still knows them after its own restart.
-        let advertised = peers.auth.advertise_watermark(applied).await;
-        let persisted = if persisted_at.elapsed() < PERSIST_INTERVAL {
-            Ok(())
-        } else {
-            persisted_at = Instant::now();
-            peers.auth.persist_watermarks().await
-        };
-        if let Err(error) = advertised.and(persisted) {
-            // Debug level is enough, because the store itself reports a failed write as fatal.
-            tracing::debug!("failed to persist log watermarks: {error}");
-        }
-
-        let handshakes = others.iter().map(|(&id, node)| peers.handshake((id, &node.addr)));
-        let outcomes = futures::future::join_all(handshakes).await;
-        let all_reachable = outcomes.iter().all(Result::is_ok);
-        for ((&id, node), outcome) in others.iter().zip(outcomes) {
-            unreachable.record(id, &node.addr, outcome);
-        }
-
-        // The pause starts short and doubles, so that peers which start a moment later are reached soon.
-        pause = if all_reachable { HANDSHAKE_INTERVAL } else { (2 * pause).min(HANDSHAKE_INTERVAL) };
-        sleep(pause).await;
-        let metrics = core.metrics().borrow_watched().clone();
-        // Until the log has a membership, keep contacting the members that were known at startup.
-        if metrics.membership_config.log_id().is_some() {
-            others = members(&metrics).filter(|(id, _)| *id != own).map(|(id, node)| (id, node.clone())).collect();
-        }
-    }
-}
-
-/// Logs each outage of a peer once, and its end.
-#[derive(Default)]
-struct UnreachablePeers(BTreeMap<MemberId, Outage>);
-
-/// The time since which handshakes with a peer have failed.
-struct Outage {
-    since: Instant,
-    logged: bool,
-}
-
-impl UnreachablePeers {
-    fn record(&mut self, id: MemberId, address: &str, outcome: Result<(), PeerError>) {
-        match outcome {
-            Ok(()) => {
-                if let Some(Outage { logged: true, .. }) = self.0.remove(&id) {
-                    tracing::info!("member {id} at {address} is reachable again");
-                }
-            }
-            // A peer that rejects the handshake, for example because it finds this member's store rolled back, is
-            // reachable. `PeerClient` has already handled the rejection.
-            Err(PeerError::Refused { .. }) => {}
-            Err(error) => {
-                let outage = self.0.entry(id).or_insert_with(|| Outage { since: Instant::now(), logged: false });
-                // Do not warn about a peer that is only starting up.
-                if !outage.logged && outage.since.elapsed() >= HANDSHAKE_INTERVAL {
-                    outage.logged = true;
-                    tracing::warn!("member {id} at {address} is unreachable: {error}");
-                }
-            }
-        }
-    }
-}
-
 /// Requests shutdown once this member's removal is committed.
-pub(crate) async fn watch_removal(
-    id: MemberId,
-    applied_state: Arc<AppliedState>,
-    core: Core,
-    auth: Arc<PeerAuthenticator>,
-) {
+async fn watch_removal(id: MemberId, applied_state: Arc<AppliedState>, core: Core, auth: Arc<PeerAuthenticator>) {
     let mut applied = applied_state.applied();
     loop {
         // Two log entries record a removal: a command marks the member in the replicated state, and a membership entry
@@ -167,4 +93,60 @@ pub(crate) async fn watch_removal(
             return;
         }
     }
+}
+
+/// Publishes leadership changes and calls `on_fatal` if the Raft core stops unexpectedly.
+async fn watch_core(weak: Weak<Inner>, core: Core, on_fatal: FatalHook) {
+    let mut metrics = core.metrics();
+    let mut last_leader = None;
+    loop {
+        let (own_leader_term, leader, running) = {
+            let now = metrics.borrow_watched();
+            let leader = now.current_leader.map(|id| (id, now.current_term));
+            (current_leader_term(&now), leader, now.running_state.clone())
+        };
+        if leader != last_leader
+            && let Some((leader, term)) = leader
+        {
+            let previous = last_leader.replace((leader, term)).map(|(id, _)| id);
+            tracing::info!(leader, previous, term, "leader changed");
+        }
+        let Some(inner) = weak.upgrade() else { return };
+        inner.leader_term.publish(own_leader_term);
+        if let Err(error) = running {
+            inner.leader_term.publish(None);
+            if !inner.stopping.load(Ordering::Acquire) {
+                on_fatal.call(&error.to_string());
+            }
+            return;
+        }
+        drop(inner);
+        if metrics.changed().await.is_err() {
+            // If the Raft core panics, the only sign is that the metrics channel closes. The process must not keep
+            // running without the core.
+            if let Some(inner) = weak.upgrade()
+                && !inner.stopping.load(Ordering::Acquire)
+            {
+                inner.leader_term.publish(None);
+                on_fatal.call("Raft core exited unexpectedly; see the preceding log lines");
+            }
+            return;
+        }
+    }
+}
+
+/// Sets `recovered` once this member has caught up with a leader.
+async fn report_recovery(core: Core, own_address: Option<OwnAddress>, recovered: watch::Sender<bool>) {
+    if core.wait_for_recovery(None).await.is_err() {
+        return;
+    }
+    let mut metrics = core.metrics();
+    // Only a member that is alone in its group can wait here, until `reconcile` has written its configured peer address
+    // to the Raft membership. Otherwise, a member added right away would be given the outdated address.
+    while must_record_address(&metrics.borrow_watched().clone(), own_address.as_ref()) {
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
+    recovered.send_replace(true);
 }

@@ -4,7 +4,7 @@
 //! [`Raft`] to submit commands and to read that state. This file declares the public types, and the submodules do the
 //! work:
 //!
-//! - `open` starts a member, `handle` implements [`Raft`], and `lifecycle` has the background tasks.
+//! - `open` starts a member, `handle` and `forwarding` implement [`Raft`], and `lifecycle` has the background tasks.
 //! - `store` keeps the log and the snapshots on disk, `state_machine` applies the log, and `compaction` shortens it.
 //! - `peer` sends requests to other members, `rpc` answers theirs, and `protocol` defines the messages.
 //! - `leader` has the operations that only the leader can perform, such as a change of the members.
@@ -13,9 +13,11 @@
 mod clocks;
 mod compaction;
 mod config;
+mod contact;
 mod election;
 mod error;
 mod feature_level;
+mod forwarding;
 mod handle;
 mod identity;
 mod leader;
@@ -29,6 +31,7 @@ mod rpc;
 mod runtime;
 #[cfg(feature = "test-util")]
 mod seeding;
+mod settings;
 mod state_machine;
 mod status;
 mod store;

@@ -1,17 +1,12 @@
 //! Answers questions about the Raft group from openraft's *metrics*, which are its view of the term, the members and
 //! their progress. Only the leader's metrics say how far each member has replicated the log.
-//!
-//! The file also has [`LeaderContact`], from which a follower knows how old its copy of the state can be.
-//! `Raft::status` reports that age.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::{BasicNode, Instant as _, RaftMetrics, ServerState};
-use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::MemberId;
-use tokio::time::Instant;
 
 use super::types::Types;
 
@@ -93,57 +88,6 @@ pub(crate) fn successors(metrics: &RaftMetrics<Types>) -> Vec<MemberId> {
     others.into_iter().map(|member| member.id).collect()
 }
 
-/// Tracks when this member last heard from a leader and how stale its state is. The state counts as up to date as of a
-/// heartbeat's arrival only after this member has applied the log up to that heartbeat's commit index.
-#[derive(Default)]
-pub(crate) struct LeaderContact(Mutex<ContactTimes>);
-
-#[derive(Default)]
-struct ContactTimes {
-    /// Time of the last message from a leader.
-    last: Option<Instant>,
-    /// When the local state was last known to be up to date: the arrival time of a leader message whose commit index
-    /// this member has applied.
-    fresh: Option<Instant>,
-    /// Arrival time and commit index of the oldest leader message whose commit index is not yet applied. If newer
-    /// messages replaced it, a follower that always lags slightly would never reach the index and never update `fresh`.
-    pending: Option<(Instant, u64)>,
-}
-
-impl LeaderContact {
-    /// Records a leader message with commit index `committed`.
-    pub(crate) fn record(&self, committed: u64, applied: u64) {
-        let mut times = self.lock_and_refresh(applied);
-        let now = Instant::now();
-        times.last = Some(now);
-        if committed <= applied {
-            times.fresh = Some(now);
-        } else {
-            times.pending.get_or_insert((now, committed));
-        }
-    }
-
-    /// Time since the last leader contact, if any.
-    pub(crate) fn silence(&self) -> Option<Duration> {
-        self.0.lock().last.map(|at| at.elapsed())
-    }
-
-    /// Returns how long ago the local state, applied up to index `applied`, was last known to be up to date. Returns
-    /// `None` until this member first catches up with a leader.
-    pub(crate) fn age(&self, applied: u64) -> Option<Duration> {
-        self.lock_and_refresh(applied).fresh.map(|at| at.elapsed())
-    }
-
-    /// Locks the times, and moves the pending message to `fresh` if `applied` has reached its commit index.
-    fn lock_and_refresh(&self, applied: u64) -> MutexGuard<'_, ContactTimes> {
-        let mut times = self.0.lock();
-        if let Some((at, _)) = times.pending.take_if(|(_, committed)| *committed <= applied) {
-            times.fresh = times.fresh.max(Some(at));
-        }
-        times
-    }
-}
-
 pub(crate) fn members(metrics: &RaftMetrics<Types>) -> impl Iterator<Item = (MemberId, &BasicNode)> {
     metrics.membership_config.membership().nodes().map(|(id, node)| (*id, node))
 }
@@ -161,7 +105,6 @@ mod tests {
     use openraft::Membership;
     use openraft::testing::log_id;
     use openraft::type_config::TypeConfigExt as _;
-    use tokio::time::advance;
 
     use super::*;
     use crate::raft::types::StoredMembership;
@@ -221,28 +164,5 @@ mod tests {
         assert_eq!(successors(&silent), [2]);
         let follower = RaftMetrics { state: ServerState::Follower, ..metrics() };
         assert_eq!(successors(&follower), [0; 0], "a follower has no successors");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn staleness_follows_the_applied_commit_index() {
-        let (contact, ms) = (LeaderContact::default(), |ms| Some(Duration::from_millis(ms)));
-        assert_eq!((contact.silence(), contact.age(9)), (None, None));
-        contact.record(5, 5);
-        assert_eq!((contact.silence(), contact.age(5)), (ms(0), ms(0)));
-        // For one second, each heartbeat advances the commit index by 20 while the follower applies nothing.
-        for round in 1..=10 {
-            advance(Duration::from_millis(100)).await;
-            contact.record(5 + 20 * round, 5);
-        }
-        assert_eq!((contact.silence(), contact.age(5)), (ms(0), ms(1_000)));
-        assert_eq!(contact.age(24), ms(1_000));
-        assert_eq!(contact.age(25), ms(900), "the first heartbeat's commit index is applied");
-        // A follower that stays one heartbeat behind the leader does not grow more stale over time.
-        for round in 11..=20 {
-            advance(Duration::from_millis(100)).await;
-            contact.record(5 + 20 * round, 5 + 20 * (round - 1));
-        }
-        assert_eq!(contact.age(5 + 20 * 19), ms(100));
-        assert_eq!(contact.age(5 + 20 * 20), ms(0));
     }
 }

@@ -1,11 +1,16 @@
-//! Operations that only the Raft leader can perform. `handle` calls them directly on the leader, and `rpc` calls them
-//! for a request that a follower has forwarded.
+//! Operations that only the Raft leader can perform. `forwarding` calls them directly on the leader, and `rpc` calls
+//! them for a request that a follower has forwarded.
 //!
 //! `requests` commits commands and confirms reads, and `read_index` lets concurrent reads share a confirmation.
-//! `membership` and `promotion` change the members. `call` runs a request of the controller without the log.
+//! `change` applies the changes that `membership` defines. `call` runs a request of the controller without the log.
 
 pub(super) mod call;
+pub(super) mod change;
 pub(super) mod membership;
 mod promotion;
+mod reachability;
 pub(super) mod read_index;
+pub(super) mod reconcile;
 pub(super) mod requests;
+pub(super) mod term;
+pub(super) mod transfer;

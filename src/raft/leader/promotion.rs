@@ -1,4 +1,4 @@
-//! Checks that a learner applies the log, before `membership` promotes it to a voter.
+//! Checks that a learner applies the log, before `change` promotes it to a voter.
 //!
 //! A member whose state machine is stuck, or whose release is too old for the group's commands, still answers
 //! heartbeats. As a voter, it would count towards the quorum and could stop the group. The leader therefore asks the

@@ -1,7 +1,7 @@
 //! The leader's side of writes and linearizable reads.
 //!
 //! [`write()`] appends a command to the Raft log and waits until it is applied. [`read_index`] returns the log index
-//! that a member must have applied before it answers a read. The module `handle` calls both for the leader's own
+//! that a member must have applied before it answers a read. `forwarding` calls both for the leader's own
 //! requests, and `rpc` calls them for requests that a follower has forwarded. Their results are therefore serializable,
 //! to be sent back to that follower.
 

@@ -1,20 +1,11 @@
-//! Decides whether a message comes from a genuine member of this Raft group.
-//!
-//! `rpc` uses [`PeerAuthenticator`] for the requests that this member receives, and `peer::client` for the responses. A
-//! message passes two checks:
+//! Decides whether a message comes from a genuine member of this Raft group. `rpc` checks requests, and `client` checks
+//! responses:
 //!
 //! 1. [`PeerAuthenticator::authenticate`] checks the group ID and the signature, which keeps outsiders away.
 //! 2. [`PeerAuthenticator::check`] checks that the sender still uses its original *store*, that is, its data directory.
-//!    A member on an emptied, copied or rolled-back store has forgotten votes or log entries.
-//!
-//! For the second check, each message has three *identity headers*, and the receiver compares them with its saved
-//! `PeerRecord` of the sender:
-//!
-//! - The *incarnation* is a random ID of the store. An emptied data directory gets a new one.
-//! - The *boots* are random IDs of the recent process starts on the store. A store from an old backup lacks the last
-//!   start that the receiver has seen.
-//! - The *watermark* has the log index at which the process started, and one that is committed and durable now. A
-//!   member that has reported index 900 as durable, and then restarts at 700, has been rolled back.
+//!    A member on an emptied, copied or rolled-back store has forgotten votes or log entries. Each message therefore
+//!    describes the sender's store in its *identity headers*, and `identity` compares them with the saved record of
+//!    that peer.
 //!
 //! The peers check this member in the same way. If they reject its store or have removed it, this member records that
 //! and stops for good.
@@ -81,13 +72,15 @@ pub(crate) enum PeerRejection {
     Store(#[from] io::Error),
 }
 
-/// Where identity headers came from.
+/// What to do if a known peer reports a start of its process that this member has not seen yet.
+///
+/// A copy of the peer's store that runs elsewhere looks like a restart, and recording it would lock out the original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
-    /// A response from the member's registered address.
-    Response,
-    /// A request, which may come from any address.
-    Request,
+pub(crate) enum OnRestart {
+    /// Record the restart. This suits a response from the member's registered address.
+    Accept,
+    /// Fail with [`PeerRejection::Unverified`]. This suits a request, which may come from any address.
+    Reject,
 }
 
 /// Holds this member's identity headers and the last known identity of each peer.
@@ -149,6 +142,79 @@ impl PeerAuthenticator {
         }
     }
 
+    /// Sets the peer secret. Two members accept each other only if both have the same secret or neither has one.
+    pub(crate) fn with_secret(mut self, secret: Option<&str>) -> Self {
+        self.signer = Signer::new(secret);
+        self
+    }
+
+    /// Checks the group ID and the signature of a message's headers. `scope` is what else the signature covers: the
+    /// path of a request, or the status of a response and the request that it answers.
+    pub(crate) fn authenticate(&self, scope: Scope<'_>, headers: &HeaderMap) -> Result<(), PeerRejection> {
+        let group = text(headers, GROUP_HEADER);
+        if group == self.identity.group_id {
+            if self.signer.verify_headers(scope, headers) {
+                return Ok(());
+            }
+            let reason = "peer authentication failed: all members must use the same --peer-secret-file";
+            return Err(PeerRejection::Unauthenticated(reason.to_owned()));
+        }
+        // Do not reveal the expected group ID.
+        let reason = if group.is_empty() { "missing group ID".to_owned() } else { format!("wrong group ID {group:?}") };
+        Err(PeerRejection::Unauthenticated(reason))
+    }
+
+    /// Checks that a peer still uses its original store and is the most recent process known to have started on it.
+    /// `headers` must have passed [`Self::authenticate`].
+    ///
+    /// This also updates the peer's record. A first contact is always recorded, and a restart if `on_restart`
+    /// allows it.
+    pub(crate) async fn check(&self, headers: &HeaderMap, on_restart: OnRestart) -> Result<MemberId, PeerRejection> {
+        let Some(member) = sender_of(headers) else {
+            return Err(PeerRejection::Unauthenticated(format!("invalid {MEMBER_HEADER}")));
+        };
+        let claim = read_claim(headers)?;
+        let updated = {
+            let mut peers = self.peers.lock();
+            let known = peers.get_mut(&member);
+            let is_known = known.is_some();
+            match compare_identity(known.as_deref(), &claim) {
+                IdentityMatch::Same => {
+                    // This is the path of nearly every message, so it does not write to the disk. The index is saved
+                    // later by `persist_watermarks`.
+                    if let (Some(known), Some(watermark)) = (known, claim.watermark) {
+                        known.advance(watermark);
+                    }
+                    return Ok(member);
+                }
+                IdentityMatch::OtherStore => return Err(PeerRejection::OtherStore(member)),
+                IdentityMatch::StaleStore => return Err(PeerRejection::StaleStore(member)),
+                IdentityMatch::Later(_) if is_known && on_restart == OnRestart::Reject => {
+                    return Err(PeerRejection::Unverified(member));
+                }
+                // The peer is new, or has restarted and answers at its registered address. Remember its store on disk.
+                IdentityMatch::Later(record) => {
+                    peers.insert(member, record);
+                    peers.clone()
+                }
+            }
+        };
+        self.save(updated).await?;
+        Ok(member)
+    }
+
+    /// Identity headers for requests and for responses to authenticated peers.
+    pub(crate) fn headers(&self) -> HeaderMap {
+        self.own.read().headers.clone()
+    }
+
+    /// Whether this process produced `headers`. The watermark is not compared, because it advances all the time.
+    pub(crate) fn is_own(&self, headers: &HeaderMap) -> bool {
+        let own = self.headers();
+        let names = [GROUP_HEADER, MEMBER_HEADER, INCARNATION_HEADER, BOOTS_HEADER];
+        names.into_iter().all(|name| headers.get(name) == own.get(name))
+    }
+
     /// Flushes the store, then updates this member's identity headers to tell peers that the log is committed and
     /// durable up to index `applied`.
     pub(crate) async fn advertise_watermark(&self, applied: u64) -> io::Result<()> {
@@ -178,81 +244,6 @@ impl PeerAuthenticator {
         Ok(())
     }
 
-    /// Sets the peer secret. Two members accept each other only if both have the same secret or neither has one.
-    pub(crate) fn with_secret(mut self, secret: Option<&str>) -> Self {
-        self.signer = Signer::new(secret);
-        self
-    }
-
-    /// Identity headers for requests and for responses to authenticated peers.
-    pub(crate) fn headers(&self) -> HeaderMap {
-        self.own.read().headers.clone()
-    }
-
-    /// Whether this process produced `headers`. The watermark is not compared, because it advances all the time.
-    pub(crate) fn is_own(&self, headers: &HeaderMap) -> bool {
-        let own = self.headers();
-        let names = [GROUP_HEADER, MEMBER_HEADER, INCARNATION_HEADER, BOOTS_HEADER];
-        names.into_iter().all(|name| headers.get(name) == own.get(name))
-    }
-
-    /// Checks the group ID and the signature of a message's headers. `scope` is what else the signature covers: the
-    /// path of a request, or the status of a response and the request that it answers.
-    pub(crate) fn authenticate(&self, scope: Scope<'_>, headers: &HeaderMap) -> Result<(), PeerRejection> {
-        let group = text(headers, GROUP_HEADER);
-        if group == self.identity.group_id {
-            if self.signer.verify_headers(scope, headers) {
-                return Ok(());
-            }
-            let reason = "peer authentication failed: all members must use the same --peer-secret-file";
-            return Err(PeerRejection::Unauthenticated(reason.to_owned()));
-        }
-        // Do not reveal the expected group ID.
-        let reason = if group.is_empty() { "missing group ID".to_owned() } else { format!("wrong group ID {group:?}") };
-        Err(PeerRejection::Unauthenticated(reason))
-    }
-
-    /// Checks that a peer still uses its original store and is the most recent process known to have started on it.
-    /// `headers` must have passed [`Self::authenticate`].
-    ///
-    /// This also updates the peer's record. A first contact is always recorded, and a restart only if `origin` is a
-    /// response.
-    pub(crate) async fn check(&self, headers: &HeaderMap, origin: Origin) -> Result<MemberId, PeerRejection> {
-        let Some(member) = sender_of(headers) else {
-            return Err(PeerRejection::Unauthenticated(format!("invalid {MEMBER_HEADER}")));
-        };
-        let claim = read_claim(headers)?;
-        let updated = {
-            let mut peers = self.peers.lock();
-            let known = peers.get_mut(&member);
-            match compare_identity(known.as_deref(), &claim) {
-                IdentityMatch::Same => {
-                    // This is the path of nearly every message, so it does not write to the disk. The index is saved
-                    // later by `persist_watermarks`.
-                    if let (Some(known), Some(watermark)) = (known, claim.watermark) {
-                        known.advance(watermark);
-                    }
-                    return Ok(member);
-                }
-                IdentityMatch::OtherStore => return Err(PeerRejection::OtherStore(member)),
-                IdentityMatch::StaleStore => return Err(PeerRejection::StaleStore(member)),
-                // `Later` with a record means a restart. A copy of the store that runs elsewhere looks the same.
-                // Recording the copy would lock out the original, so the caller must first ask the process at the
-                // member's address in the Raft membership.
-                IdentityMatch::Later(_) if known.is_some() && origin == Origin::Request => {
-                    return Err(PeerRejection::Unverified(member));
-                }
-                // The peer is new, or has restarted and answers at its registered address. Remember its store on disk.
-                IdentityMatch::Later(record) => {
-                    peers.insert(member, record);
-                    peers.clone()
-                }
-            }
-        };
-        self.save(updated).await?;
-        Ok(member)
-    }
-
     /// Permanently rejects a member that lost acknowledged entries.
     pub(crate) async fn ban(&self, member: MemberId) -> io::Result<()> {
         let banned = {
@@ -271,7 +262,7 @@ impl PeerAuthenticator {
     /// of the old group rejects the new members, and that must not shut them down. Such rejections therefore count only
     /// when they come from a majority. `members` is the current group size, or 0 if unknown.
     pub(crate) async fn should_ignore_rejection(&self, by: MemberId, headers: &HeaderMap, members: usize) -> bool {
-        let checked = self.check(headers, Origin::Response).await;
+        let checked = self.check(headers, OnRestart::Accept).await;
         let is_suspect = matches!(checked, Err(PeerRejection::OtherStore(_) | PeerRejection::StaleStore(_)));
         if !is_suspect {
             return false;

@@ -1,7 +1,7 @@
 //! Detects a follower that has lost log entries which it had acknowledged, for example after a disk rollback.
 //!
 //! openraft treats such a *reversion* as a fatal error on the leader. slotkeeper keeps the leader running and bans the
-//! follower instead. `peer::client` therefore shows each `AppendEntries` request and its response to the [`AckTracker`]
+//! follower instead. `peer::sender` therefore shows each `AppendEntries` request and its response to the [`AckTracker`]
 //! before openraft sees the response.
 
 use std::collections::BTreeMap;

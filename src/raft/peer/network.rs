@@ -1,7 +1,7 @@
 //! Implements openraft's network traits, through which it sends Raft messages to other members.
 //!
 //! Each method converts openraft's request to a message of `protocol`, chooses a timeout, and sends the message with
-//! `client`. Entries, heartbeats and snapshots each use their own connections, called *lanes*, so that a large message
+//! `sender`. Entries, heartbeats and snapshots each use their own connections, called *lanes*, so that a large message
 //! does not delay a heartbeat.
 
 use std::future::Future;
@@ -17,7 +17,8 @@ use openraft::raft::{
 use serde::Serialize;
 use slotkeeper_core::domain::MemberId;
 
-use super::client::{Peer, PeerClient, append_timeout};
+use super::client::PeerClient;
+use super::sender::{Peer, append_timeout};
 use super::snapshot;
 use super::transport::Lane;
 use crate::raft::protocol;
@@ -57,17 +58,10 @@ impl RaftNetworkV2<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
-        // This refuses to send in two cases:
-        // - A heartbeat, if this leader has had no quorum for a whole lease. Its heartbeats would keep the followers
-        //   that it still reaches from electing another leader, so it pauses them at intervals.
-        // - Entries that log compaction wants to delete. openraft keeps entries while it sends them, so a slow follower
-        //   would keep the log from shrinking. That follower gets a snapshot instead.
         let attempt = self.before_append(&request)?;
         let body = encode(&protocol::AppendRequest::from(&request))?;
         let time_limit = append_timeout(&request, body.len(), HEARTBEAT_TIMEOUT_FACTOR * option.soft_ttl());
         let response = self.send("append", body, time_limit).await?;
-        // Fails, and bans the follower, if it has lost entries that it had acknowledged, for example because its disk
-        // was rolled back. openraft must not see that response, which it would treat as a fatal error of the leader.
         self.after_append(&attempt, response).await?;
         Ok(response.into_raft(attempt.previous, attempt.last).map_err(|error| NetworkError::new(&error))?)
     }
@@ -88,9 +82,7 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         // Every election timeout leads to a pre-vote first, so waiting here lets an election on slow disks finish
-        // before this member starts another. The backoff begins when this member has synced a vote to disk, and lasts
-        // 1.5 to 4 times as long as that sync, at most 5 s. The store measures the sync and so owns the backoff. It has
-        // nothing to do with authentication: `auth` merely has a handle to the store.
+        // before this member starts another.
         self.peers.auth.store.election_backoff.wait().await;
         let body = encode(&protocol::VoteRequest::from(request))?;
         self.send::<protocol::VoteResponse>("pre-vote", body, option.soft_ttl()).await.map(Into::into)
