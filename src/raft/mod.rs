@@ -50,7 +50,8 @@ pub use handle::Raft;
 pub use leader::membership::{GroupChange, GroupError};
 pub use peer::transport::{Lane, PEER_IDLE_MAX, PeerTransport, TransportError};
 pub use recovery::backup::Backup;
-pub use recovery::restore::{RestoreContext, RestoreReport, SnapshotContents, force_new_group, inspect, restore};
+pub use recovery::inspect::{SnapshotContents, inspect};
+pub use recovery::restore::{RestoreContext, RestoreReport, force_new_group, restore};
 pub use runtime::{off_thread, run_blocking};
 #[cfg(feature = "test-util")]
 pub use seeding::seeded;

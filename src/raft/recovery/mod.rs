@@ -2,4 +2,5 @@
 //! offline, from such a backup or from the data directory of a surviving member.
 
 pub(super) mod backup;
+pub(super) mod inspect;
 pub(super) mod restore;

@@ -14,7 +14,6 @@
 //! every term of the old group. The last of those is unknown, so the time serves as an upper bound.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::path::Path;
 
 use openraft::vote::RaftLeaderId;
@@ -22,38 +21,14 @@ use openraft::{BasicNode, EntryPayload, Membership};
 use sha2::{Digest, Sha256};
 use slotkeeper_core::domain::{Actor, ClusterName, Instant, MemberId, Version, hex};
 
+use super::inspect::{open_snapshot, versions};
 use crate::raft::OpenError;
 use crate::raft::identity::StoreIdentity;
 use crate::raft::runtime::random_id;
-use crate::raft::store::snapshot_format::{self, AuditSpan, Header, SnapshotError, SnapshotFile};
-use crate::raft::store::{DATABASE, OfflineStore, Staging, create, reset_to_snapshot};
+use crate::raft::store::snapshot_format::{self, AuditSpan, Durability, Header, SnapshotFile};
+use crate::raft::store::{DATABASE, OfflineStore, Staging, StoredData, create, reset_to_snapshot};
 use crate::raft::types::{LogId, SnapshotMeta, StoredMembership, Vote};
-use crate::state::{Restoration, RestoreSource, State};
-
-/// Summary of a snapshot file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnapshotContents {
-    /// The slotkeeper version that wrote the snapshot.
-    pub written_by: String,
-    /// The group that took the snapshot.
-    pub group_id: String,
-    /// Index of the last log entry included.
-    pub index: u64,
-    /// Term of that entry.
-    pub term: u64,
-    /// Member IDs and peer addresses.
-    pub members: Vec<(MemberId, String)>,
-    /// Cluster names and versions.
-    pub clusters: Vec<(ClusterName, Version)>,
-    /// Sequence numbers of the first and last audit record, if any.
-    pub audit: Option<(u64, u64)>,
-    /// SHA-256 of the state, as reported by `/v1/status`.
-    pub state_hash: String,
-    /// SHA-256 checksum of the snapshot file's content.
-    pub sha256: String,
-    /// Size of the file in bytes.
-    pub bytes: u64,
-}
+use crate::state::{AuditRecord, Restoration, RestoreSource, State};
 
 /// Who runs a restore, when and why, for the audit log. The new Raft group's ID is derived from these values, so they
 /// must be the same for all restored members.
@@ -90,47 +65,6 @@ pub struct RestoreReport {
     pub clusters: Vec<(ClusterName, Version)>,
 }
 
-/// Opens a snapshot file, verifies all of it, and returns it with its state.
-fn open_snapshot(path: &Path) -> Result<(SnapshotFile, State), OpenError> {
-    let unusable = |reason: &dyn std::fmt::Display| OpenError::Config(format!("{}: {reason}", path.display()));
-    let file = File::open(path).map_err(|error| unusable(&error))?;
-    if file.metadata().is_ok_and(|found| found.is_dir()) {
-        return Err(unusable(&"is a directory, not a snapshot"));
-    }
-    let corrupt = |error| match error {
-        SnapshotError::OtherFormat { .. } => OpenError::OtherFormat { path: path.to_owned() },
-        error => OpenError::corrupt(path, "the snapshot", &error),
-    };
-    let snapshot_file = SnapshotFile::open(file).map_err(corrupt)?;
-    let state = snapshot_file.state().map_err(corrupt)?;
-    if snapshot_file.header.records > 0 {
-        snapshot_file.check_records().map_err(corrupt)?;
-    }
-    Ok((snapshot_file, state))
-}
-
-/// Reads and checks a snapshot file.
-///
-/// # Errors
-/// Returns [`OpenError`] if the file is corrupt or has another format.
-pub fn inspect(path: &Path) -> Result<SnapshotContents, OpenError> {
-    let (snapshot_file, state) = open_snapshot(path)?;
-    let Header { written_by, group_id, meta, audit, records, .. } = snapshot_file.header;
-    let nodes = meta.last_membership.membership().nodes();
-    Ok(SnapshotContents {
-        written_by,
-        group_id,
-        index: meta.last_log_id.map_or(0, |id| id.index),
-        term: meta.last_log_id.map_or(0, |id| **id.committed_leader_id()),
-        members: nodes.map(|(&id, node)| (id, node.addr.clone())).collect(),
-        clusters: versions(&state),
-        audit: (records > 0).then_some((audit.first, audit.last)),
-        state_hash: state.hash(),
-        sha256: snapshot_file.sha256,
-        bytes: snapshot_file.bytes,
-    })
-}
-
 /// Restores a snapshot into an empty directory as member `member_id` of a new group. `members` has the peer address of
 /// every member of that group. Members restored with the same snapshot, `members` and `context` get identical state.
 ///
@@ -152,19 +86,7 @@ pub fn restore(
     let group_id = new_group_id(&["restore", &old_group_id, &snapshot_file.sha256], members, context);
     let ids = members.keys().copied().collect();
     let source = RestoreSource::Snapshot { group: old_group_id.clone(), index: position.map_or(0, |id| id.index) };
-    let mut audit_lines: Vec<String> = Vec::new();
-    let mut span = snapshot_file.header.audit.clone();
-    if snapshot_file.header.records == 0 {
-        // Unlike a backup, a snapshot file copied from a data directory contains no audit records, because a member
-        // keeps them in SQLite. Its `span` still names them, such as `first..=last` = `1..=500`. Replace that with the
-        // empty range `501..=500`. `previous` is the hash of the record before `first`, here number 500, which keeps
-        // the hash chain intact. `NewGroup::write` extends the range to `501..=501`, the record of the recovery.
-        span = AuditSpan { first: span.last + 1, previous: span.hash.clone(), ..span };
-    }
-    for record in snapshot_file.records() {
-        let record = record.map_err(|error| OpenError::corrupt(snapshot, "the snapshot", &error))?;
-        audit_lines.push(audit_line(&record));
-    }
+    let (span, mut audit_lines) = read_audit(&snapshot_file, snapshot)?;
     // Raise the clusters' generations. This returns the audit record of the recovery.
     let restore_record = state.restore(&context.restoration(source, &ids));
     audit_lines.push(audit_line(&restore_record));
@@ -178,6 +100,23 @@ pub fn restore(
         group.write(staging.path(), &state, span, audit_lines, &old_group_id).inspect_err(|_| staging.abandon())?;
     staging.finish().inspect_err(|_| staging.abandon())?;
     Ok(report)
+}
+
+/// Returns the range and the JSON text of the audit records in the snapshot file at `path`.
+///
+/// Unlike a backup, a snapshot copied from a data directory contains no records, although its header names a range such
+/// as `1..=500`. The result is then the empty range `501..=500`, which continues the hash chain from record 500.
+fn read_audit(snapshot_file: &SnapshotFile, path: &Path) -> Result<(AuditSpan, Vec<String>), OpenError> {
+    let mut span = snapshot_file.header.audit.clone();
+    if snapshot_file.header.records == 0 {
+        span = AuditSpan { first: span.last + 1, previous: span.hash.clone(), ..span };
+    }
+    let mut lines = Vec::new();
+    for record in snapshot_file.records() {
+        let record = record.map_err(|error| OpenError::corrupt(path, "the snapshot", &error))?;
+        lines.push(audit_line(&record));
+    }
+    Ok((span, lines))
 }
 
 /// Converts a surviving member's data directory into a new single-member Raft group. Every entry in its log is treated
@@ -198,22 +137,7 @@ pub fn force_new_group(
         return Err(OpenError::Config(format!("the store in {} belongs to no group yet", dir.display())));
     };
 
-    // Apply the log entries that follow the snapshot.
-    let (meta, mut state) = offline.loaded.snapshot.take().unwrap_or_default();
-    let mut membership = meta.last_membership;
-    let mut position = meta.last_log_id;
-    let mut replayed_audit = Vec::new();
-    for (entry, _) in std::mem::take(&mut offline.loaded.entries).into_values() {
-        if Some(entry.log_id) <= position {
-            continue;
-        }
-        match &entry.payload {
-            EntryPayload::Blank => {}
-            EntryPayload::Normal(request) => replayed_audit.extend(state.apply(request.command()).audit),
-            EntryPayload::Membership(found) => membership = StoredMembership::new(Some(entry.log_id), found.clone()),
-        }
-        position = Some(entry.log_id);
-    }
+    let Replayed { mut state, membership, position, audit: replayed_audit } = replay_log(&mut offline.loaded);
 
     let member_id = identity.member_id;
     let known = membership.membership().get_node(&member_id).map(|node| node.addr.clone());
@@ -243,6 +167,36 @@ pub fn force_new_group(
     // Unlike `restore`, this can write in place. One SQLite transaction switches the store to the new group, so a crash
     // before it leaves the old group intact.
     group.write(dir, &state, span, audit_lines, &identity.group_id)
+}
+
+/// The result of applying a member's whole log to its snapshot.
+struct Replayed {
+    state: State,
+    membership: StoredMembership,
+    /// The last log entry that the state includes.
+    position: Option<LogId>,
+    /// The audit records of the entries that follow the snapshot.
+    audit: Vec<AuditRecord>,
+}
+
+/// Takes the snapshot and the log out of `loaded`, and applies the entries that follow the snapshot.
+fn replay_log(loaded: &mut StoredData) -> Replayed {
+    let (meta, mut state) = loaded.snapshot.take().unwrap_or_default();
+    let mut membership = meta.last_membership;
+    let mut position = meta.last_log_id;
+    let mut audit = Vec::new();
+    for (entry, _) in std::mem::take(&mut loaded.entries).into_values() {
+        if Some(entry.log_id) <= position {
+            continue;
+        }
+        match &entry.payload {
+            EntryPayload::Blank => {}
+            EntryPayload::Normal(request) => audit.extend(state.apply(request.command()).audit),
+            EntryPayload::Membership(found) => membership = StoredMembership::new(Some(entry.log_id), found.clone()),
+        }
+        position = Some(entry.log_id);
+    }
+    Replayed { state, membership, position, audit }
 }
 
 /// The group that a recovery creates, and the member whose data directory it writes.
@@ -288,8 +242,8 @@ impl NewGroup {
         let new_snapshot = dir.join("snapshot.new");
         let header = Header::new(&self.group_id, &meta, span, audit_lines.len() as u64);
         let file = create(&new_snapshot).map_err(failed)?;
-        // `true` syncs the file to disk.
-        snapshot_format::write(&file, true, &header, state, audit_lines.into_iter().map(Ok)).map_err(failed)?;
+        snapshot_format::write(&file, Durability::Synced, &header, state, audit_lines.into_iter().map(Ok))
+            .map_err(failed)?;
         let incarnation = self.incarnation.unwrap_or_else(random_id);
         let identity = StoreIdentity::restored(self.member_id, self.group_id.clone(), incarnation);
         let term = self.term.max(**position.committed_leader_id());
@@ -306,11 +260,7 @@ impl NewGroup {
     }
 }
 
-fn versions(state: &State) -> Vec<(ClusterName, Version)> {
-    state.clusters.values().map(|cluster| (cluster.name.clone(), cluster.version())).collect()
-}
-
-fn audit_line(record: &crate::state::AuditRecord) -> String {
+fn audit_line(record: &AuditRecord) -> String {
     serde_json::to_string(record).expect("an audit record always serializes to JSON")
 }
 

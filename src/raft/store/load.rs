@@ -1,15 +1,7 @@
 //! Loads and verifies a member's data directory at startup.
 //!
 //! A member that has lost a vote or a log entry must not take part in Raft again. Any damage therefore fails the start,
-//! with an error that names the corrupt or missing row. Every row has a checksum. [`load`] checks, in this order:
-//!
-//! 1. The database file, with SQLite's own check.
-//! 2. The table `raft_meta`, which holds single values such as the vote.
-//! 3. The table `raft_log`, which must have no gap after the last purged entry.
-//! 4. The newest valid snapshot, which must cover the purged entries.
-//! 5. The table `raft_audit`, which records who submitted each command. It must have all records that the snapshot's
-//!    header lists. That range of sequence numbers is the snapshot's *span*. Each record contains the hash of the
-//!    previous one, which forms a *hash chain*.
+//! with an error that names the corrupt or missing row. Every row has a checksum.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,10 +11,11 @@ use rusqlite::{Connection, Row};
 use serde::de::DeserializeOwned;
 use slotkeeper_core::domain::MemberId;
 
+use super::audit::import_audit;
 use super::codec::{self, checksum};
+use super::rows::signed;
+use super::snapshot_choice::{self, LoadedSnapshot};
 use super::snapshot_format::AuditSpan;
-use super::snapshots::{self, LoadedSnapshot};
-use super::writer::{import_audit, signed};
 use crate::raft::OpenError;
 use crate::raft::identity::{BootHistory, PeerRecord, StoreIdentity};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, Vote};
@@ -47,12 +40,7 @@ pub(crate) struct StoredData {
 
 /// Loads the store in `dir`, whose database is at `path`.
 pub(super) fn load(connection: &mut Connection, dir: &Path, path: &Path) -> Result<StoredData, OpenError> {
-    let verdict: String = connection
-        .query_row("PRAGMA quick_check(1)", [], |row| row.get(0))
-        .map_err(|source| OpenError::sqlite(path, source))?;
-    if verdict != "ok" {
-        return Err(OpenError::corrupt(path, "the database file", &verdict));
-    }
+    check_database_file(connection, path)?;
     let meta = Meta::read(connection, path)?;
     let mut loaded = StoredData {
         identity: meta.value("identity")?,
@@ -65,8 +53,31 @@ pub(super) fn load(connection: &mut Connection, dir: &Path, path: &Path) -> Resu
         ..StoredData::default()
     };
     loaded.entries = read_log(connection, path, loaded.purged.as_ref())?;
-    // A member saves its identity first, then a vote, and only then log entries. A later one of these without the
-    // earlier ones means that rows were lost.
+    check_no_meta_is_lost(&loaded, path)?;
+    let group_id = loaded.identity.as_ref().map(|identity| identity.group_id.as_str());
+    let first_unpurged = loaded.purged.as_ref().map_or(0, |id| id.index + 1);
+    let snapshot = snapshot_choice::load(dir, group_id, first_unpurged)?;
+    if let Some(snapshot) = &snapshot {
+        complete_audit(connection, path, snapshot)?;
+    }
+    check_audit(connection, path, snapshot.as_ref())?;
+    loaded.snapshot = snapshot.map(|snapshot| (snapshot.meta, snapshot.state));
+    Ok(loaded)
+}
+
+fn check_database_file(connection: &Connection, path: &Path) -> Result<(), OpenError> {
+    let result: String = connection
+        .query_row("PRAGMA quick_check(1)", [], |row| row.get(0))
+        .map_err(|source| OpenError::sqlite(path, source))?;
+    if result != "ok" {
+        return Err(OpenError::corrupt(path, "the database file", &result));
+    }
+    Ok(())
+}
+
+/// A member saves its identity first, then a vote, and only then log entries. A later one of these without the earlier
+/// ones means that rows were lost.
+fn check_no_meta_is_lost(loaded: &StoredData, path: &Path) -> Result<(), OpenError> {
     let has_log = !loaded.entries.is_empty() || loaded.purged.is_some();
     if has_log && loaded.vote.is_none() {
         return Err(OpenError::corrupt(path, "raft_meta, key \"vote\"", &"missing although a log exists"));
@@ -74,15 +85,7 @@ pub(super) fn load(connection: &mut Connection, dir: &Path, path: &Path) -> Resu
     if (has_log || loaded.vote.is_some()) && loaded.identity.is_none() {
         return Err(OpenError::corrupt(path, "raft_meta, key \"identity\"", &"missing although a log exists"));
     }
-    let group_id = loaded.identity.as_ref().map(|identity| identity.group_id.as_str());
-    let first_unpurged = loaded.purged.as_ref().map_or(0, |id| id.index + 1);
-    let snapshot = snapshots::load(dir, group_id, first_unpurged)?;
-    if let Some(snapshot) = &snapshot {
-        complete_audit(connection, path, snapshot)?;
-    }
-    check_audit(connection, path, snapshot.as_ref())?;
-    loaded.snapshot = snapshot.map(|snapshot| (snapshot.meta, snapshot.state));
-    Ok(loaded)
+    Ok(())
 }
 
 /// The verified rows of `raft_meta`. Each value is JSON.
@@ -137,18 +140,36 @@ fn read_log(
     Ok(entries)
 }
 
-/// Checks that the audit records are contiguous and cover the range in the snapshot header.
+/// Imports the audit records of a received snapshot if a crash interrupted its installation.
+fn complete_audit(connection: &mut Connection, path: &Path, found: &LoadedSnapshot) -> Result<(), OpenError> {
+    let span = &found.snapshot_file.header.audit;
+    let last: Option<i64> = connection
+        .query_row("SELECT max(seq) FROM raft_audit", [], |row| row.get(0))
+        .map_err(|source| OpenError::sqlite(path, source))?;
+    // A snapshot that this member took itself contains no records.
+    let has_records = found.snapshot_file.header.records > 0;
+    if !has_records || last.unwrap_or(0) >= signed(span.last) {
+        return Ok(());
+    }
+    let failed = |source| OpenError::sqlite(path, source);
+    let transaction = connection.transaction().map_err(failed)?;
+    import_audit(&transaction, &found.snapshot_file).map_err(|error| OpenError::corrupt(path, "raft_audit", &error))?;
+    transaction.commit().map_err(failed)
+}
+
+/// Checks that the audit records, which say who submitted each command, are contiguous and cover the `span` in the
+/// snapshot's header. Each record contains the hash of the previous one, which forms a hash chain.
 fn check_audit(connection: &Connection, path: &Path, snapshot: Option<&LoadedSnapshot>) -> Result<(), OpenError> {
     // Without a snapshot, no record was ever deleted, so the table must begin at record 1.
     let empty_span = AuditSpan { first: 1, previous: String::new(), last: 0, hash: String::new() };
     let span = snapshot.map_or(&empty_span, |found| &found.snapshot_file.header.audit);
     let first = signed(span.first);
-    let covered = signed(span.last);
+    let span_last = signed(span.last);
     let mut last: Option<i64> = None;
     // The first record that the header lists must exist and continue the header's hash chain. There is no such record
     // if the range is empty, and it may have been deleted if startup fell back to the previous snapshot.
     let mut must_check_first = match snapshot {
-        Some(snapshot) => first <= covered && !snapshot.is_fallback,
+        Some(snapshot) => first <= span_last && !snapshot.is_fallback,
         None => true,
     };
     each_row(connection, path, "SELECT seq, record, crc FROM raft_audit ORDER BY seq", |row| {
@@ -172,28 +193,11 @@ fn check_audit(connection: &Connection, path: &Path, snapshot: Option<&LoadedSna
         Ok(())
     })?;
     let last = last.unwrap_or(0);
-    if last < covered {
-        let reason = format!("the records {} to {covered} are missing", last.max(first - 1) + 1);
+    if last < span_last {
+        let reason = format!("the records {} to {span_last} are missing", last.max(first - 1) + 1);
         return Err(OpenError::corrupt(path, "raft_audit", &reason));
     }
     Ok(())
-}
-
-/// Imports the audit records of a received snapshot if a crash interrupted its installation.
-fn complete_audit(connection: &mut Connection, path: &Path, found: &LoadedSnapshot) -> Result<(), OpenError> {
-    let span = &found.snapshot_file.header.audit;
-    let last: Option<i64> = connection
-        .query_row("SELECT max(seq) FROM raft_audit", [], |row| row.get(0))
-        .map_err(|source| OpenError::sqlite(path, source))?;
-    // A snapshot that this member took itself contains no records. A received one needs no import if the table already
-    // reaches its last record.
-    if found.snapshot_file.header.records == 0 || last.unwrap_or(0) >= signed(span.last) {
-        return Ok(());
-    }
-    let failed = |source| OpenError::sqlite(path, source);
-    let transaction = connection.transaction().map_err(failed)?;
-    import_audit(&transaction, &found.snapshot_file).map_err(|error| OpenError::corrupt(path, "raft_audit", &error))?;
-    transaction.commit().map_err(failed)
 }
 
 /// Returns the text in column 1 if it matches the checksum in column 2. `location` names the row in the error.

@@ -7,21 +7,26 @@
 //! The log is also kept in memory, where `compaction` bounds its size, so reading it never touches the disk. A write
 //! changes that copy first, and then queues a job for the `writer` thread. Methods that must be durable wait for their
 //! job.
-//!
-//! At startup, `marker`, `wal` and `load` check that the store has lost nothing that the member once acknowledged.
 
+mod audit;
 pub(crate) mod codec;
 mod files;
 mod format;
 mod load;
 pub(crate) mod marker;
+mod memory_log;
 mod metrics;
 mod offline;
+mod open;
+mod queue;
+mod rows;
 mod schema;
 #[cfg(feature = "test-util")]
 mod simulated;
+mod snapshot_choice;
 pub(crate) mod snapshot_format;
 mod snapshots;
+mod sweep;
 mod wal;
 mod writer;
 #[cfg(test)]
@@ -34,35 +39,37 @@ use std::io;
 use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::channel;
+
+use openraft::entry::RaftEntry;
+use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
+use openraft::{LogState, OptionalSend};
+use parking_lot::Mutex;
+use slotkeeper_core::domain::MemberId;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use self::audit::read_audit;
+use self::memory_log::Log;
+use self::metrics::LatencyRecorder;
+use self::queue::{Done, Job, Queue};
+use self::rows::to_json;
+use self::snapshot_format::SnapshotFile;
+use super::FatalHook;
+use super::election::ElectionBackoff;
+use super::identity::{BootHistory, PeerRecord, StoreIdentity};
+use super::runtime::off_thread;
+use super::types::{Entry, LogId, SnapshotMeta, Types, Vote};
+use crate::state::{AuditRecord, State};
 
 pub use files::make_directory;
 pub(crate) use files::{DATABASE, create};
 pub use format::check_format;
 pub(crate) use load::StoredData;
-use metrics::LatencyRecorder;
 pub use metrics::{BOUNDS_US, CommitLatency};
 pub use offline::has_member;
 pub(crate) use offline::{OfflineStore, Staging, reset_to_snapshot};
-use openraft::entry::RaftEntry;
-use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
-use openraft::{LogState, OptionalSend};
-use parking_lot::Mutex;
-use rusqlite::Connection;
 #[cfg(feature = "test-util")]
 pub use simulated::Disk;
-use slotkeeper_core::domain::MemberId;
-use snapshot_format::SnapshotFile;
-use tokio::sync::oneshot;
-use tokio::time::Instant;
-use writer::{Deferred, Job, JobSender, Queue, Sweep, Writer, signed};
-
-use super::election::ElectionBackoff;
-use super::identity::{BootHistory, PeerRecord, StoreIdentity};
-use super::runtime::off_thread;
-use super::types::{Entry, LogId, SnapshotMeta, Types, Vote};
-use super::{FatalHook, OpenError};
-use crate::state::{AuditRecord, State};
 
 /// Size limit of a replication batch. A batch always contains at least one entry.
 const REPLICATION_MAX_BYTES: u64 = 512 << 10;
@@ -85,117 +92,7 @@ pub(crate) struct Store {
     times: Arc<LatencyRecorder>,
 }
 
-/// The in-memory log, including writes that are still queued.
-#[derive(Default)]
-struct Log {
-    /// Log entries by index. The second value is the total size in bytes of this entry and all earlier ones, including
-    /// those purged since startup.
-    entries: BTreeMap<u64, (Entry, u64)>,
-    /// The total size of the entries that were purged since startup.
-    purged_bytes: u64,
-    purged: Option<LogId>,
-    vote: Option<Vote>,
-    committed: Option<LogId>,
-}
-
-impl Log {
-    fn push(&mut self, entry: Entry, size: usize) {
-        let bytes = self.bytes_before(entry.index()) + size as u64;
-        self.entries.insert(entry.index(), (entry, bytes));
-    }
-
-    /// Total size in bytes of the entries before `index`, including those purged since startup.
-    fn bytes_before(&self, index: u64) -> u64 {
-        self.entries.range(..index).next_back().map_or(self.purged_bytes, |(_, (_, bytes))| *bytes)
-    }
-
-    /// Total size in bytes of the log entries with an index in `(after, upto]`.
-    fn bytes_between(&self, after: u64, upto: u64) -> u64 {
-        self.bytes_before(upto + 1).saturating_sub(self.bytes_before(after + 1))
-    }
-}
-
 impl Store {
-    /// Opens and verifies a store, creating it if necessary.
-    pub(crate) fn open(dir: &Path, on_fatal: FatalHook) -> Result<(Self, StoredData), OpenError> {
-        let (writer, loaded) = Self::prepare(dir, on_fatal, schema::Sync::Full)?;
-        let on_fatal = writer.on_fatal.clone();
-        let times = Arc::clone(&writer.times);
-        let (jobs, queue) = channel();
-        std::thread::Builder::new()
-            .name("store-writer".into())
-            .spawn(move || writer.run(&queue))
-            .map_err(|cause| OpenError::Directory { path: dir.to_owned(), cause })?;
-        Ok(Self::new(dir, JobSender::Thread(jobs), on_fatal, times, loaded))
-    }
-
-    /// Opens a store on a simulated disk. The writer runs as a task instead of a thread.
-    #[cfg(feature = "test-util")]
-    pub(crate) fn simulated(disk: Disk, on_fatal: FatalHook) -> Result<(Self, StoredData), OpenError> {
-        let dir = disk.dir().to_owned();
-        let (writer, loaded) = Self::prepare(&dir, on_fatal, schema::Sync::Off)?;
-        let on_fatal = writer.on_fatal.clone();
-        let times = Arc::clone(&writer.times);
-        let (jobs, queue) = tokio::sync::mpsc::unbounded_channel();
-        tokio::spawn(disk.write(writer, queue));
-        Ok(Self::new(&dir, JobSender::Task(jobs), on_fatal, times, loaded))
-    }
-
-    /// Opens the store and creates its writer, which the caller must run.
-    fn prepare(dir: &Path, on_fatal: FatalHook, sync: schema::Sync) -> Result<(Writer, StoredData), OpenError> {
-        let (lock, connection, loaded) = Self::open_checked(dir, sync)?;
-        schema::truncate_wal(&connection, dir)?;
-        // The previous process may have stopped before it deleted the rows of all purged entries.
-        let log_before = loaded.purged.as_ref().map(|id| signed(id.index + 1));
-        let sweep = Sweep { log_before, audit_before: None };
-        let dir = dir.to_owned();
-        let deferred = Deferred::default();
-        let times = Arc::<LatencyRecorder>::default();
-        Ok((Writer { connection, dir, on_fatal, sweep, deferred, times, lock }, loaded))
-    }
-
-    /// Locks the directory, then opens and verifies the database.
-    fn open_checked(dir: &Path, sync: schema::Sync) -> Result<(File, Connection, StoredData), OpenError> {
-        check_format(dir)?;
-        let lock = schema::lock_directory(dir)?;
-        let wal_path = schema::wal_path(dir);
-        schema::check_no_partial_restore(dir)?;
-        files::restrict_permissions(dir).map_err(|cause| OpenError::Directory { path: dir.to_owned(), cause })?;
-        // Check SQLite's write-ahead log before SQLite opens it, which would silently discard a damaged part.
-        marker::require_wal(dir, &wal_path, wal::MIN_BYTES)?;
-        wal::check_wal(&wal_path)?;
-        let mut connection = schema::open_database(dir, sync)?;
-        let path = dir.join(DATABASE);
-        let loaded = load::load(&mut connection, dir, &path)?;
-        // A file next to the database records the last start of the process. If `boots`, the database's own history of
-        // starts, lacks it, the database was emptied or replaced.
-        marker::check(dir, &path, loaded.identity.as_ref(), &loaded.boots)?;
-        Ok((lock, connection, loaded))
-    }
-
-    fn new(
-        dir: &Path,
-        sender: JobSender,
-        on_fatal: FatalHook,
-        times: Arc<LatencyRecorder>,
-        mut loaded: StoredData,
-    ) -> (Self, StoredData) {
-        let purged = loaded.purged;
-        let vote = loaded.vote;
-        let committed = loaded.committed;
-        let mut log = Log { purged, vote, committed, ..Log::default() };
-        for (entry, size) in std::mem::take(&mut loaded.entries).into_values() {
-            log.push(entry, size);
-        }
-        let group_id = loaded.identity.as_ref().map(|identity| identity.group_id.clone()).unwrap_or_default();
-        let group_id = Arc::new(Mutex::new(group_id));
-        let log = Arc::new(Mutex::new(log));
-        let snapshots = Arc::default();
-        let election_backoff = Arc::default();
-        let jobs = Arc::new(Queue::new(sender));
-        (Self { log, jobs, dir: dir.into(), group_id, snapshots, on_fatal, election_backoff, times }, loaded)
-    }
-
     /// Total size in bytes of the log entries with an index in `(after, upto]`.
     pub(crate) fn bytes_between(&self, after: u64, upto: u64) -> u64 {
         self.log.lock().bytes_between(after, upto)
@@ -203,15 +100,7 @@ impl Store {
 
     /// Counts backwards from index `upto` and returns how many entries fit into `bytes`, up to `limit` entries.
     pub(crate) fn entries_within(&self, upto: u64, limit: u64, bytes: u64) -> u64 {
-        let log = self.log.lock();
-        // Search for the lowest index `low` at which the entries in `(low, upto]` fit.
-        let mut low = upto.saturating_sub(limit);
-        let mut high = upto;
-        while low < high {
-            let middle = low.midpoint(high);
-            if log.bytes_between(middle, upto) <= bytes { high = middle } else { low = middle + 1 }
-        }
-        upto - low
+        self.log.lock().entries_within(upto, limit, bytes)
     }
 
     pub(crate) fn commit_times(&self) -> CommitLatency {
@@ -220,25 +109,25 @@ impl Store {
 
     pub(crate) async fn save_identity(&self, identity: &StoreIdentity) -> io::Result<()> {
         identity.group_id.clone_into(&mut self.group_id.lock());
-        self.save("identity", writer::to_json(identity)?).await
+        self.save("identity", to_json(identity)?).await
     }
 
     pub(crate) async fn persist_vote(&self, vote: Vote) -> io::Result<()> {
         self.log.lock().vote = Some(vote);
-        self.save("vote", writer::to_json(&vote)?).await
+        self.save("vote", to_json(&vote)?).await
     }
 
     pub(crate) async fn save_boots(&self, boots: &BootHistory) -> io::Result<()> {
-        self.save("starts", writer::to_json(boots)?).await
+        self.save("starts", to_json(boots)?).await
     }
 
     /// Persists why the other members permanently rejected this member's data directory.
     pub(crate) async fn save_rejection(&self, reason: &str) -> io::Result<()> {
-        self.save("refusal", writer::to_json(&reason)?).await
+        self.save("refusal", to_json(&reason)?).await
     }
 
     pub(crate) async fn save_peers(&self, peers: &BTreeMap<MemberId, PeerRecord>) -> io::Result<()> {
-        self.save("peers", writer::to_json(peers)?).await
+        self.save("peers", to_json(peers)?).await
     }
 
     /// Waits until all queued writes are durable.
@@ -342,7 +231,7 @@ impl Store {
     }
 
     /// Queues the job that `job` builds, and waits until the writer has committed it.
-    async fn durable(&self, job: impl FnOnce(writer::Done) -> Job) -> io::Result<()> {
+    async fn durable(&self, job: impl FnOnce(Done) -> Job) -> io::Result<()> {
         let (done, written) = oneshot::channel();
         self.send(job(done))?;
         written.await.map_err(|_| io::Error::other("the store is closed"))?
@@ -360,34 +249,16 @@ pub(crate) async fn blocking<T: Send + 'static>(
     off_thread(work).await?
 }
 
-fn read_audit(dir: &Path, after: u64, limit: usize) -> io::Result<Vec<AuditRecord>> {
-    let read = || {
-        let connection = schema::open_reader(dir)?;
-        let mut statement = connection.prepare("SELECT record FROM raft_audit WHERE seq > ? ORDER BY seq LIMIT ?")?;
-        let after = i64::try_from(after).unwrap_or(i64::MAX);
-        let limit = i64::try_from(limit).unwrap_or(i64::MAX);
-        let rows = statement.query_map([after, limit], |row| row.get::<_, String>(0))?;
-        rows.collect::<rusqlite::Result<Vec<_>>>()
-    };
-    let rows = read().map_err(io::Error::other)?;
-    rows.iter().map(|text| serde_json::from_slice(text.as_bytes()).map_err(io::Error::other)).collect()
-}
-
 impl RaftLogReader<Types> for Store {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
-        Ok(self.log.lock().entries.range(range).map(|(_, (entry, _))| entry.clone()).collect())
+        Ok(self.log.lock().entries.range(range).map(|(_, counted)| counted.entry.clone()).collect())
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let log = self.log.lock();
-        let limit = log.bytes_before(start) + REPLICATION_MAX_BYTES;
-        let entries = log.entries.range(start..end);
-        // `bytes` is a running total. The first entry is always included, even if it exceeds the limit alone.
-        let batch = entries.take_while(|(index, (_, bytes))| **index == start || *bytes <= limit);
-        Ok(batch.map(|(_, (entry, _))| entry.clone()).collect())
+        Ok(self.log.lock().read_batch(start, end, REPLICATION_MAX_BYTES))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -400,7 +271,7 @@ impl RaftLogStorage<Types> for Store {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let log = self.log.lock();
-        let last = log.entries.last_key_value().map(|(_, (entry, _))| entry.log_id());
+        let last = log.entries.last_key_value().map(|(_, counted)| counted.entry.log_id());
         Ok(LogState { last_purged_log_id: log.purged, last_log_id: last.or(log.purged) })
     }
 
@@ -417,7 +288,7 @@ impl RaftLogStorage<Types> for Store {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.log.lock().committed = committed;
-        self.send(Job::Committed { text: writer::to_json(&committed)? })
+        self.send(Job::Committed { text: to_json(&committed)? })
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
@@ -454,13 +325,7 @@ impl RaftLogStorage<Types> for Store {
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        {
-            let mut log = self.log.lock();
-            log.purged_bytes = log.bytes_before(upto.index + 1);
-            // `split_off` returns the entries from that index on, which are the ones to keep.
-            log.entries = log.entries.split_off(&(upto.index + 1));
-            log.purged = Some(upto);
-        }
+        self.log.lock().purge(upto);
         self.send(Job::Purge { upto })
     }
 }

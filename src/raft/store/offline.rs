@@ -12,13 +12,14 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, TransactionBehavior};
 
 use super::Store;
+use super::audit::{self, put_audit};
 use super::files::{self, DATABASE, LOCK, STAGING_DIR, sync_directory};
 use super::load::StoredData;
 use super::marker::MARKER;
+use super::rows::{put_meta, to_json};
 use super::schema::{self, lock_directory};
 use super::snapshot_format::AuditSpan;
 use super::snapshots::{self, is_snapshot};
-use super::writer::{put_audit, put_meta, to_json};
 use crate::raft::OpenError;
 use crate::raft::identity::StoreIdentity;
 use crate::raft::types::{LogId, Vote};
@@ -60,8 +61,8 @@ impl OfflineStore {
         // This transaction is never committed, so the added records are only visible to the queries below.
         let transaction = self.connection.transaction().map_err(|source| OpenError::sqlite(path, source))?;
         put_audit(&transaction, added).map_err(|error| failed(&error))?;
-        let span = snapshots::span(&transaction, state).map_err(|error| failed(&error))?;
-        let lines: Result<Vec<_>, _> = snapshots::records(&transaction, &span).collect();
+        let span = audit::span(&transaction, state).map_err(|error| failed(&error))?;
+        let lines: Result<Vec<_>, _> = audit::records(&transaction, &span).collect();
         Ok((span, lines.map_err(|error| failed(&error))?))
     }
 }

@@ -16,7 +16,9 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::sleep;
 
-use super::writer::{BATCH_MAX, Job, WriteError, Writer};
+use super::queue::{BATCH_MAX, Job};
+use super::rows::WriteError;
+use super::writer::{Writer, can_wait};
 use crate::raft::FatalHook;
 
 /// A simulated disk that survives member restarts. Clones share the same disk.
@@ -61,11 +63,7 @@ impl Disk {
         &self.dir
     }
 
-    /// Processes jobs until the store is closed or all senders are dropped.
-    ///
-    /// A job is one request to the store, such as appending log entries. As in `Writer::run`, all jobs that are ready
-    /// share one transaction. Jobs for which no caller waits (`is_deferrable`) stay in the batch until one arrives for
-    /// which a caller waits, or until the batch is full.
+    /// Processes jobs in batches like `Writer::run`, until the store is closed or all senders are dropped.
     pub(super) async fn write(self, mut writer: Writer, mut jobs: UnboundedReceiver<Vec<Job>>) {
         let mut batch: Vec<Job> = Vec::new();
         while let Some(first) = jobs.recv().await {
@@ -75,7 +73,7 @@ impl Disk {
             {
                 batch.extend(more);
             }
-            if batch.iter().all(Job::is_deferrable) && batch.len() < BATCH_MAX {
+            if can_wait(&batch) {
                 continue;
             }
             let closing = batch.iter().any(|job| matches!(job, Job::Close(_)));

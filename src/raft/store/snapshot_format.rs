@@ -109,47 +109,23 @@ impl Header {
     }
 }
 
-/// Hashes written bytes and syncs periodically.
-struct HashingWriter<'a> {
-    file: &'a File,
-    sha: Sha256,
-    bytes: u64,
-    durable: bool,
-    /// The bytes written since the last sync.
-    unsynced: usize,
+/// Whether a snapshot file must survive a crash.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Durability {
+    Synced,
+    /// For a temporary file.
+    Unsynced,
 }
 
-impl Write for HashingWriter<'_> {
-    fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
-        self.file.write_all(chunk)?;
-        self.sha.update(chunk);
-        self.bytes += chunk.len() as u64;
-        self.unsynced += chunk.len();
-        if self.durable && self.unsynced >= SYNC_EVERY_BYTES {
-            let started = Instant::now();
-            self.file.sync_data()?;
-            self.unsynced = 0;
-            // Pause for as long as the sync took, up to `PAUSE_MAX`, so that Raft log writes can use the disk.
-            thread::sleep(started.elapsed().min(PAUSE_MAX));
-        }
-        Ok(chunk.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// Writes a snapshot to an empty file, and syncs it if `durable` is set. `records` must yield exactly `header.records`
-/// JSON audit records.
+/// Writes a snapshot to an empty file. `records` must yield exactly `header.records` JSON audit records.
 pub(crate) fn write(
     file: &File,
-    durable: bool,
+    durability: Durability,
     header: &Header,
     state: &State,
     records: impl IntoIterator<Item = io::Result<String>>,
 ) -> io::Result<WriteSummary> {
-    let mut sink = HashingWriter { file, sha: Sha256::new(), bytes: 0, durable, unsynced: 0 };
+    let mut sink = HashingWriter { file, sha: Sha256::new(), bytes: 0, durability, unsynced: 0 };
     // `State::hash` uses the same type of writer, so the state's large serializer is compiled only once.
     let mut out: BufWriter<&mut dyn Write> = BufWriter::with_capacity(CHUNK_BYTES, &mut sink);
     serde_json::to_writer(&mut out, header)?;
@@ -171,10 +147,41 @@ pub(crate) fn write(
     let sha256 = hex(&std::mem::take(&mut sink.sha).finalize());
     let bytes = sink.bytes + TRAILER_BYTES;
     sink.file.write_all(trailer(&sha256).as_bytes())?;
-    if durable {
+    if durability == Durability::Synced {
         sink.file.sync_all()?;
     }
     Ok(WriteSummary { bytes, sha256 })
+}
+
+/// Hashes written bytes and syncs periodically.
+struct HashingWriter<'a> {
+    file: &'a File,
+    sha: Sha256,
+    bytes: u64,
+    durability: Durability,
+    /// The bytes written since the last sync.
+    unsynced: usize,
+}
+
+impl Write for HashingWriter<'_> {
+    fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
+        self.file.write_all(chunk)?;
+        self.sha.update(chunk);
+        self.bytes += chunk.len() as u64;
+        self.unsynced += chunk.len();
+        if self.durability == Durability::Synced && self.unsynced >= SYNC_EVERY_BYTES {
+            let started = Instant::now();
+            self.file.sync_data()?;
+            self.unsynced = 0;
+            // Pause for as long as the sync took, up to `PAUSE_MAX`, so that Raft log writes can use the disk.
+            thread::sleep(started.elapsed().min(PAUSE_MAX));
+        }
+        Ok(chunk.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 fn trailer(sha256: &str) -> String {
@@ -199,34 +206,15 @@ impl SnapshotFile {
     pub(crate) fn open(file: File) -> Result<Self, SnapshotError> {
         let bytes = file.metadata()?.len();
         let end = bytes.saturating_sub(TRAILER_BYTES);
-        // One pass over the file computes the checksum, keeps its beginning, and finds the ends of the header line and
-        // the state line.
-        let mut sha = Sha256::new();
-        let mut first_line = Vec::new();
-        let mut line_ends = Vec::new();
-        let mut chunk = vec![0; CHUNK_BYTES];
-        let mut at = 0;
-        while at < end {
-            let size = CHUNK_BYTES.min(usize::try_from(end - at).unwrap_or(CHUNK_BYTES));
-            let read = &mut chunk[..size];
-            file.read_exact_at(read, at)?;
-            sha.update(&*read);
-            if line_ends.is_empty() && first_line.len() < HEADER_MAX_BYTES {
-                first_line.extend_from_slice(read);
-            }
-            let wanted = 2 - line_ends.len();
-            line_ends.extend(memchr::memchr_iter(b'\n', read).take(wanted).map(|offset| at + offset as u64));
-            at += size as u64;
-        }
+        let Scan { sha256, beginning, line_ends } = scan(&file, end)?;
 
-        if !first_line.starts_with(MAGIC) {
+        if !beginning.starts_with(MAGIC) {
             return Err(SnapshotError::NotASnapshot);
         }
         let header_end = line_ends.first().and_then(|&end| usize::try_from(end).ok());
-        let header_line = header_end.and_then(|end| first_line.get(..end)).unwrap_or(&first_line);
+        let header_line = header_end.and_then(|end| beginning.get(..end)).unwrap_or(&beginning);
         // Check the version first, so that a file of another format is not reported as corrupt.
         check_version(header_line)?;
-        let sha256 = hex(&sha.finalize());
         let mut last_line = vec![0; usize::try_from(bytes - end).expect("the checksum line's length fits in usize")];
         file.read_exact_at(&mut last_line, end)?;
         if last_line != trailer(&sha256).as_bytes() {
@@ -312,6 +300,37 @@ impl SnapshotFile {
     }
 }
 
+/// What one pass over a snapshot file finds.
+struct Scan {
+    sha256: String,
+    /// The first bytes, which include the header line unless that is too long.
+    beginning: Vec<u8>,
+    /// The offsets of the first two newlines, which end the header and the state.
+    line_ends: Vec<u64>,
+}
+
+/// Reads `file` up to the offset `end`.
+fn scan(file: &File, end: u64) -> io::Result<Scan> {
+    let mut sha = Sha256::new();
+    let mut beginning = Vec::new();
+    let mut line_ends = Vec::new();
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut at = 0;
+    while at < end {
+        let size = CHUNK_BYTES.min(usize::try_from(end - at).unwrap_or(CHUNK_BYTES));
+        let read = &mut chunk[..size];
+        file.read_exact_at(read, at)?;
+        sha.update(&*read);
+        if line_ends.is_empty() && beginning.len() < HEADER_MAX_BYTES {
+            beginning.extend_from_slice(read);
+        }
+        let wanted = 2 - line_ends.len();
+        line_ends.extend(memchr::memchr_iter(b'\n', read).take(wanted).map(|offset| at + offset as u64));
+        at += size as u64;
+    }
+    Ok(Scan { sha256: hex(&sha.finalize()), beginning, line_ends })
+}
+
 /// Fails if the header names another format. A header that cannot be parsed is left to the later checks.
 fn check_version(header: &[u8]) -> Result<(), SnapshotError> {
     #[derive(Deserialize)]
@@ -372,7 +391,7 @@ mod tests {
         let span = AuditSpan { first: 1, previous: String::new(), last: end.seq, hash: end.hash.clone() };
         let header = Header::new("group", &SnapshotMeta::default(), span, 3);
         let lines = records.iter().map(|record| Ok(serde_json::to_string(record).unwrap()));
-        let written = write(&File::create(path).unwrap(), true, &header, &state, lines).unwrap();
+        let written = write(&File::create(path).unwrap(), Durability::Synced, &header, &state, lines).unwrap();
         assert_eq!(written.bytes, fs::metadata(path).unwrap().len());
         (state, records)
     }
@@ -435,7 +454,7 @@ mod tests {
         let span = AuditSpan { first: 1, previous: String::new(), last: end.seq, hash: end.hash.clone() };
         let header = Header::new("group", &SnapshotMeta::default(), span, 3);
         let lines = records.iter().map(|record| Ok(serde_json::to_string(record).unwrap()));
-        write(&File::create(&path).unwrap(), false, &header, &state, lines).unwrap();
+        write(&File::create(&path).unwrap(), Durability::Unsynced, &header, &state, lines).unwrap();
         let snapshot_file = SnapshotFile::open(File::open(&path).unwrap()).unwrap();
         let error = snapshot_file.records().find_map(Result::err).unwrap();
         assert!(error.to_string().starts_with("audit record 2: "), "{error}");

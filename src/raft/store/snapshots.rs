@@ -2,7 +2,7 @@
 //!
 //! Snapshots are stored outside the database, so that writing one never blocks a commit. Each is written under a
 //! temporary name, and then renamed to `snapshot-NUMBER.jsonl`. The two newest are kept. If the latest is corrupt,
-//! startup uses the previous one.
+//! `snapshot_choice` uses the previous one.
 //!
 //! The *audit records*, which say who submitted each command, stay in the database. The header of a local snapshot only
 //! names their range, its *span*. [`export`] copies the records into the file, for a peer or a backup.
@@ -10,26 +10,17 @@
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use rusqlite::{Connection, OptionalExtension};
-
+use super::audit;
 use super::files::{self, sync_directory};
 use super::schema;
-use super::snapshot_format::{self, AuditSpan, Header, SnapshotFile};
-use super::writer::signed;
-use crate::raft::OpenError;
+use super::snapshot_format::{self, Durability, Header, SnapshotFile};
 use crate::raft::types::SnapshotMeta;
-use crate::state::{AuditRecord, State};
+use crate::state::State;
 
-/// Number of audit records read per query. One long query would block WAL checkpoints.
-const AUDIT_PAGE_SIZE: u64 = 1024;
-
-/// Number of recent audit records to keep. Older records are deleted once no snapshot refers to them.
-pub(super) const AUDIT_RETAINED: u64 = 65_536;
 const SNAPSHOTS_RETAINED: u64 = 2;
 /// A large file is shrunk in steps of this size before it is deleted. Freeing all its blocks at once stalls Raft log
 /// writes, especially on a file system mounted with `discard`.
@@ -40,7 +31,7 @@ const NICE: i32 = 10;
 const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".jsonl";
 /// Temporary file names for a snapshot that is being written, received or deleted. Startup removes these files.
-const TEMP_FILES: [&str; 3] = [BEING_WRITTEN, INCOMING, BEING_DELETED];
+pub(super) const TEMP_FILES: [&str; 3] = [BEING_WRITTEN, INCOMING, BEING_DELETED];
 const BEING_WRITTEN: &str = "snapshot.new";
 const BEING_DELETED: &str = "snapshot.old";
 /// File name of a snapshot that is being received from the leader.
@@ -54,10 +45,12 @@ pub(super) struct SavedSnapshot {
 /// Saves `state` as the latest snapshot, and syncs the file. The file has no audit records, so those must already be
 /// durable in the database.
 pub(super) fn save(dir: &Path, group_id: &str, meta: &SnapshotMeta, state: &State) -> io::Result<SavedSnapshot> {
-    let span = span(&schema::open_reader(dir).map_err(io::Error::other)?, state).map_err(io::Error::other)?;
+    let span = audit::span(&schema::open_reader(dir).map_err(io::Error::other)?, state).map_err(io::Error::other)?;
     let new = dir.join(BEING_WRITTEN);
     let header = Header::new(group_id, meta, span, 0);
-    run_low_priority(|| snapshot_format::write(&files::create(&new)?, true, &header, state, std::iter::empty()))?;
+    run_low_priority(|| {
+        snapshot_format::write(&files::create(&new)?, Durability::Synced, &header, state, std::iter::empty())
+    })?;
     let number = put(dir, &new)?;
     let oldest = number.saturating_sub(SNAPSHOTS_RETAINED - 1);
     remove_where(dir, |other| other < oldest)?;
@@ -76,6 +69,20 @@ pub(super) fn save(dir: &Path, group_id: &str, meta: &SnapshotMeta, state: &Stat
 pub(super) fn adopt(dir: &Path, received: &Path) -> io::Result<()> {
     let number = put(dir, received)?;
     remove_where(dir, |other| other != number)
+}
+
+/// Writes a snapshot with its audit records to an unlinked file, for a peer or a backup.
+pub(super) fn export(dir: &Path, group_id: &str, meta: &SnapshotMeta, state: &State) -> io::Result<SnapshotFile> {
+    static NUMBER: AtomicU64 = AtomicU64::new(0);
+    let path = dir.join(format!("outgoing-{}.tmp", NUMBER.fetch_add(1, Ordering::Relaxed)));
+    let file = files::create(&path)?;
+    fs::remove_file(&path)?;
+    let connection = schema::open_reader(dir).map_err(io::Error::other)?;
+    let span = audit::span(&connection, state).map_err(io::Error::other)?;
+    let count = span.last + 1 - span.first;
+    let header = Header::new(group_id, meta, span.clone(), count);
+    snapshot_format::write(&file, Durability::Unsynced, &header, state, audit::records(&connection, &span))?;
+    SnapshotFile::open(file).map_err(io::Error::other)
 }
 
 /// Renames `file`, which must already be synced, so that it becomes the latest snapshot. Returns the sequence number in
@@ -135,7 +142,7 @@ fn number_of(name: &str) -> Option<u64> {
 }
 
 /// Returns the sequence number and path of every snapshot file in `dir`, newest first.
-fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
@@ -148,152 +155,8 @@ fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 }
 
 /// Reads the header without verifying the checksum.
-fn read_header(path: &Path) -> Option<Header> {
+pub(super) fn read_header(path: &Path) -> Option<Header> {
     let mut line = String::new();
     BufReader::new(File::open(path).ok()?).read_line(&mut line).ok()?;
     serde_json::from_slice(line.as_bytes()).ok()
-}
-
-/// Returns the range of retained audit records. It ends at `state.audit_head`, which has the sequence number and the
-/// hash of the state's newest record.
-pub(super) fn span(
-    connection: &Connection,
-    state: &State,
-) -> Result<AuditSpan, Box<dyn std::error::Error + Send + Sync>> {
-    let end = &state.audit_head;
-    let from = end.seq.saturating_sub(AUDIT_RETAINED) + 1;
-    let text: Option<String> = connection
-        .prepare("SELECT record FROM raft_audit WHERE seq >= ? AND seq <= ? ORDER BY seq LIMIT 1")?
-        .query_row([signed(from), signed(end.seq)], |row| row.get(0))
-        .optional()?;
-    let first: Option<AuditRecord> = text.map(|text| serde_json::from_slice(text.as_bytes())).transpose()?;
-    let last = end.seq;
-    let hash = end.hash.clone();
-    Ok(match first {
-        Some(record) => AuditSpan { first: record.seq, previous: record.previous, last, hash },
-        // No record is stored. `first > last` stands for the empty range.
-        None => AuditSpan { first: last + 1, previous: hash.clone(), last, hash },
-    })
-}
-
-/// A verified snapshot.
-pub(super) struct LoadedSnapshot {
-    pub(super) meta: SnapshotMeta,
-    pub(super) state: State,
-    pub(super) snapshot_file: Arc<SnapshotFile>,
-    /// Whether this snapshot was loaded because a newer one was corrupt. If so, the oldest audit records that its
-    /// header lists may already have been deleted.
-    pub(super) is_fallback: bool,
-}
-
-/// Loads the newest valid snapshot that includes all log entries before index `needed`, the first entry not purged. If
-/// there is no such snapshot, returns `None` when nothing was purged and fails otherwise. Also deletes temporary files
-/// and snapshots of other Raft groups.
-pub(super) fn load(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Option<LoadedSnapshot>, OpenError> {
-    let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
-    for name in TEMP_FILES {
-        match fs::remove_file(dir.join(name)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
-            _ => {}
-        }
-    }
-    let found = newest_valid(dir, group_id, needed)?;
-    for (_, path) in list(dir).map_err(failed)? {
-        if read_header(&path).is_some_and(|header| Some(header.group_id.as_str()) != group_id) {
-            fs::remove_file(path).map_err(failed)?;
-        }
-    }
-    Ok(found)
-}
-
-/// Tries the snapshots from the newest to the oldest, and returns the first that `load` can use.
-fn newest_valid(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Option<LoadedSnapshot>, OpenError> {
-    let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
-    // The newest snapshot that could not be read, and the error.
-    let mut corrupt = None;
-    for (_, path) in list(dir).map_err(failed)? {
-        let Some(group_id) = group_id else {
-            return Err(OpenError::corrupt(
-                &path,
-                "the snapshot",
-                &"snapshot exists, but the database has no member identity",
-            ));
-        };
-        let file = File::open(&path).map_err(|cause| OpenError::Directory { path: path.clone(), cause })?;
-        let read = SnapshotFile::open(file).and_then(|snapshot_file| Ok((snapshot_file.state()?, snapshot_file)));
-        match read {
-            // Skip a snapshot of another group. The disaster recovery command `force-new-group` gives the store a new
-            // group ID, and can leave such a snapshot behind.
-            Ok((_, snapshot_file)) if snapshot_file.header.group_id != group_id => {}
-            Ok((state, snapshot_file)) => {
-                let meta = snapshot_file.header.meta.clone();
-                // The log must continue where the snapshot ends, or the entries in between would be missing.
-                let first_uncovered = meta.last_log_id.as_ref().map_or(0, |log| log.index + 1);
-                if first_uncovered >= needed {
-                    if let Some((path, _)) = &corrupt {
-                        // Delete the corrupt snapshot. Only the two newest are kept, so the next snapshot would
-                        // otherwise evict this valid one.
-                        fs::remove_file(path).map_err(failed)?;
-                    }
-                    let snapshot_file = Arc::new(snapshot_file);
-                    let is_fallback = corrupt.is_some();
-                    return Ok(Some(LoadedSnapshot { meta, state, snapshot_file, is_fallback }));
-                }
-            }
-            // Do not fall back to an older snapshot: that would discard state written by a newer slotkeeper version.
-            Err(
-                error @ (snapshot_format::SnapshotError::Newer { .. }
-                | snapshot_format::SnapshotError::OtherFormat { .. }),
-            ) => {
-                return Err(OpenError::corrupt(&path, "the snapshot", &error));
-            }
-            Err(error) => {
-                tracing::error!("{} is corrupt; trying the previous snapshot: {error}", path.display());
-                corrupt.get_or_insert((path, error));
-            }
-        }
-    }
-    // If nothing was purged, the log alone can rebuild the state.
-    if needed == 0 {
-        return Ok(None);
-    }
-    Err(match corrupt {
-        Some((path, error)) => OpenError::corrupt(&path, "the snapshot", &error),
-        None => OpenError::corrupt(dir, "snapshots", &format!("no snapshot covers the purged entries before {needed}")),
-    })
-}
-
-/// Writes a snapshot with its audit records to an unlinked file, for a peer or a backup.
-pub(super) fn export(dir: &Path, group_id: &str, meta: &SnapshotMeta, state: &State) -> io::Result<SnapshotFile> {
-    static NUMBER: AtomicU64 = AtomicU64::new(0);
-    let path = dir.join(format!("outgoing-{}.tmp", NUMBER.fetch_add(1, Ordering::Relaxed)));
-    let file = files::create(&path)?;
-    fs::remove_file(&path)?;
-    let connection = schema::open_reader(dir).map_err(io::Error::other)?;
-    let span = span(&connection, state).map_err(io::Error::other)?;
-    let count = span.last + 1 - span.first;
-    let header = Header::new(group_id, meta, span.clone(), count);
-    snapshot_format::write(&file, false, &header, state, records(&connection, &span))?;
-    SnapshotFile::open(file).map_err(io::Error::other)
-}
-
-/// Reads the stored records in `span`. Concurrently deleted records are skipped, so the caller must check the count.
-pub(super) fn records(connection: &Connection, span: &AuditSpan) -> impl Iterator<Item = io::Result<String>> {
-    let first = span.first;
-    let last = span.last;
-    let pages = (first..=last).step_by(usize::try_from(AUDIT_PAGE_SIZE).expect("the audit page size fits in usize"));
-    pages.flat_map(move |from| {
-        let upto = last.min(from + AUDIT_PAGE_SIZE - 1);
-        match audit_page(connection, from, upto) {
-            Ok(texts) => texts.into_iter().map(Ok).collect::<Vec<_>>(),
-            Err(error) => vec![Err(io::Error::other(error))],
-        }
-    })
-}
-
-fn audit_page(connection: &Connection, from: u64, upto: u64) -> rusqlite::Result<Vec<String>> {
-    let mut statement =
-        connection.prepare_cached("SELECT record FROM raft_audit WHERE seq BETWEEN ? AND ? ORDER BY seq")?;
-    let rows = statement.query_map([signed(from), signed(upto)], |row| row.get(0))?;
-    rows.collect()
 }

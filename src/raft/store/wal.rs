@@ -58,47 +58,68 @@ struct Corruption {
 }
 
 /// Returns the damage in the WAL `bytes`, unless there is none or a torn last write explains it.
-///
-/// The *salts* are two numbers in the header, which each frame repeats. SQLite overwrites the file from its start after
-/// a checkpoint, with new salts. The valid frames are therefore often followed by old ones, which is no damage.
 fn find_corruption(bytes: &[u8]) -> Option<Corruption> {
     let header = bytes.get(..HEADER_BYTES)?;
-    let mut sums = (0, 0);
-    let magic = word(header, 0);
-    let big_endian = magic == MAGIC_BIG_ENDIAN;
-    checksum(&header[..HEADER_CHECKSUM_AT], big_endian, &mut sums);
-    let page_bytes = word(header, HEADER_PAGE_SIZE_AT) as usize;
-    let header_good = (big_endian || magic == MAGIC_LITTLE_ENDIAN)
+    let damage = if is_valid_header(header) { find_invalid_frame(bytes)? } else { assess_invalid_header(bytes)? };
+    let is_torn_write = damage.commits_after < 2;
+    if is_torn_write { None } else { Some(damage) }
+}
+
+fn is_valid_header(header: &[u8]) -> bool {
+    let page_bytes = word(header, HEADER_PAGE_SIZE_AT);
+    matches!(word(header, 0), MAGIC_BIG_ENDIAN | MAGIC_LITTLE_ENDIAN)
         && page_bytes.is_power_of_two()
         && (512..=65536).contains(&page_bytes)
-        && sums == stored_checksum(header, HEADER_CHECKSUM_AT);
-    if !header_good {
-        // A crash can damage the WAL header only during the first commit, so finding two or more commits means
-        // corruption. Counting them needs the salts and the page size, which are normally read from the header. Use the
-        // first frame's salts and the default page size instead.
-        let frames = &bytes[HEADER_BYTES..];
-        let salts = frames.get(FRAME_SALTS)?;
-        let commits_after = commits(frames, PAGE_BYTES, salts);
-        return (commits_after >= 2).then_some(Corruption { frame: None, commits_after });
-    }
+        && header_checksum(header) == stored_checksum(header, HEADER_CHECKSUM_AT)
+}
+
+/// Counts the commits of a WAL whose header is invalid. A crash can damage the header only during the first commit.
+fn assess_invalid_header(bytes: &[u8]) -> Option<Corruption> {
+    // The header's salts and page size cannot be trusted, so use the first frame's salts and the default page size.
+    let frames = &bytes[HEADER_BYTES..];
+    let salts = frames.get(FRAME_SALTS)?;
+    Some(Corruption { frame: None, commits_after: commits(frames, PAGE_BYTES, salts) })
+}
+
+/// Finds the first invalid frame of a WAL whose header is valid, and counts the commits from there on.
+///
+/// The *salts* are two numbers in the header, which each frame repeats. SQLite overwrites the file from its start after
+/// a checkpoint, with new salts. The valid frames are therefore often followed by old ones, which count as no commits.
+fn find_invalid_frame(bytes: &[u8]) -> Option<Corruption> {
+    let header = &bytes[..HEADER_BYTES];
+    let big_endian = is_big_endian(header);
     let salts = &header[HEADER_SALTS];
+    let page_bytes = word(header, HEADER_PAGE_SIZE_AT) as usize;
     let frame_bytes = FRAME_HEADER_BYTES + page_bytes;
-    for (number, frame) in bytes[HEADER_BYTES..].chunks_exact(frame_bytes).enumerate() {
+    let mut sums = header_checksum(header);
+    for (index, frame) in bytes[HEADER_BYTES..].chunks_exact(frame_bytes).enumerate() {
         checksum(&frame[..FRAME_SALTS.start], big_endian, &mut sums);
         checksum(&frame[FRAME_HEADER_BYTES..], big_endian, &mut sums);
         if frame[FRAME_SALTS] != *salts || sums != stored_checksum(frame, FRAME_CHECKSUM_AT) {
-            let start = HEADER_BYTES + number * frame_bytes;
-            // Do not count the invalid frame if its commit field and its salts span two disk sectors. A crash can write
-            // the second sector but not the first. The frame then has the new salts beside the commit field of the old
-            // frame that it overwrote, and would count as a commit that never happened.
-            let in_one_sector =
-                (start + FRAME_COMMIT_AT) / SECTOR_BYTES == (start + FRAME_SALTS.end - 1) / SECTOR_BYTES;
-            let from = if in_one_sector { start } else { start + frame_bytes };
-            let commits_after = commits(&bytes[from..], page_bytes, salts);
-            return (commits_after >= 2).then_some(Corruption { frame: Some(number + 1), commits_after });
+            let start = HEADER_BYTES + index * frame_bytes;
+            let count_from = if may_fake_a_commit(start) { start + frame_bytes } else { start };
+            let commits_after = commits(&bytes[count_from..], page_bytes, salts);
+            return Some(Corruption { frame: Some(index + 1), commits_after });
         }
     }
     None
+}
+
+/// Whether the commit field and the salts of the frame at offset `start` span two disk sectors. A crash can write the
+/// second sector but not the first. The frame then has the new salts beside the commit field of the old frame that it
+/// overwrote, and looks like a commit that never happened.
+fn may_fake_a_commit(start: usize) -> bool {
+    (start + FRAME_COMMIT_AT) / SECTOR_BYTES != (start + FRAME_SALTS.end - 1) / SECTOR_BYTES
+}
+
+fn is_big_endian(header: &[u8]) -> bool {
+    word(header, 0) == MAGIC_BIG_ENDIAN
+}
+
+fn header_checksum(header: &[u8]) -> (u32, u32) {
+    let mut sums = (0, 0);
+    checksum(&header[..HEADER_CHECKSUM_AT], is_big_endian(header), &mut sums);
+    sums
 }
 
 /// Counts the frames that end a transaction and carry `salts`. SQLite changes the salts each time it reuses the WAL

@@ -57,7 +57,7 @@ impl Model {
         Self {
             vote: loaded.vote,
             purged: loaded.purged.map(|id| id.index),
-            entries: log.entries.iter().map(|(&index, (entry, _))| (index, term(entry))).collect(),
+            entries: log.entries.iter().map(|(&index, counted)| (index, term(&counted.entry))).collect(),
         }
     }
 }

@@ -20,6 +20,7 @@ use tempfile::TempDir;
 use super::super::state_machine::{AppliedState, StateMachine};
 use super::super::types::SharedCommand;
 use super::*;
+use crate::raft::OpenError;
 use crate::state::{COMMAND_VERSION, Command, Op};
 
 fn no_fatal() -> FatalHook {

@@ -1,6 +1,7 @@
 //! Audit log retention.
 
-use super::super::snapshots::AUDIT_RETAINED;
+use super::super::audit::AUDIT_RETAINED;
+use super::super::rows::signed;
 use super::*;
 use crate::state::{AuditHead, AuditOnlyOp};
 
