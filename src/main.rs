@@ -54,6 +54,25 @@ enum Snapshot {
     Restore(app::RestoreArgs),
 }
 
+fn main() -> ExitCode {
+    let matches = program().try_get_matches().unwrap_or_else(|error| hide_passwords(error).exit());
+    let Arguments { global, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    match command {
+        Command::Serve(_) => {
+            reject_client_options(&matches);
+            // `serve` takes the raw matches, because it must know which options were given to merge its file.
+            app::serve(matches.subcommand_matches("serve").expect("the subcommand is `serve`"))
+        }
+        Command::Dev(args) => app::dev(args),
+        Command::Snapshot(Snapshot::Save(args)) => cli::save_snapshot(&global, &args, inspect),
+        Command::Snapshot(Snapshot::Verify(args)) => cli::verify_snapshot(&global, &args, inspect),
+        Command::Snapshot(Snapshot::Restore(args)) => cli::create_group(&global, || format_restore(app::restore(args))),
+        Command::ForceNewGroup(args) => cli::create_group(&global, || format_restore(app::force_new_group(args))),
+        // `LOCAL_HOOKS` lets a command such as `apply --seed` run a temporary controller in its own process.
+        Command::Other(command) => cli::run(&global, command, program(), app::LOCAL_HOOKS),
+    }
+}
+
 /// Returns the command line interface, without the client options in the help of `serve` and `dev`.
 fn program() -> clap::Command {
     let program = Arguments::command();
@@ -89,25 +108,6 @@ fn hide_passwords(mut error: clap::Error) -> clap::Error {
         }
     }
     error
-}
-
-fn main() -> ExitCode {
-    let matches = program().try_get_matches().unwrap_or_else(|error| hide_passwords(error).exit());
-    let Arguments { global, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    match command {
-        Command::Serve(_) => {
-            reject_client_options(&matches);
-            // `serve` takes the raw matches, because it must know which options were given to merge its file.
-            app::serve(matches.subcommand_matches("serve").expect("the subcommand is `serve`"))
-        }
-        Command::Dev(args) => app::dev(args),
-        Command::Snapshot(Snapshot::Save(args)) => cli::save_snapshot(&global, &args, inspect),
-        Command::Snapshot(Snapshot::Verify(args)) => cli::verify_snapshot(&global, &args, inspect),
-        Command::Snapshot(Snapshot::Restore(args)) => cli::create_group(&global, || format_restore(app::restore(args))),
-        Command::ForceNewGroup(args) => cli::create_group(&global, || format_restore(app::force_new_group(args))),
-        // `LOCAL_HOOKS` lets a command such as `apply --seed` run a temporary controller in its own process.
-        Command::Other(command) => cli::run(&global, command, program(), app::LOCAL_HOOKS),
-    }
 }
 
 /// Verifies a snapshot file, and returns its summary in the form that the CLI prints.

@@ -1,28 +1,25 @@
-//! Validates the options of `serve` and `dev`, and builds the [`Config`] from which `run` starts a controller.
+//! Validates the options of `serve` and `dev`, and builds the [`Config`] from which a controller starts.
 //!
 //! clap has already checked each option alone, and `options` has merged the configuration file into them. This module
-//! checks how the options fit together, and reads the secrets that they name. It also refuses settings that would
-//! expose the controller by accident, such as a public port without TLS.
-//!
-//! A controller is a *member* of a Raft group, and its *peers* are the other members. It gets its group in one of three
-//! ways: it is standalone, it founds a group with `--initial-members`, or it enters an existing one with `--join`.
+//! checks how the options fit together, and reads the secrets that they name.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use slotkeeper_cli::DriverArg;
-use slotkeeper_core::domain::{Address, DriverKind, MemberId, is_peer_address, is_plain_number};
+use slotkeeper_core::domain::{Address, DriverKind, MemberId};
 use slotkeeper_driver::redis::Secret;
 
+use super::admin_token::{InitialToken, check_admin_token_file, initial_admin_token};
 use super::args::{DevArgs, LogFormat, LogLevel, ServeArgs};
+use super::exposure::{check_exposure, check_secret_files};
+use super::group_options::{JoinConfig, check_member_id, check_peers, group_mode, join, parse_members, peer_secret};
 use super::oidc::OidcTable;
 use super::redis::RedisTable;
-use super::validation::{ConfigError, is_world_readable};
-use crate::controller::Bearer;
+use super::validation::{ConfigError, inconsistent};
 use crate::monitor::WebhookConfig;
-use crate::raft;
 use crate::server::DEFAULT_SESSION_LIFETIME;
 use crate::tls::TlsConfig;
 
@@ -83,32 +80,6 @@ pub struct Config {
     pub webhook: Option<WebhookConfig>,
 }
 
-/// The source of a new group's first admin token.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum InitialToken {
-    /// The first leader generates the token.
-    Generated,
-    /// The operator supplied the token.
-    Supplied(Bearer),
-    /// The file named by `--initial-admin-token-file` does not exist. Startup continues because this member already has
-    /// a Raft store, so its group may already have an admin token.
-    Missing(PathBuf),
-}
-
-/// How to join a group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JoinConfig {
-    /// API endpoints of existing members.
-    pub endpoints: Vec<String>,
-    /// File with the join token created by `member add`.
-    pub token_file: PathBuf,
-    /// CA certificates for the endpoints. `None` uses the system roots.
-    pub ca_file: Option<PathBuf>,
-}
-
-/// Minimum length of the peer secret in bytes. A shorter secret would be too easy to guess.
-const PEER_SECRET_MIN: usize = 16;
-
 impl Config {
     /// Validates the options of `serve`, after the configuration file has been merged into them.
     ///
@@ -123,7 +94,8 @@ impl Config {
         let initial_members =
             if has_initial_members { parse_members(&args.initial_members.join(","))? } else { BTreeMap::new() };
         let join = join(&args)?;
-        check_peers(peer_listen, args.advertise_peer_address.as_deref(), join.is_some(), has_initial_members)?;
+        let mode = group_mode(&args)?;
+        check_peers(peer_listen, args.advertise_peer_address.as_deref(), mode)?;
         check_member_id(&args, &initial_members)?;
         let tls = api_tls(&args)?;
         let peer_tls = peer_tls(&args)?;
@@ -131,7 +103,7 @@ impl Config {
         check_secret_files(&args)?;
         check_sign_in(&args)?;
         if let Some(path) = &args.admin_token_file {
-            check_admin_token_file(path, &data_dir, join.is_some())?;
+            check_admin_token_file(path, &data_dir, mode)?;
         }
         let initial_admin_token = initial_admin_token(&args, &data_dir)?;
         Ok(Self {
@@ -179,10 +151,6 @@ impl Config {
     }
 }
 
-fn inconsistent(reason: impl Into<String>) -> ConfigError {
-    ConfigError::Inconsistent(reason.into())
-}
-
 /// Resolves a listen address. A name with several addresses yields its first IPv4 address, if it has one.
 fn resolve_address(flag: &str, text: &str) -> Result<SocketAddr, ConfigError> {
     let invalid = |reason: &str| inconsistent(format!("{flag} {text:?}: cannot resolve HOST:PORT: {reason}"));
@@ -204,25 +172,6 @@ fn public_url(text: &str) -> Result<String, ConfigError> {
     Err(inconsistent(format!(
         "--public-url {text:?}: expected a URL without a path, such as https://slots.example.org"
     )))
-}
-
-/// Checks that a founding member is in `--initial-members`. A standalone member has the ID 1, and a joining member gets
-/// its ID from the group.
-fn check_member_id(args: &ServeArgs, initial_members: &BTreeMap<MemberId, String>) -> Result<(), ConfigError> {
-    if initial_members.is_empty() {
-        if args.member_id.is_some_and(|id| id != 1) {
-            return Err(inconsistent("--member-id must be 1 without --initial-members"));
-        }
-        return Ok(());
-    }
-    let id = args.member_id.ok_or_else(|| inconsistent("--initial-members needs --member-id"))?;
-    if !initial_members.contains_key(&id) {
-        return Err(inconsistent(format!("--member-id {id} is not in --initial-members")));
-    }
-    if args.peer_listen.is_none() {
-        return Err(inconsistent("--initial-members needs --peer-listen"));
-    }
-    Ok(())
 }
 
 fn api_tls(args: &ServeArgs) -> Result<Option<TlsConfig>, ConfigError> {
@@ -250,33 +199,6 @@ fn peer_tls(args: &ServeArgs) -> Result<Option<TlsConfig>, ConfigError> {
     }
 }
 
-/// Rejects listeners that would be unencrypted or unauthenticated by accident, and a Redis password that could go
-/// anywhere.
-fn check_exposure(args: &ServeArgs, listen: SocketAddr, peer_listen: Option<SocketAddr>) -> Result<(), ConfigError> {
-    if args.insecure_dev && !listen.ip().is_loopback() {
-        return Err(inconsistent(format!("--insecure-dev serves loopback only, not {listen}")));
-    }
-    let plaintext_api = if args.tls_cert_file.is_none() { Some(listen) } else { None };
-    let plaintext_peer = if args.peer_tls_cert_file.is_none() { peer_listen } else { None };
-    for (address, flag) in [(plaintext_api, "--tls-cert-file"), (plaintext_peer, "--peer-tls-cert-file")] {
-        if let Some(address) = address
-            && !address.ip().is_loopback()
-            && !args.allow_plaintext
-        {
-            return Err(inconsistent(format!(
-                "{address} is not a loopback address and has no TLS: set {flag} (see `slotkeeper init`), or \
-                 pass --allow-plaintext behind a TLS proxy or on a private network"
-            )));
-        }
-    }
-    // Members do not check permissions on commands forwarded by a peer, so anyone who can reach an unauthenticated peer
-    // port has admin rights.
-    if plaintext_peer.is_some() && args.peer_secret_file.is_none() && !args.insecure_dev {
-        return Err(ConfigError::MissingPeerSecret);
-    }
-    args.redis.check_exposure(args.insecure_dev)
-}
-
 /// Checks the options for signing in. `[oidc]` is the section of the file that configures an identity provider.
 fn check_sign_in(args: &ServeArgs) -> Result<(), ConfigError> {
     if args.session_lifetime.is_some_and(|lifetime| lifetime.is_zero()) {
@@ -289,157 +211,10 @@ fn check_sign_in(args: &ServeArgs) -> Result<(), ConfigError> {
     oidc.load().map(drop)
 }
 
-/// Rejects a file with a secret that every user of the machine can read.
-fn check_secret_files(args: &ServeArgs) -> Result<(), ConfigError> {
-    for (flag, path) in [
-        ("--admin-token-file", &args.admin_token_file),
-        ("--initial-admin-token-file", &args.initial_admin_token_file),
-        ("--join-token-file", &args.join_token_file),
-        ("--peer-secret-file", &args.peer_secret_file),
-        ("--peer-tls-key-file", &args.peer_tls_key_file),
-        ("--tls-key-file", &args.tls_key_file),
-    ] {
-        if let Some(path) = path
-            && is_world_readable(path)
-        {
-            let path = path.display();
-            return Err(inconsistent(format!("{flag} {path}: file is world-readable; run chmod 600 on it")));
-        }
-    }
-    Ok(())
-}
-
-/// Decides where the first admin token comes from, and reads it if the operator has supplied one.
-fn initial_admin_token(args: &ServeArgs, data_dir: &Path) -> Result<InitialToken, ConfigError> {
-    let Some(path) = &args.initial_admin_token_file else { return Ok(InitialToken::Generated) };
-    if args.admin_token_file.is_some() {
-        return Err(inconsistent("--initial-admin-token-file and --admin-token-file are mutually exclusive"));
-    }
-    // Only a new group needs the token, so the file may be missing once the member has a store.
-    let is_missing = matches!(path.try_exists(), Ok(false));
-    if is_missing && !is_new_member(data_dir) {
-        return Ok(InitialToken::Missing(path.clone()));
-    }
-    let invalid = |reason: &str| inconsistent(format!("--initial-admin-token-file {}: {reason}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
-    let expected = "expected sk_first_ and 32 to 256 letters or digits, such as sk_first_$(openssl rand -hex 32)";
-    Bearer::read_initial(text.trim()).map(InitialToken::Supplied).ok_or_else(|| invalid(expected))
-}
-
-/// Returns whether `data_dir` is known to hold no member yet. An error is ignored, because opening the store reports
-/// it.
-fn is_new_member(data_dir: &Path) -> bool {
-    matches!(raft::has_member(data_dir), Ok(false))
-}
-
-/// Checks that a generated admin token can be written to `path`.
-fn check_admin_token_file(path: &Path, data_dir: &Path, joins: bool) -> Result<(), ConfigError> {
-    // A bare file name has an empty parent, which stands for the current directory.
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-    if let Some(dir) = dir.filter(|dir| !dir.is_dir()) {
-        // Fail at startup. Otherwise, writing the token file would fail later and the token would be printed to the log
-        // instead.
-        let reason = format!("--admin-token-file {}: directory {} does not exist", path.display(), dir.display());
-        return Err(inconsistent(reason));
-    }
-    // Only a new group writes an admin token.
-    let bootstraps = !joins && is_new_member(data_dir);
-    let dir = dir.unwrap_or(Path::new("."));
-    if bootstraps && !is_special(path) && rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_err() {
-        let reason = format!("--admin-token-file {}: directory {} is not writable", path.display(), dir.display());
-        return Err(inconsistent(reason));
-    }
-    Ok(())
-}
-
-fn peer_secret(path: &Path) -> Result<Secret, ConfigError> {
-    let invalid = |reason: &str| inconsistent(format!("--peer-secret-file {}: {reason}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
-    if text.trim().len() < PEER_SECRET_MIN {
-        return Err(invalid(&format!("the secret must have at least {PEER_SECRET_MIN} characters")));
-    }
-    Ok(Secret::new(text.trim()))
-}
-
-/// Whether `path` is a pipe, device or socket, which must not be replaced by a rename.
-pub(super) fn is_special(path: &Path) -> bool {
-    std::fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
-}
-
-/// Returns the settings of `--join`, or `None` if this member does not join an existing group.
-fn join(args: &ServeArgs) -> Result<Option<JoinConfig>, ConfigError> {
-    let endpoints = args.join.clone();
-    let ca_file = args.join_ca_file.clone();
-    match (endpoints.is_empty(), args.join_token_file.clone()) {
-        (true, None) => Ok(None),
-        (false, Some(token_file)) => Ok(Some(JoinConfig { endpoints, token_file, ca_file })),
-        (true, Some(_)) => Err(inconsistent("--join-token-file needs --join")),
-        (false, None) => Err(inconsistent("--join needs --join-token-file")),
-    }
-}
-
-/// Checks the options that decide how the other members reach this one. `peer_address` is the advertised address.
-fn check_peers(
-    peer_listen: Option<SocketAddr>,
-    peer_address: Option<&str>,
-    joins: bool,
-    has_initial_members: bool,
-) -> Result<(), ConfigError> {
-    if joins && has_initial_members {
-        return Err(inconsistent("--join and --initial-members are mutually exclusive"));
-    }
-    if joins && peer_listen.is_none() {
-        return Err(inconsistent("--join needs --peer-listen"));
-    }
-    let is_standalone = !joins && !has_initial_members;
-    let Some(address) = peer_address else {
-        // A standalone member advertises its listen address, and other members could not connect to a wildcard.
-        if is_standalone && peer_listen.is_some_and(|listen| listen.ip().is_unspecified()) {
-            return Err(inconsistent("--peer-listen is a wildcard address: also pass --advertise-peer-address"));
-        }
-        return Ok(());
-    };
-    if !is_standalone {
-        return Err(inconsistent(
-            "--advertise-peer-address is only for a standalone member; other members get their address from \
-             --initial-members or `member add`",
-        ));
-    }
-    if peer_listen.is_none() {
-        return Err(inconsistent("--advertise-peer-address needs --peer-listen"));
-    }
-    if !is_peer_address(address) {
-        return Err(inconsistent(format!("--advertise-peer-address {address:?} is not HOST:PORT")));
-    }
-    Ok(())
-}
-
-/// Parses `1=host:port,2=host:port`. IDs and addresses must be unique.
-pub(super) fn parse_members(text: &str) -> Result<BTreeMap<MemberId, String>, ConfigError> {
-    let invalid = |part: &str, reason: &str| inconsistent(format!("--initial-members: {part:?} {reason}"));
-    let mut members = BTreeMap::new();
-    for part in text.split(',') {
-        let (id, address) = part.split_once('=').ok_or_else(|| invalid(part, "is not N=HOST:PORT"))?;
-        let id = match id.parse::<MemberId>() {
-            Ok(number) if number > 0 && is_plain_number(id) => number,
-            _ => return Err(invalid(part, "must start with a positive member ID")),
-        };
-        if !is_peer_address(address) {
-            return Err(invalid(part, "has no HOST:PORT after the ="));
-        }
-        if members.values().any(|known: &String| known.eq_ignore_ascii_case(address)) {
-            return Err(invalid(part, "has a duplicate address"));
-        }
-        if members.insert(id, address.to_owned()).is_some() {
-            return Err(invalid(part, "has a duplicate member ID"));
-        }
-    }
-    Ok(members)
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
+    use std::path::Path;
 
     use super::*;
 

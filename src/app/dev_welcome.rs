@@ -97,26 +97,55 @@ fn suggest_commands(
         let host = if is_managed(&node) { String::new() } else { format!("-h {} ", node.host) };
         next.push(format!("redis-cli -c {host}-p {} set greeting hello", node.port));
     }
-    // The branches are, in order: the sample with its plan, a cluster of workers that only need a slot table, a cache
-    // or another kind of service, a Redis cluster that the user must bring, and the Redis servers of `dev`.
-    if has_open_plan && started.is_empty() {
-        next.push(format!("slotkeeper plan list{endpoint}"));
-    } else if driver == DriverKind::None {
-        next.push(format!("slotkeeper apply --add 10.0.0.1:9000 --add 10.0.0.2:9000{endpoint}"));
-        next.push(format!("curl http://{address}/v1/clusters/default/topology"));
-    } else if driver != DriverKind::Redis {
-        next.push(format!("slotkeeper plan create --add 127.0.0.1:11211 --add 127.0.0.1:11212{endpoint}"));
-    } else if started.is_empty() {
-        next.push(format!("slotkeeper cluster adopt --seed 127.0.0.1:7000{endpoint}"));
-        next.push(format!("slotkeeper plan create --add 127.0.0.1:7003 --reason 'scale out'{endpoint}"));
-    } else if let Some(free) = free {
-        next.push(format!(
-            "redis-server --port {free} --cluster-enabled yes --cluster-allow-replica-migration no \\\n    \
-             --appendonly yes --appendfsync always --dir $(mktemp -d) &"
-        ));
-        next.push(format!("slotkeeper apply --endpoint http://{address} --add 127.0.0.1:{free}"));
+    match Setup::of(driver, started, has_open_plan) {
+        Setup::OpenPlan => next.push(format!("slotkeeper plan list{endpoint}")),
+        Setup::SlotTableOnly => {
+            next.push(format!("slotkeeper apply --add 10.0.0.1:9000 --add 10.0.0.2:9000{endpoint}"));
+            next.push(format!("curl http://{address}/v1/clusters/default/topology"));
+        }
+        Setup::CacheOrService => {
+            next.push(format!("slotkeeper plan create --add 127.0.0.1:11211 --add 127.0.0.1:11212{endpoint}"));
+        }
+        Setup::RedisOfUser => {
+            next.push(format!("slotkeeper cluster adopt --seed 127.0.0.1:7000{endpoint}"));
+            next.push(format!("slotkeeper plan create --add 127.0.0.1:7003 --reason 'scale out'{endpoint}"));
+        }
+        Setup::RedisOfDev => {
+            if let Some(free) = free {
+                next.push(format!(
+                    "redis-server --port {free} --cluster-enabled yes --cluster-allow-replica-migration no \\\n    \
+                     --appendonly yes --appendfsync always --dir $(mktemp -d) &"
+                ));
+                next.push(format!("slotkeeper apply --endpoint http://{address} --add 127.0.0.1:{free}"));
+            }
+        }
     }
     next
+}
+
+/// What the cluster `default` offers to try out.
+enum Setup {
+    /// A plan is unfinished, such as that of the sample.
+    OpenPlan,
+    SlotTableOnly,
+    CacheOrService,
+    /// The user must bring a Redis cluster.
+    RedisOfUser,
+    /// `dev` has started Redis servers.
+    RedisOfDev,
+}
+
+impl Setup {
+    const fn of(driver: DriverKind, started: &[u16], has_open_plan: bool) -> Self {
+        let has_started_servers = !started.is_empty();
+        match driver {
+            _ if has_open_plan && !has_started_servers => Self::OpenPlan,
+            DriverKind::None => Self::SlotTableOnly,
+            DriverKind::Cache | DriverKind::Manual => Self::CacheOrService,
+            DriverKind::Redis if has_started_servers => Self::RedisOfDev,
+            DriverKind::Redis => Self::RedisOfUser,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Binds and serves the two ports of a controller: the HTTP API, and the peer port for Raft traffic between members.
 //!
-//! `run` binds both ports early, so that a port in use fails the start before the Raft store is opened. It serves them
-//! later, once the controller exists. Each port has its own connection limits and its own optional TLS settings.
+//! `member` binds both ports early, so that a port in use fails the start before the Raft store is opened. It serves
+//! them later, once the controller exists. Each port has its own connection limits and its own optional TLS settings.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -13,7 +13,7 @@ use clap::Args;
 use slotkeeper_core::domain::{Actor, Instant, MemberId, Principal, PrincipalName, Role};
 
 use super::args::parse_member_id;
-use super::config::parse_members;
+use super::group_options::parse_members;
 use crate::raft::{self, OpenError, RestoreContext, RestoreReport, SnapshotContents};
 
 /// Restores a snapshot into the data directory of a member of a new group.

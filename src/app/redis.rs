@@ -4,9 +4,6 @@
 //! those files and returns the [`RedisSettings`] of the Redis driver, which is the code that talks to the servers. That
 //! happens at the start and on every reload. Each `[[redis.access]]` entry gives some of the servers other credentials
 //! and TLS settings.
-//!
-//! In test builds, this module also reads the *failpoint*: a named place in the driver at which a crash test stops the
-//! process.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -14,9 +11,10 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use slotkeeper_driver::redis::{
-    Credentials, Failpoints, MethodSetting, Networks, Origin, RedisSettings, RedisTls, Secret, ServerAccess, Trust,
+    Credentials, MethodSetting, Networks, Origin, RedisSettings, RedisTls, Secret, ServerAccess, Trust,
 };
 
+use super::failpoint::failpoints;
 use super::validation::{ConfigError, is_world_readable};
 
 /// The prefix for errors in the section itself, as opposed to one of its `access` entries.
@@ -209,53 +207,6 @@ fn read_secret(section: &str, key: &str, path: &Path) -> Result<String, ConfigEr
         return Err(invalid("file is world-readable; run chmod 600 on it"));
     }
     String::from_utf8(read_file(section, key, path)?).map_err(|_| invalid("is not valid UTF-8"))
-}
-
-/// Reads the failpoint for crash tests from `SLOTKEEPER_FAILPOINT`. The value is `PLACE[:N]:die` or
-/// `PLACE[:N]:hold=FILE`, and takes effect the N-th time that the driver reaches the failpoint named `PLACE`. `die`
-/// kills the process. `hold` creates `FILE` and waits until the test removes it.
-#[cfg(feature = "test-util")]
-pub(super) fn failpoints() -> Failpoints {
-    use std::sync::atomic::{AtomicU32, Ordering};
-
-    let Ok(text) = std::env::var("SLOTKEEPER_FAILPOINT") else { return Failpoints::default() };
-    let parts: Vec<&str> = text.splitn(3, ':').collect();
-    let (place, count, action) = match parts.as_slice() {
-        [place, count, action] if count.parse::<u32>().is_ok() => (*place, count.parse().unwrap_or(1), *action),
-        [place, action] => (*place, 1, *action),
-        _ => panic!("SLOTKEEPER_FAILPOINT={text:?} is not PLACE[:N]:die or PLACE[:N]:hold=FILE"),
-    };
-    let place = place.to_owned();
-    let action = action.to_owned();
-    let remaining = AtomicU32::new(count);
-    Failpoints::new(move |reached| {
-        let triggered = reached == place && remaining.fetch_sub(1, Ordering::Relaxed) == 1;
-        let action = action.clone();
-        Box::pin(async move {
-            if !triggered {
-                return;
-            }
-            match action.strip_prefix("hold=") {
-                Some(file) => hold(Path::new(file)).await,
-                None => {
-                    rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL).ok();
-                }
-            }
-        })
-    })
-}
-
-#[cfg(feature = "test-util")]
-async fn hold(file: &Path) {
-    std::fs::write(file, "").expect("failed to create the failpoint file");
-    while file.exists() {
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
-}
-
-#[cfg(not(feature = "test-util"))]
-pub(super) fn failpoints() -> Failpoints {
-    Failpoints::default()
 }
 
 #[cfg(test)]

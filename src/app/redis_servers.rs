@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use redis::{Connection, Value, cmd};
-use slotkeeper_core::domain::{Address, Host, SLOT_COUNT};
+use slotkeeper_core::domain::{Address, Host};
 
+use super::redis_cluster::{form_cluster, wait_for_restart};
 use crate::raft;
 
 const PROGRAM: &str = "redis-server";
@@ -23,9 +24,6 @@ const HINT: &str =
 /// Each Redis server also listens on its port plus this offset, for the cluster bus.
 const BUS_PORT_OFFSET: u16 = 10_000;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for a restarted cluster to become healthy. Startup continues after the timeout, because the cluster
-/// may include nodes that `dev` does not start.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(8);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Marker file created once the cluster is formed.
 const FORMED: &str = "formed";
@@ -78,7 +76,7 @@ impl RedisServers {
 
         let mut servers = Self { servers: Vec::new(), watchdog: start_watchdog()? };
         let process_group = servers.watchdog.id().cast_signed();
-        for port in ports {
+        for &port in &ports {
             servers.servers.push(Server::launch(&dir.join(port.to_string()), port, process_group)?);
         }
         let mut connections = Vec::new();
@@ -87,15 +85,10 @@ impl RedisServers {
         }
 
         if is_first_run {
-            form_cluster(&servers, &mut connections)?;
+            form_cluster(&ports, &mut connections)?;
             File::create(dir.join(FORMED)).and_then(|file| file.sync_all())?;
         } else {
-            match wait_until_healthy(&mut connections, None, RESTART_TIMEOUT) {
-                // Ignore a timeout: the cluster may be waiting for nodes that the user added, which `dev` does not
-                // start. The controller reports those nodes if they are down.
-                Err(error) if !error.is::<ClusterTimeout>() => return Err(error),
-                _ => {}
-            }
+            wait_for_restart(&mut connections)?;
         }
         Ok(servers)
     }
@@ -246,86 +239,4 @@ pub fn free_ports(count: u16, base: u16) -> anyhow::Result<Vec<u16>> {
         "cannot find {count} free ports and bus ports (+10000) starting at {base}: change --redis-port"
     );
     Ok(ports)
-}
-
-/// Forms a cluster with evenly divided slots. Resumes an interrupted attempt.
-fn form_cluster(servers: &RedisServers, connections: &mut [Connection]) -> anyhow::Result<()> {
-    let count = connections.len();
-    for (index, connection) in connections.iter_mut().enumerate() {
-        let info: String = cmd("CLUSTER").arg("INFO").query(connection)?;
-        // Only a server that an earlier attempt has not touched gets its slots.
-        if info.contains("cluster_slots_assigned:0\r") && info.contains("cluster_known_nodes:1\r") {
-            let first = (SLOT_COUNT * index).div_ceil(count);
-            let last = (SLOT_COUNT * (index + 1)).div_ceil(count) - 1;
-            // Redis 6.2 lacks ADDSLOTSRANGE.
-            let slots: Vec<usize> = (first..=last).collect();
-            let () = cmd("CLUSTER").arg("ADDSLOTS").arg(slots).query(connection)?;
-            // Fails harmlessly if the config epoch is already set.
-            drop(cmd("CLUSTER").arg("SET-CONFIG-EPOCH").arg(index + 1).query::<Value>(connection));
-        }
-    }
-    for server in &servers.servers[1..] {
-        let () = cmd("CLUSTER").arg("MEET").arg("127.0.0.1").arg(server.port).query(&mut connections[0])?;
-    }
-    wait_until_healthy(connections, Some(count), START_TIMEOUT)
-}
-
-/// Waits until `is_healthy` holds for every server. Fails with `ClusterTimeout` after `time_limit`.
-fn wait_until_healthy(
-    connections: &mut [Connection],
-    count: Option<usize>,
-    time_limit: Duration,
-) -> anyhow::Result<()> {
-    let deadline = Instant::now() + time_limit;
-    for connection in connections {
-        loop {
-            let info: String = cmd("CLUSTER").arg("INFO").query(connection)?;
-            if is_healthy(&info, count) {
-                break;
-            }
-            if Instant::now() > deadline {
-                return Err(ClusterTimeout(info).into());
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-    }
-    Ok(())
-}
-
-/// Whether the `CLUSTER INFO` reply `info` shows a healthy cluster of `count` nodes. If `count` is `None`, accepts a
-/// healthy cluster of any size, and also a lone node without slots, such as one that was removed from its cluster.
-fn is_healthy(info: &str, count: Option<usize>) -> bool {
-    let has_line = |line: &str| info.lines().any(|info| info == line);
-    match count {
-        Some(count) => has_line("cluster_state:ok") && has_line(&format!("cluster_known_nodes:{count}")),
-        None => {
-            has_line("cluster_state:ok") || (has_line("cluster_known_nodes:1") && has_line("cluster_slots_assigned:0"))
-        }
-    }
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("timed out waiting for the Redis cluster to form: {0}")]
-struct ClusterTimeout(String);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn restart_does_not_wait_for_a_removed_node() {
-        let info = |state: &str, slots: u32, nodes: usize| {
-            format!("cluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_known_nodes:{nodes}\r\n")
-        };
-        for (info, formed, restarted) in [
-            (info("ok", 16384, 3), true, true),
-            (info("ok", 16384, 4), false, true),
-            (info("fail", 16384, 3), false, false),
-            (info("fail", 0, 3), false, false),
-            (info("fail", 0, 1), false, true),
-            (info("fail", 5461, 1), false, false),
-        ] {
-            assert_eq!((is_healthy(&info, Some(3)), is_healthy(&info, None)), (formed, restarted), "{info}");
-        }
-    }
 }

@@ -1,7 +1,7 @@
 //! Lets a running controller pick up new *access settings*: the credentials, TLS settings and allowed networks with
 //! which it reaches the Redis servers. Passwords and certificates can thus be rotated without a restart.
 //!
-//! `run` spawns one [`Reloader`]. It reads the password and TLS files every second, and the configuration file on
+//! `member` spawns one [`Reloader`]. It reads the password and TLS files every second, and the configuration file on
 //! SIGHUP. All other settings need a restart, and a change of them is only logged.
 //!
 //! A valid file can still have a wrong password, which would stop a *rollout*, the execution of a plan, in the middle

@@ -41,3 +41,7 @@ pub enum ConfigError {
 pub(super) fn is_world_readable(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o004 != 0)
 }
+
+pub(super) fn inconsistent(reason: impl Into<String>) -> ConfigError {
+    ConfigError::Inconsistent(reason.into())
+}

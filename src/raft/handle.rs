@@ -57,7 +57,7 @@ pub(crate) struct Inner {
     pub(super) leader_term: LeaderTerm,
     /// Whether this member has caught up with a leader since startup.
     pub(super) recovered: watch::Sender<bool>,
-    /// One batcher of read index requests for each [`Freshness`] variant, indexed by its discriminant.
+    /// One batcher of read index requests for each `Freshness` variant, indexed by its discriminant.
     pub(super) read_batchers: [Arc<ReadIndexBatcher>; 2],
     /// Set by `shutdown`, so that `watch_core` does not report the end of openraft as a fatal error.
     pub(super) stopping: AtomicBool,

@@ -89,23 +89,10 @@ pub(super) struct Credentials {
 impl Credentials {
     /// Validates `files` and builds the configurations. An error names the file that is at fault.
     pub fn new(config: &TlsConfig, files: PemFiles, reloads: u64) -> Result<Self, TlsError> {
-        let TlsConfig { cert_file, key_file, .. } = config;
+        let cert_file = &config.cert_file;
         let chain = parse_certificates(cert_file, &files.cert)?;
         let expires_at = check_validity(&chain).map_err(|reason| invalid(cert_file, reason))?;
-        // Discard the parser's error, because it can contain part of the private key.
-        let key = PrivateKeyDer::from_pem_slice(&files.key)
-            .map_err(|_| invalid(key_file, "expected an unencrypted private key in PEM format"))?;
-        let key = CertifiedKey::from_der(chain.clone(), key, &default_provider()).map_err(|error| match error {
-            Error::InconsistentKeys(_) => {
-                invalid(key_file, format!("the key does not match the certificate in {}", cert_file.display()))
-            }
-            Error::InvalidCertificate(error) => invalid(cert_file, format!("invalid certificate: {error}")),
-            Error::General(_) => {
-                invalid(key_file, "expected an RSA key of 2048 to 4096 bits, or a P-256, P-384 or Ed25519 key")
-            }
-            error => invalid(key_file, error),
-        })?;
-        let key = Arc::new(SingleCertAndKey::from(key));
+        let key = Arc::new(SingleCertAndKey::from(load_key(config, &files.key, &chain)?));
 
         let mut roots = RootCertStore::empty();
         let mut verifier = WebPkiClientVerifier::no_client_auth();
@@ -146,6 +133,24 @@ impl Credentials {
         }
         Err(invalid(cert_file, format!("not valid for this member's peer address; issue a certificate for {host}")))
     }
+}
+
+/// Parses the private key in `pem`, and checks that it belongs to the certificate `chain`.
+fn load_key(config: &TlsConfig, pem: &[u8], chain: &[CertificateDer<'static>]) -> Result<CertifiedKey, TlsError> {
+    let TlsConfig { cert_file, key_file, .. } = config;
+    // Discard the parser's error, because it can contain part of the private key.
+    let key = PrivateKeyDer::from_pem_slice(pem)
+        .map_err(|_| invalid(key_file, "expected an unencrypted private key in PEM format"))?;
+    CertifiedKey::from_der(chain.to_vec(), key, &default_provider()).map_err(|error| match error {
+        Error::InconsistentKeys(_) => {
+            invalid(key_file, format!("the key does not match the certificate in {}", cert_file.display()))
+        }
+        Error::InvalidCertificate(error) => invalid(cert_file, format!("invalid certificate: {error}")),
+        Error::General(_) => {
+            invalid(key_file, "expected an RSA key of 2048 to 4096 bits, or a P-256, P-384 or Ed25519 key")
+        }
+        error => invalid(key_file, error),
+    })
 }
 
 /// Adds the unexpired CA certificates in `pem` to `roots` and returns their earliest expiry time in Unix seconds.

@@ -1,23 +1,18 @@
 //! The *local* controller, which commands such as `apply --seed` and `check` run in their own process.
 //!
 //! It lets a user change a Redis cluster without deploying a controller group. It is the controller of `serve` with a
-//! single Raft member and no listeners: the CLI's client calls the HTTP router in memory. Both ways of running thus
-//! share the same code.
-//!
-//! The CLI crate cannot depend on this one, so `main` gives it [`HOOKS`]. [`start`] then does the following:
-//!
-//! 1. Reads the cluster's node IDs from a *seed*, which is any server that the user has named.
-//! 2. Finds or creates the cluster's state directory by those IDs, and opens the Raft store in it.
-//! 3. Starts the controller, and creates an admin token and a client for this run.
+//! single Raft member and no listeners: the CLI's client calls the HTTP router in memory. The CLI crate cannot depend
+//! on this one, so `main` gives it [`HOOKS`].
 //!
 //! The CLI starts the *monitor*, which polls the nodes, and the *executor*, which runs approved plans, only when it
-//! needs them. A dry run thus cannot continue a rollout that the store still holds.
-//!
-//! A *rollout* is the execution of a plan, and a *driver* performs its actions on one kind of server. The trait
-//! `LocalController` in the CLI crate documents the methods that commands call.
+//! needs them. A dry run thus cannot continue a rollout that the store still holds. The trait `LocalController` in the
+//! CLI crate documents the methods that commands call.
 
+mod in_memory;
 mod log;
 mod record;
+mod seeds;
+mod settings;
 mod state_dir;
 
 use std::cell::Cell;
@@ -27,36 +22,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Body;
-use axum::http::header::HOST;
-use axum::http::{HeaderValue, Request, Response};
-use bytes::Bytes;
 use futures::future::join_all;
 use secrecy::{ExposeSecret as _, SecretString};
-use slotkeeper_cli::local::{LocalController, LocalError, LocalHooks, LocalOptions, LocalState, LocalTls, Seed};
-use slotkeeper_client::{Client, Transport};
+use slotkeeper_cli::local::{LocalController, LocalError, LocalHooks, LocalOptions, LocalState, Seed};
+use slotkeeper_client::Client;
 use slotkeeper_core::domain::{
     Address, ClusterScope, DriverKind, FindingCode, NodeId, Pace, Policy, PrincipalName, Role,
 };
 use slotkeeper_driver::Driver;
-use slotkeeper_driver::nodes::NodesError;
-use slotkeeper_driver::redis::{
-    ConnectionPool, Credentials, Origin, Redis, RedisSettings, RedisTls, Secret, Servers, Trust,
-};
+use slotkeeper_driver::redis::{ConnectionPool, Redis, Servers};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tower::ServiceExt as _;
 use tracing::Level;
 
+use self::in_memory::transport;
+use self::seeds::{find_cluster, list_witnesses};
+use self::settings::{driver_settings, load_limits};
 use self::state_dir::StateDir;
 use super::args::LogFormat;
 use super::listeners::wait_for_stop;
 use super::runtimes::Runtimes;
 use super::telemetry;
 use crate::controller::{BootstrapConfig, Caller, ControlError, Controller, Drivers, Op};
-use crate::executor::{self, LoadLimits};
+use crate::executor;
 use crate::raft::{self, OpenError, Raft};
 use crate::server::listener::{self, ListenerLimits};
 use crate::server::{self, ServerConfig};
@@ -66,8 +56,6 @@ pub const HOOKS: LocalHooks = LocalHooks { start, read: record::read };
 
 /// Raft needs an address for each member, but a single member never connects to one.
 const UNUSED_PEER_ADDRESS: &str = "127.0.0.1:0";
-/// How many seeds are queried at a time. A cluster file can list many, and the first few usually suffice.
-const CONCURRENT_SEEDS: usize = 8;
 /// The time between two polls of a cluster with up to `NODES_PER_POLL_INTERVAL` nodes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// No client follows the topology of a local controller, so it polls a large cluster less often than a group does.
@@ -160,6 +148,40 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
     }))
 }
 
+/// Creates the cluster record if the store is new, and returns an admin token for this run. The tokens of earlier runs
+/// are revoked, because the web console may have shown them.
+async fn sign_in(controller: &Controller) -> Result<SecretString, ControlError> {
+    // There is only one user, so they must be able to approve their own plans.
+    let policy = Policy { author_may_approve: true, ..Policy::default_for(DriverKind::Redis) };
+    let first = BootstrapConfig { cluster: Some((DriverKind::Redis, policy)), admin_token: None };
+    controller.member_admin().bootstrap(&first, |_| {}).await?;
+    // Wait until the single member has elected itself and applied its log.
+    while controller.linearize().await.is_err() || controller.ready().is_err() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let caller = Caller::system("apply");
+    let earlier = controller.tokens().list();
+    let user = std::env::var("USER").ok().and_then(|user| PrincipalName::new(&user).ok());
+    let name = user.unwrap_or_else(|| PrincipalName::new("local").expect("`local` is a valid principal name"));
+    let (_, token) = controller.tokens().create(&caller, name, Role::Admin, ClusterScope::ALL, None).await?;
+    // Console sessions need no revocation of their own, because each ends with the token that opened it.
+    for token in earlier.into_iter().filter(|token| token.session_of.is_none()) {
+        controller.submit(&caller, Op::RevokeToken { id: token.id, may_be_last: false }).await?;
+    }
+    Ok(token.into())
+}
+
+/// Ends the process if `task` exits before the controller stops. The command would otherwise wait for it forever.
+fn supervise(runtime: &Handle, task: JoinHandle<()>, stopping: watch::Receiver<bool>) {
+    runtime.spawn(async move {
+        drop(task.await);
+        if !*stopping.borrow() {
+            telemetry::report(LogFormat::Text, Level::ERROR, "a controller task exited unexpectedly");
+            std::process::exit(1);
+        }
+    });
+}
+
 impl LocalController for Local {
     fn client(&self) -> Client {
         self.client.clone()
@@ -205,9 +227,7 @@ impl LocalController for Local {
             // `observe` spawns its task on the runtime that is entered.
             let _guard = self.runtimes.executor.enter();
             let nodes: usize = self.controller.clusters().iter().map(|cluster| cluster.nodes.len()).sum();
-            let factor = u32::try_from(nodes.div_ceil(NODES_PER_POLL_INTERVAL)).unwrap_or(u32::MAX);
-            let interval = (POLL_INTERVAL * factor).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX);
-            let task = executor::observe(self.controller.clone(), interval, self.stop.subscribe());
+            let task = executor::observe(self.controller.clone(), poll_interval(nodes), self.stop.subscribe());
             supervise(self.runtimes.serving.handle(), task, self.stop.subscribe());
         }
     }
@@ -262,14 +282,11 @@ impl Drop for Local {
     }
 }
 
-/// Returns the servers to ask whether another controller holds the cluster. The seed alone is not enough: if a rolling
-/// restart has just restarted it, the holder has no connection to it.
-async fn list_witnesses(servers: &Servers, seed: &Address) -> Vec<Address> {
-    const PEERS_MAX: usize = 2;
-    let reading = servers.read_view(seed).await.unwrap_or_default();
-    let owners = reading.slot_owners().filter(|node| !node.myself && node.is_healthy());
-    let peers = owners.filter_map(|node| Some(Address { host: node.host.clone()?, port: node.port }));
-    std::iter::once(seed.clone()).chain(peers.take(PEERS_MAX)).collect()
+/// Returns the time between two polls of a cluster with this many `nodes`: 1 s for up to 32, 2 s for up to 64, and so
+/// on.
+fn poll_interval(nodes: usize) -> Duration {
+    let factor = u32::try_from(nodes.div_ceil(NODES_PER_POLL_INTERVAL)).unwrap_or(u32::MAX);
+    (POLL_INTERVAL * factor).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)
 }
 
 /// Returns `USER@HOST/PID`, with which a colleague can find this command.
@@ -297,137 +314,4 @@ fn describe_open_error(error: OpenError, cluster: &str) -> LocalError {
         )),
         error => LocalError::Failed(error.to_string()),
     }
-}
-
-/// Returns the load on the servers at which the executor backs off, for the `--pace` of the command. With `None`, it
-/// has no such limits.
-const fn load_limits(pace: Pace) -> Option<LoadLimits> {
-    match pace {
-        Pace::Gentle => Some(LoadLimits { added_latency_ms: 10, replica_lag_bytes: 4 << 20 }),
-        Pace::Normal => Some(LoadLimits { added_latency_ms: 50, replica_lag_bytes: 16 << 20 }),
-        Pace::Fast => None,
-    }
-}
-
-fn driver_settings(options: &LocalOptions) -> Result<RedisSettings, LocalError> {
-    let credentials = options.password.as_ref().map(|password| Credentials {
-        username: options.user.clone(),
-        password: Secret::new(password.expose_secret()),
-    });
-    let tls = options.tls.as_ref().map(convert_tls);
-    if let Some(tls) = &tls {
-        tls.validate(Origin::Flags).map_err(LocalError::Invalid)?;
-    }
-    Ok(RedisSettings {
-        credentials,
-        tls,
-        origin: Origin::Flags,
-        failpoints: super::redis::failpoints(),
-        ..RedisSettings::default()
-    })
-}
-
-fn convert_tls(tls: &LocalTls) -> RedisTls {
-    // With the user's own CA, the host name is checked only if the user gives one: nodes announce IP addresses, which
-    // few certificates list, and `redis-cli` checks no name either. The system's roots always need the name, because
-    // they vouch for any public server.
-    let trust = match (tls.authorities.clone(), &tls.server_name) {
-        _ if tls.insecure => Trust::Any,
-        (Some(pem), Some(_)) => Trust::Ca(pem.into_bytes()),
-        (Some(pem), None) => Trust::CaForAnyName(pem.into_bytes()),
-        (None, _) => Trust::SystemRoots,
-    };
-    // One PEM text has both the client's certificate and its key.
-    let pem = tls.identity.as_ref().map(SecretString::expose_secret);
-    let identity = pem.map(|pem| (pem.as_bytes().to_vec(), Secret::new(pem)));
-    RedisTls { trust, identity, server_name: tls.server_name.clone() }
-}
-
-/// Returns the first of `seeds` whose cluster owns slots, with the IDs of the nodes that it knows. If all seeds are
-/// empty servers, as for a new cluster, returns the first seed.
-///
-/// # Errors
-/// Fails if a seed cannot be read and no other has slots. The cluster of that seed might have them.
-async fn find_cluster(servers: &Servers, seeds: &[Address]) -> Result<(Seed, Vec<NodeId>), LocalError> {
-    let mut first_empty = None;
-    let mut first_error = None;
-    for chunk in seeds.chunks(CONCURRENT_SEEDS) {
-        let results = join_all(chunk.iter().map(|seed| servers.read_view(seed))).await;
-        for (address, result) in chunk.iter().zip(results) {
-            let reading = match result {
-                Ok(reading) => reading,
-                Err(error) => {
-                    first_error.get_or_insert(error);
-                    continue;
-                }
-            };
-            // A node in a handshake has a made-up ID.
-            let nodes = reading.entries().filter(|node| !node.is_in_handshake());
-            let has_slots = reading.slot_owners().any(|node| !node.is_in_handshake());
-            let found = (Seed { address: address.clone(), has_slots }, nodes.map(|node| node.id.clone()).collect());
-            if has_slots {
-                return Ok(found);
-            }
-            first_empty.get_or_insert(found);
-        }
-    }
-    match first_error {
-        None => first_empty.ok_or_else(|| LocalError::Invalid("no server is given".to_owned())),
-        Some(NodesError::Denied(reason)) => Err(LocalError::Denied(reason)),
-        Some(NodesError::Refused(reason)) => Err(LocalError::Conflict(reason)),
-        Some(error) => Err(LocalError::Unreachable(error.to_string())),
-    }
-}
-
-/// Creates the cluster record if the store is new, and returns an admin token for this run. The tokens of earlier runs
-/// are revoked, because the web console may have shown them.
-async fn sign_in(controller: &Controller) -> Result<SecretString, ControlError> {
-    // There is only one user, so they must be able to approve their own plans.
-    let policy = Policy { author_may_approve: true, ..Policy::default_for(DriverKind::Redis) };
-    let first = BootstrapConfig { cluster: Some((DriverKind::Redis, policy)), admin_token: None };
-    controller.member_admin().bootstrap(&first, |_| {}).await?;
-    // Wait until the single member has elected itself and applied its log.
-    while controller.linearize().await.is_err() || controller.ready().is_err() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    let caller = Caller::system("apply");
-    let earlier = controller.tokens().list();
-    let user = std::env::var("USER").ok().and_then(|user| PrincipalName::new(&user).ok());
-    let name = user.unwrap_or_else(|| PrincipalName::new("local").expect("`local` is a valid principal name"));
-    let (_, token) = controller.tokens().create(&caller, name, Role::Admin, ClusterScope::ALL, None).await?;
-    // Console sessions need no revocation of their own, because each ends with the token that opened it.
-    for token in earlier.into_iter().filter(|token| token.session_of.is_none()) {
-        controller.submit(&caller, Op::RevokeToken { id: token.id, may_be_last: false }).await?;
-    }
-    Ok(token.into())
-}
-
-/// Ends the process if `task` exits before the controller stops. The command would otherwise wait for it forever.
-fn supervise(runtime: &Handle, task: JoinHandle<()>, stopping: watch::Receiver<bool>) {
-    runtime.spawn(async move {
-        drop(task.await);
-        if !*stopping.borrow() {
-            telemetry::report(LogFormat::Text, Level::ERROR, "a controller task exited unexpectedly");
-            std::process::exit(1);
-        }
-    });
-}
-
-/// Returns a transport that lets `router` answer each request on `runtime`.
-fn transport(router: Router, runtime: Handle) -> Transport {
-    Arc::new(move |request| {
-        let answer = runtime.spawn(answer(router.clone(), request));
-        Box::pin(async move { answer.await.expect("the router turns a panic into a response").into() })
-    })
-}
-
-/// Passes one request of the client to `router`, and reads the whole response.
-async fn answer(router: Router, request: reqwest::Request) -> Response<Bytes> {
-    let request = Request::<reqwest::Body>::try_from(request).expect("the SDK builds valid requests");
-    let mut request = request.map(Body::new);
-    request.headers_mut().insert(HOST, HeaderValue::from_static("localhost"));
-    let Ok(response) = router.oneshot(request).await;
-    let (parts, body) = response.into_parts();
-    // The client reports a missing body as a protocol error.
-    Response::from_parts(parts, axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default())
 }

@@ -52,7 +52,7 @@ impl Peer {
 
     /// Notes how much of the log the follower has acknowledged before `batch` is sent, so that `after_append` can tell
     /// whether it has lost entries. Fails if log compaction is purging the batch's entries, or if the batch is a
-    /// heartbeat during a [`HeartbeatPause`].
+    /// heartbeat during a `HeartbeatPause`.
     pub(crate) fn before_append(&self, batch: &AppendEntriesRequest<Types>) -> Result<AppendAttempt, RPCError<Types>> {
         if self.lane == Lane::Heartbeats && self.pauses_heartbeats() {
             return Err(NetworkError::from_string("heartbeats are paused, because the leader has no quorum").into());

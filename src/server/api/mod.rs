@@ -14,6 +14,7 @@ mod actions;
 mod audit;
 mod clusters;
 mod drift;
+mod event_stream;
 mod events;
 mod explain;
 mod health;
@@ -32,6 +33,7 @@ mod statistics;
 mod snapshots;
 mod tokens;
 mod topology;
+mod topology_response;
 mod waiting;
 mod whoami;
 

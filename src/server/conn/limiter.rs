@@ -17,20 +17,6 @@ use tokio::time::{Instant, timeout_at};
 /// connect at the same time would evict each other.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
 
-/// A connection that may have to be evicted.
-struct Candidate {
-    accepted_at: Instant,
-    /// Set by the connection's task once the client has proved who it is.
-    authenticated: Arc<AtomicBool>,
-    task: JoinHandle<()>,
-}
-
-impl Candidate {
-    fn is_evictable(&self) -> bool {
-        !self.authenticated.load(Ordering::Relaxed) && !self.task.is_finished()
-    }
-}
-
 /// Counts the connections of one listener.
 pub struct ConnectionLimiter {
     permits: Arc<Semaphore>,
@@ -58,15 +44,7 @@ impl ConnectionLimiter {
                 if !is_full {
                     break;
                 }
-                // Wait for the rest of its grace period, in which it may close or authenticate. The task ends when the
-                // connection closes, so a timeout (`Err`) means that it is still open.
-                let is_open = timeout_at(oldest.accepted_at + GRACE_PERIOD, &mut oldest.task).await.is_err();
-                if is_open && oldest.is_evictable() {
-                    tracing::debug!("connection limit reached; closing the oldest unauthenticated connection");
-                    oldest.task.abort();
-                    // Wait for the evicted task to end. Only then are its permit and file descriptor released.
-                    _ = (&mut oldest.task).await;
-                }
+                oldest.evict_after_grace_period().await;
             }
             self.candidates.pop_front();
         }
@@ -88,5 +66,31 @@ impl ConnectionLimiter {
             drop(permit);
         });
         self.candidates.push_back(Candidate { accepted_at: Instant::now(), authenticated, task });
+    }
+}
+
+/// A connection that may have to be evicted.
+struct Candidate {
+    accepted_at: Instant,
+    /// Set by the connection's task once the client has proved who it is.
+    authenticated: Arc<AtomicBool>,
+    task: JoinHandle<()>,
+}
+
+impl Candidate {
+    fn is_evictable(&self) -> bool {
+        !self.authenticated.load(Ordering::Relaxed) && !self.task.is_finished()
+    }
+
+    /// Waits for the rest of the grace period. Then closes the connection, unless it has closed or authenticated.
+    async fn evict_after_grace_period(&mut self) {
+        // The task ends when the connection closes, so a timeout means that it is still open.
+        let is_open = timeout_at(self.accepted_at + GRACE_PERIOD, &mut self.task).await.is_err();
+        if is_open && self.is_evictable() {
+            tracing::debug!("connection limit reached; closing the oldest unauthenticated connection");
+            self.task.abort();
+            // Wait for the evicted task to end. Only then are its permit and file descriptor released.
+            _ = (&mut self.task).await;
+        }
     }
 }

@@ -16,33 +16,48 @@ pub fn negotiate(headers: &HeaderMap, offers: &[&'static str]) -> Option<&'stati
     if headers.get_all(ACCEPT).iter().all(|value| value.as_bytes().trim_ascii().is_empty()) {
         return offers.first().copied();
     }
-    let mut best: Option<(&str, (f32, u8))> = None;
+    let mut best: Option<(&str, Rank)> = None;
     for offer in offers {
-        let Some(rank @ (quality, _)) = rank(headers, offer) else { continue };
-        // A quality of 0 means that the client refuses this type.
-        if quality > 0.0 && best.is_none_or(|(_, best_rank)| rank > best_rank) {
+        let Some(rank) = rank(headers, offer) else { continue };
+        let is_acceptable = rank.quality > 0.0;
+        if is_acceptable && best.is_none_or(|(_, best_rank)| rank > best_rank) {
             best = Some((offer, rank));
         }
     }
     best.map(|(offer, _)| offer)
 }
 
-/// Finds the most specific `Accept` entry that matches the media type `offer`. Returns its `q` value and its
-/// specificity: 0 for `*/*`, 1 for `type/*` and 2 for an exact match.
-fn rank(headers: &HeaderMap, offer: &str) -> Option<(f32, u8)> {
+/// How much the client wants a media type. The fields are compared in this order.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+struct Rank {
+    /// The `q` value. With 0, the client refuses the type.
+    quality: f32,
+    specificity: Specificity,
+}
+
+/// How an entry of `Accept` names a media type, from the vaguest to the most specific.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Specificity {
+    AnyType,
+    AnySubtype,
+    Exact,
+}
+
+/// Returns the rank from the most specific `Accept` entry that matches the media type `offer`.
+fn rank(headers: &HeaderMap, offer: &str) -> Option<Rank> {
     let (offered_type, _) = offer.split_once('/')?;
     let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     let matches = values.flat_map(|value| value.split(',')).filter_map(|range| {
         let mut parts = range.split(';').map(str::trim);
         let media = parts.next()?;
         let specificity = match media.strip_suffix("/*") {
-            Some("*") => 0,
-            Some(media_type) if media_type.eq_ignore_ascii_case(offered_type) => 1,
-            None if media.eq_ignore_ascii_case(offer) => 2,
+            Some("*") => Specificity::AnyType,
+            Some(media_type) if media_type.eq_ignore_ascii_case(offered_type) => Specificity::AnySubtype,
+            None if media.eq_ignore_ascii_case(offer) => Specificity::Exact,
             _ => return None,
         };
         let quality = parts.find_map(|part| part.strip_prefix("q=")?.parse().ok());
-        Some((quality.unwrap_or(1.0), specificity))
+        Some(Rank { quality: quality.unwrap_or(1.0), specificity })
     });
-    matches.max_by_key(|(_, specificity)| *specificity)
+    matches.max_by_key(|rank| rank.specificity)
 }

@@ -21,7 +21,7 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_core::wire::ProgressBody;
 
-use super::{Labels, gauges};
+use super::encode::{Labels, gauges};
 use crate::controller::{Cluster, ClusterStatus, Controller};
 
 /// Collects per-cluster metrics for one `/metrics` request. `clusters` holds those that the caller's token may access.

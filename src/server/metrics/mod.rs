@@ -1,26 +1,23 @@
-//! The Prometheus metrics of one member: HTTP requests, Raft, certificates, the process and the clusters.
+//! The Prometheus metrics of one member.
 //!
-//! The middleware records each request with `Metrics::record_request`. All other values are read at scrape time, by the
-//! collectors in this file. The `/metrics` handler calls `Metrics::render`. The metrics of clusters are in `clusters`,
-//! and are collected separately for each request, because a token may be limited to some clusters.
+//! The middleware records each HTTP request with `Metrics::record_request`, and the `/metrics` handler calls
+//! `Metrics::render`. All other values are read at scrape time, by the collectors in `controller`, `process` and
+//! `clusters`. The last is created for each request, because a token may be limited to some clusters.
 
 mod clusters;
+mod controller;
+mod encode;
+mod process;
 
 use std::collections::HashMap;
-use std::sync::atomic::Ordering;
+use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use std::{fmt, fs};
 
 use axum::http::header::ACCEPT;
 use axum::http::{HeaderMap, Method, StatusCode};
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{
-    DescriptorEncoder, EncodeLabelSet, EncodeLabelValue, EncodeMetric, LabelValueEncoder, NoLabelSet, prometheus_text,
-    text,
-};
-use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder, prometheus_text, text};
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
@@ -28,8 +25,10 @@ use prometheus_client::registry::{Registry, Unit};
 use slotkeeper_core::domain::ClusterScope;
 
 use self::clusters::ClusterCollector;
+use self::controller::{CertificateCollector, ControllerCollector};
+use self::process::ProcessCollector;
 use super::routes::ROUTES;
-use crate::controller::{BOUNDS_US, CommitLatency, Controller};
+use crate::controller::Controller;
 use crate::tls::ReloadableTls;
 
 /// The text format of the `/metrics` response.
@@ -197,160 +196,5 @@ impl Metrics {
         };
         encoded.expect("writing to a String cannot fail");
         out
-    }
-}
-
-/// Collects controller state at scrape time.
-struct ControllerCollector {
-    controller: Controller,
-}
-
-impl fmt::Debug for ControllerCollector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ControllerCollector").finish_non_exhaustive()
-    }
-}
-
-impl Collector for ControllerCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let status = self.controller.status();
-        let waiting = self.controller.publisher().waiting() as u64;
-        gauge(&mut encoder, "topology_waiters", "Clients that wait for a topology change", waiting)?;
-        gauge(&mut encoder, "raft_term", "Current term", status.term)?;
-        gauge(&mut encoder, "raft_committed_index", "Highest log index known to be committed", status.committed)?;
-        gauge(&mut encoder, "raft_applied_index", "Last applied entry", status.applied)?;
-        gauge(&mut encoder, "raft_members", "Members of the group", status.members.len() as u64)?;
-        gauge(&mut encoder, "raft_leader_id", "ID of the leader, or 0 if unknown", status.leader.unwrap_or(0))?;
-        gauge(&mut encoder, "raft_has_leader", "1 if a leader is known, otherwise 0", status.leader.is_some().into())?;
-        if let Some(stale_ms) = status.stale_ms {
-            let help = "Time since this member was last up to date with the leader";
-            let metric = encoder.encode_descriptor("raft_staleness", help, Some(&Unit::Seconds), MetricType::Gauge)?;
-            ConstGauge::new(Duration::from_millis(stale_ms).as_secs_f64()).encode(metric)?;
-        }
-        commit_times(&mut encoder, &status.commit_times)?;
-        let roles = [(vec![("role", status.role.to_owned())], 1)];
-        gauges(&mut encoder, "raft_role", "1 for the role of this member", roles)?;
-        let counters = self.controller.counters();
-        for (name, help, count) in [
-            ("webhook_delivered", "Notifications that the receiver accepted", &counters.webhook_delivered),
-            ("webhook_failures", "Failed attempts to deliver a notification", &counters.webhook_failures),
-            ("webhook_dropped", "Notifications that were abandoned", &counters.webhook_dropped),
-        ] {
-            counter(&mut encoder, name, help, count.load(Ordering::Relaxed) as f64)?;
-        }
-        Ok(())
-    }
-}
-
-/// Encodes the store's commit latency histogram.
-fn commit_times(encoder: &mut DescriptorEncoder, times: &CommitLatency) -> fmt::Result {
-    let seconds = |us: u64| us as f64 / 1e6;
-    let bounds = BOUNDS_US.into_iter().map(seconds).chain([f64::INFINITY]);
-    let buckets: Vec<(f64, u64)> = bounds.zip(times.counts).collect();
-    let help = "Time that the store took to make a batch of writes durable";
-    encoder
-        .encode_descriptor("store_commit_duration", help, Some(&Unit::Seconds), MetricType::Histogram)?
-        .encode_histogram::<NoLabelSet>(seconds(times.sum_us), times.counts.iter().sum(), &buckets, None)
-}
-
-type Labels = Vec<(&'static str, String)>;
-
-/// Encodes an unlabelled gauge.
-fn gauge(encoder: &mut DescriptorEncoder, name: &str, help: &str, value: u64) -> fmt::Result {
-    let metric = ConstGauge::new(value);
-    metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
-}
-
-/// Encodes an unlabelled counter.
-fn counter(encoder: &mut DescriptorEncoder, name: &str, help: &str, value: f64) -> fmt::Result {
-    let metric = ConstCounter::new(value);
-    metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
-}
-
-/// Encodes a gauge with one series for each set of labels.
-fn gauges(
-    encoder: &mut DescriptorEncoder,
-    name: &str,
-    help: &str,
-    values: impl IntoIterator<Item = (Labels, u64)>,
-) -> fmt::Result {
-    let mut metric = encoder.encode_descriptor(name, help, None, ConstGauge::new(0_u64).metric_type())?;
-    for (labels, value) in values {
-        ConstGauge::new(value).encode(metric.encode_family(&labels)?)?;
-    }
-    Ok(())
-}
-
-/// Collects the certificate expiry time of each listener at scrape time.
-#[derive(Debug)]
-struct CertificateCollector([(&'static str, Option<Arc<ReloadableTls>>); 2]);
-
-impl Collector for CertificateCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let mut expiries = Vec::new();
-        for (listener, tls) in &self.0 {
-            if let Some(tls) = tls {
-                expiries.push((*listener, tls.expires_at()));
-            }
-        }
-        // Only the peer listener has a CA, with which it verifies the other members.
-        if let Some(time) = self.0.iter().find_map(|(_, tls)| tls.as_ref()?.ca_expires_at()) {
-            expiries.push(("peer-ca", time));
-        }
-        let times = expiries
-            .into_iter()
-            .filter_map(|(listener, time)| Some((vec![("listener", listener.to_owned())], u64::try_from(time).ok()?)));
-        let help = "Unix time at which the certificate chain or peer CA in use expires";
-        gauges(&mut encoder, "slotkeeper_tls_certificate_expiry_timestamp_seconds", help, times)
-    }
-}
-
-/// Collects process metrics from `/proc` at scrape time. Reports nothing on systems without `/proc`.
-#[derive(Debug)]
-struct ProcessCollector;
-
-impl Collector for ProcessCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        if let Some(status) = fs::read_to_string("/proc/self/status").ok()
-            && let Some(kib) = status_field(&status, "VmRSS:")
-        {
-            gauge(&mut encoder, "process_resident_memory_bytes", "Resident memory", kib * 1024)?;
-            let threads = status_field(&status, "Threads:").unwrap_or(0);
-            gauge(&mut encoder, "process_threads", "Threads", threads)?;
-        }
-        if let Ok(entries) = fs::read_dir("/proc/self/fd") {
-            gauge(&mut encoder, "process_open_fds", "Open file descriptors", entries.count() as u64)?;
-        }
-        if let Some(ticks) = fs::read_to_string("/proc/self/stat").ok().as_deref().and_then(cpu_ticks) {
-            // `/proc` reports CPU time in ticks of 1/100 s (`USER_HZ`), regardless of the kernel's timer frequency.
-            counter(&mut encoder, "process_cpu_seconds", "User and system time", ticks as f64 / 100.0)?;
-        }
-        Ok(())
-    }
-}
-
-/// Parses a numeric field of `/proc/self/status`.
-fn status_field(status: &str, name: &str) -> Option<u64> {
-    status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
-}
-
-/// Returns the user plus system CPU ticks (fields 14 and 15) from `/proc/self/stat`. Counts fields from the `)` that
-/// ends the process name, because the name may contain spaces.
-fn cpu_ticks(stat: &str) -> Option<u64> {
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let user: u64 = fields.next()?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    Some(user + system)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn proc_status_and_stat_are_parsed() {
-        assert_eq!(Some(5432), status_field("Name:\tx\nVmRSS:\t    5432 kB\n", "VmRSS:"));
-        let stat = "17 (a (b) c) S 1 2 3 4 5 6 7 8 9 10 41 1 0 0 20 0 1 0 100";
-        assert_eq!(Some(42), cpu_ticks(stat));
     }
 }

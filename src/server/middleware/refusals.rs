@@ -33,76 +33,6 @@ const WINDOW: Duration = Duration::from_secs(30);
 const ANONYMOUS_MAX: usize = 32;
 const REASON_MAX_CHARS: usize = 300;
 
-/// What the log needs to know of a request.
-pub struct Requester {
-    /// The address and port of the connection.
-    client: Option<SocketAddr>,
-    /// The IP address of the connection, and the one that a proxy has forwarded.
-    source: Source,
-    /// The owner of the token, or `None` without a valid token.
-    name: Option<Principal>,
-    route: Option<MatchedPath>,
-}
-
-impl Requester {
-    pub fn of(request: &Request) -> Self {
-        let context = request.extensions().get::<Context>();
-        Self {
-            client: context.and_then(|context| Some(context.connection.as_ref()?.remote)),
-            source: RequestSource::read(request.extensions(), request.headers()),
-            name: context.and_then(|context| Some(context.identity.as_ref()?.principal.clone())),
-            route: request.extensions().get().cloned(),
-        }
-    }
-}
-
-/// Refusals that count as repetitions of each other.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Series {
-    /// A caller with a valid token, on one route.
-    Principal { name: String, route: Option<String> },
-    /// Callers without a valid token, from one address.
-    Address { address: Option<IpAddr>, status: StatusCode },
-    /// All such callers beyond the first `ANONYMOUS_MAX`.
-    OtherAddresses,
-}
-
-/// The refusals of the current window that have not been logged.
-#[derive(Default)]
-struct Window {
-    unlogged: BTreeMap<Series, u64>,
-    /// How many callers without a valid token have their own series.
-    addresses: usize,
-}
-
-impl Window {
-    /// Returns whether to log the refusal now. Otherwise, it is counted.
-    fn admit(&mut self, mut series: Series) -> bool {
-        if !self.unlogged.contains_key(&series) {
-            let is_anonymous = matches!(series, Series::Address { .. });
-            if !is_anonymous || self.addresses < ANONYMOUS_MAX {
-                self.addresses += usize::from(is_anonymous);
-                self.unlogged.insert(series, 0);
-                return true;
-            }
-            series = Series::OtherAddresses;
-        }
-        *self.unlogged.entry(series).or_default() += 1;
-        false
-    }
-
-    fn log_counts(self) {
-        for (series, count) in self.unlogged.into_iter().filter(|(_, count)| *count > 0) {
-            let (name, route, client) = match series {
-                Series::Principal { name, route } => (Some(display(name)), route, None),
-                Series::Address { address, .. } => (None, None, address.map(display)),
-                Series::OtherAddresses => (None, None, None),
-            };
-            warn!(target: TARGET, count, client, name, route, "further requests refused");
-        }
-    }
-}
-
 #[derive(Default)]
 pub struct RefusalLog(Arc<Mutex<Window>>);
 
@@ -153,6 +83,78 @@ impl RefusalLog {
             });
         }
         window.admit(series)
+    }
+}
+
+/// What the log needs to know of a request.
+pub struct Requester {
+    /// The address and port of the connection.
+    client: Option<SocketAddr>,
+    /// The IP address of the connection, and the one that a proxy has forwarded.
+    source: Source,
+    /// The owner of the token, or `None` without a valid token.
+    name: Option<Principal>,
+    route: Option<MatchedPath>,
+}
+
+impl Requester {
+    pub fn of(request: &Request) -> Self {
+        let context = request.extensions().get::<Context>();
+        Self {
+            client: context.and_then(|context| Some(context.connection.as_ref()?.remote)),
+            source: RequestSource::read(request.extensions(), request.headers()),
+            name: context.and_then(|context| Some(context.identity.as_ref()?.principal.clone())),
+            route: request.extensions().get().cloned(),
+        }
+    }
+}
+
+/// Refusals that count as repetitions of each other.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Series {
+    /// A caller with a valid token, on one route.
+    Principal { name: String, route: Option<String> },
+    /// Callers without a valid token, from one address.
+    Address { address: Option<IpAddr>, status: StatusCode },
+    /// All such callers beyond the first `ANONYMOUS_MAX`.
+    OtherAddresses,
+}
+
+/// The refusals of the current window that have not been logged.
+#[derive(Default)]
+struct Window {
+    unlogged: BTreeMap<Series, u64>,
+    /// How many callers without a valid token have their own series.
+    addresses: usize,
+}
+
+impl Window {
+    /// Returns whether to log the refusal now. Otherwise, it is counted.
+    fn admit(&mut self, series: Series) -> bool {
+        if let Some(count) = self.unlogged.get_mut(&series) {
+            *count += 1;
+            return false;
+        }
+        if matches!(series, Series::Address { .. }) {
+            if self.addresses >= ANONYMOUS_MAX {
+                *self.unlogged.entry(Series::OtherAddresses).or_default() += 1;
+                return false;
+            }
+            self.addresses += 1;
+        }
+        self.unlogged.insert(series, 0);
+        true
+    }
+
+    fn log_counts(self) {
+        for (series, count) in self.unlogged.into_iter().filter(|(_, count)| *count > 0) {
+            let (name, route, client) = match series {
+                Series::Principal { name, route } => (Some(display(name)), route, None),
+                Series::Address { address, .. } => (None, None, address.map(display)),
+                Series::OtherAddresses => (None, None, None),
+            };
+            warn!(target: TARGET, count, client, name, route, "further requests refused");
+        }
     }
 }
 

@@ -23,6 +23,12 @@ pub fn check_request(app: &App, request: &Request) -> Result<(), ApiError> {
     if !has_supported_transfer_encoding(request.headers()) {
         return Err(ApiError::malformed("unsupported Transfer-Encoding: expected chunked").close());
     }
+    check_sizes(request)?;
+    check_host(request, app.config.insecure_dev)?;
+    check_accept(request)
+}
+
+fn check_sizes(request: &Request) -> Result<(), ApiError> {
     let uri = request.uri();
     let uri_bytes = uri.path_and_query().map_or(0, |part| part.as_str().len());
     if uri_bytes > URI_MAX_BYTES {
@@ -39,9 +45,13 @@ pub fn check_request(app: &App, request: &Request) -> Result<(), ApiError> {
         );
         return Err(ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "headers-too-large", detail));
     }
-    check_host(request, app.config.insecure_dev)?;
+    Ok(())
+}
+
+fn check_accept(request: &Request) -> Result<(), ApiError> {
+    let headers = request.headers();
     // A few routes offer other formats besides JSON, such as Markdown or an event stream.
-    if uri.path().starts_with("/v1/") && !accepts_json(headers) {
+    if request.uri().path().starts_with("/v1/") && !accepts_json(headers) {
         let others = other_media_types(request.extensions().get().map_or("", MatchedPath::as_str));
         if negotiate(headers, others).is_none() {
             let detail = format!("the Accept header must allow {}", [others, &[JSON]].concat().join(" or "));
