@@ -83,103 +83,6 @@ impl ActionFilter {
     }
 }
 
-/// Builds the rollout view with the actions that match `filter`. A plan without a rollout gives 409 if it was meant to
-/// start by itself and has not, and 404 otherwise.
-fn view(
-    cluster: &Cluster,
-    record: &PlanRecord,
-    controller: &Controller,
-    filter: impl Fn(&RolloutAction) -> bool,
-) -> Result<RolloutView, ApiError> {
-    let rollout = record.rollout.as_ref();
-    let id = &record.plan.id;
-    let rollout = rollout.ok_or_else(|| match &record.start_failure {
-        Some(failure) => Rejection::conflict(format!("plan {id} did not start: {failure}")),
-        // The plan was set to start by itself, but no longer will, for example because it was rejected.
-        None if record.start_by.is_some() && !record.starts_on_approval() => {
-            Rejection::conflict(format!("plan {id} did not start: it is {}", record.state.as_str()))
-        }
-        None => Rejection::not_found("rollout", id),
-    })?;
-    let eta_seconds = controller.rollouts().estimate_remaining_seconds(record);
-    Ok(views::rollout(cluster, record, rollout, controller.now(), eta_seconds, filter))
-}
-
-impl App {
-    /// Commits an operation on a rollout, such as a pause. Returns the updated rollout with the actions that
-    /// match `filter`.
-    pub async fn steer(
-        &self,
-        caller: &Caller,
-        path: &PlanPath,
-        op: Op,
-        filter: impl Fn(&RolloutAction) -> bool,
-    ) -> Result<RolloutResponse, ApiError> {
-        let receipt = self.controller.rollouts().steer(caller, op).await;
-        let receipt = receipt.map_err(|error| self.cluster_error(&path.cluster, error))?;
-        self.respond_with_rollout(path, Some(&receipt), filter)
-    }
-
-    /// Lets the plan start as soon as it is approved and has its turn. Responds with 202 if that is not now.
-    async fn start_on_approval(&self, caller: &Caller, path: &PlanPath) -> Result<Response, ApiError> {
-        self.controller.linearize().await?;
-        let (_, before) = self.plan(path)?;
-        let result = self.controller.rollouts().start_once_approved(caller, &path.cluster, &before).await;
-        let after = result.map_err(|error| self.cluster_error(&path.cluster, error))?;
-        if after.rollout.is_none() {
-            return Ok(StatusCode::ACCEPTED.into_response());
-        }
-        let status = if before.rollout.is_none() { StatusCode::CREATED } else { StatusCode::OK };
-        let response = self.respond_with_rollout(path, None, |action| ActionFilter::Open.matches(action))?;
-        Ok((status, Json(response)).into_response())
-    }
-
-    fn respond_with_rollout(
-        &self,
-        path: &PlanPath,
-        receipt: Option<&CommandReceipt>,
-        filter: impl Fn(&RolloutAction) -> bool,
-    ) -> Result<RolloutResponse, ApiError> {
-        let (cluster, record) = self.plan(path)?;
-        let version = views::version_after(receipt, &cluster);
-        let rollout = view(&cluster, &record, &self.controller, filter)?;
-        Ok(RolloutResponse { generation: version.generation.0, epoch: version.epoch.0, rollout })
-    }
-
-    /// Waits until the rollout finishes or its state differs from `known`. If `known` is `None`, compares with the
-    /// state at the time of the call.
-    async fn wait_for_state_change(&self, path: &PlanPath, mut known: Option<RolloutState>) -> Result<(), ApiError> {
-        let mut applied = self.controller.applied();
-        loop {
-            let (_, record) = self.plan(path)?;
-            let state = record.rollout.as_ref().map(|rollout| rollout.state);
-            known = known.or(state);
-            let is_worth_reporting = state != known || state.is_none_or(RolloutState::is_final);
-            // A plan that will start by itself has no rollout yet. The wait includes its start.
-            if is_worth_reporting && !record.starts_on_approval() {
-                return Ok(());
-            }
-            if applied.changed().await.is_err() {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Implements the pause, resume, abort and rollback handlers. `acks` has the risks that the operator accepts.
-    async fn steer_with_verb(
-        &self,
-        path: &PlanPath,
-        input: &ConditionalWrite<MaybeJson<SteerRequest>>,
-        verb: SteerVerb,
-    ) -> Result<Json<RolloutResponse>, ApiError> {
-        let MaybeJson(request) = &input.body;
-        let acks = request.acks.iter().cloned().collect();
-        let op = Op::Steer { cluster: path.cluster.clone(), plan: path.plan.clone(), verb, acks };
-        let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
-        self.steer(&caller, path, op, |action| ActionFilter::Open.matches(action)).await.map(Json)
-    }
-}
-
 /// Show a rollout, or wait for its state to change.
 ///
 /// With `wait`, the response is sent when the state changes or the time is up. A finished rollout is returned at once.
@@ -205,7 +108,7 @@ pub async fn show_rollout(
     if record.rollout.as_ref().is_some_and(|rollout| rollout.state.is_final()) {
         app.wait_for_version(&path.cluster, cluster.version()).await?;
     }
-    let mut rollout = view(&cluster, &record, &app.controller, |action| query.actions.matches(action))?;
+    let mut rollout = rollout_view(&cluster, &record, &app.controller, |action| query.actions.matches(action))?;
     // If the rollout is waiting or blocked, the unhealthy nodes may explain why.
     if rollout.cause.is_some()
         && !rollout.state.is_final()
@@ -337,4 +240,101 @@ pub async fn throttle_rollout(
     let op = Op::Throttle { cluster: path.cluster.clone(), plan: path.plan.clone(), slots_per_second };
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
     app.steer(&caller, &path, op, |action| ActionFilter::Open.matches(action)).await.map(Json)
+}
+
+impl App {
+    /// Commits an operation on a rollout, such as a pause. Returns the updated rollout with the actions that
+    /// match `filter`.
+    pub async fn steer(
+        &self,
+        caller: &Caller,
+        path: &PlanPath,
+        op: Op,
+        filter: impl Fn(&RolloutAction) -> bool,
+    ) -> Result<RolloutResponse, ApiError> {
+        let receipt = self.controller.rollouts().steer(caller, op).await;
+        let receipt = receipt.map_err(|error| self.cluster_error(&path.cluster, error))?;
+        self.respond_with_rollout(path, Some(&receipt), filter)
+    }
+
+    /// Lets the plan start as soon as it is approved and has its turn. Responds with 202 if that is not now.
+    async fn start_on_approval(&self, caller: &Caller, path: &PlanPath) -> Result<Response, ApiError> {
+        self.controller.linearize().await?;
+        let (_, before) = self.plan(path)?;
+        let result = self.controller.rollouts().start_once_approved(caller, &path.cluster, &before).await;
+        let after = result.map_err(|error| self.cluster_error(&path.cluster, error))?;
+        if after.rollout.is_none() {
+            return Ok(StatusCode::ACCEPTED.into_response());
+        }
+        let status = if before.rollout.is_none() { StatusCode::CREATED } else { StatusCode::OK };
+        let response = self.respond_with_rollout(path, None, |action| ActionFilter::Open.matches(action))?;
+        Ok((status, Json(response)).into_response())
+    }
+
+    fn respond_with_rollout(
+        &self,
+        path: &PlanPath,
+        receipt: Option<&CommandReceipt>,
+        filter: impl Fn(&RolloutAction) -> bool,
+    ) -> Result<RolloutResponse, ApiError> {
+        let (cluster, record) = self.plan(path)?;
+        let version = views::version_after(receipt, &cluster);
+        let rollout = rollout_view(&cluster, &record, &self.controller, filter)?;
+        Ok(RolloutResponse { generation: version.generation.0, epoch: version.epoch.0, rollout })
+    }
+
+    /// Waits until the rollout finishes or its state differs from `known`. If `known` is `None`, compares with the
+    /// state at the time of the call.
+    async fn wait_for_state_change(&self, path: &PlanPath, mut known: Option<RolloutState>) -> Result<(), ApiError> {
+        let mut applied = self.controller.applied();
+        loop {
+            let (_, record) = self.plan(path)?;
+            let state = record.rollout.as_ref().map(|rollout| rollout.state);
+            known = known.or(state);
+            let is_worth_reporting = state != known || state.is_none_or(RolloutState::is_final);
+            // A plan that will start by itself has no rollout yet. The wait includes its start.
+            if is_worth_reporting && !record.starts_on_approval() {
+                return Ok(());
+            }
+            if applied.changed().await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Implements the pause, resume, abort and rollback handlers. `acks` has the risks that the operator accepts.
+    async fn steer_with_verb(
+        &self,
+        path: &PlanPath,
+        input: &ConditionalWrite<MaybeJson<SteerRequest>>,
+        verb: SteerVerb,
+    ) -> Result<Json<RolloutResponse>, ApiError> {
+        let MaybeJson(request) = &input.body;
+        let acks = request.acks.iter().cloned().collect();
+        let op = Op::Steer { cluster: path.cluster.clone(), plan: path.plan.clone(), verb, acks };
+        let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
+        self.steer(&caller, path, op, |action| ActionFilter::Open.matches(action)).await.map(Json)
+    }
+}
+
+/// Builds the rollout view with the actions that match `filter`. A plan without a rollout gives 409 if it was meant to
+/// start by itself and has not, and 404 otherwise.
+fn rollout_view(
+    cluster: &Cluster,
+    record: &PlanRecord,
+    controller: &Controller,
+    filter: impl Fn(&RolloutAction) -> bool,
+) -> Result<RolloutView, ApiError> {
+    let rollout = record.rollout.as_ref();
+    let id = &record.plan.id;
+    let rollout = rollout.ok_or_else(|| match &record.start_failure {
+        Some(failure) => Rejection::conflict(format!("plan {id} did not start: {failure}")),
+        // The plan was set to start by itself, but no longer will, for example because it was rejected.
+        None if record.start_by.is_some() && !record.starts_on_approval() => {
+            Rejection::conflict(format!("plan {id} did not start: it is {}", record.state.as_str()))
+        }
+        None => Rejection::not_found("rollout", id),
+    })?;
+    let eta_seconds = controller.rollouts().estimate_remaining_seconds(record);
+    Ok(views::rollout(cluster, record, rollout, controller.now(), eta_seconds, filter))
 }

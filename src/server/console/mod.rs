@@ -16,6 +16,7 @@ mod local_sessions;
 mod maintenance;
 mod new_plan;
 mod nodes;
+mod origin;
 mod plans;
 mod rest;
 mod session;
@@ -193,7 +194,7 @@ impl Console {
         let mut form = Form::default();
         if is_post {
             let bytes = write::read(body, FORM_MAX_BYTES).await?;
-            session::check_origin(&parts.headers, &self.app.config)?;
+            origin::check_origin(&parts.headers, &self.app.config)?;
             form.values = decode(&bytes)?;
         }
         // Query parameters prefill the form, so filter them: a link crafted by an attacker must not tick the checkboxes

@@ -1,4 +1,4 @@
-//! Sign-in to the web console, and protection against cross-site requests.
+//! Sign-in to the web console.
 //!
 //! A user signs in in one of two ways:
 //!
@@ -18,7 +18,6 @@ use slotkeeper_core::wire::{SignInBegun, TokenCreated, WhoAmI};
 use slotkeeper_render::html::{Form, RenderedPage, SignIn};
 
 use super::{Console, Rest, Result, decode, encode, header, render};
-use crate::server::ServerConfig;
 use crate::server::error::ApiError;
 use crate::server::extract::source::RequestSource;
 
@@ -26,67 +25,6 @@ const COOKIE: &str = "slotkeeper_session";
 /// Holds the secret of a sign-in at the identity provider and the page to show afterwards, encoded like a form.
 const ATTEMPT_COOKIE: &str = "slotkeeper_sign_in";
 const ATTEMPT_LIFETIME: Duration = Duration::minutes(15);
-
-/// Returns the bearer token of the request's session.
-pub fn token(console: &Console, headers: &HeaderMap) -> Option<String> {
-    let secret = read_cookie(headers, COOKIE)?;
-    // The secret of a session on this member stands for a token. That of any other session is a token itself.
-    Some(console.local_sessions.find_token(&secret).unwrap_or(secret))
-}
-
-fn read_cookie(headers: &HeaderMap, name: &str) -> Option<String> {
-    // Decode the header leniently, because another application on the same host may have set a non-ASCII cookie.
-    let cookies = headers.get_all("cookie").iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
-    let cookie = cookies.flat_map(Cookie::split_parse).flatten().find(|cookie| cookie.name() == name)?;
-    Some(cookie.value().to_owned())
-}
-
-/// Prevents cross-site request forgery: fails unless the `Origin` header matches `Host` or `public_url`. The cookie's
-/// `SameSite` attribute is not enough, because it allows requests from other ports and subdomains.
-pub fn check_origin(headers: &HeaderMap, config: &ServerConfig) -> Result<()> {
-    let origin = header(headers, "origin");
-    let host = header(headers, "host");
-    let public_url = config.public_url.as_deref();
-    // `Host` has no scheme, so comparing it with `Origin` would accept a form sent from http:// to https:// on the same
-    // host. Behind a proxy that is not in the configuration, only `Sec-Fetch-Site` detects that case.
-    let is_https = config.api_tls.is_some() || public_url.and_then(|url| url.strip_prefix("https://")) == Some(host);
-    let matches_host =
-        origin.split_once("://").is_some_and(|(scheme, from)| from == host && (scheme == "https" || !is_https));
-    // Browsers send `same-origin` for the console's own forms. `same-site` includes other ports and subdomains.
-    let is_foreign = matches!(header(headers, "sec-fetch-site"), "cross-site" | "same-site");
-    if (matches_host || Some(origin) == public_url) && !is_foreign {
-        return Ok(());
-    }
-    let detail = format!("the form came from origin {origin:?}, not from the console; behind a proxy, set public_url");
-    Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail).into())
-}
-
-fn cookie(token: &str) -> CookieBuilder<'_> {
-    Cookie::build((COOKIE, token)).path("/ui").http_only(true).same_site(SameSite::Strict)
-}
-
-fn redirect(path: &str, cookie: &CookieBuilder<'_>) -> Response {
-    ([("set-cookie", cookie.to_string())], Redirect::to(path)).into_response()
-}
-
-/// Redirects to the sign-in page, which returns to the requested page afterwards.
-pub fn require_sign_in(parts: &Parts) -> Response {
-    let next = parts.uri.path_and_query().map_or("/ui", |path| path.as_str());
-    let path = format!("/ui/sign-in?{}", encode("next", next));
-    // Clear the cookie only if the request sent one. Browsers omit it from cross-site requests, and another site must
-    // not be able to sign the user out.
-    if read_cookie(&parts.headers, COOKIE).is_some() {
-        redirect(&path, &cookie("").removal())
-    } else {
-        Redirect::to(&path).into_response()
-    }
-}
-
-/// Returns the page to show after a sign-in. Only a page of the console is accepted.
-fn next_page(form: &Form) -> &str {
-    let is_local = |path: &&str| path.starts_with("/ui/") && path.bytes().all(|byte| byte.is_ascii_graphic());
-    form.text("next").filter(is_local).unwrap_or("/ui")
-}
 
 /// Shows the sign-in page, or on a POST exchanges the submitted token for a session cookie.
 pub async fn sign_in(console: &Console, parts: &Parts, submitted: Form) -> Response {
@@ -115,16 +53,6 @@ pub async fn sign_in(console: &Console, parts: &Parts, submitted: Form) -> Respo
         return ([("refresh", format!("0; url={next}"))], response).into_response();
     }
     response
-}
-
-fn render_sign_in(console: &Console, parts: &Parts, form: &Form, next: &str) -> Response {
-    let config = &console.app.config;
-    // The provider returns to the public URL, so the attempt's cookie must be set there.
-    let link =
-        format!("{}/ui/sign-in/begin?{}", config.public_url.as_deref().unwrap_or_default(), encode("next", next));
-    let provider = config.oidc.as_ref().map(|provider| (provider.host(), link.as_str()));
-    let page = SignIn { form, provider, action: &format!("/ui/sign-in?{}", encode("next", next)) };
-    render(parts, &console.layout(parts, RenderedPage::new("Sign in", &page), None, form))
 }
 
 /// Exchanges a token for the secret of a session.
@@ -186,16 +114,6 @@ pub async fn finish_sign_in(console: &Console, parts: &Parts) -> Response {
     }
 }
 
-/// The cookie is `Lax`, because the browser must send it when it returns from the provider's site.
-fn attempt_cookie<'a>(console: &Console, value: &'a str) -> CookieBuilder<'a> {
-    let cookie = Cookie::build((ATTEMPT_COOKIE, value)).path("/ui/sign-in");
-    cookie.http_only(true).same_site(SameSite::Lax).secure(is_https(console))
-}
-
-fn is_https(console: &Console) -> bool {
-    console.app.config.public_url.as_deref().is_some_and(|url| url.starts_with("https:"))
-}
-
 /// Ends the session. Keeps the cookie if the group cannot commit that, so that the user can try again.
 pub async fn sign_out(console: &Console, parts: &Parts, rest: &Rest) -> Result<Response> {
     let is_local = read_cookie(&parts.headers, COOKIE).is_some_and(|secret| console.local_sessions.end(&secret));
@@ -208,4 +126,65 @@ pub async fn sign_out(console: &Console, parts: &Parts, rest: &Rest) -> Result<R
         return Err(problem);
     }
     Ok(redirect("/ui/sign-in", &cookie("").removal()))
+}
+
+/// Redirects to the sign-in page, which returns to the requested page afterwards.
+pub fn require_sign_in(parts: &Parts) -> Response {
+    let next = parts.uri.path_and_query().map_or("/ui", |path| path.as_str());
+    let path = format!("/ui/sign-in?{}", encode("next", next));
+    // Clear the cookie only if the request sent one. Browsers omit it from cross-site requests, and another site must
+    // not be able to sign the user out.
+    if read_cookie(&parts.headers, COOKIE).is_some() {
+        redirect(&path, &cookie("").removal())
+    } else {
+        Redirect::to(&path).into_response()
+    }
+}
+
+/// Returns the bearer token of the request's session.
+pub fn token(console: &Console, headers: &HeaderMap) -> Option<String> {
+    let secret = read_cookie(headers, COOKIE)?;
+    // The secret of a session on this member stands for a token. That of any other session is a token itself.
+    Some(console.local_sessions.find_token(&secret).unwrap_or(secret))
+}
+
+fn render_sign_in(console: &Console, parts: &Parts, form: &Form, next: &str) -> Response {
+    let config = &console.app.config;
+    // The provider returns to the public URL, so the attempt's cookie must be set there.
+    let link =
+        format!("{}/ui/sign-in/begin?{}", config.public_url.as_deref().unwrap_or_default(), encode("next", next));
+    let provider = config.oidc.as_ref().map(|provider| (provider.host(), link.as_str()));
+    let page = SignIn { form, provider, action: &format!("/ui/sign-in?{}", encode("next", next)) };
+    render(parts, &console.layout(parts, RenderedPage::new("Sign in", &page), None, form))
+}
+
+/// Returns the page to show after a sign-in. Only a page of the console is accepted.
+fn next_page(form: &Form) -> &str {
+    let is_local = |path: &&str| path.starts_with("/ui/") && path.bytes().all(|byte| byte.is_ascii_graphic());
+    form.text("next").filter(is_local).unwrap_or("/ui")
+}
+
+fn redirect(path: &str, cookie: &CookieBuilder<'_>) -> Response {
+    ([("set-cookie", cookie.to_string())], Redirect::to(path)).into_response()
+}
+
+fn cookie(token: &str) -> CookieBuilder<'_> {
+    Cookie::build((COOKIE, token)).path("/ui").http_only(true).same_site(SameSite::Strict)
+}
+
+/// The cookie is `Lax`, because the browser must send it when it returns from the provider's site.
+fn attempt_cookie<'a>(console: &Console, value: &'a str) -> CookieBuilder<'a> {
+    let cookie = Cookie::build((ATTEMPT_COOKIE, value)).path("/ui/sign-in");
+    cookie.http_only(true).same_site(SameSite::Lax).secure(is_https(console))
+}
+
+fn read_cookie(headers: &HeaderMap, name: &str) -> Option<String> {
+    // Decode the header leniently, because another application on the same host may have set a non-ASCII cookie.
+    let cookies = headers.get_all("cookie").iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
+    let cookie = cookies.flat_map(Cookie::split_parse).flatten().find(|cookie| cookie.name() == name)?;
+    Some(cookie.value().to_owned())
+}
+
+fn is_https(console: &Console) -> bool {
+    console.app.config.public_url.as_deref().is_some_and(|url| url.starts_with("https:"))
 }

@@ -1,12 +1,10 @@
-//! Converts between the JSON body that proposes a plan and the controller's [`Request`].
+//! Converts the JSON body that proposes a plan to the controller's [`Request`]. `show` does the reverse.
 //!
 //! A request says what a user wants, such as adding a server. In JSON, it is one flat object (`PlanRequest`) with many
-//! optional fields. The controller has an enum with one variant per kind of request instead. `read` finds out which
-//! kind a body means, and `show` rebuilds the body, so that a plan can display what was asked for.
-//!
-//! Several kinds include a `Patch`, which is the change to the cluster's servers: those to add, those to *drain* (empty
-//! and remove), and the weights and slot bounds of shards. A patch can also have a `Layout`, which lists all servers
-//! that the cluster should have.
+//! optional fields. The controller has an enum with one variant per kind of request instead, so [`read`] finds out
+//! which kind a body means. Several kinds include a `Patch`, which is the change to the cluster's servers.
+
+mod show;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +12,15 @@ use std::sync::Arc;
 use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{Goal, Limits, NodeRef, ShardRef, Statistics, hex};
 use slotkeeper_core::wire::{
-    self, BoundsPatch, DesiredState, FieldError, NodeSpec, PlanRequest, SlotMoveRequest, StatisticsView,
-    SwitchoverRequest,
+    BoundsPatch, DesiredState, FieldError, NodeSpec, PlanRequest, StatisticsView, SwitchoverRequest,
 };
 
 use crate::controller::{
     Addition, BoundsChange, Departure, DesiredNodes, Layout, Patch, Previous, Repair, Request, RequestKind,
     RequestedShard, StartMode, Submission, Switchover, UnresolvedRequest,
 };
+
+pub use self::show::show;
 
 /// Validates a request body and converts it. The limits in the body override `policy_limits`.
 pub fn read(body: &PlanRequest, policy_limits: &Limits) -> Result<Submission<UnresolvedRequest>, FieldError> {
@@ -94,24 +93,7 @@ fn hash_statistics(statistics: &StatisticsView) -> String {
 fn read_patch(body: &PlanRequest) -> Result<Patch<NodeRef, ShardRef>, FieldError> {
     let mut add = Vec::new();
     for (index, spec) in body.add.iter().enumerate() {
-        let prefix = format!("add[{index}].");
-        spec.validate(&prefix)?;
-        let NodeSpec { name, zone, weight, shard, replica_of, .. } = spec.clone();
-        let address = spec.address(&prefix)?;
-        if body.repair {
-            if name.is_some() || zone.is_some() || weight.is_some() || shard.is_some() {
-                return Err(FieldError::new(
-                    format!("add[{index}]"),
-                    "can have only address and replica_of in a repair",
-                ));
-            }
-        } else if body.drain.contains(&NodeRef::Address(address.clone())) {
-            return Err(FieldError::new(
-                format!("add[{index}]"),
-                format!("{address} cannot be both added and drained"),
-            ));
-        }
-        add.push(Addition { address, name, zone, replica_of, shard, weight });
+        add.push(read_addition(body, index, spec)?);
     }
     let mut bounds = Vec::new();
     for (shard, BoundsPatch { min_slots, max_slots, pinned }) in body.bounds.clone() {
@@ -137,6 +119,23 @@ fn read_patch(body: &PlanRequest) -> Result<Patch<NodeRef, ShardRef>, FieldError
     })
 }
 
+/// Converts `spec`, which is `body.add[index]`.
+fn read_addition(body: &PlanRequest, index: usize, spec: &NodeSpec) -> Result<Addition, FieldError> {
+    let field = format!("add[{index}]");
+    let prefix = format!("{field}.");
+    spec.validate(&prefix)?;
+    let NodeSpec { name, zone, weight, shard, replica_of, .. } = spec.clone();
+    let address = spec.address(&prefix)?;
+    let describes_new_node = name.is_some() || zone.is_some() || weight.is_some() || shard.is_some();
+    if body.repair && describes_new_node {
+        return Err(FieldError::new(field, "can have only address and replica_of in a repair"));
+    }
+    if !body.repair && body.drain.contains(&NodeRef::Address(address.clone())) {
+        return Err(FieldError::new(field, format!("{address} cannot be both added and drained")));
+    }
+    Ok(Addition { address, name, zone, replica_of, shard, weight })
+}
+
 /// Returns `None` if `desired` lists no server. A `Pool` is a flat list, from which the controller forms the shards.
 fn read_layout(desired: &DesiredState) -> Option<Layout> {
     let members = if !desired.nodes.is_empty() {
@@ -153,95 +152,6 @@ fn read_layout(desired: &DesiredState) -> Option<Layout> {
         zones.extend(servers.iter().map(|server| (server.clone(), zone.clone())));
     }
     Some(Layout { members, zones, prune: desired.prune })
-}
-
-/// Returns the body that asks for `request`, without uploaded statistics. No body can ask for the switchovers of
-/// several named shards, which a maintenance can need.
-pub fn show(request: &Request) -> Option<PlanRequest> {
-    let Request { kind, limits } = request.clone();
-    let mut body = PlanRequest { limits: limits.map(Into::into), ..PlanRequest::default() };
-    match kind {
-        // An empty body would ask for a rebalance.
-        RequestKind::Change(patch) if patch == Patch::default() => body.desired = Some(DesiredState::default()),
-        RequestKind::Change(patch) => show_patch(patch, &mut body),
-        RequestKind::Rebalance { patch, goal, .. } => {
-            show_patch(patch, &mut body);
-            // Only the controller's own failover of a cache has the goal `DrainOnly`, which no body can express.
-            if goal != Goal::DrainOnly {
-                body.rebalance = Some(goal.into());
-            }
-        }
-        RequestKind::MoveSlots { patch, ranges, to } => {
-            show_patch(patch, &mut body);
-            body.move_slots = Some(SlotMoveRequest { ranges, to });
-        }
-        RequestKind::Repair(Repair { servers, lost, departure, discards_stray_keys }) => {
-            show_patch(Patch { lost: !lost.is_empty(), drain: lost, departure, ..Patch::default() }, &mut body);
-            for (address, shard) in servers {
-                body.add.push(NodeSpec {
-                    address: Some(address),
-                    replica_of: shard.map(Into::into),
-                    ..NodeSpec::default()
-                });
-            }
-            body.repair = true;
-            body.discard_stray_keys = discards_stray_keys;
-        }
-        RequestKind::Switchover(Switchover::Shards(shards)) => {
-            let [(shard, to)] = shards.as_slice() else { return None };
-            body.switchover = Some(SwitchoverRequest { shard: shard.clone().into(), to: to.clone().map(Into::into) });
-        }
-        RequestKind::Switchover(Switchover::Balance) => body.balance_primaries = true,
-        RequestKind::Revert(id) => body.revert = Some(id),
-    }
-    Some(body)
-}
-
-fn show_patch(patch: Patch, body: &mut PlanRequest) {
-    body.desired = patch.layout.map(show_layout);
-    for Addition { address, name, zone, replica_of, shard, weight } in patch.add {
-        body.add.push(NodeSpec {
-            name,
-            address: Some(address),
-            host: None,
-            port: None,
-            zone,
-            weight,
-            shard,
-            replica_of,
-        });
-    }
-    body.undrain = patch.undrain.into_iter().map(Into::into).collect();
-    body.drain = patch.drain.into_iter().map(Into::into).collect();
-    body.drain_shards = patch.drain_shards.into_iter().map(Into::into).collect();
-    body.lost = patch.lost;
-    body.keep = patch.departure == Departure::Keep;
-    body.shutdown = patch.departure == Departure::Shutdown;
-    for (shard, weight) in patch.weights {
-        body.reweight.insert(shard.into(), weight);
-    }
-    for (shard, BoundsChange { min_slots, max_slots, pinned }) in patch.bounds {
-        body.bounds.insert(shard.into(), BoundsPatch { min_slots, max_slots, pinned });
-    }
-}
-
-fn show_layout(layout: Layout) -> DesiredState {
-    let mut desired = DesiredState { prune: layout.prune, ..DesiredState::default() };
-    match layout.members {
-        DesiredNodes::Shards(shards) => {
-            for RequestedShard { nodes, weight } in shards {
-                desired.shards.push(wire::DesiredShard { nodes, weight });
-            }
-        }
-        DesiredNodes::Pool { nodes, replicas } => {
-            desired.nodes = nodes;
-            desired.replicas = Some(replicas);
-        }
-    }
-    for (server, zone) in layout.zones {
-        desired.zones.entry(zone).or_default().push(server);
-    }
-    desired
 }
 
 /// Returns the field of `body` that names a node or a shard as `name`, such as `drain[2]`. If the controller does not

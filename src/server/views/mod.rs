@@ -1,0 +1,107 @@
+//! Converts the controller's records to the JSON types of the API, which are called *views*.
+//!
+//! The handlers in `api` call these functions to build their responses. Each function is named after what it shows, and
+//! none of them performs I/O.
+
+mod admin;
+mod drift;
+mod health;
+mod nodes;
+mod plans;
+
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{
+    Address, Maintenance, MaintenanceKey, MaintenanceState, Moving, Shard, Slot, SlotRange, Version,
+};
+use slotkeeper_core::wire::{
+    CauseView, ClusterView, MaintenanceView, MovingBody, NodeAddress, Revision, RolloutBrief, SlotView,
+};
+
+use self::health::cluster_health;
+use crate::controller::{Cluster, CommandReceipt, Versioned};
+use crate::server::findings::Findings;
+
+pub use self::admin::{audit, known_members, member, token};
+pub use self::drift::{drift_summary, unhealthy_nodes};
+pub use self::nodes::{node, node_with_status, shard_with_status};
+pub use self::plans::{describe_edits, plan, plan_item, plan_path, rollout};
+
+pub fn cluster(cluster: &Cluster) -> ClusterView {
+    // An urgent plan can interrupt a rollout, so there can be several. The first is the one that acts now or next.
+    let rollout = cluster.first_rollout().and_then(|record| record.rollout.as_ref());
+    let unfinished = cluster.list_rollouts().chain(cluster.list_waiting_plans());
+    ClusterView {
+        name: cluster.name.clone(),
+        id: cluster.id.clone(),
+        generation: cluster.generation.0,
+        epoch: cluster.epoch.0,
+        revision: Revision(cluster.revision),
+        created_at: cluster.created_at.into(),
+        driver: cluster.driver,
+        policy: (&cluster.policy).into(),
+        nodes: count(cluster.nodes.len()),
+        shards: count(cluster.shards.len()),
+        unassigned: count(cluster.table.unassigned_count()),
+        active_plan: rollout.map(|rollout| rollout.plan.clone()),
+        queue: unfinished.map(|record| record.plan.id.clone()).collect(),
+        health: cluster.policy.health.is_enabled().then(|| cluster_health(cluster)),
+        rollout: rollout.map(|rollout| RolloutBrief {
+            state: rollout.state,
+            cause: CauseView::of_rollout(rollout),
+            reason: rollout.reason.clone(),
+        }),
+        problems: list_problems(cluster),
+        maintenance: cluster.maintenance.iter().map(|record| maintenance(cluster, record)).collect(),
+    }
+}
+
+/// Returns the faults that have lasted long enough for the leader to announce them.
+fn list_problems(cluster: &Cluster) -> Vec<slotkeeper_core::wire::FindingView> {
+    if cluster.problems.is_empty() {
+        return Vec::new();
+    }
+    let findings = Findings::new(cluster);
+    cluster.problems.iter().map(|problem| findings.view_check(&problem.finding)).collect()
+}
+
+/// Builds the view of a maintenance, which reserves nodes so that an operator may stop them once it is granted.
+pub fn maintenance(cluster: &Cluster, maintenance: &Maintenance) -> MaintenanceView {
+    let Maintenance { key: MaintenanceKey { target, .. }, by, nodes, state, plan, reason, began_at, due_at, .. } =
+        maintenance.clone();
+    // A failover since the grant can have made one of the nodes a primary with slots. It must then not be stopped, so
+    // the maintenance is shown as not granted.
+    let is_grant_outdated = state == MaintenanceState::Granted && nodes.iter().any(|node| cluster.serves_slots(node));
+    let mut addresses: Vec<Address> = nodes.iter().map(|node| (&cluster.nodes[node].value).into()).collect();
+    addresses.sort();
+    let state = if is_grant_outdated { MaintenanceState::Requested } else { state };
+    MaintenanceView { target, addresses, state, plan, by, reason, began_at: began_at.into(), due_at: due_at.into() }
+}
+
+/// Returns the version that a write produced, or the current version if nothing was committed.
+pub fn version_after(receipt: Option<&CommandReceipt>, cluster: &Cluster) -> Version {
+    receipt.and_then(|receipt| receipt.version).unwrap_or_else(|| cluster.version())
+}
+
+/// Builds the view of a slot: its shard, that shard's primary, and its move if clients have been notified of one.
+pub fn slot(cluster: &Cluster, slot: Slot) -> SlotView {
+    let shard = cluster.table.owner(slot).cloned();
+    let primary = shard.as_ref().and_then(|id| cluster.shards.get(id)).map(|shard: &Arc<Versioned<Shard>>| {
+        let node = cluster.nodes.get(&shard.value.primary).expect("a primary is a node of its cluster");
+        NodeAddress::from(&node.value)
+    });
+    let covers = |moving: &&Moving| SlotRange::contains(moving.range, slot);
+    SlotView {
+        generation: cluster.generation.0,
+        epoch: cluster.epoch.0,
+        slot,
+        shard,
+        primary,
+        moving: cluster.published_moves().iter().find(covers).map(MovingBody::from),
+    }
+}
+
+/// Converts a collection size to `u32`. The state machine limits its collections to far fewer than 2^32 entries.
+pub fn count(number: usize) -> u32 {
+    u32::try_from(number).expect("the count fits in u32: the state machine limits collection sizes")
+}

@@ -1,0 +1,188 @@
+//! The views of plans and of their rollouts.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::{
+    Address, ClusterName, Instant, NodeId, Plan, PlanId, Rollout, RolloutState, ShardId, is_redis_id, opens_at,
+};
+use slotkeeper_core::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
+use slotkeeper_core::wire::{
+    CauseView, DataLossView, PlanItem, PlanView, ProgressBody, Revision, RolloutAction, RolloutView, ShortfallView,
+    WaitView,
+};
+use slotkeeper_render::addresses::Addresses;
+use slotkeeper_render::html::{review_path, stored_plan_title};
+
+use crate::controller::{Cluster, Edit, PlanRecord, Verdict};
+use crate::server::findings::Findings;
+use crate::server::{ServerConfig, requests};
+
+/// Builds the plan document with its current review status.
+pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: Instant) -> PlanView {
+    // A plan is stale if the cluster has changed since planning. That matters only while the plan is open, which means
+    // that it has neither started nor been closed.
+    let changes = if record.is_open() { cluster.stale_reasons(record) } else { Vec::new() };
+    let status = PlanStatus {
+        state: record.state,
+        digest: record.digest,
+        freshness: FreshnessView { fresh: changes.is_empty(), epoch: cluster.epoch.0, changes },
+        approvals: record.approvals.iter().map(approval).collect(),
+        acks: record.acks.iter().cloned().collect(),
+        ended: ended(record),
+        // `edits` are the plan's changes to nodes and shards, such as adding a node. `discarded` has those that were
+        // undone when the plan ended.
+        changes: describe_changes(&record.plan, &record.edits),
+        discarded: describe_changes(&record.plan, &record.discarded),
+        superseded_by: record.superseded_by.clone(),
+        rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
+        revision: Some(record.revision),
+    };
+    // After the rollout, the leader checks whether the user's request is fulfilled. If work remains, it can make a
+    // follow-up plan, which `Verdict::Continued` names.
+    let continued_by = if let Some(Verdict::Continued(next)) = &record.verdict { Some(next.clone()) } else { None };
+    let PlanItem { href, review_url, title, urgent, waiting_for, .. } = plan_item(config, cluster, record, now);
+    PlanView {
+        href,
+        review_url,
+        title,
+        urgent,
+        waiting_for,
+        request: requests::show(&record.request).map(Box::new),
+        starts_on_approval: record.starts_on_approval(),
+        start_failure: if record.is_open() { record.start_failure.clone() } else { None },
+        continued_by,
+        shortfalls: shortfalls(record),
+        checks: Findings::new(cluster).view_plan(&record.plan),
+        ..PlanView::new(&record.plan, status)
+    }
+}
+
+/// Builds a plan's list entry.
+pub fn plan_item(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: Instant) -> PlanItem {
+    let plan = &record.plan;
+    PlanItem {
+        href: plan_path(&cluster.name, &plan.id),
+        review_url: config.public_url.clone().unwrap_or_default() + &review_path(&cluster.name, &plan.id),
+        summary: (&plan.body).into(),
+        required_acks: plan.required_acks().collect(),
+        starts_on_approval: record.starts_on_approval(),
+        urgent: record.is_urgent,
+        waiting_for: wait(cluster, record, now),
+        shortfalls: shortfalls(record),
+        title: stored_plan_title(plan),
+        id: plan.id.clone(),
+        state: record.state,
+        digest: record.digest,
+        reason: plan.intent.reason.clone(),
+        slots: plan.body.summary.slots,
+        approvals: record.approvals.iter().map(approval).collect(),
+        approvals_required: plan.approvals_required,
+        author: plan.author.clone(),
+        created_at: plan.created_at.into(),
+        expires_at: plan.expires_at.into(),
+        rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
+        revision: Revision(record.revision),
+    }
+}
+
+/// Builds the rollout view with the actions that match `filter`. `eta_seconds` is the minimum and the maximum remaining
+/// time, or `None` if there is no estimate.
+pub fn rollout(
+    cluster: &Cluster,
+    record: &PlanRecord,
+    rollout: &Rollout,
+    now: Instant,
+    eta_seconds: Option<(u64, u64)>,
+    filter: impl Fn(&RolloutAction) -> bool,
+) -> RolloutView {
+    let plan = &record.plan;
+    let progress = ProgressBody::new(&plan.body, rollout);
+    // A plan can restrict the start of actions to time windows. The next one matters only while actions remain to
+    // start.
+    let begun = progress.actions_done + progress.actions_in_flight + progress.actions_failed;
+    let has_actions_to_start = rollout.state == RolloutState::Running && progress.actions_total > begun;
+    let next_window_at = if has_actions_to_start { opens_at(record.windows(), now).map(Into::into) } else { None };
+    let actions = plan.body.actions.iter().map(|action| RolloutAction::new(action, rollout)).filter(filter).collect();
+    let waiting_for = wait(cluster, record, now);
+    // A rollout that waits for another plan has no estimate, because the duration of that plan is unknown.
+    let waits_for_turn = waiting_for.as_ref().is_some_and(WaitView::is_for_turn);
+    let eta_seconds = if waits_for_turn { None } else { eta_seconds };
+    RolloutView {
+        plan: plan.id.clone(),
+        waiting_for,
+        state: rollout.state,
+        cause: CauseView::of_rollout(rollout),
+        // The handler fills this in, because it needs the leader's polls.
+        unhealthy_nodes: Vec::new(),
+        reason: rollout.reason.clone(),
+        data_loss: DataLossView::list(&rollout.data_loss),
+        required_ack: if rollout.state.is_final() { None } else { rollout.data_loss.required_ack() },
+        warnings: rollout.warnings.iter().map(Into::into).collect(),
+        started_by: rollout.started_by.clone(),
+        started_at: rollout.started_at.into(),
+        ended_at: rollout.ended_at.map(Into::into),
+        slots_per_second: rollout.slots_per_second,
+        slots_per_second_max: plan.limits.slots_per_second,
+        eta_seconds,
+        next_window_at,
+        // The overlap is the time after a cache move in which clients can still read from the previous owner.
+        overlap_ends_at: record.find_known_overlap_end().map(Into::into),
+        progress,
+        actions,
+    }
+}
+
+pub fn plan_path(cluster: &ClusterName, plan: &PlanId) -> String {
+    format!("/v1/clusters/{cluster}/plans/{plan}")
+}
+
+/// Describes the edits of a request without a plan. Names nodes and shards by their addresses in `cluster`.
+pub fn describe_edits(cluster: &Cluster, edits: &[Edit]) -> Vec<String> {
+    let name_node = |id: &NodeId| cluster.nodes.get(id).map_or_else(|| id.to_string(), |node| node.value.to_string());
+    let name_shard =
+        |id: &ShardId| cluster.shards.get(id).map_or_else(|| id.to_string(), |shard| name_node(&shard.value.primary));
+    edits.iter().map(|edit| edit.describe(name_node, name_shard)).collect()
+}
+
+/// Describes changes. Names Redis servers and their shards by the addresses that they had at planning time.
+fn describe_changes(plan: &Plan, changes: &[Edit]) -> Vec<String> {
+    let name = |id: &str, address: Option<&Address>| match address {
+        Some(address) if is_redis_id(id) => address.to_string(),
+        _ => id.to_owned(),
+    };
+    let addresses: BTreeMap<_, _> = plan.nodes.values().flatten().map(|node| (&node.id, &node.address)).collect();
+    let name_node = |id: &NodeId| name(id.as_str(), addresses.get(id).copied());
+    let name_shard =
+        |id: &ShardId| name(id.as_str(), plan.nodes.get(id).and_then(|nodes| Some(&nodes.first()?.address)));
+    changes.iter().map(|change| change.describe(name_node, name_shard)).collect()
+}
+
+/// Describes what a plan waits for. Names nodes by their addresses.
+fn wait(cluster: &Cluster, record: &PlanRecord, now: Instant) -> Option<WaitView> {
+    let mut wait = cluster.find_wait(record, now)?;
+    // Only the reason for a delayed start and the cause of a stalled rollout can mention node IDs. The planned topology
+    // also has the nodes that have not joined yet.
+    if record.start_delay.is_some() || record.rollout.as_ref().is_some_and(|rollout| rollout.cause.is_some()) {
+        wait.message = Addresses::of_topology(&cluster.planned_topology()).replace_ids(&wait.message);
+    }
+    Some(wait.into())
+}
+
+/// Returns the *shortfalls*: the parts of the user's request that the plan has left undone, with the reasons. The
+/// leader records them in the plan's `verdict` after the rollout has ended.
+fn shortfalls(record: &PlanRecord) -> Vec<ShortfallView> {
+    let Some(Verdict::Ended(shortfalls)) = &record.verdict else { return Vec::new() };
+    shortfalls.iter().map(Into::into).collect()
+}
+
+fn approval(approval: &crate::controller::Approval) -> ApprovalView {
+    ApprovalView { by: approval.by.clone(), at: approval.at.into(), digest: approval.digest }
+}
+
+fn ended(record: &PlanRecord) -> Option<EndedView> {
+    record.ended.as_ref().map(|ended| EndedView {
+        by: ended.by.clone(),
+        at: ended.at.into(),
+        reason: ended.reason.clone(),
+    })
+}
