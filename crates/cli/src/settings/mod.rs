@@ -280,6 +280,12 @@ impl Settings {
         })
     }
 
+    /// Returns whether this process runs its own controller, as it does with `--seed`.
+    #[must_use]
+    pub const fn has_local_controller(&self) -> bool {
+        self.seed_flags.is_some()
+    }
+
     /// Returns the flags that a suggested command needs to reach the same controllers and cluster.
     #[must_use]
     pub fn global_flags(&self) -> String {

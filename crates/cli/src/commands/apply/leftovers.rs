@@ -47,7 +47,7 @@ impl Apply<'_> {
     /// fulfilled. The controller could otherwise propose a follow-up plan while the command reads the cluster.
     pub(super) fn wait_for_earlier_verdict(&self) -> Result<(), CliError> {
         let api = self.api;
-        if self.session.local.is_some()
+        if self.session.is_local()
             && let Some(newest) = api.call(api.cluster.plans())?.first()
             && newest.state == PlanState::Succeeded
         {
@@ -63,12 +63,12 @@ impl Apply<'_> {
     /// does not make them forget a running node.
     pub(super) fn wait_for_reset_servers(&self, request: &PlanRequest) -> Result<(), CliError> {
         // Only a request that drains nodes can be the repetition of a removal.
-        if self.session.local.is_none() || request.repair || !request.drains() {
+        if !self.session.is_local() || request.repair || !request.drains() {
             return Ok(());
         }
         let started = Instant::now();
         while started.elapsed() < GOSSIP_TIMEOUT
-            && HealthSummary::read(self.api)?.items().iter().any(is_running_unknown_node)
+            && HealthSummary::read(self.api)?.drift_items().iter().any(is_running_unknown_node)
         {
             self.print_notes(vec!["waiting for the nodes to agree on a server that may have been reset".to_owned()])?;
             std::thread::sleep(GOSSIP_POLL_INTERVAL);
@@ -78,13 +78,13 @@ impl Apply<'_> {
 
     /// Shows the way to a repair if the request has failed without a plan, and an interrupted run has left slots open.
     pub(super) fn show_open_slots(&self) {
-        if self.outcome.borrow().plan.is_some() {
+        if self.report.borrow().plan.is_some() {
             return;
         }
         let Ok(health) = HealthSummary::read(self.api) else { return };
-        let has_open_slots = health.items().iter().any(|item| item.code == FindingCode::OpenSlot);
+        let has_open_slots = health.drift_items().iter().any(|item| item.code == FindingCode::OpenSlot);
         if has_open_slots {
-            warn_line(health.problems(&health.name_servers(self.settings)).trim_end());
+            warn_line(health.format_problems(&health.name_servers(self.settings)).trim_end());
         }
     }
 }

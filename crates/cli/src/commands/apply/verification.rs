@@ -24,18 +24,17 @@ impl Apply<'_> {
     /// Runs follow-up plans until the request has a verdict, and records its shortfalls.
     pub(super) fn finish_request(&self) -> Result<(), CliError> {
         loop {
-            // `self.outcome` is the report that the command prints at its end. `run_plan` stores each plan in it. If it
-            // has none, no plan has run and there is nothing to verify.
-            let Some(id) = self.outcome.borrow().plan.as_ref().map(|plan| plan.id.clone()) else { return Ok(()) };
+            // `run_plan` stores each plan in the report. Without one, there is nothing to verify.
+            let Some(id) = self.report.borrow().plan.as_ref().map(|plan| plan.id.clone()) else { return Ok(()) };
             let request = wait_for_verdict(self.api, &self.api.cluster.plan(&id))?;
             // A final status is the verdict. With any other, `request.plan` is the follow-up.
             if request.status.is_final() {
-                self.outcome.borrow_mut().shortfalls = request.shortfalls;
+                self.report.borrow_mut().shortfalls = request.shortfalls;
                 return Ok(());
             }
             // Some servers must leave the cluster before they can take their new place in it. The report lists them as
             // `rejoining` while they wait for a second plan. That plan is about to run, so the list is out of date.
-            self.outcome.borrow_mut().rejoining.clear();
+            self.report.borrow_mut().rejoining.clear();
             let follow_up = self.api.call(self.api.cluster.plan(&request.plan.id).show())?;
             // `None` means that the user has not yet agreed to a preview of this plan.
             self.run_plan(follow_up, None)?;

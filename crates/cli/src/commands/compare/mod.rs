@@ -1,7 +1,7 @@
 //! `slotkeeper compare`: simulates what adding, draining or reweighting nodes costs under different *hash families*,
 //! which are ways to place keys on nodes, such as a ring, rendezvous hashing or slots.
 //!
-//! 1. Build the *scenario*: the nodes before and after the change, which is called the *event*.
+//! 1. Build the *scenario*: the nodes before and after the change, which is called the *event* (`scenario`).
 //! 2. Read or generate a sample of keys (`keys`).
 //! 3. Let `slotkeeper_hashing` evaluate each family, in parallel.
 //! 4. Print tables (`show`), JSON (`json`) or a chart.
@@ -10,45 +10,22 @@
 
 mod json;
 mod keys;
+mod scenario;
 mod show;
+mod tables;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use clap::Args;
-use slotkeeper_core::domain::{Invalid, NodeId, ShardState, SlotTable, Weight, Zone};
-use slotkeeper_hashing::{
-    self as hashing, Comparison, Family, FamilyOutcome, FamilyTuning, KeySample, Options, PlacedNode, ScaleEvent,
-    Scenario,
-};
+use slotkeeper_hashing::{self as hashing, Comparison, Family, FamilyOutcome, KeySample, Scenario};
 
-use crate::api::{Api, select_cluster};
-use crate::error::{CliError, Exit};
+use crate::error::CliError;
 use crate::settings::Settings;
-use crate::term::prefix::resolve_prefix;
-
-/// Column legend for `--help`.
-const COLUMNS: &str = "\
-Scaling event:
-  MOVED, /MIN      keys that change node, and the ratio to the minimum needed for balance
-  STRAY            keys moved between two unchanged nodes
-  HEAVY, LIGHT     keys on the fullest and emptiest node, relative to its share (1 is even)
-  CV               coefficient of variation of keys per node
-  BUSY             for skewed requests: load on the busiest node, relative to its share
-  RECV, GROWTH     when a node leaves: nodes that receive its keys, and the largest growth factor
-  MISSES, PEAK/s   cache misses that the event causes in a warm cache, in total and at the peak
-
-Clients:
-  SPREAD, MAX      mean and maximum owners per key across clients with stale node lists
-  LOAD             keys that any client maps to the fullest node, relative to its share
-  NODES, ZONES     keys whose replicas are on distinct nodes, and in as many zones as possible
-  MOVED            fraction of replicas that the event moves
-  LOOKUP, MEMORY   lookup time on this machine, and client memory
-  META             metadata that each client must receive";
 
 #[derive(Args, Clone, Debug)]
-#[command(after_long_help = COLUMNS)]
+#[command(after_long_help = tables::LEGEND)]
 pub struct CompareArgs {
     /// Nodes before the event: a count, or NAME[=WEIGHT][@ZONE],...
     #[arg(long, value_name = "N|LIST", required_unless_present = "current", conflicts_with = "current")]
@@ -123,7 +100,7 @@ pub fn run(args: &CompareArgs, settings: &Settings) -> Result<(), CliError> {
     if only_chart && !settings.output.is_human_readable() {
         return Err(CliError::invalid("--svg - conflicts with JSON output on stdout; write the chart to a file"));
     }
-    let scenario = build_scenario(args, settings)?;
+    let scenario = scenario::build(args, settings)?;
     let sample = keys::sample(&args.keys)?;
     let comparison = settings.output.while_waiting("comparing the hash families", || compare(&scenario, &sample));
     if only_chart {
@@ -163,178 +140,4 @@ fn compare(scenario: &Scenario, sample: &KeySample) -> Comparison {
         threads.into_iter().flat_map(|thread| thread.join().expect("evaluation thread panicked")).collect()
     });
     hashing::summarize(scenario, sample, outcomes)
-}
-
-fn build_scenario(args: &CompareArgs, settings: &Settings) -> Result<Scenario, CliError> {
-    let options = parse_options(args)?;
-    let mut event = parse_event(args)?;
-    // `remaining` is `before` without the shards of a real cluster that are draining already. Those leave in addition
-    // to the event. Only a real cluster has a slot `table`.
-    let (before, remaining, table) = if let Some(nodes) = &args.nodes {
-        let nodes = parse_nodes(nodes, args.to)?;
-        (nodes.clone(), nodes, None)
-    } else {
-        let (shards, active, table) = read_current_cluster(settings)?;
-        event = resolve_prefixes(event, &shards, &active)?;
-        (shards, active, Some(table))
-    };
-    let after = match args.to {
-        Some(to) => hashing::resized(&remaining, to)?,
-        None => event.apply(&remaining)?,
-    };
-    Ok(Scenario::new(before, after, options, table)?)
-}
-
-/// Parses `--nodes`: a count or a list of nodes.
-fn parse_nodes(text: &str, to: Option<usize>) -> Result<Vec<PlacedNode>, CliError> {
-    if text.bytes().all(|byte| byte.is_ascii_digit()) {
-        let count = text.parse().ok().filter(|count| (1..=hashing::NODES_MAX).contains(count));
-        let count = count.ok_or_else(|| {
-            CliError::invalid(format!(
-                "--nodes {text:?}: expected a count in 1..={} or a list of names",
-                hashing::NODES_MAX
-            ))
-        })?;
-        // The names are `node-1` and so on, with enough leading zeros for the count of `--to`.
-        return Ok(hashing::numbered(count, to.unwrap_or(count).min(hashing::NODES_MAX))?);
-    }
-    let named = |entry| {
-        let node = parse_node("--nodes", entry)?;
-        if node.name.as_str().bytes().all(|byte| byte.is_ascii_digit()) {
-            let message = "a node count cannot be combined with a weight, zone or list";
-            return Err(CliError::invalid(format!("--nodes {entry:?}: {message}")));
-        }
-        Ok(node)
-    };
-    text.split(',').map(named).collect()
-}
-
-/// Parses `--add`. Numeric names are rejected because `plan create --add` reads a number as a count.
-fn parse_added_node(text: &String) -> Result<PlacedNode, CliError> {
-    let node = parse_node("--add", text)?;
-    if node.name.as_str().bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(CliError::invalid(format!(
-            "--add {text:?}: expected a node name; use --to to set the final node count"
-        )));
-    }
-    Ok(node)
-}
-
-/// Parses `NAME[=WEIGHT][@ZONE]`.
-fn parse_node(flag: &str, text: &str) -> Result<PlacedNode, CliError> {
-    let context = |error: Invalid| CliError::invalid(format!("{flag} {text:?}: {error}"));
-    let (rest, zone) = text.split_once('@').map_or((text, None), |(rest, zone)| (rest, Some(zone)));
-    let (name, weight) = rest.split_once('=').map_or((rest, None), |(name, weight)| (name, Some(weight)));
-    Ok(PlacedNode {
-        name: NodeId::new(name).map_err(context)?,
-        weight: weight.map_or(Ok(Weight::ONE), |weight| parse_weight(flag, text, weight))?.get(),
-        zone: zone.map(Zone::new).transpose().map_err(context)?,
-    })
-}
-
-fn parse_weight(flag: &str, argument: &str, weight: &str) -> Result<Weight, CliError> {
-    let number = slotkeeper_core::domain::is_plain_number(weight).then(|| weight.parse().ok()).flatten();
-    let weight = number.and_then(|number| Weight::new(number).ok());
-    weight.ok_or_else(|| CliError::invalid(format!("{flag} {argument:?}: weight must be an integer in 0..=10000")))
-}
-
-fn parse_event(args: &CompareArgs) -> Result<ScaleEvent, CliError> {
-    let reweight = |text: &String| {
-        let (name, weight) =
-            text.split_once('=').ok_or_else(|| CliError::invalid(format!("--weight {text:?}: expected NAME=W")))?;
-        let name = NodeId::new(name).map_err(|error| CliError::invalid(format!("--weight {text:?}: {error}")))?;
-        Ok((name, parse_weight("--weight", text, weight)?))
-    };
-    let drain =
-        |name: &String| NodeId::new(name).map_err(|error| CliError::invalid(format!("--drain {name:?}: {error}")));
-    Ok(ScaleEvent {
-        add: args.add.iter().map(parse_added_node).collect::<Result<_, CliError>>()?,
-        drain: args.drain.iter().map(drain).collect::<Result<_, CliError>>()?,
-        reweight: args.weight.iter().map(reweight).collect::<Result<_, CliError>>()?,
-    })
-}
-
-/// Replaces the shard ID prefixes in `event` with full IDs. Ignores `--drain` for a shard that is already draining.
-fn resolve_prefixes(event: ScaleEvent, shards: &[PlacedNode], active: &[PlacedNode]) -> Result<ScaleEvent, CliError> {
-    let resolve = |name: &NodeId| -> Result<NodeId, CliError> {
-        let names = shards.iter().map(|shard| shard.name.as_str());
-        Ok(NodeId::new(resolve_prefix("shard", name.as_str(), names, Exit::NotFound)?)?)
-    };
-    let mut drain: Vec<NodeId> = event.drain.iter().map(resolve).collect::<Result<_, CliError>>()?;
-    drain.retain(|name| active.iter().any(|shard| shard.name == *name));
-    let reweight = event.reweight.iter().map(|(name, weight)| Ok((resolve(name)?, *weight)));
-    Ok(ScaleEvent { reweight: reweight.collect::<Result<_, CliError>>()?, drain, add: event.add })
-}
-
-fn parse_options(args: &CompareArgs) -> Result<Options, CliError> {
-    let families: Vec<Family> = args.family.iter().map(|name| name.parse()).collect::<Result<_, Invalid>>()?;
-    let options = &args.options;
-    let options = Options {
-        families: if families.is_empty() { Family::ALL.to_vec() } else { families },
-        tuning: FamilyTuning { points: options.points, ..FamilyTuning::default() },
-        copies: u32::from(options.replicas) + 1,
-        requests_per_second: options.requests_per_second,
-        slots_per_second: options.slots_per_second,
-        ..Options::default()
-    };
-    options.validate()?;
-    Ok(options)
-}
-
-/// Fetches the cluster's topology and returns `(shards, shards that are not draining, slot table)`.
-fn read_current_cluster(settings: &Settings) -> Result<(Vec<PlacedNode>, Vec<PlacedNode>, SlotTable), CliError> {
-    let settings = &select_cluster(settings)?;
-    let api = Api::open(settings)?;
-    let topology = api.call(api.cluster.topology())?;
-    let mut table = topology.table;
-    let mut shards = Vec::new();
-    let mut active = Vec::new();
-    for shard in topology.shards {
-        // Leave a fully drained shard out of the comparison, because it has no slots to move.
-        if shard.state == ShardState::Draining && table.count_of(&shard.id) == 0 {
-            table.remove_shard(&shard.id)?;
-            continue;
-        }
-        let node = PlacedNode {
-            name: NodeId::new(shard.id.as_str())?,
-            weight: shard.weight.get(),
-            zone: shard.primary.zone.clone(),
-        };
-        if shard.state == ShardState::Active {
-            active.push(node.clone());
-        }
-        shards.push(node);
-    }
-    Ok((shards, active, table))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn node_count_rejects_weight_zone_and_list() {
-        assert_eq!(parse_nodes("10", None).unwrap().len(), 10);
-        for text in ["10@a", "10=2", "10,11"] {
-            assert!(
-                format!("{:?}", parse_nodes(text, None).unwrap_err()).contains("a node count cannot be combined"),
-                "{text}"
-            );
-        }
-    }
-
-    #[test]
-    fn shard_prefixes_are_expanded() {
-        let shards = parse_nodes("aaaa1=1,aaab2=1,bbbb3=1,cccc4=1", None).unwrap();
-        let event = |drain: &[&str], heavier: &str| ScaleEvent {
-            drain: drain.iter().map(|text| NodeId::new(text).unwrap()).collect(),
-            reweight: vec![(NodeId::new(heavier).unwrap(), Weight::ONE)],
-            ..ScaleEvent::default()
-        };
-        let resolve = |event| resolve_prefixes(event, &shards, &shards[..3]).map_err(|error| format!("{error:?}"));
-        assert_eq!(Ok(event(&["aaaa1", "bbbb3"], "aaab2")), resolve(event(&["aaaa", "bbbb3"], "aaab")));
-        assert_eq!(Ok(event(&[], "aaab2")), resolve(event(&["cc"], "aaab2")), "cccc4 is already draining");
-        assert!(resolve(event(&["aaa"], "bbbb3")).unwrap_err().contains("could be aaaa1, aaab2"));
-        assert!(resolve(event(&["x"], "bbbb3")).unwrap_err().contains("not found"));
-    }
 }

@@ -2,7 +2,7 @@
 //!
 //! A *roll* restarts every node of a cluster with a shell command that the user supplies. Each *step* reserves one node
 //! or host at the controller (a *maintenance*), runs the command, and waits until the servers are back. The controller
-//! does not know which steps are done, so `roll.rs` records that here. A lock file keeps a second roll of the same
+//! does not know which steps are done, so the command records that here. A lock file keeps a second roll of the same
 //! cluster from using the journal.
 
 use std::collections::BTreeSet;

@@ -17,6 +17,7 @@
 mod journal;
 mod requests;
 mod roll;
+mod wait_reporter;
 
 use std::time::Duration;
 

@@ -7,20 +7,18 @@
 //!
 //! The command talks to one of two kinds of controller. With a deployed *group* of controllers, other people review the
 //! plan. A *local* controller (`--seed`) runs inside this command, which therefore approves the plan itself.
-//!
-//! A plan is `Proposed` until it is approved, and then `Approved`, `Running` and `Succeeded`. Its execution is its
-//! *rollout*. Its *checks* can warn of risks, and the user accepts such a risk by its name with `--ack`.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
 use slotkeeper_core::domain::{Ack, CheckLevel, FindingCode, PlanId, PlanState, Remedy, RolloutState};
 use slotkeeper_core::wire::{
     ApprovalRequest, FindingView, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, PlanView,
+    Problem,
 };
 use slotkeeper_render::screen::plan_title;
 
+use super::wait_reporter::WaitReporter;
 use crate::commands::rollout::{RETRY_TIMEOUT, is_transient};
 use crate::error::{CliError, Exit};
 use crate::shared::hints;
@@ -28,11 +26,6 @@ use crate::shared::session::Session;
 use crate::term::output::escape;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// A wait is first reported after this time, and again at most once per `REPORT_INTERVAL` if its reason changes.
-const SILENT_PERIOD: Duration = Duration::from_secs(2);
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// A wait is reported as stalled, at this interval, while it has only reasons that it has had before.
-const STALL_INTERVAL: Duration = Duration::from_secs(30);
 /// The error code with which the controller says that it is still working on the request.
 const PENDING: &str = "maintenance-pending";
 /// The other error codes of conditions that can be temporary: stopping the nodes is not safe now, another rollout is
@@ -46,6 +39,20 @@ pub enum WaitPolicy {
     Switchovers,
     /// Also approvals, nodes, other rollouts and other maintenance.
     AnyObstacle,
+}
+
+impl WaitPolicy {
+    fn waits_for(self, refusal: &Problem) -> bool {
+        let is_obstacle = OBSTACLES.contains(&refusal.code.as_str());
+        refusal.code == PENDING || (is_obstacle && self == Self::AnyObstacle)
+    }
+}
+
+/// Where the approval of a switchover plan stands.
+enum Review {
+    JustApproved,
+    AwaitsReviewer,
+    NotAwaited,
 }
 
 /// A session that is ready to run switchovers, and the risks that the user has accepted with `--ack`.
@@ -115,20 +122,13 @@ impl<'a> SwitchoverSession<'a> {
     }
 
     /// Calls `send` until it succeeds. Fails on an error that `policy` does not wait for, or after `timeout`.
-    ///
-    /// Each round of the loop does the following:
-    ///
-    /// 1. Sends the request, and returns if it succeeds.
-    /// 2. Decides whether the error may be temporary. If so, it sleeps, and otherwise it fails.
-    /// 3. Reads the switchover plan that the refusal names, if any, and approves or checks it.
-    /// 4. Tells the user what the command waits for.
     fn repeat<T>(
         &self,
         policy: WaitPolicy,
         timeout: Duration,
         send: impl AsyncFn() -> Result<T, ClientError>,
     ) -> Result<T, CliError> {
-        let Session { api, settings, local, .. } = self.session;
+        let Session { api, settings, .. } = self.session;
         let started = Instant::now();
         // When a controller last replied. The command gives up once none has replied for `RETRY_TIMEOUT`.
         let mut answered_at = started;
@@ -151,22 +151,16 @@ impl<'a> SwitchoverSession<'a> {
             let mut reason = error.to_string();
             // This is true if no controller could answer, as during a leader election.
             let is_unanswered = is_transient(&error);
-            let mut may_wait = false;
-            if is_unanswered {
-                may_wait = answered_at.elapsed() < RETRY_TIMEOUT;
-            } else if let ClientError::Problem(problem) = &error {
-                // The controller has refused the request, with a code and an explanation.
-                answered_at = Instant::now();
-                reason.clone_from(&problem.detail);
-                let is_pending = problem.code == PENDING;
-                // Other refusals can name another user's plan, which this command must not approve.
-                plan = match &problem.plan {
-                    Some(id) if is_pending => Some(api.cluster.plan(&PlanId::new(id.as_str())?)),
-                    _ => None,
-                };
-                let is_obstacle = OBSTACLES.contains(&problem.code.as_str());
-                may_wait = is_pending || (is_obstacle && policy == WaitPolicy::AnyObstacle);
-            }
+            let may_wait = match &error {
+                _ if is_unanswered => answered_at.elapsed() < RETRY_TIMEOUT,
+                ClientError::Problem(refusal) => {
+                    answered_at = Instant::now();
+                    reason.clone_from(&refusal.detail);
+                    plan = self.find_switchover_plan(refusal)?;
+                    policy.waits_for(refusal)
+                }
+                _ => false,
+            };
             if !may_wait {
                 return Err(self.name_servers(error.into()));
             }
@@ -180,22 +174,26 @@ impl<'a> SwitchoverSession<'a> {
             if let Some(handle) = &plan
                 && let Ok(view) = api.wait(handle.show())
             {
-                self.approve_or_check_plan(handle, &view, policy, &reason)?;
-                // A plan is no longer fresh if the cluster has changed since it was made. No reviewer can approve it
-                // then, so the request must be sent again.
-                let awaits_reviewer = local.is_none() && view.state == PlanState::Proposed && view.freshness.fresh;
-                if awaits_reviewer && !is_unanswered {
-                    refusal_under_review = Some(error);
-                }
-                // The command has just approved the plan, so `reason` is out of date and is not printed.
-                if local.is_some() && view.state == PlanState::Proposed {
-                    continue;
+                match self.approve_or_check_plan(handle, &view, policy, &reason)? {
+                    // `reason` is out of date now, so it is not printed.
+                    Review::JustApproved => continue,
+                    Review::AwaitsReviewer if !is_unanswered => refusal_under_review = Some(error),
+                    Review::AwaitsReviewer | Review::NotAwaited => {}
                 }
             }
             if let Some(heading) = report.update(&reason, Instant::now()) {
                 let reason = api.name_servers(settings).describe(&reason);
                 settings.output.note(&format!("{heading}: {}", escape(&reason)));
             }
+        }
+    }
+
+    /// Returns the plan that the controller has proposed for this request. Refusals other than `PENDING` can name
+    /// another user's plan, which this command must not approve.
+    fn find_switchover_plan(&self, refusal: &Problem) -> Result<Option<PlanHandle>, CliError> {
+        match &refusal.plan {
+            Some(id) if refusal.code == PENDING => Ok(Some(self.session.api.cluster.plan(&PlanId::new(id.as_str())?))),
+            _ => Ok(None),
         }
     }
 
@@ -210,7 +208,7 @@ impl<'a> SwitchoverSession<'a> {
         plan: &PlanView,
         policy: WaitPolicy,
         reason: &str,
-    ) -> Result<(), CliError> {
+    ) -> Result<Review, CliError> {
         let Session { api, local, .. } = self.session;
         let is_stopped =
             matches!(plan.rollout_state, Some(RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked));
@@ -220,7 +218,8 @@ impl<'a> SwitchoverSession<'a> {
                 self.require_acks(plan.checks.iter().filter(|check| check.needs_ack))?;
                 // The digest is the hash of the plan, and ensures that the approval is for the plan that was read.
                 let approval = ApprovalRequest { digest: plan.digest, acks: plan.required_acks.clone(), reason: None };
-                api.call(handle.approve(&approval)).map(drop)
+                api.call(handle.approve(&approval))?;
+                Ok(Review::JustApproved)
             }
             PlanState::Proposed if policy == WaitPolicy::Switchovers => {
                 Err(CliError::conflict(format!("{reason}: {}\n  {again}", plan_title(plan))))
@@ -228,7 +227,11 @@ impl<'a> SwitchoverSession<'a> {
             PlanState::Running if is_stopped && policy == WaitPolicy::Switchovers => {
                 Err(self.name_servers(CliError::Exit(Exit::RolloutStopped, format!("{reason}\n  {again}"))))
             }
-            PlanState::Proposed | PlanState::Approved | PlanState::Running | PlanState::Succeeded => Ok(()),
+            // A plan is no longer fresh if the cluster has changed since it was made. No reviewer can approve it then.
+            PlanState::Proposed if plan.freshness.fresh => Ok(Review::AwaitsReviewer),
+            PlanState::Proposed | PlanState::Approved | PlanState::Running | PlanState::Succeeded => {
+                Ok(Review::NotAwaited)
+            }
             // The plan has ended without success. For example, it was rejected, withdrawn or aborted.
             state => {
                 let state = state.as_str().replace('_', " ");
@@ -249,55 +252,5 @@ impl<'a> SwitchoverSession<'a> {
     fn name_servers(&self, error: CliError) -> CliError {
         let CliError::Exit(exit, message) = error else { return error };
         CliError::Exit(exit, self.session.api.addresses(&self.session.api.cluster).replace_ids(&message))
-    }
-}
-
-/// Limits how often the reason for a wait is printed.
-struct WaitReporter {
-    /// Nothing is printed before this time.
-    due_at: Instant,
-    /// The reason that was printed last.
-    last: String,
-    /// All reasons so far. The controller puts its measure of progress into the text of a reason, so a new text means
-    /// progress. If a replica's synchronization fails and starts over, the same texts recur, and the wait is stalled.
-    seen: BTreeSet<String>,
-    /// When a new reason last appeared.
-    progressed_at: Instant,
-}
-
-impl WaitReporter {
-    fn start(now: Instant) -> Self {
-        Self { due_at: now + SILENT_PERIOD, last: String::new(), seen: BTreeSet::new(), progressed_at: now }
-    }
-
-    /// Returns the heading with which to print `reason`, if that is due.
-    fn update(&mut self, reason: &str, now: Instant) -> Option<String> {
-        if self.seen.insert(reason.to_owned()) {
-            self.progressed_at = now;
-        }
-        let idle = now - self.progressed_at;
-        let is_stalled = idle >= STALL_INTERVAL;
-        let has_news = self.last != reason || is_stalled;
-        if now < self.due_at || !has_news {
-            return None;
-        }
-        reason.clone_into(&mut self.last);
-        self.due_at = now + if is_stalled { STALL_INTERVAL } else { REPORT_INTERVAL };
-        Some(if is_stalled { format!("no visible progress for {} s", idle.as_secs()) } else { "waiting".to_owned() })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn wait_stalls_when_its_reasons_recur() {
-        for (period_s, expected_stalls) in [(1, 2), (7, 2), (100, 0)] {
-            let start = Instant::now();
-            let mut report = WaitReporter::start(start);
-            let update = |s: u64| report.update(&(s % period_s).to_string(), start + Duration::from_secs(s));
-            assert_eq!((0..80).filter_map(update).filter(|heading| heading != "waiting").count(), expected_stalls);
-        }
     }
 }

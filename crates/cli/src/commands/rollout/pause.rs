@@ -7,7 +7,7 @@ use slotkeeper_client::{ClientError, Steer};
 use slotkeeper_core::domain::{ClusterName, PlanId};
 use slotkeeper_core::wire::SteerRequest;
 
-use super::steer_error;
+use super::steer::steer_error;
 use crate::api::{Api, CONTROLLER_WAIT};
 use crate::error::CliError;
 use crate::settings::Settings;
