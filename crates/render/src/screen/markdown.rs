@@ -3,8 +3,8 @@
 //! A *plan* is a proposed change to a cluster, such as a list of slot moves. Its *checks* are safety tests that pass,
 //! warn or fail. A check that *needs an ack* is a warning whose risk an approver must still accept.
 //!
-//! A [`Screen`] is a plan with display options. The parent module renders it for a terminal, with one method for each
-//! section, such as `header` or `moves`. This module puts those sections into code blocks, except that the shards and
+//! A [`Screen`] is a plan with display options. It has one method for each section of the terminal output, such
+//! as `header` or `moves`. This module puts those sections into code blocks, except that the shards and
 //! the checks become tables. `names` replaces the 40-digit Redis IDs with short names or addresses.
 
 use std::fmt::Write as _;
@@ -12,7 +12,7 @@ use std::fmt::Write as _;
 use slotkeeper_core::domain::CheckLevel;
 
 use super::labels::Labels;
-use super::{Screen, ShortIds, sections};
+use super::{Screen, ShortIds, title};
 use crate::format::signed;
 use crate::text::escape;
 
@@ -22,7 +22,7 @@ impl Screen<'_> {
     pub fn markdown(&self) -> String {
         let plan = self.plan;
         let names = ShortIds::of_plan(self.plan);
-        let mut text = format!("# Plan {}: {}\n\n", plan.id, inline(&sections::title(plan, &names)));
+        let mut text = format!("# Plan {}: {}\n\n", plan.id, inline(&title::title(plan, &names)));
         text += &code_block(&format!("{}{}\n{}", self.header(&names), self.changes(&names), self.summary(&names)));
         text + &self.markdown_effects(&names) + "\n## Next steps\n\n" + &code_block(&self.footer())
     }
@@ -32,7 +32,7 @@ impl Screen<'_> {
     #[must_use]
     pub fn markdown_proposal(&self) -> String {
         let names = ShortIds::of_plan(self.plan);
-        let title = format!("# Plan: {}\n\n", inline(&sections::title(self.plan, &names)));
+        let title = format!("# Plan: {}\n\n", inline(&title::title(self.plan, &names)));
         // `provenance` lists the times at which the plan may run, and the plan that it replaces, if any.
         title + &code_block(&(self.provenance(&names) + &self.summary(&names))) + &self.markdown_effects(&names)
     }

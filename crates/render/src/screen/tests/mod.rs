@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    Base, Check, CheckLevel, ClusterId, Digest, DriverKind, Epoch, FindingCode, Fingerprint, Generation, Goal, Intent,
-    Plan, PlanId, Principal, Shard, ShardId, SlotTable, Tolerance, Version, Weight,
+    Base, Check, CheckLevel, ClusterId, Digest, DriverKind, Epoch, FindingCode, Fingerprint, Generation, Goal, Instant,
+    Intent, Plan, PlanId, PlanState, Principal, Shard, ShardId, SlotTable, Tolerance, Version, Weight,
 };
 use slotkeeper_core::wire::FindingView;
 use slotkeeper_core::wire::plan::{ApprovalView, FreshnessView, PlanStatus};

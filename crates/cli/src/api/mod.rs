@@ -1,97 +1,34 @@
 //! How commands call the controller's HTTP API.
 //!
 //! The SDK is asynchronous, and commands are not. [`Api`] blocks on each request, shows a spinner if it is slow, and
-//! turns an error into a message and an exit code. A `Problem` is the JSON body of an API error.
-//!
-//! A controller group can manage several clusters. [`select_cluster`] chooses one if the user has not.
+//! turns an error into a message and an exit code.
 
-use std::fmt::Write as _;
+mod cluster_choice;
+mod errors;
+
 use std::future::Future;
 use std::time::Duration;
 
 use secrecy::ExposeSecret as _;
 use slotkeeper_client::{Client, ClientError, ClusterClient};
-use slotkeeper_core::domain::{Address, ClusterName, NodeId, Permission, ShardId};
-use slotkeeper_core::wire::{ClusterView, Problem};
+use slotkeeper_core::domain::{Address, ClusterName, NodeId, ShardId};
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::has_redis_id;
 use tokio::runtime::Runtime;
 
+pub use self::cluster_choice::select_cluster;
+pub use self::errors::with_next_command;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::term::output::{Output, OutputFormat};
 use crate::term::prefix::resolve_prefix;
 
-/// Maximum length, in characters, of the `detail` field of an API error that also has a `changes` list. If `detail` is
-/// longer, the CLI prints the error's shorter `title` field instead.
-const DETAIL_MAX: usize = 200;
-/// Maximum number of entries printed from an API error's `changes` list.
-const CHANGES_MAX: usize = 5;
-/// Maximum number of cluster names in an error.
-const CLUSTERS_MAX: usize = 10;
 /// How long to wait for the addresses of the nodes. Without them, messages show IDs.
 const ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
 /// The spinner text of a request that has no description of its own.
 pub const CONTROLLER_WAIT: &str = "waiting for the controller";
 /// The spinner text of a request that may propose a plan.
 pub const PLANNING: &str = "checking the nodes and planning";
-
-/// Returns the settings for a command that works on one cluster. Unless the user has named it, this is `default` if
-/// that exists, and otherwise the only cluster that the token may access.
-pub fn select_cluster(settings: &Settings) -> Result<Settings, CliError> {
-    if settings.is_cluster_selected {
-        return Ok(settings.clone());
-    }
-    let mut silent = settings.clone();
-    silent.verbose = false;
-    let api = Api::open(&silent)?;
-    let list_names = |clusters: Vec<ClusterView>| clusters.into_iter().map(|cluster| cluster.name).collect::<Vec<_>>();
-    // First ask for the contacted member's own copy of the list. That works without a leader, as some commands must. It
-    // can miss a cluster that has just been created, so if it gives no choice, the leader is asked too.
-    match api.call(api.client.clusters_local()) {
-        Ok(clusters) => choose_cluster(&list_names(clusters), settings)
-            .or_else(|_| choose_cluster(&list_names(api.call(api.client.clusters())?), settings)),
-        // The command's first request reports this error, after the command has checked its arguments.
-        Err(CliError::Exit(Exit::Unavailable, message)) => {
-            let mut settings = settings.clone();
-            settings.connection_error = Some(message);
-            Ok(settings)
-        }
-        // Not every role may list the clusters, but a token that is limited to some clusters names them.
-        Err(CliError::Exit(Exit::Denied, _)) => {
-            match api.call(api.client.whoami())?.grants.scope(Permission::ReadTopology).names() {
-                Some(names) => choose_cluster(&names.iter().cloned().collect::<Vec<_>>(), settings),
-                None => Ok(settings.clone()),
-            }
-        }
-        Err(error) => Err(error),
-    }
-}
-
-fn choose_cluster(names: &[ClusterName], settings: &Settings) -> Result<Settings, CliError> {
-    let default = names.iter().find(|name| name.as_str() == settings.cluster);
-    match (default, names) {
-        (Some(name), _) | (None, [name]) => Ok(settings.for_cluster(name)),
-        (None, []) => {
-            let message = format!(
-                "the group has no cluster that you can access; create one with `slotkeeper{} cluster create NAME \
-                 --driver redis` (or cache, manual or none)",
-                settings.global_flags()
-            );
-            Err(CliError::Exit(Exit::NotFound, message))
-        }
-        (None, _) => {
-            let mut shown: Vec<&str> = names.iter().take(CLUSTERS_MAX).map(ClusterName::as_str).collect();
-            if names.len() > CLUSTERS_MAX {
-                shown.push("and more");
-            }
-            Err(CliError::invalid(format!(
-                "the group has several clusters ({}); select one with --cluster or SLOTKEEPER_CLUSTER",
-                shown.join(", ")
-            )))
-        }
-    }
-}
 
 /// A blocking client for the controller and the selected cluster.
 pub struct Api {
@@ -224,78 +161,4 @@ impl Api {
             .parse()
             .map_err(CliError::from)
     }
-}
-
-impl From<ClientError> for CliError {
-    fn from(error: ClientError) -> Self {
-        let exit = match &error {
-            ClientError::Problem(problem) if problem.code == "node-unreachable" => Exit::Unavailable,
-            ClientError::Problem(problem) => exit_for_status(problem.status),
-            ClientError::Unreachable { .. } | ClientError::Timeout { .. } => Exit::Unavailable,
-            ClientError::Config { .. } => Exit::Invalid,
-            ClientError::Protocol { .. } => Exit::Error,
-        };
-        let message = match &error {
-            ClientError::Problem(problem) => describe(problem),
-            _ => error.to_string(),
-        };
-        Self::Exit(exit, message)
-    }
-}
-
-/// Converts an API error and appends the follow-up command that `next` suggests, if any.
-pub fn with_next_command(
-    error: ClientError,
-    settings: &Settings,
-    next: impl FnOnce(&Problem) -> Option<String>,
-) -> CliError {
-    let next = match &error {
-        ClientError::Problem(problem) => next(problem),
-        _ => None,
-    };
-    match (CliError::from(error), next) {
-        (CliError::Exit(exit, message), Some(next)) => {
-            CliError::Exit(exit, format!("{message}\n  next: slotkeeper{} {next}", settings.global_flags()))
-        }
-        (other, _) => other,
-    }
-}
-
-const fn exit_for_status(status: u16) -> Exit {
-    match status {
-        400 | 405 | 406 | 413 | 414 | 415 | 422 | 431 => Exit::Invalid,
-        401 | 403 => Exit::Denied,
-        404 => Exit::NotFound,
-        409 | 412 => Exit::Conflict,
-        408 | 429 | 502 | 503 | 504 => Exit::Unavailable,
-        _ => Exit::Error,
-    }
-}
-
-/// Formats an API error for the terminal. Leaves out the fields that its `detail` already mentions.
-fn describe(problem: &Problem) -> String {
-    let mut text = String::new();
-    if let Some(field) = problem.field.as_ref().filter(|field| !problem.detail.starts_with(field.as_str())) {
-        let _ = write!(text, "{field}: ");
-    }
-    let detail = if problem.detail.chars().count() > DETAIL_MAX && !problem.changes.is_empty() {
-        &problem.title
-    } else {
-        &problem.detail
-    };
-    let _ = write!(text, "{detail} ({})", problem.code);
-    let changes: Vec<&String> = problem.changes.iter().filter(|change| !detail.contains(change.as_str())).collect();
-    for change in changes.iter().take(CHANGES_MAX) {
-        let _ = write!(text, "\n  changed since: {change}");
-    }
-    if changes.len() > CHANGES_MAX {
-        let _ = write!(text, "\n  … and {} more changes", changes.len() - CHANGES_MAX);
-    }
-    for missing in problem.missing.iter().filter(|missing| !problem.detail.contains(missing.as_str())) {
-        let _ = write!(text, "\n  missing: {missing}");
-    }
-    if problem.status == 401 {
-        text += "\n  run `slotkeeper login`, or pass a token with --token-file FILE or SLOTKEEPER_TOKEN";
-    }
-    text
 }
