@@ -1,251 +1,34 @@
-//! Two pages of the web console: the overview of all clusters, and the page of one cluster.
+//! The web console's page of one cluster: its problems, load, slot map and plans. `cluster_shards` adds the table of
+//! shards.
 //!
-//! The server fills in the public structs from API responses. The templates `overview.html` and `cluster.html` call
-//! their methods, which is why many have no caller in this file.
+//! The server fills in the struct from API responses. The template `cluster.html` calls the methods, and uses some of
+//! the imports. The query parameter `all` lifts the limits of lists.
 //!
-//! The pages show these things:
-//!
-//! - *Drift*: a difference between the Redis servers and the recorded topology, such as an unreachable node or an open
-//!   slot. It can have a *remedy*, which the page offers as a button.
-//! - *Plans*, the proposed changes, and the *rollout* that executes one of them.
-//! - *Badges*, the colored labels for states. A state is a string here, and `Words::tone` gives it its color.
-//!
-//! A cluster's *driver* says what kind of servers it has. The controller queries Redis servers for drift and load. It
-//! sends health checks, or *probes*, to other servers such as caches. The query parameter `all` lifts the limits of
-//! lists.
+//! *Drift* is a difference between the Redis servers and the recorded topology, such as an unreachable node. It can
+//! have a *remedy*, which the page offers as a button.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    Address, CheckLevel, Exposure, FindingCode, Instant, LoadFigures, Node, NodeId, NodeState, Permission, PlanId,
-    PlanState, Remedy, RemedyStep, RequestStatus, RolloutState, ShardId, ShardState, Slot, SlotRange, Topology,
-    TopologyShard,
+    Address, Instant, LoadFigures, NodeId, Permission, PlanId, Remedy, RemedyStep, RequestStatus, ShardId, ShardState,
+    Slot, Topology,
 };
 use slotkeeper_core::wire::{
-    ClusterHealthView, ClusterView, DriftView, FindingView, KeySlotView, LoadHistoryView, MemberRole, MemberView,
-    NodeView, OutcomeView, PlanItem, RolloutAction, ShardView, Timestamp, WhoAmI,
+    FindingView, KeySlotView, LoadHistoryView, NodeView, OutcomeView, PlanItem, ShardView, WhoAmI,
 };
 
+use super::cluster_summary::{ClusterSummary, Item};
 use super::form::{Button, Buttons};
-use super::load::{LoadCharts, meter};
-use super::slot_map::SlotMap;
-use super::text::{Markup, Number, ToHtml, Words};
-use super::{Form, ShardIndex, node, review_path};
-use crate::format::si;
+use super::health::ClusterCheck;
+use super::load::LoadCharts;
+use super::slot_map::{Cell, SlotMap};
+use super::text::{Number as _, ToHtml as _, Words as _};
+use super::{Form, ShardIndex};
 use crate::remedy::{DISCARD_LABEL, GIVE_UP_LABEL, REPAIR_LABEL, hint};
-use crate::short_ids::ShortIds;
 
 /// The cluster page lists this many problems unless the user asks for all.
 const PROBLEMS_SHOWN: usize = 5;
-const PLANS_SHOWN: usize = 4;
-
-/// The result of querying a cluster's nodes.
-#[derive(Clone)]
-pub enum ClusterCheck {
-    /// The driver does not query nodes, or the cluster has none.
-    Unmonitored,
-    /// The node query has not finished or has failed. The string explains which, for display.
-    Unknown(String),
-    /// The drift and the warnings that a query of the Redis servers has found.
-    Checked(Arc<DriftView>),
-    /// The results of a cache cluster's health checks.
-    Probed(ClusterHealthView),
-}
-
-impl ClusterCheck {
-    fn drift(&self) -> &[FindingView] {
-        if let Self::Checked(view) = self { &view.drift } else { &[] }
-    }
-
-    fn warnings(&self) -> &[FindingView] {
-        if let Self::Checked(view) = self { &view.warnings } else { &[] }
-    }
-
-    /// Returns whether some drift is about a node's health. Only such drift has a `condition`, such as `unreachable`.
-    fn has_unhealthy_node(&self) -> bool {
-        self.drift().iter().any(|item| item.condition.is_some())
-    }
-
-    /// Returns the warnings of the primaries that will soon refuse writes.
-    fn list_nearly_full(&self) -> impl Iterator<Item = &FindingView> {
-        self.warnings().iter().filter(|warning| warning.code == FindingCode::Memory)
-    }
-
-    /// Describes the most urgent problem, if there is one.
-    pub(super) fn first_problem(&self) -> Option<&str> {
-        let drift = self.drift().first().map(|item| &item.message);
-        drift.or(self.problems().first()).map(String::as_str)
-    }
-
-    fn problems(&self) -> &[String] {
-        if let Self::Probed(health) = self { &health.problems } else { &[] }
-    }
-
-    /// Returns the text of the health badge.
-    pub(super) fn state(&self) -> &'static str {
-        match self {
-            Self::Unmonitored => "not monitored",
-            Self::Unknown(_) => "unknown",
-            Self::Checked(view) if view.drift.is_empty() && self.list_nearly_full().next().is_some() => "at risk",
-            Self::Checked(view) if view.drift.is_empty() => "healthy",
-            Self::Checked(_) if self.has_unhealthy_node() => "unhealthy",
-            Self::Checked(_) => "drift",
-            Self::Probed(health) => health.status.as_str(),
-        }
-    }
-}
-
-/// What both pages need to know about a cluster.
-pub struct ClusterSummary {
-    pub cluster: ClusterView,
-    /// The cluster's plans, newest first.
-    pub plans: Vec<PlanItem>,
-    pub health: ClusterCheck,
-    /// The first failed action of the active rollout. The rollout's state does not show the failure at first, because
-    /// it stays `running` until the other actions are done.
-    pub failed_action: Option<RolloutAction>,
-}
-
-/// An entry in a list of plans or problems.
-struct Item {
-    state: &'static str,
-    title: String,
-    detail: String,
-    href: String,
-    created_at: Option<Timestamp>,
-}
-
-impl ClusterSummary {
-    /// Returns the plans that the cluster page lists: all that have not ended, in the order in which they would run,
-    /// and then the newest ones.
-    #[must_use]
-    pub fn list_shown_plans(&self, form: &Form) -> Vec<&PlanItem> {
-        let limit = if form.text("all").is_some() { usize::MAX } else { PLANS_SHOWN };
-        let mut shown = Vec::new();
-        for (index, plan) in self.plans.iter().enumerate() {
-            if index < limit || !plan.state.is_final() {
-                shown.push(plan);
-            }
-        }
-        // The queue has the plans that have not ended. The sort is stable, so the others stay newest first.
-        let queue = &self.cluster.queue;
-        shown.sort_by_key(|plan| queue.iter().position(|id| *id == plan.id).unwrap_or(queue.len()));
-        shown
-    }
-
-    /// Returns the text of the cluster's badge. A cluster with healthy nodes can still be at risk, for example if a
-    /// replica is missing.
-    fn state(&self) -> &'static str {
-        let state = self.health.state();
-        let has_risk = self.cluster.problems.iter().any(|problem| problem.level == CheckLevel::Warn);
-        if has_risk && state == "healthy" { "at risk" } else { state }
-    }
-
-    /// Returns the active rollout's state and the URL path of its page.
-    fn rollout(&self) -> Option<(&'static str, String)> {
-        let path = review_path(&self.cluster.name, self.cluster.active_plan.as_ref()?);
-        Some((self.cluster.rollout.as_ref()?.state.as_str(), path + "/rollout"))
-    }
-
-    /// Returns the list entry for `plan`. A running plan links to its rollout page, and any other to its review page.
-    fn item(&self, plan: &PlanItem) -> Item {
-        let page = if plan.state == PlanState::Running { "/rollout" } else { "" };
-        let state = match plan.rollout_state {
-            Some(RolloutState::Running) if plan.waiting_for.is_some() => "waiting",
-            Some(state) => state.as_str(),
-            None => plan.state.as_str(),
-        };
-        let urgency = if plan.urgent && !plan.state.is_final() { "Urgent · " } else { "" };
-        let wait = plan.waiting_for.as_ref().map(|wait| format!("Waits for {} · ", wait.message)).unwrap_or_default();
-        let reason = match plan.reason.trim() {
-            "" => String::new(),
-            reason => format!("{reason} · "),
-        };
-        let slots = plan.slots.counted("slot");
-        Item {
-            state,
-            title: plan.title.clone(),
-            detail: format!(
-                "{urgency}{wait}{reason}{} · {} · {slots} · by {}",
-                self.cluster.name, plan.id, plan.author
-            ),
-            created_at: Some(plan.created_at),
-            href: review_path(&self.cluster.name, &plan.id) + page,
-        }
-    }
-
-    /// Returns the overview's entry for a plan that has not ended, unless its rollout is running without trouble.
-    fn plan_needing_attention(&self, plan: &PlanItem) -> Option<Item> {
-        let name = &self.cluster.name;
-        // A plan without a rollout still waits to be approved or started. A rollout's `cause` says why it is stalled.
-        let Some(rollout_state) = plan.rollout_state else { return Some(self.item(plan)) };
-        if let Some(cause) = self.cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref()) {
-            return Some(Item { detail: format!("{name} · {cause}"), ..self.item(plan) });
-        }
-        if let Some(error) = self.failed_action.as_ref().and_then(|action| action.error.as_ref()) {
-            return Some(Item { state: "action failed", detail: format!("{name} · {error}"), ..self.item(plan) });
-        }
-        matches!(rollout_state, RolloutState::Pausing | RolloutState::Paused).then(|| self.item(plan))
-    }
-
-    /// Returns the overview's entry for the cluster's most urgent problem, if it has one.
-    fn most_urgent_problem(&self) -> Option<Item> {
-        let name = &self.cluster.name;
-        let (title, message) = if let ClusterCheck::Unknown(reason) = &self.health {
-            (format!("The node health of {name} is unknown"), reason)
-        } else if let Some(drift) = self.health.drift().first() {
-            let kind = if self.health.has_unhealthy_node() { "Unhealthy nodes" } else { "Topology drift" };
-            (format!("{kind} in {name}"), &drift.message)
-        } else if let Some(problem) = self.health.problems().first() {
-            (format!("Health checks fail in {name}"), problem)
-        } else {
-            let risk = self.health.list_nearly_full().chain(&self.cluster.problems).next()?;
-            (format!("Cluster {name} is at risk"), &risk.message)
-        };
-        let href = format!("/ui/clusters/{name}");
-        Some(Item { state: self.state(), title, detail: message.sentence(), href, created_at: None })
-    }
-}
-
-#[derive(Template)]
-#[template(path = "overview.html")]
-pub struct Overview {
-    pub clusters: Vec<ClusterSummary>,
-    pub members: Vec<MemberView>,
-}
-
-impl Overview {
-    /// Lists the plans and problems that need a user's attention, most urgent first.
-    fn attention(&self) -> Vec<Item> {
-        let mut items = Vec::new();
-        for summary in &self.clusters {
-            let name = &summary.cluster.name;
-            for plan in summary.plans.iter().filter(|plan| !plan.state.is_final()) {
-                items.extend(summary.plan_needing_attention(plan));
-            }
-            items.extend(summary.cluster.maintenance.iter().map(|maintenance| Item {
-                state: maintenance.state.as_str(),
-                title: format!("Maintenance of {}", maintenance.title()),
-                detail: format!("{name} · by {}", maintenance.by),
-                href: format!("/ui/clusters/{name}/maintenance"),
-                created_at: Some(maintenance.began_at),
-            }));
-            items.extend(summary.most_urgent_problem());
-        }
-        for item in &mut items {
-            let detail = ShortIds::within([item.detail.as_str()]).shorten(&item.detail);
-            item.detail = detail;
-        }
-        let (mut urgent, rest): (Vec<Item>, Vec<Item>) = items
-            .into_iter()
-            .partition(|item| matches!(item.state, "blocked" | "action failed" | "drift" | "unhealthy"));
-        urgent.extend(rest);
-        urgent
-    }
-}
 
 #[derive(Template)]
 #[template(path = "cluster.html")]
@@ -266,26 +49,7 @@ pub struct ClusterPage<'a> {
     pub form: &'a Form,
 }
 
-/// A row of the shard table.
-struct Row<'a> {
-    shard: &'a TopologyShard,
-    /// The shard's nodes, primary first, each with its status labels, such as `healthy` or `draining`.
-    nodes: Vec<(&'a Node, Vec<&'static str>)>,
-    slots: u32,
-    /// The number of slots that the shard's weight entitles it to.
-    target: u32,
-    ranges: Vec<SlotRange>,
-    /// The bar that compares `slots` with `target`.
-    bar: Markup,
-    /// Why one failure could take down the whole shard: it has no replica, or all its nodes are in one zone.
-    exposure: Option<&'static str>,
-    /// The cells for memory, keys, operations and lag, if they are known.
-    load: Option<[Markup; 4]>,
-    /// A node that has been drained and can be removed.
-    removable: Option<&'a Node>,
-}
-
-impl<'a> ClusterPage<'a> {
+impl ClusterPage<'_> {
     fn can_operate(&self) -> bool {
         self.user.grants.may(Permission::Operate)
     }
@@ -320,8 +84,7 @@ impl<'a> ClusterPage<'a> {
     }
 
     fn map(&self) -> SlotMap {
-        // A cell is the slot's owner and whether it is dimmed. This map dims none.
-        let cells: Vec<_> = Slot::all().map(|slot| Some((self.topology.table.owner(slot)?, false))).collect();
+        let cells: Vec<_> = Slot::all().map(|slot| self.topology.table.owner(slot).map(Cell::bright)).collect();
         SlotMap::new("Slot owners", &cells, &self.shards)
     }
 
@@ -330,7 +93,7 @@ impl<'a> ClusterPage<'a> {
         self.shard_views.values().any(|shard| shard.status.is_some())
     }
 
-    fn load_of(&self, shard: &ShardId) -> Option<LoadFigures> {
+    pub(super) fn load_of(&self, shard: &ShardId) -> Option<LoadFigures> {
         self.shard_views.get(shard)?.status?.load
     }
 
@@ -377,136 +140,5 @@ impl<'a> ClusterPage<'a> {
         }
         let buttons = buttons.into_iter().map(|button| button.require(self.user, Permission::Operate));
         Some(Buttons { buttons: buttons.collect() })
-    }
-
-    /// Returns the nodes of `shard`, primary first, each with its badges.
-    fn nodes(&self, shard: &'a TopologyShard) -> Vec<(&'a Node, Vec<&'static str>)> {
-        let badges = |node: &Node| {
-            let mut badges = self.node_views.get(&node.id).map(node::badges).unwrap_or_default();
-            // The row already says that the shard is draining.
-            badges.retain(|badge| *badge != "draining" || shard.state == ShardState::Active);
-            // Drift that has a condition, such as `unreachable`, is among the node's own badges already.
-            let mut items = self.summary.health.drift().iter();
-            if items.any(|item| item.condition.is_none() && item.nodes.contains(&node.id)) {
-                badges.retain(|badge| *badge != "healthy");
-                badges.push("drift");
-            }
-            if self.summary.health.list_nearly_full().any(|warning| warning.nodes.contains(&node.id)) {
-                badges.retain(|badge| *badge != "healthy");
-                badges.push("nearly-full");
-            }
-            badges
-        };
-        std::iter::once(&shard.primary).chain(&shard.replicas).map(|node| (node, badges(node))).collect()
-    }
-
-    /// Returns the first node of the shard that is drained, which means that it is no longer needed.
-    ///
-    /// The nodes of a draining shard are drained once it owns no slots. In any other shard, those that are marked as
-    /// draining or lost are. A primary can be removed only after its slots and its replicas.
-    fn removable(&self, shard: &'a TopologyShard, slots: u32) -> Option<&'a Node> {
-        let is_drained = |node: &&Node| {
-            let is_leaving = self.node_views.get(&node.id).is_some_and(|view| view.state != NodeState::Active);
-            if shard.state == ShardState::Draining { slots == 0 } else { is_leaving }
-        };
-        let primary = (slots == 0 && shard.replicas.is_empty()).then_some(&shard.primary);
-        shard.replicas.iter().chain(primary).find(is_drained)
-    }
-
-    /// Returns the rows of the shard table.
-    fn rows(&self) -> Vec<Row<'a>> {
-        let Topology { shards, table, .. } = self.topology;
-        let counts: BTreeMap<&ShardId, u32> = table.shards().iter().zip(table.counts()).collect();
-        let total_weight = shards.iter().map(active_weight).sum();
-        let targets = shards.iter().map(|shard| fair_share(shard, total_weight));
-        let longest_bar = targets.chain(counts.values().copied()).max().unwrap_or(0);
-        let largest = LargestLoad::of(shards.iter().filter_map(|shard| self.load_of(&shard.id)));
-
-        let mut rows = Vec::new();
-        for shard in self.sort_shards(&counts, &largest).into_iter().take(self.form.row_limit()) {
-            let slots = counts.get(&shard.id).copied().unwrap_or(0);
-            let target = fair_share(shard, total_weight);
-            rows.push(Row {
-                shard,
-                nodes: self.nodes(shard),
-                slots,
-                target,
-                ranges: table.ranges_of(&shard.id),
-                bar: self.shards.bar(&shard.id, None, slots, target, longest_bar),
-                exposure: self.shard_views.get(&shard.id).and_then(|view| view.exposure).map(Exposure::as_str),
-                load: self.load_of(&shard.id).map(|load| largest.draw_cells(load)),
-                removable: self.removable(shard, slots),
-            });
-        }
-        rows
-    }
-
-    /// Sorts the shards so that a truncated table shows those that matter: the one that the user has selected, then
-    /// those with a problem, then those that are draining or empty, then those with the highest load.
-    fn sort_shards(&self, counts: &BTreeMap<&ShardId, u32>, largest: &LargestLoad) -> Vec<&'a TopologyShard> {
-        let mut shards: Vec<_> = self.topology.shards.iter().collect();
-        let is_truncated = shards.len() > self.form.row_limit();
-        shards.sort_by_cached_key(|&shard| {
-            let is_selected = self.shards.is_selected(&shard.id);
-            let has_problem = self.nodes(shard).iter().flat_map(|(_, badges)| badges).any(|badge| *badge != "healthy");
-            let is_empty = counts.get(&shard.id).is_none_or(|slots| *slots == 0);
-            let is_draining_or_empty = shard.state != ShardState::Active || is_empty;
-            // A table that has room for all shards is not ordered by load.
-            let load = if is_truncated { self.load_of(&shard.id) } else { None };
-            let priority = (is_selected, has_problem, is_draining_or_empty, load.map(|load| largest.share_ppm(load)));
-            (Reverse(priority), self.shards.order(&shard.id))
-        });
-        shards
-    }
-}
-
-/// Returns the shard's weight, or 0 if it is draining and should therefore own no slots.
-fn active_weight(shard: &TopologyShard) -> u32 {
-    if shard.state == ShardState::Active { shard.weight.get() } else { 0 }
-}
-
-/// Returns the shard's share of the 16,384 slots, rounded to the nearest integer.
-fn fair_share(shard: &TopologyShard, total_weight: u32) -> u32 {
-    let total_weight = total_weight.max(1);
-    (16_384 * active_weight(shard) + total_weight / 2) / total_weight
-}
-
-/// The largest value of each load figure among the shards. It sets the scale of that figure's bars.
-#[derive(Default)]
-struct LargestLoad {
-    used_bytes: u64,
-    keys: u64,
-    ops_per_second: u64,
-    lag_bytes: u64,
-}
-
-impl LargestLoad {
-    fn of(loads: impl Iterator<Item = LoadFigures>) -> Self {
-        let mut largest = Self::default();
-        for load in loads {
-            largest.used_bytes = largest.used_bytes.max(load.used_bytes);
-            largest.keys = largest.keys.max(load.keys);
-            largest.ops_per_second = largest.ops_per_second.max(load.ops_per_second);
-            largest.lag_bytes = largest.lag_bytes.max(load.lag_bytes.unwrap_or(0));
-        }
-        largest
-    }
-
-    /// Returns how close `load` comes to the largest or to the busiest shard, whichever is closer, in parts per
-    /// million.
-    fn share_ppm(&self, load: LoadFigures) -> u128 {
-        let ppm = |value: u64, largest: u64| u128::from(value) * 1_000_000 / u128::from(largest.max(1));
-        ppm(load.used_bytes, self.used_bytes).max(ppm(load.ops_per_second, self.ops_per_second))
-    }
-
-    /// Draws the cells for memory, keys, operations and lag.
-    fn draw_cells(&self, load: LoadFigures) -> [Markup; 4] {
-        let lag = load.lag_bytes.map(|bytes| meter(&bytes.iec(), bytes, None, self.lag_bytes));
-        [
-            meter(&load.used_bytes.iec(), load.used_bytes, load.max_bytes, self.used_bytes),
-            meter(&si(load.keys), load.keys, None, self.keys),
-            meter(&si(load.ops_per_second), load.ops_per_second, None, self.ops_per_second),
-            lag.unwrap_or_else(|| Markup("–".to_owned())),
-        ]
     }
 }

@@ -4,24 +4,32 @@
 //! the escaping.
 
 mod cluster;
+mod cluster_shards;
+mod cluster_summary;
 mod flows;
 mod form;
+mod health;
 mod load;
 mod maintenance;
 mod node;
+mod overview;
 mod pages;
 mod review;
+mod review_buttons;
 mod rollout;
 mod shards;
 mod slot_map;
 pub(crate) mod text;
 mod title;
 
-pub use cluster::{ClusterCheck, ClusterPage, ClusterSummary, Overview};
+pub use cluster::ClusterPage;
+pub use cluster_summary::ClusterSummary;
 pub use form::Form;
+pub use health::ClusterCheck;
 pub use load::HotSlots;
 pub use maintenance::MaintenancePage;
 pub use node::NodePage;
+pub use overview::Overview;
 pub use pages::{Admin, Audit, Confirm, Diff, ErrorPage, Export, NewPlan, PageLayout, RenderedPage, SignIn};
 pub use review::{Mode, Review, Reviewer};
 pub use rollout::RolloutPage;

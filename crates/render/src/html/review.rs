@@ -5,7 +5,7 @@
 //! cluster has changed since it was made, and its execution is the *rollout*.
 //!
 //! The web console, its preview of a new plan, and `-o html` all use this page: see [`Mode`]. The template
-//! `review.html` calls most of the methods.
+//! `review.html` calls most of the methods, and those of `review_buttons`.
 //!
 //! The controller can *refresh* a plan, which replaces it with a new one for the same request. After a rollout has
 //! succeeded, it verifies the result on the servers and gives its *verdict*. A *shortfall* is a reason why the request
@@ -16,19 +16,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    CheckLevel, FindingCode, Ineligibility, Permission, PlanId, PlanState, Rollback, RolloutState, ShardState, Slot,
-    SlotTable,
+    CheckLevel, FindingCode, PlanId, PlanState, Rollback, RolloutState, ShardId, ShardState, Slot, SlotTable,
 };
 use slotkeeper_core::wire::plan::{ActionKindView, MoveView, RebalanceView, ShardChangeView};
 use slotkeeper_core::wire::{ClusterView, FindingView, PlanView, WhoAmI};
 
 use super::flows::Flows;
-use super::form::{Button, Buttons, ROWS_SHOWN};
+use super::form::ROWS_SHOWN;
 use super::load::meter;
 use super::slot_map::{Cell, SlotMap};
 use super::text::{Markup, Number, ToHtml, Words, code_spans, escape};
 use super::title::plan_title;
-use super::{Form, ShardIndex, review_path};
+use super::{Form, ShardIndex};
 use crate::format::{describe_keys, duration, span};
 
 /// The signed-in user who views a stored plan.
@@ -95,10 +94,8 @@ impl<'a> Review<'a> {
     /// the plan.
     fn has_matching_table(&self) -> bool {
         let mut counts = BTreeMap::<_, usize>::new();
-        // With these arguments, `cells` returns the owners before the plan.
-        for run in self.cells(false, |_| false).chunk_by(PartialEq::eq) {
-            let owner = run[0].map(|(shard, _)| shard);
-            *counts.entry(owner).or_default() += run.len();
+        for run in self.owners_before().chunk_by(PartialEq::eq) {
+            *counts.entry(run[0]).or_default() += run.len();
         }
         self.plan.shards.iter().all(|shard| *counts.get(&Some(&shard.id)).unwrap_or(&0) == shard.before as usize)
     }
@@ -116,26 +113,37 @@ impl<'a> Review<'a> {
         )
     }
 
-    /// Returns a `Cell` for each slot: its owner and whether it is dimmed, or `None` if the owner is unknown or absent.
-    /// A slot that the plan moves belongs to its target shard if `has_moved` returns true, and otherwise to its source
-    /// shard. With `dim`, every slot that has not moved is dimmed.
-    pub(super) fn cells(&self, dim: bool, has_moved: impl Fn(Slot) -> bool) -> Vec<Cell<'a>> {
-        let mut cells: Vec<_> = Slot::all().map(|slot| Some((self.table?.owner(slot)?, dim))).collect();
+    /// Returns the owner of each slot before the plan, or `None` if it is unknown or the slot had none.
+    fn owners_before(&self) -> Vec<Option<&'a ShardId>> {
+        let mut owners: Vec<_> = Slot::all().map(|slot| self.table?.owner(slot)).collect();
         for entry in &self.plan.moves {
             for slot in entry.ranges.iter().flat_map(|range| range.slots()) {
-                let source = entry.from.as_ref().map(|from| (from, dim));
-                cells[slot.index()] = if has_moved(slot) { Some((&entry.to, false)) } else { source };
+                owners[slot.index()] = entry.from.as_ref();
+            }
+        }
+        owners
+    }
+
+    /// Returns the cells of a slot map in which the slots that have moved stand out, because all others are dimmed.
+    pub(super) fn highlight_moved(&self, has_moved: impl Fn(Slot) -> bool) -> Vec<Option<Cell<'a>>> {
+        let mut cells: Vec<_> = self.owners_before().into_iter().map(|owner| owner.map(Cell::dimmed)).collect();
+        for entry in &self.plan.moves {
+            for slot in entry.ranges.iter().flat_map(|range| range.slots()) {
+                if has_moved(slot) {
+                    cells[slot.index()] = Some(Cell::bright(&entry.to));
+                }
             }
         }
         cells
     }
 
     fn before(&self) -> SlotMap {
-        SlotMap::new("Slot owners before the plan", &self.cells(false, |_| false), &self.shards)
+        let cells: Vec<_> = self.owners_before().into_iter().map(|owner| owner.map(Cell::bright)).collect();
+        SlotMap::new("Slot owners before the plan", &cells, &self.shards)
     }
 
     pub(super) fn after(&self) -> SlotMap {
-        SlotMap::new("Slot owners after the plan", &self.cells(true, |_| true), &self.shards)
+        SlotMap::new("Slot owners after the plan", &self.highlight_moved(|_| true), &self.shards)
     }
 
     /// Returns the diagram of how many slots go from which shard to which.
@@ -308,7 +316,7 @@ impl<'a> Review<'a> {
         self.plan.state == PlanState::Succeeded && self.reviewer().is_some_and(|reviewer| !reviewer.is_fulfilled)
     }
 
-    const fn is_open(&self) -> bool {
+    pub(super) const fn is_open(&self) -> bool {
         matches!(self.plan.state, PlanState::Proposed | PlanState::Approved)
     }
 
@@ -318,89 +326,6 @@ impl<'a> Review<'a> {
 
     pub(super) const fn reviewer(&self) -> Option<Reviewer<'a>> {
         if let Mode::Interactive(reviewer) = self.mode { Some(reviewer) } else { None }
-    }
-
-    /// Tells the reader what happens next.
-    const fn guidance(&self) -> &'static str {
-        match self.plan.state {
-            PlanState::Proposed if self.plan.starts_on_approval && self.plan.urgent => {
-                "The rollout starts as soon as this plan is approved. It goes before other rollouts and time windows."
-            }
-            PlanState::Proposed if self.plan.starts_on_approval => {
-                "The rollout starts as soon as this plan is approved and no other rollout runs."
-            }
-            PlanState::Approved if self.plan.starts_on_approval => {
-                "The plan is approved and waits for its turn. The rollout starts automatically."
-            }
-            PlanState::Proposed => "Nothing changes until the plan is approved and an operator starts it.",
-            PlanState::Approved => "The plan is approved. An operator can start the rollout.",
-            PlanState::Running => "The rollout has started.",
-            PlanState::Superseded => "A newer plan has replaced this one.",
-            PlanState::Aborted => "The rollout was aborted. A new plan can continue its changes.",
-            _ if self.plan.rollout_state.is_some() => "The rollout has ended.",
-            _ => "The plan was closed before any slot moved.",
-        }
-    }
-
-    /// Disables `button` if the controller would refuse to start the plan.
-    fn require_startable(&self, button: Button) -> Button {
-        button
-            .disable_if(!self.plan.freshness.fresh, "The plan is stale and must be refreshed.")
-            .disable_if(self.plan.has_failures(), "A check failed. Fix the cause, then refresh the plan.")
-    }
-
-    /// Returns the Approve button, disabled with the reason if `user` cannot approve the plan.
-    fn approve_button(&self, user: &WhoAmI) -> Button {
-        let plan = self.plan;
-        let button =
-            self.require_startable(Button::new("approve", "Approve", "primary")).require(user, Permission::Review);
-        let earlier = plan.approvals.iter().map(|approval| &approval.by);
-        // The plan's rules say whether tokens and its author may approve it. No reviewer may approve it twice.
-        let Err(ineligibility) = plan.approval_rules().check(&user.principal, earlier) else { return button };
-        let reason = match ineligibility {
-            Ineligibility::Token => "A token cannot approve this plan. Sign in with the identity provider.",
-            Ineligibility::Author if user.principal.is(&plan.author) => {
-                "You are an author of this plan, so another user must approve it."
-            }
-            Ineligibility::Author => "A token counts as the person who created it, so you count as the author.",
-            Ineligibility::Repeated(other) if user.principal.is(other) => "You have already approved.",
-            Ineligibility::Repeated(_) => "A token counts as the person who created it, so you have already approved.",
-        };
-        button.disable_if(true, reason)
-    }
-
-    fn can_approve(&self) -> bool {
-        self.plan.state == PlanState::Proposed
-            && self.reviewer().is_some_and(|reviewer| self.approve_button(reviewer.user).is_enabled())
-    }
-
-    fn buttons(&self) -> Buttons {
-        let mut buttons = Vec::new();
-        let Some(Reviewer { user, cluster, .. }) = self.reviewer() else { return Buttons { buttons } };
-        let path = review_path(&cluster.name, &self.plan.id);
-        let operate = |op, label| Button::new(op, label, "primary").require(user, Permission::Operate);
-        match self.plan.state {
-            PlanState::Proposed => buttons.push(self.approve_button(user)),
-            PlanState::Approved if !self.plan.starts_on_approval => {
-                buttons.push(self.require_startable(operate("start", "Start rollout").page_of(&path)));
-            }
-            PlanState::Aborted => buttons.push(operate("continue", "Propose the rest")),
-            _ => {}
-        }
-        if self.is_open() {
-            if !self.plan.freshness.fresh || self.plan.has_failures() {
-                buttons.push(operate("refresh", "Refresh plan"));
-            }
-            // These buttons open a confirmation page, and pass on the reason that the user has typed.
-            let close = |op, label, style| Button::new(op, label, style).page_of(&path).forward_input();
-            buttons.push(close("reject", "Reject", "danger").require(user, Permission::Review));
-            if user.grants.may(Permission::Operate) {
-                buttons.push(close("withdraw", "Withdraw", ""));
-            }
-        } else if self.plan.rollout_state.is_some() {
-            buttons.push(Button::new("rollout", "View rollout", "").page_of(&path));
-        }
-        Buttons { buttons }
     }
 }
 

@@ -37,8 +37,7 @@ impl RolloutPage<'_> {
     }
 
     fn map(&self) -> SlotMap {
-        // `true` dims every slot that has not moved.
-        let cells = self.review.cells(true, |slot| self.moved.contains(slot));
+        let cells = self.review.highlight_moved(|slot| self.moved.contains(slot));
         SlotMap::new("Slots moved so far", &cells, &self.review.shards)
     }
 

@@ -15,9 +15,22 @@ use super::text::Number;
 
 const SIDE: usize = 128;
 
-/// A slot's owner, and whether the slot is dimmed. The pages of a plan dim the slots that have not moved, so that the
-/// moved ones stand out. A cell that is `None` has no known owner, and is drawn blank.
-pub type Cell<'a> = Option<(&'a ShardId, bool)>;
+/// How one slot is drawn. The pages of a plan dim the slots that have not moved, so that the moved ones stand out.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Cell<'a> {
+    owner: &'a ShardId,
+    is_dimmed: bool,
+}
+
+impl<'a> Cell<'a> {
+    pub const fn bright(owner: &'a ShardId) -> Self {
+        Self { owner, is_dimmed: false }
+    }
+
+    pub const fn dimmed(owner: &'a ShardId) -> Self {
+        Self { owner, is_dimmed: true }
+    }
+}
 
 #[derive(Template)]
 #[template(path = "slot_map.html")]
@@ -33,33 +46,39 @@ struct ShardPath {
     outline: String,
 }
 
+/// All slots that are drawn alike.
+#[derive(Default)]
+struct Area {
+    first_slot: usize,
+    slots: usize,
+    /// The SVG path.
+    outline: String,
+}
+
 impl SlotMap {
-    /// Builds the slot map from `cells`, which has one entry per slot, in slot order.
-    pub fn new(label: &'static str, cells: &[Cell<'_>], shards: &ShardIndex<'_>) -> Self {
-        // For each kind of cell: its first slot, its SVG path, and its number of slots.
-        let mut outlines = BTreeMap::<_, (usize, String, usize)>::new();
+    /// Builds the slot map from `cells`, which has one entry per slot, in slot order. `None` is drawn blank.
+    pub fn new(label: &'static str, cells: &[Option<Cell<'_>>], shards: &ShardIndex<'_>) -> Self {
+        let mut areas = BTreeMap::<Cell<'_>, Area>::new();
         for (y, row) in cells.chunks(SIDE).enumerate() {
             let mut x = 0;
             for run in row.chunk_by(PartialEq::eq) {
                 if let Some(cell) = run[0] {
-                    let (_, outline, slots) = outlines.entry(cell).or_insert((y * SIDE + x, String::new(), 0));
-                    // A rectangle in SVG path syntax: go to (x, y), draw right by the run, down by 1, back to x, and
-                    // close.
-                    let _ = write!(outline, "M{x} {y}h{}v1H{x}z", run.len());
-                    *slots += run.len();
+                    let area = areas.entry(cell).or_insert(Area { first_slot: y * SIDE + x, ..Area::default() });
+                    // A rectangle: go to (x, y), draw right by the run, down by 1, back to x, and close.
+                    let _ = write!(area.outline, "M{x} {y}h{}v1H{x}z", run.len());
+                    area.slots += run.len();
                 }
                 x += run.len();
             }
         }
-        // Sort the paths by first slot. The stylesheet shades every second path, so adjacent shards of the same colour
-        // can then be told apart.
-        let mut outlines: Vec<_> = outlines.into_iter().collect();
-        outlines.sort_by_key(|(_, (first_slot, _, _))| *first_slot);
-        let paths = outlines.into_iter().map(|((shard, dimmed), (_, outline, slots))| ShardPath {
-            shard: shard.clone(),
-            class: format!("{}{}", shards.class(shard), if dimmed { " unmoved" } else { "" }),
-            title: format!("{}: {}", shards.name(shard), slots.counted("slot")),
-            outline,
+        // The stylesheet shades every second path. In this order, that tells adjacent shards of the same colour apart.
+        let mut areas: Vec<_> = areas.into_iter().collect();
+        areas.sort_by_key(|(_, area)| area.first_slot);
+        let paths = areas.into_iter().map(|(cell, area)| ShardPath {
+            shard: cell.owner.clone(),
+            class: format!("{}{}", shards.class(cell.owner), if cell.is_dimmed { " unmoved" } else { "" }),
+            title: format!("{}: {}", shards.name(cell.owner), area.slots.counted("slot")),
+            outline: area.outline,
         });
         Self { label, paths: paths.collect() }
     }

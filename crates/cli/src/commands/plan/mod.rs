@@ -2,25 +2,28 @@
 //! command.
 //!
 //! A *plan* is the list of actions, such as slot moves, that fulfills a requested change. This file dispatches the
-//! subcommands and prints a plan. `online` has those that use a controller. `offline` runs the planner in this process,
-//! on a cluster that it reads from a file.
+//! subcommands and prints a plan. Only `offline` needs no controller: it runs the planner in this process, on a
+//! cluster that it reads from a file.
 
 mod args;
+mod create;
+mod decide;
 mod diff;
+mod inspect;
 mod offline;
-mod online;
 mod cluster_file;
 mod statistics;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use args::{PlanCommand, PlanCreateArgs};
-pub use online::propose;
+pub use create::propose;
 use slotkeeper_core::domain::{Instant, SlotTable};
 use slotkeeper_core::wire::plan::{PlanStatus, PlanView};
 use slotkeeper_render::html::{Export, Mode, Review};
 use slotkeeper_render::screen::Screen;
 
+use self::decide::Ending;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::shared::proposal::require_approvable;
@@ -30,17 +33,16 @@ pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
     match command {
         PlanCommand::Create(args) => match &args.offline {
             Some(file) => create_offline(file, &args, settings),
-            None => online::create(&args, settings),
+            None => create::create(&args, settings),
         },
-        PlanCommand::List(args) => online::list(&args, settings),
-        PlanCommand::Show(args) => online::show_one(&args, settings),
+        PlanCommand::List(args) => inspect::list(&args, settings),
+        PlanCommand::Show(args) => inspect::show_one(&args, settings),
         PlanCommand::Diff(args) => diff::run(&args, settings),
-        PlanCommand::Approve(args) => online::approve(&args, settings),
-        // The flag selects between withdrawing the plan (true) and rejecting it as a reviewer (false).
-        PlanCommand::Reject(args) => online::end(&args, false, settings),
-        PlanCommand::Withdraw(args) => online::end(&args, true, settings),
-        PlanCommand::Refresh(args) => online::refresh(&args, settings),
-        PlanCommand::Start(args) => online::start(&args, settings),
+        PlanCommand::Approve(args) => decide::approve(&args, settings),
+        PlanCommand::Reject(args) => decide::end(&args, Ending::Reject, settings),
+        PlanCommand::Withdraw(args) => decide::end(&args, Ending::Withdraw, settings),
+        PlanCommand::Refresh(args) => create::refresh(&args, settings),
+        PlanCommand::Start(args) => decide::start(&args, settings),
     }
 }
 

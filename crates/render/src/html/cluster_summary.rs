@@ -1,0 +1,126 @@
+//! A cluster's state, plans and problems, as both the overview and the cluster page of the web console list them.
+//!
+//! A *plan* is a proposed change, and its execution is its *rollout*.
+
+use slotkeeper_core::domain::{CheckLevel, PlanState, RolloutState};
+use slotkeeper_core::wire::{ClusterView, PlanItem, RolloutAction, Timestamp};
+
+use super::health::ClusterCheck;
+use super::text::{Number as _, Words as _};
+use super::{Form, review_path};
+
+/// The cluster page lists this many plans unless the user asks for all.
+const PLANS_SHOWN: usize = 4;
+
+/// What both pages need to know about a cluster.
+pub struct ClusterSummary {
+    pub cluster: ClusterView,
+    /// The cluster's plans, newest first.
+    pub plans: Vec<PlanItem>,
+    pub health: ClusterCheck,
+    /// The first failed action of the active rollout. The rollout's state does not show the failure at first, because
+    /// it stays `running` until the other actions are done.
+    pub failed_action: Option<RolloutAction>,
+}
+
+/// An entry in a list of plans or problems.
+pub(super) struct Item {
+    /// The text of the badge, the colored label.
+    pub state: &'static str,
+    pub title: String,
+    pub detail: String,
+    pub href: String,
+    pub created_at: Option<Timestamp>,
+}
+
+impl ClusterSummary {
+    /// Returns the plans that the cluster page lists: all that have not ended, in the order in which they would run,
+    /// and then the newest ones.
+    #[must_use]
+    pub fn list_shown_plans(&self, form: &Form) -> Vec<&PlanItem> {
+        let limit = if form.text("all").is_some() { usize::MAX } else { PLANS_SHOWN };
+        let mut shown = Vec::new();
+        for (index, plan) in self.plans.iter().enumerate() {
+            if index < limit || !plan.state.is_final() {
+                shown.push(plan);
+            }
+        }
+        // The queue has the plans that have not ended. The sort is stable, so the others stay newest first.
+        let queue = &self.cluster.queue;
+        shown.sort_by_key(|plan| queue.iter().position(|id| *id == plan.id).unwrap_or(queue.len()));
+        shown
+    }
+
+    /// Returns the text of the cluster's badge. A cluster with healthy nodes can still be at risk, for example if a
+    /// replica is missing.
+    pub(super) fn state(&self) -> &'static str {
+        let state = self.health.state();
+        let has_risk = self.cluster.problems.iter().any(|problem| problem.level == CheckLevel::Warn);
+        if has_risk && state == "healthy" { "at risk" } else { state }
+    }
+
+    /// Returns the active rollout's state and the URL path of its page.
+    pub(super) fn rollout(&self) -> Option<(&'static str, String)> {
+        let path = review_path(&self.cluster.name, self.cluster.active_plan.as_ref()?);
+        Some((self.cluster.rollout.as_ref()?.state.as_str(), path + "/rollout"))
+    }
+
+    /// Returns the list entry for `plan`. A running plan links to its rollout page, and any other to its review page.
+    pub(super) fn item(&self, plan: &PlanItem) -> Item {
+        let page = if plan.state == PlanState::Running { "/rollout" } else { "" };
+        let state = match plan.rollout_state {
+            Some(RolloutState::Running) if plan.waiting_for.is_some() => "waiting",
+            Some(state) => state.as_str(),
+            None => plan.state.as_str(),
+        };
+        let urgency = if plan.urgent && !plan.state.is_final() { "Urgent · " } else { "" };
+        let wait = plan.waiting_for.as_ref().map(|wait| format!("Waits for {} · ", wait.message)).unwrap_or_default();
+        let reason = match plan.reason.trim() {
+            "" => String::new(),
+            reason => format!("{reason} · "),
+        };
+        let slots = plan.slots.counted("slot");
+        Item {
+            state,
+            title: plan.title.clone(),
+            detail: format!(
+                "{urgency}{wait}{reason}{} · {} · {slots} · by {}",
+                self.cluster.name, plan.id, plan.author
+            ),
+            created_at: Some(plan.created_at),
+            href: review_path(&self.cluster.name, &plan.id) + page,
+        }
+    }
+
+    /// Returns the overview's entry for a plan that has not ended, unless its rollout is running without trouble.
+    pub(super) fn plan_needing_attention(&self, plan: &PlanItem) -> Option<Item> {
+        let name = &self.cluster.name;
+        // A plan without a rollout still waits to be approved or started. A rollout's `cause` says why it is stalled.
+        let Some(rollout_state) = plan.rollout_state else { return Some(self.item(plan)) };
+        if let Some(cause) = self.cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref()) {
+            return Some(Item { detail: format!("{name} · {cause}"), ..self.item(plan) });
+        }
+        if let Some(error) = self.failed_action.as_ref().and_then(|action| action.error.as_ref()) {
+            return Some(Item { state: "action failed", detail: format!("{name} · {error}"), ..self.item(plan) });
+        }
+        matches!(rollout_state, RolloutState::Pausing | RolloutState::Paused).then(|| self.item(plan))
+    }
+
+    /// Returns the overview's entry for the cluster's most urgent problem, if it has one.
+    pub(super) fn most_urgent_problem(&self) -> Option<Item> {
+        let name = &self.cluster.name;
+        let (title, message) = if let ClusterCheck::Unknown(reason) = &self.health {
+            (format!("The node health of {name} is unknown"), reason)
+        } else if let Some(drift) = self.health.drift().first() {
+            let kind = if self.health.has_unhealthy_node() { "Unhealthy nodes" } else { "Topology drift" };
+            (format!("{kind} in {name}"), &drift.message)
+        } else if let Some(problem) = self.health.problems().first() {
+            (format!("Health checks fail in {name}"), problem)
+        } else {
+            let risk = self.health.list_nearly_full().chain(&self.cluster.problems).next()?;
+            (format!("Cluster {name} is at risk"), &risk.message)
+        };
+        let href = format!("/ui/clusters/{name}");
+        Some(Item { state: self.state(), title, detail: message.sentence(), href, created_at: None })
+    }
+}

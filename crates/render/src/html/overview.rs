@@ -1,0 +1,47 @@
+//! The start page of the web console: what needs a user's attention, all clusters, and the controllers.
+//!
+//! The template `overview.html` calls the methods, and uses some of the imports.
+
+use askama::Template;
+use slotkeeper_core::wire::{MemberRole, MemberView};
+
+use super::cluster_summary::{ClusterSummary, Item};
+use super::text::{Number as _, ToHtml as _, Words as _};
+use crate::short_ids::ShortIds;
+
+#[derive(Template)]
+#[template(path = "overview.html")]
+pub struct Overview {
+    pub clusters: Vec<ClusterSummary>,
+    pub members: Vec<MemberView>,
+}
+
+impl Overview {
+    /// Lists the plans and problems that need a user's attention, most urgent first.
+    fn attention(&self) -> Vec<Item> {
+        let mut items = Vec::new();
+        for summary in &self.clusters {
+            let name = &summary.cluster.name;
+            for plan in summary.plans.iter().filter(|plan| !plan.state.is_final()) {
+                items.extend(summary.plan_needing_attention(plan));
+            }
+            items.extend(summary.cluster.maintenance.iter().map(|maintenance| Item {
+                state: maintenance.state.as_str(),
+                title: format!("Maintenance of {}", maintenance.title()),
+                detail: format!("{name} · by {}", maintenance.by),
+                href: format!("/ui/clusters/{name}/maintenance"),
+                created_at: Some(maintenance.began_at),
+            }));
+            items.extend(summary.most_urgent_problem());
+        }
+        for item in &mut items {
+            let detail = ShortIds::within([item.detail.as_str()]).shorten(&item.detail);
+            item.detail = detail;
+        }
+        let (mut urgent, rest): (Vec<Item>, Vec<Item>) = items
+            .into_iter()
+            .partition(|item| matches!(item.state, "blocked" | "action failed" | "drift" | "unhealthy"));
+        urgent.extend(rest);
+        urgent
+    }
+}
