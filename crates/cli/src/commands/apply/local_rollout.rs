@@ -97,7 +97,7 @@ impl Apply<'_> {
         mut rollout: RolloutView,
         settings: &Settings,
     ) -> Result<RolloutView, CliError> {
-        // Without slots in flight, the rollout is about to resume (see `can_unblock_itself`), so wait without a message.
+        // Without slots in flight, the rollout is about to resume (see `can_unblock_itself`), so wait silently.
         if rollout.progress.slots_in_flight > 0 {
             let changes = local.list_temporary_changes();
             if changes.is_empty() {

@@ -36,7 +36,7 @@ impl Roll<'_> {
         }
         // Each switchover is a plan, which needs an approval. In a group, one approval covers all plans with the same
         // roll ID. A local controller needs no ID, because the command approves each plan itself.
-        let roll = if !self.session.is_local() { Some(Text::new(&self.progress.id)?) } else { None };
+        let roll = if self.session.is_local() { None } else { Some(Text::new(&self.progress.id)?) };
         let begin =
             MaintenanceBegin { target: step.target.clone().into(), duration_ms: None, roll, reason: reason.clone() };
         let recorded_run_ids = self.find_current(step).and_then(|current| current.run_ids.clone());
