@@ -75,13 +75,8 @@ pub fn run(command: &AuditCommand, settings: &Settings) -> Result<(), CliError> 
     if !args.watch && !settings.output.is_human_readable() {
         return settings.output.json_list(&latest);
     }
-    // A log that starts after record 1 has lost its oldest records, but only if this reader can see every record.
-    if settings.output.is_human_readable()
-        && reader.cluster.is_none()
-        && let Some(first @ 2..) = reader.first
-        && api.call(api.client.whoami())?.grants.scope(Permission::Read).is_all()
-    {
-        settings.output.note(&format!("records 1 to {} are no longer retained; the log starts at {first}", first - 1));
+    if settings.output.is_human_readable() {
+        note_expired_records(&reader, &api, settings)?;
     }
     if args.action.is_none() && reader.hidden > 0 {
         let records = plural(reader.hidden, "system record");
@@ -97,6 +92,18 @@ pub fn run(command: &AuditCommand, settings: &Settings) -> Result<(), CliError> 
         reader.read(&api, args, |record| new.push(record))?;
         print(&new, settings)?;
     }
+}
+
+/// Says so if the oldest records are no longer retained. A log that starts after record 1 shows that only to a user who
+/// sees every record.
+fn note_expired_records(reader: &Reader, api: &Api, settings: &Settings) -> Result<(), CliError> {
+    let Some(first @ 2..) = reader.first else { return Ok(()) };
+    let sees_every_record =
+        reader.cluster.is_none() && api.call(api.client.whoami())?.grants.scope(Permission::Read).is_all();
+    if sees_every_record {
+        settings.output.note(&format!("records 1 to {} are no longer retained; the log starts at {first}", first - 1));
+    }
+    Ok(())
 }
 
 /// A cursor into the audit log.

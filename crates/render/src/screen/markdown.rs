@@ -12,6 +12,7 @@ use std::fmt::Write as _;
 use slotkeeper_core::domain::CheckLevel;
 
 use super::labels::Labels;
+use super::load_table::format_load_table;
 use super::{Screen, ShortIds, title};
 use crate::format::signed;
 use crate::text::escape;
@@ -43,8 +44,7 @@ impl Screen<'_> {
         let mut text = self.shard_table(names);
         if let Some(load) = &plan.load {
             text += "\n## Load\n\n";
-            text +=
-                &code_block(&super::load::format_load_table(load, &plan.shards, names, self.full, self.full_option()));
+            text += &code_block(&format_load_table(load, &plan.shards, names, self.full, self.full_option()));
         }
         if !self.shown_checks().is_empty() {
             text += &self.check_table(names);
