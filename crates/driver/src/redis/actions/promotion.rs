@@ -279,7 +279,7 @@ impl Promotion<'_> {
             return wait(format!("the replica is {lag} bytes behind {}", primary.node));
         }
         let history = election::History {
-            waited: self.started_at.elapsed(),
+            seen_as_replica_for: self.started_at.elapsed(),
             requested_ago: self.requested_at.map(|at| at.elapsed()),
             primary_replaced_ago: job.primary_replaced_ago.map(|ago| ago + self.started_at.elapsed()),
         };

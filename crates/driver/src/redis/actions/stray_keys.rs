@@ -15,7 +15,7 @@
 //! arrived. A `Job` is the running action with its plan's settings. A `NodeProbe` is one reading of a node's
 //! `CLUSTER NODES` output and key counts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -30,6 +30,7 @@ use crate::redis::hints;
 use crate::redis::keys::in_doubt;
 use crate::redis::keys::listing::{Listings, list_keys};
 use crate::redis::keys::migrate::KeyMigrator;
+use crate::redis::keys::newer_copies::NewerCopies;
 use crate::redis::keys::transit::Transit;
 use crate::redis::migration_state::MigrationState;
 use crate::redis::probe::{NodeError, NodeProbe, has_keys, probe_primary};
@@ -210,7 +211,7 @@ impl KeyCollection<'_> {
             target,
             limiter,
             // If the owner has the same key, the stray copy is never assumed to be the newer one.
-            trusted: &BTreeMap::new(),
+            newer_copies: &NewerCopies::default(),
             // The keys go to the slots' owner from a node that only imports them, as in a rollback.
             returns_keys: true,
             max_key_bytes: None,

@@ -10,5 +10,6 @@ mod destination;
 pub(super) mod in_doubt;
 pub(super) mod listing;
 pub(super) mod migrate;
+pub(super) mod newer_copies;
 pub(super) mod rehearsal;
 pub(super) mod transit;

@@ -40,6 +40,11 @@ pub struct SlotState<N> {
 }
 
 impl<N: PartialEq> SlotState<N> {
+    /// Returns whether the node lists itself as the owner of the slot.
+    pub(crate) fn is_owner(&self) -> bool {
+        self.owner.as_ref() == Some(&self.me)
+    }
+
     /// Returns whether the node owns the slot and has no `MIGRATING` or `IMPORTING` flag for it.
     pub(crate) fn is_stable_owner(&self) -> bool {
         self.owner.as_ref() == Some(&self.me) && self.flag.is_none()

@@ -24,7 +24,6 @@
 //! - `loss_check.redirects` lists the slots that this repair has set to `MIGRATING`. Redis does not replicate that
 //!   flag, so a background task sets it again on a promoted replica. The list is cleared when the redirect must end.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use redis::Cmd;
@@ -42,6 +41,7 @@ use crate::redis::hints;
 use crate::redis::keys::in_doubt::resolve_in_doubt;
 use crate::redis::keys::listing::{Listings, key_size_limit};
 use crate::redis::keys::migrate::KeyMigrator;
+use crate::redis::keys::newer_copies::NewerCopies;
 use crate::redis::ownership::{authorize_claim, withdraw_claim};
 use crate::redis::probe::{NodeError, NodeProbe, member_ids};
 use crate::redis::setslot::{SetSlot, set_slot, wait_for_gossip};
@@ -411,7 +411,7 @@ impl SlotAssignment<'_> {
             target: to,
             limiter: &self.limiter,
             // If both nodes have a key, a repair has no history from which to tell that the source's copy is newer.
-            trusted: &BTreeMap::new(),
+            newer_copies: &NewerCopies::default(),
             returns_keys,
             // The last argument lifts the limit. It is also lifted during an abort or a rollback (`ending`).
             max_key_bytes: key_size_limit(self.pool, self.job, self.job.ending || returns_keys),

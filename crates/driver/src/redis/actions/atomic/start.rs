@@ -1,45 +1,26 @@
 //! Starts the *task* of an atomic migration, in which the servers move whole slots themselves.
 //!
-//! Valkey starts a task with `CLUSTER MIGRATESLOTS` on the source, and Redis with `CLUSTER MIGRATION IMPORT` on the
-//! target. The alternative is *classic* migration, in which slotkeeper moves key by key with `MIGRATE`.
-//!
-//! One *action* of a plan moves a set of slots between two shards, and can take several tasks (*transfers*). `self.job`
-//! describes it. The polling loop in the parent module calls `try_start` whenever slots remain and no task is running.
-//! It passes its latest [`Observation`] of the source and the target, and a `PollState` that lasts between polls. The
-//! steps are:
-//!
-//! 1. End the attempt if the move must stop, or if only classic migration is safe.
-//! 2. Wait for the plan's byte rate. The servers have no rate limit, so the driver delays later tasks instead.
-//! 3. Lock the shards against other actions of this process. `state.permit` is the lock, and `None` releases it.
-//! 4. Check that the target has memory for the slots, and that its replicas keep up.
-//! 5. Send the start command.
-//!
-//! After a long wait, the observation is outdated. The function then returns, and begins again after the next poll.
-//!
-//! A *stop* is a request to end the move early, for example because an operator has paused the plan.
-//! `Err(Interrupt::Finished(..))` is no failure: it ends the polling loop with a result. `NextPoll` says whether the
-//! loop polls again at once or after its interval. `job.lease.held()` waits until this controller is sure to be the
-//! leader.
+//! The polling loop calls `try_start` whenever slots remain and no task is running. A long wait outdates the loop's
+//! [`Observation`] of the servers, so the function then asks for another poll, and begins again after it.
+//! `Err(Interrupt::Finished(..))` is no failure: it ends the loop with a result.
 
-use slotkeeper_core::domain::{MigrationMethod, Remedy, Slot, SlotSet};
+use slotkeeper_core::domain::{MigrationMethod, Remedy, SlotSet};
 use tokio::time::{Instant, timeout};
 
-use super::{
-    AtomicMigration, AtomicOutcome, Interrupt, NextPoll, OTHER_TASK_RUNNING, Observation, PollState, abandon,
-    is_about_open_slots,
-};
+use super::observe::Observation;
+use super::state::PollState;
+use super::{AtomicMigration, AtomicOutcome, Interrupt, NextPoll, abandon, is_about_open_slots};
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::deadline::{self, deadline_ms};
 use crate::redis::hints::{self, REPORT_AFTER};
-use crate::redis::keys::listing::list_keys;
 use crate::redis::nodes;
-use crate::redis::probe::{NodeError, NodeProbe};
+use crate::redis::probe::NodeError;
 use crate::redis::protocol::atomic::{self, Dialect, FAILURES_MAX};
-use crate::redis::setslot::{SetSlot, set_slot};
-use crate::redis::throttle::BatchLimits;
-use crate::redis::wait::{delay, delay_until};
+use crate::redis::wait::delay;
 use crate::{DriverError, Reason};
+
+const OTHER_TASK_RUNNING: &str = "the source or target has another task, and runs only one at a time";
 
 impl AtomicMigration<'_> {
     /// Starts a task if all preconditions hold. No task of this action is running. `slots` has all slots of the action,
@@ -55,11 +36,11 @@ impl AtomicMigration<'_> {
             // A Valkey target keeps the keys of a cancelled task until it notices the cancellation. The next attempt
             // would take them for keys that do not belong there, so wait for that. A target that is cut off notices
             // only after a minute, so wait at most `REPORT_AFTER` (4 s) from the loop's last change of step.
-            let is_recent = state.last.as_ref().is_some_and(|(_, since)| since.elapsed() < REPORT_AFTER);
+            let is_recent = state.step.as_ref().is_some_and(|step| step.since.elapsed() < REPORT_AFTER);
             if is_recent && self.is_still_importing(observed, slots).await? {
                 return Ok(NextPoll::Later);
             }
-        } else if let Some(reason) = state.failure.take() {
+        } else if let Some(reason) = state.cancelled_for.take() {
             // The previous poll has cancelled a task that kept failing, and that task has ended now.
             return self.give_up(observed, slots, state, reason).await;
         }
@@ -67,13 +48,13 @@ impl AtomicMigration<'_> {
         if self.has_switched_to_classic() {
             return self.fall_back(observed, slots, state).await;
         }
-        if [&observed.source, &observed.target].into_iter().any(|probe| probe.has_open_slots()) {
+        if observed.source.has_open_slots() || observed.target.has_open_slots() {
             // Use classic migration if either node has a slot that is `MIGRATING` or `IMPORTING`. Redis itself checks
             // only the target. If the target has lost its `IMPORTING` flags in a failover, an atomic import would
             // delete the keys that it has already received.
             return Err(Interrupt::Finished(AtomicOutcome::Classic));
         }
-        // Unlock the shards during the waits below, so that other actions can use them.
+        // Release the shards during the waits below, so that other actions can use them.
         state.permit = None;
         // An atomic import could delete keys that the target already has in these slots. One check per attempt is
         // enough.
@@ -92,32 +73,42 @@ impl AtomicMigration<'_> {
             tracing::debug!(action = %self.job.action.id, reason = choice.reason, "migrating key by key");
             return Err(Interrupt::Finished(AtomicOutcome::Classic));
         }
+        self.start_when_ready(observed, slots, state).await
+    }
+
+    /// Starts a task once the byte rate, the other actions and the target allow it.
+    async fn start_when_ready(
+        &self,
+        observed: &Observation,
+        slots: &SlotSet,
+        state: &mut PollState,
+    ) -> Result<NextPoll, Interrupt> {
         if !self.wait_for_rate_limit(observed, state).await? {
             return Ok(NextPoll::Now);
         }
         if !self.acquire_shards(observed, state).await {
             return Ok(NextPoll::Now);
         }
-        if self.dialect == Dialect::Redis && (observed.busy || self.tasks(&observed.source.node).await?.busy) {
+        if self.dialect == Dialect::Redis && (observed.busy || self.list_tasks(&observed.source.node).await?.busy) {
             // Another client started a task, or the source has not noticed that the previous one ended.
-            OTHER_TASK_RUNNING.clone_into(&mut state.rejection);
+            OTHER_TASK_RUNNING.clone_into(&mut state.start_obstacle);
             state.permit = None;
             return self.wait_for_other_task(slots, state);
         }
         // Wait longer after each task that has failed, or each start command that was rejected.
-        let attempts = state.failures.count.max(state.rejections);
+        let attempts = state.failures.count.max(state.rejected_starts);
         delay(self.pool.settings().action_timeouts.retry_delay * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
-        // This sets `state.lag` if the target lacks memory or its replicas are behind. It also waits until the replicas
-        // have the previous transfer, so that a failover of the target cannot lose two.
+        // This also waits until the target's replicas have the previous transfer, so that a failover cannot lose two.
         self.check_target(observed, state).await?;
-        if let Some(lag) = &state.lag {
+        if let Some(obstacle) = &state.target_obstacle {
             state.permit = None;
-            let has_stalled =
-                state.lags_since.is_some_and(|since| since.elapsed() >= hints::stall_timeout(self.pool, self.job));
+            let has_stalled = state
+                .target_obstacle_since
+                .is_some_and(|since| since.elapsed() >= hints::stall_timeout(self.pool, self.job));
             if !has_stalled {
                 return Ok(NextPoll::Later);
             }
-            let reason = self.with_context(slots, lag);
+            let reason = self.with_context(slots, obstacle);
             // `Failed` promises that nothing has moved. It is used only during an abort or a rollback (`ending`).
             // Otherwise, `Incomplete` keeps the action open, and it is retried.
             let has_failed = self.job.ending && observed.pending.remaining == *slots;
@@ -132,6 +123,91 @@ impl AtomicMigration<'_> {
             return Ok(NextPoll::Now);
         }
         self.start_task(observed, slots, state).await
+    }
+
+    /// Ends a move that must stop and has no running task.
+    async fn stop(
+        &self,
+        observed: &Observation,
+        slots: &SlotSet,
+        state: &mut PollState,
+    ) -> Result<AtomicOutcome, NodeError> {
+        let unmoved = observed.pending.remaining.clone();
+        let moved: SlotSet = slots.iter().filter(|slot| !unmoved.contains(*slot)).collect();
+        if !moved.is_empty() {
+            // Report a possible loss of writes if the target took the slots after the source had given up its task.
+            self.check_hand_over(observed, &moved).await?;
+        }
+        // The rate limiter was charged for a task that will not start now.
+        if state.rate.start_at.take().is_some() {
+            self.limiter.refund(state.rate.reserved_bytes, self.job.limits.bytes_per_second);
+        }
+        Ok(AtomicOutcome::Stopped { unmoved })
+    }
+
+    /// Tries to lock the shards for this action. If one is in use, waits for another action to release its shards and
+    /// returns `false`, so that the caller polls again.
+    ///
+    /// A Redis server runs one task at a time, so both shards are locked. Valkey can run several. Only a target with
+    /// replicas is locked there, so that its failover cannot lose more than one transfer.
+    async fn acquire_shards(&self, observed: &Observation, state: &mut PollState) -> bool {
+        if self.dialect == Dialect::Valkey && Replicas::of(self.pool, self.job, &observed.target).is_empty() {
+            return true;
+        }
+        // Register for the signal before trying, so that a release in between is not missed.
+        let freed = self.busy.freed.notified();
+        // On Valkey, the pair names the target twice, so the source stays unlocked.
+        let first = if self.dialect == Dialect::Valkey { self.to } else { self.from };
+        let pair = [first, self.to].map(|shard| (self.job.cluster.clone(), shard.id.clone()));
+        state.permit = self.busy.try_acquire(pair);
+        if state.permit.is_none() {
+            // Waiting for another action is normal, so report no problem. That action reports its own.
+            state.start_obstacle.clear();
+            state.other_task_since = None;
+            self.job.progress.set_waiting(self.job.action.id, None);
+            // The caller must keep polling, to notice a failover.
+            let freed = timeout(REPORT_AFTER, freed);
+            tokio::select! {
+                _ = freed => {}
+                () = self.job.stop.wait() => {}
+            }
+            state.last_progress = Instant::now();
+        }
+        state.permit.is_some()
+    }
+
+    /// Waits for a task that this attempt cannot cancel, within the limit of a transfer. `state.start_obstacle` says
+    /// why.
+    pub(super) fn wait_for_other_task(&self, slots: &SlotSet, state: &mut PollState) -> Result<NextPoll, Interrupt> {
+        let waited = state.other_task_since.get_or_insert_with(Instant::now).elapsed();
+        if waited < self.pool.settings().action_timeouts.transfer {
+            return Ok(NextPoll::Later);
+        }
+        Err(self.incomplete(slots, &state.start_obstacle))
+    }
+
+    /// Sets `state.target_obstacle` to the reason why the target cannot take a transfer now, or clears it. Either its
+    /// replicas are behind, or it lacks memory. An import ignores `maxmemory`, so it would put more slots on a server
+    /// that rejects writes or evicts keys.
+    async fn check_target(&self, observed: &Observation, state: &mut PollState) -> Result<(), NodeError> {
+        let target = &observed.target.node;
+        // Empty slots need no memory.
+        if self.loss_check.key_counts().any(|(_, keys)| keys > 0) {
+            let conn = self.pool.shared(&self.job.cluster, target).await?;
+            let info = conn.call(&command(&["INFO"])).await?;
+            let nodes = (&observed.source.node, &observed.target);
+            let remaining = &observed.pending.remaining;
+            state.target_obstacle = match text(&info).and_then(nodes::diagnose_memory) {
+                Some(diagnosis) => Some(Reason::new(format!("{target}: {}", diagnosis.detail), Remedy::FreeMemory)),
+                None => state.sizer.check(self.pool, self.job, nodes, remaining, &self.loss_check.growth).await?,
+            };
+            if state.target_obstacle.is_some() {
+                state.target_obstacle_since.get_or_insert_with(Instant::now);
+                return Ok(());
+            }
+        }
+        self.check_replicas(observed, state).await;
+        Ok(())
     }
 
     /// Starts the task, and records in `state` how the server has answered.
@@ -152,17 +228,17 @@ impl AtomicMigration<'_> {
         // for the first transfer, to measure that.
         let transfer = state.sizer.next_slots(remaining);
         let later_slots = remaining.len() - transfer.len();
-        match self.start(observed, transfer).await? {
+        match self.send_start(observed, transfer).await? {
             Ok(()) => {
                 // The rate limiter was charged for all remaining slots. Refund the bytes of those that are not in this
                 // transfer, because their own transfer is charged again.
-                let later_bytes = state.reserved_bytes / remaining.len() as u64 * later_slots as u64;
+                let later_bytes = state.rate.reserved_bytes / remaining.len() as u64 * later_slots as u64;
                 self.limiter.refund(later_bytes, self.job.limits.bytes_per_second);
                 self.started_at.get_or_init(|| sent);
-                state.rejections = 0;
-                state.rejection = String::new();
-                state.start_at = None;
-                state.obstructed_since = None;
+                state.rejected_starts = 0;
+                state.start_obstacle = String::new();
+                state.rate.start_at = None;
+                state.other_task_since = None;
                 // If the next poll does not list the task, that counts as a failure.
                 state.failures.requested = true;
             }
@@ -171,13 +247,13 @@ impl AtomicMigration<'_> {
             }
             // Another task started after the poll, or the command missed its deadline.
             Err(rejection) if atomic::is_task_conflict(&rejection) || rejection.contains("TRYAGAIN") => {
-                state.rejection = rejection;
+                state.start_obstacle = rejection;
                 self.wait_for_other_task(slots, state)?;
             }
             Err(rejection) => {
-                state.rejections += 1;
-                state.rejection.clone_from(&rejection);
-                if state.rejections >= FAILURES_MAX {
+                state.rejected_starts += 1;
+                state.start_obstacle.clone_from(&rejection);
+                if state.rejected_starts >= FAILURES_MAX {
                     return self.give_up(observed, slots, state, rejection).await;
                 }
             }
@@ -187,7 +263,7 @@ impl AtomicMigration<'_> {
     }
 
     /// Sends the start command. The inner error is the server's rejection.
-    async fn start(&self, observed: &Observation, mut slots: SlotSet) -> Result<Result<(), String>, NodeError> {
+    async fn send_start(&self, observed: &Observation, mut slots: SlotSet) -> Result<Result<(), String>, NodeError> {
         let (server, mut start) = match self.dialect {
             Dialect::Valkey => (&observed.source, command(&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE"])),
             Dialect::Redis => (&observed.target, command(&["CLUSTER", "MIGRATION", "IMPORT"])),
@@ -213,188 +289,5 @@ impl AtomicMigration<'_> {
             Err(error_reply) if error_reply.is_denied() => Err(conn.reply_error(error_reply).into()),
             Err(error_reply) => Ok(Err(format!("{} rejected the migration: {error_reply}", server.node))),
         }
-    }
-
-    /// Ends a move that must stop and has no running task.
-    async fn stop(
-        &self,
-        observed: &Observation,
-        slots: &SlotSet,
-        state: &mut PollState,
-    ) -> Result<AtomicOutcome, NodeError> {
-        let unmoved = observed.pending.remaining.clone();
-        let moved: SlotSet = slots.iter().filter(|slot| !unmoved.contains(*slot)).collect();
-        if !moved.is_empty() {
-            // Report a possible loss of writes if the target took the slots after the source had given up its task.
-            self.check_hand_over(observed, &moved).await?;
-        }
-        // The rate limiter was charged for a task that will not start now.
-        if state.start_at.take().is_some() {
-            self.limiter.refund(state.reserved_bytes, self.job.limits.bytes_per_second);
-        }
-        Ok(AtomicOutcome::Stopped { unmoved })
-    }
-
-    /// Sets `state.lag` to the reason why the target cannot take a transfer now, or clears it. Either its replicas are
-    /// behind, or it lacks memory. An import ignores `maxmemory`, so it would put more slots on a server that rejects
-    /// writes or evicts keys.
-    async fn check_target(&self, observed: &Observation, state: &mut PollState) -> Result<(), NodeError> {
-        let target = &observed.target.node;
-        // Empty slots need no memory.
-        if self.loss_check.key_counts().any(|(_, keys)| keys > 0) {
-            let conn = self.pool.shared(&self.job.cluster, target).await?;
-            let info = conn.call(&command(&["INFO"])).await?;
-            let nodes = (&observed.source.node, &observed.target);
-            let remaining = &observed.pending.remaining;
-            state.lag = match text(&info).and_then(nodes::diagnose_memory) {
-                Some(diagnosis) => Some(Reason::new(format!("{target}: {}", diagnosis.detail), Remedy::FreeMemory)),
-                None => state.sizer.check(self.pool, self.job, nodes, remaining, &self.loss_check.growth).await?,
-            };
-            if state.lag.is_some() {
-                state.lags_since.get_or_insert_with(Instant::now);
-                return Ok(());
-            }
-        }
-        self.check_replicas(observed, state).await;
-        Ok(())
-    }
-
-    /// Returns whether the target already holds keys in the slots that have not moved yet. A Redis target must set the
-    /// slots to `IMPORTING` to count their keys, and they stay in that state if it finds any.
-    ///
-    /// If both nodes fail over during a classic migration, the `MIGRATING` and `IMPORTING` flags are lost and the
-    /// target may hold the only copy of some keys. An atomic import would delete those keys. Redis deletes them before
-    /// the import starts (`asmStartImportTask` in 8.4), and Valkey deletes them if the import fails.
-    async fn target_has_keys(&self, observed: &Observation) -> Result<bool, NodeError> {
-        // Redis counts keys only in slots that it owns or imports.
-        let must_open = self.dialect == Dialect::Redis;
-        // Without a failover, any keys there are obsolete, and a Redis import may delete them. A Valkey target is still
-        // checked on the first attempt. On a later one (`resumed`), it deletes the earlier attempt's keys itself.
-        if self.job.failed_over.is_empty() && (must_open || self.job.resumed) {
-            return Ok(false);
-        }
-        if must_open {
-            self.set_remaining(observed, SetSlot::Importing(&observed.source.id)).await?;
-        }
-        let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
-        let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
-        let target = NodeProbe::fetch(&conn, &observed.target.node, &slots).await?;
-        let has_keys = slots.iter().any(|slot| target.slot_state(*slot).keys > 0);
-        if must_open && !has_keys {
-            self.set_remaining(observed, SetSlot::Stable).await?;
-        }
-        Ok(has_keys)
-    }
-
-    /// Sends `CLUSTER SETSLOT` with `state` to the target, for each remaining slot.
-    ///
-    /// The target rejects that for a slot that it is importing atomically, or whose leftover keys it is deleting
-    /// (trimming). Those two errors are ignored, because such keys need not be preserved. Any other refusal is an
-    /// error, because the target would then count 0 keys in a slot that may have some. For example, it refuses until it
-    /// has heard that the source was promoted.
-    async fn set_remaining(&self, observed: &Observation, state: SetSlot<'_>) -> Result<(), NodeError> {
-        let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
-        let commands = observed.pending.remaining.iter().map(|slot| set_slot(slot, state)).collect();
-        self.job.lease.held().await;
-        for reply in
-            deadline::pipeline_with_deadline(&conn, &observed.target, deadline_ms(&observed.target), commands).await?
-        {
-            let Err(error_reply) = reply else { continue };
-            if error_reply.is_denied() {
-                return Err(conn.reply_error(error_reply).into());
-            }
-            if !["pending trim job", "active atomic slot migration"]
-                .iter()
-                .any(|words| error_reply.text().contains(words))
-            {
-                return Err(NodeError::Transient(conn.reply_error(error_reply).to_string().into()));
-            }
-        }
-        Ok(())
-    }
-
-    /// Tries to lock the shards for this action. If one is in use, waits for another action to release its shards and
-    /// returns `false`, so that the caller polls again.
-    ///
-    /// A Redis server runs one task at a time, so both shards are locked. Valkey can run several. Only a target with
-    /// replicas is locked there, so that its failover cannot lose more than one transfer.
-    async fn acquire_shards(&self, observed: &Observation, state: &mut PollState) -> bool {
-        if self.dialect == Dialect::Valkey && Replicas::of(self.pool, self.job, &observed.target).is_empty() {
-            return true;
-        }
-        // Register for the signal before trying, so that a release in between is not missed.
-        let freed = self.busy.freed.notified();
-        // On Valkey, the pair names the target twice, so the source stays unlocked.
-        let first = if self.dialect == Dialect::Valkey { self.to } else { self.from };
-        let pair = [first, self.to].map(|shard| (self.job.cluster.clone(), shard.id.clone()));
-        state.permit = self.busy.try_acquire(pair);
-        if state.permit.is_none() {
-            // Waiting for another action is normal, so report no problem. That action reports its own.
-            state.rejection.clear();
-            state.obstructed_since = None;
-            self.job.progress.set_waiting(self.job.action.id, None);
-            // The caller must keep polling, to notice a failover.
-            let freed = timeout(REPORT_AFTER, freed);
-            tokio::select! {
-                _ = freed => {}
-                () = self.job.stop.wait() => {}
-            }
-            state.last_progress = Instant::now();
-        }
-        state.permit.is_some()
-    }
-
-    /// Returns `true` if the rate limit allows the task now. Otherwise waits and returns `false`, so that the caller
-    /// polls again.
-    async fn wait_for_rate_limit(&self, observed: &Observation, state: &mut PollState) -> Result<bool, Interrupt> {
-        let Some(per_second) = self.job.limits.bytes_per_second else { return Ok(true) };
-        if state.start_at.is_none() {
-            let bytes = self.remaining_bytes(observed).await?;
-            state.start_at = self.limiter.reserve(bytes, Some(per_second));
-            state.reserved_bytes = bytes;
-            state.is_charged = true;
-        }
-        let now = Instant::now();
-        let Some(start_at) = state.start_at.filter(|start_at| *start_at > now) else { return Ok(true) };
-        if start_at - now >= REPORT_AFTER {
-            let seconds = (start_at - now).as_secs();
-            let reason =
-                format!("the migration starts in about {seconds} s: the plan allows {per_second} bytes per second");
-            self.job.progress.set_waiting(self.job.action.id, Some(reason.into()));
-        }
-        tokio::select! {
-            () = delay_until(start_at) => {}
-            () = self.job.stop.wait() => {}
-        }
-        self.job.progress.set_waiting(self.job.action.id, None);
-        state.last_progress = Instant::now();
-        Ok(false)
-    }
-
-    /// Counts the bytes of a running task against the rate limit if an earlier leader started that task.
-    pub(super) async fn charge_inherited_task(&self, observed: &Observation, state: &mut PollState) {
-        let limit = self.job.limits.bytes_per_second;
-        if state.is_charged || limit.is_none() {
-            return;
-        }
-        // The task is already running, so a failed estimate is not retried.
-        state.is_charged = true;
-        if let Ok(bytes) = self.remaining_bytes(observed).await {
-            self.limiter.reserve(bytes, limit);
-        }
-    }
-
-    /// Estimates the size of the keys in the remaining slots. Small slots are listed in full. For larger ones, the
-    /// listed keys are only a lower limit, which is used if no better estimate is available.
-    async fn remaining_bytes(&self, observed: &Observation) -> Result<u64, NodeError> {
-        let conn = self.pool.exclusive(&self.job.cluster, &observed.source.node).await?;
-        let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
-        let listings = list_keys(&conn, &slots, BatchLimits::of(self.pool, self.job), false).await?;
-        let listed_bytes = listings.values().flat_map(|listing| &listing.keys).map(|key| key.bytes).sum();
-        if listings.values().all(|listing| listing.complete) {
-            return Ok(listed_bytes);
-        }
-        let estimate = self.estimate_bytes(&observed.source.node, &observed.pending.remaining).await;
-        Ok(estimate.unwrap_or(listed_bytes))
     }
 }

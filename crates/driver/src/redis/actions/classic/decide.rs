@@ -24,7 +24,7 @@ use super::problems::Problems;
 use crate::Reason;
 use crate::redis::hints;
 use crate::redis::probe::{find_address, member_ids};
-use crate::redis::protocol::{self, Mode, Obstacle, SlotPair, SlotStep};
+use crate::redis::protocol::{self, Mode, Obstacle, SlotPair, SlotState, SlotStep};
 
 /// Slots grouped by their next step.
 pub(super) type StepGroups = BTreeMap<(Mode, SlotStep), Vec<Slot>>;
@@ -57,64 +57,85 @@ pub(super) fn decide(
     let mut steps = StepGroups::new();
     let mut waiting = BTreeSet::new();
     let mut done = SlotSet::new();
-    remaining.retain(|slot| {
-        let mut source = pair.source.slot_state(*slot);
-        let mut target = pair.target.slot_state(*slot);
-        // `me` is the probed node, so this means that the target lists itself as the owner.
-        let target_owns = target.owner.as_ref() == Some(&target.me);
-        // A slot is *redirected* after a `MIGRATE` has timed out. The other node may then have a copy of a key that a
-        // client later deletes on the owner. So that `ASK` sends no client to that copy, the driver has marked the slot
-        // as `MIGRATING` to an uninvolved primary (see `in_doubt`). The rules would take that flag for the work of
-        // another tool, so it is replaced here, in the copy of the state only.
-        if pair.redirected.contains(slot) && (target_owns || destination == Destination::Target) {
-            // The owner is to send the keys. Without a flag, the rules select `Migrate` again, which deletes the stale
-            // copies before it points the flag back at the receiver.
-            let owner = if target_owns { &mut target } else { &mut source };
-            owner.flag = None;
-        } else if pair.redirected.contains(slot) {
-            // The source keeps the slot in this rollback. With the ordinary flag, the rules will clear it.
-            source.flag = Some(Flag::Migrating(target.me.clone()));
+    for &slot in &*remaining {
+        let mut source = pair.source.slot_state(slot);
+        let mut target = pair.target.slot_state(slot);
+        let is_in_doubt = pair.in_doubt.contains(&slot);
+        if is_in_doubt {
+            replace_third_node_flag(&mut source, &mut target, destination);
         }
         let states = SlotPair { source: &source, target: &target, from: &from, to: &to };
-        let mode = if destination == Destination::Target { Mode::Forward } else { states.rollback_mode() };
-        let next = match mode {
-            Mode::Forward => protocol::forward(&states),
-            Mode::Reverse => protocol::forward(&SlotPair { source: &target, target: &source, from: &to, to: &from }),
-            Mode::ReturnKeys => match protocol::back(&states) {
-                // Neither node owns the slot, and `is_foreign` says that this has lasted too long to be explained by
-                // delayed gossip. Only clear the `MIGRATING` and `IMPORTING` flags, so that the rollback can end. A
-                // later repair can fix the ownership.
-                Err(Obstacle::OwnedElsewhere { .. } | Obstacle::Unowned { .. }) if problems.is_foreign(*slot) => {
-                    protocol::abandon(&states)
-                }
-                next => next,
-            },
+        let mode = match destination {
+            Destination::Target => Mode::Forward,
+            Destination::Source => states.rollback_mode(),
         };
-        match next {
+        match next_step(&states, mode, problems.is_foreign(slot)) {
             Ok(SlotStep::Done) => {
-                done.insert(*slot);
-                problems.remove_obstacle(*slot);
-                return false;
+                problems.remove_obstacle(slot);
+                done.insert(slot);
             }
             Ok(step) => {
-                problems.remove_obstacle(*slot);
-                let (owner, other) = if mode == Mode::Reverse { (&target, &source) } else { (&source, &target) };
-                // A slot can wait only while its owner has all its keys and serves it as usual.
-                let is_intact = owner.is_stable_owner() && other.keys == 0 && other.owner.as_ref() != Some(&other.me);
-                if is_intact && matches!(step, SlotStep::Import | SlotStep::Migrate) && !pair.redirected.contains(slot)
-                {
-                    waiting.insert(*slot);
+                problems.remove_obstacle(slot);
+                if !is_in_doubt && can_wait(&states, mode, step) {
+                    waiting.insert(slot);
                 }
-                steps.entry((mode, step)).or_default().push(*slot);
+                steps.entry((mode, step)).or_default().push(slot);
             }
             Err(obstacle) => {
                 let hint = hints::for_obstacle(&obstacle);
                 let reason = Reason::new(obstacle.map_nodes(address_of).to_string(), hint);
-                let foreign = matches!(obstacle, Obstacle::OwnedElsewhere { .. } | Obstacle::Unowned { .. });
-                problems.record_obstacle(*slot, reason, foreign);
+                problems.record_obstacle(slot, reason, is_foreign(&obstacle));
             }
         }
-        true
-    });
+    }
+    remaining.retain(|slot| !done.contains(*slot));
     Decision { steps, waiting, done }
+}
+
+/// Prepares the states of a slot that is *in doubt*: a `MIGRATE` has timed out, and the driver has set the slot to
+/// `MIGRATING` to a third primary, so that no client reaches a stale copy. The rules would take that flag for the work
+/// of another tool.
+fn replace_third_node_flag(source: &mut SlotState<NodeId>, target: &mut SlotState<NodeId>, destination: Destination) {
+    // If the owner is to send the keys, it gets no flag. The rules then select `Migrate` again, which deletes the stale
+    // copies before it points the flag back at the receiver.
+    if target.is_owner() {
+        target.flag = None;
+    } else if destination == Destination::Target {
+        source.flag = None;
+    } else {
+        // The source keeps the slot in this rollback. With the ordinary flag, the rules will clear it.
+        source.flag = Some(Flag::Migrating(target.me.clone()));
+    }
+}
+
+/// Applies the rules of `mode`. `has_stayed_foreign` means that neither node has owned the slot for longer than delayed
+/// gossip can explain.
+fn next_step(
+    states: &SlotPair<'_, NodeId>,
+    mode: Mode,
+    has_stayed_foreign: bool,
+) -> Result<SlotStep, Obstacle<NodeId>> {
+    let SlotPair { source, target, from, to } = *states;
+    match mode {
+        Mode::Forward => protocol::forward(states),
+        Mode::Reverse => protocol::forward(&SlotPair { source: target, target: source, from: to, to: from }),
+        Mode::ReturnKeys => match protocol::back(states) {
+            // Only clear the flags, so that the rollback can end. A later repair can fix the ownership.
+            Err(obstacle) if has_stayed_foreign && is_foreign(&obstacle) => protocol::abandon(states),
+            next => next,
+        },
+    }
+}
+
+/// Returns whether `step` can be postponed, because the slot's owner still has all its keys and serves it as usual.
+fn can_wait(states: &SlotPair<'_, NodeId>, mode: Mode, step: SlotStep) -> bool {
+    let SlotPair { source, target, .. } = *states;
+    let (owner, other) = if mode == Mode::Reverse { (target, source) } else { (source, target) };
+    let is_intact = owner.is_stable_owner() && other.keys == 0 && !other.is_owner();
+    is_intact && matches!(step, SlotStep::Import | SlotStep::Migrate)
+}
+
+/// Returns whether the obstacle is that the slot is unassigned or has an unexpected owner.
+const fn is_foreign(obstacle: &Obstacle<NodeId>) -> bool {
+    matches!(obstacle, Obstacle::OwnedElsewhere { .. } | Obstacle::Unowned { .. })
 }

@@ -12,7 +12,7 @@
 //! received. A primary refuses its vote if the replica asks for a slot whose owner has a higher epoch than the source.
 //! It must therefore know both the new owner and its epoch.
 //!
-//! The migration loop in `advance` calls this with a *probe*, a fresh reading, of both nodes. A claim needs a probe
+//! The module `hand_over_turn` calls this with a *probe*, a fresh reading, of both nodes. A claim needs a probe
 //! that is at most `MAX_PROBE_AGE` (1 s) old, so that no failover can have happened since. If a step is not possible
 //! yet, the slots are postponed, and the loop probes and calls again.
 //!

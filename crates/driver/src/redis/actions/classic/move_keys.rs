@@ -4,7 +4,6 @@
 //! themselves are sent by [`KeyMigrator`]. This file gives it the state that outlasts a turn, such as the batch size
 //! that was learned for the two nodes, and records which slots still have keys.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,6 +13,7 @@ use super::context::Context;
 use super::problems::Problems;
 use crate::redis::keys::listing::{Listings, key_size_limit};
 use crate::redis::keys::migrate::{KeyMigrator, SlotOutcome};
+use crate::redis::keys::newer_copies::NewerCopies;
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::protocol::Mode;
 use crate::redis::throttle::{BatchLimits, ByteRateLimiter};
@@ -37,14 +37,14 @@ impl<'a> KeyMover<'a> {
     }
 
     /// Moves the keys of `slots` from `source` to `target`, and records in `problems` why keys remain. `listings` has
-    /// the keys that were listed in advance, and `trusted` tells which copy of a duplicate key is the newer one.
+    /// the keys that were listed in advance.
     pub(super) async fn run(
         &self,
         (source, target): (&NodeProbe, &NodeProbe),
         slots: &[Slot],
         mode: Mode,
         mut listings: Listings,
-        trusted: &BTreeMap<Slot, Option<String>>,
+        newer_copies: &NewerCopies,
         problems: &mut Problems,
     ) -> Result<(), NodeError> {
         let Context { pool, migrations, job, loss_check, .. } = self.context;
@@ -64,7 +64,7 @@ impl<'a> KeyMover<'a> {
             source,
             target,
             limiter: &self.limiter,
-            trusted,
+            newer_copies,
             returns_keys: mode == Mode::ReturnKeys,
             // A rollback has no size limit, because it must not leave a slot split between two nodes.
             max_key_bytes: key_size_limit(pool, job, mode != Mode::Forward),

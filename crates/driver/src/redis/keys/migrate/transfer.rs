@@ -1,0 +1,209 @@
+//! Runs `MIGRATE` on the source, within the limits that protect the servers and the keys.
+//!
+//! A *batch* is the keys of one `MIGRATE`, and a *group* is the batches of one pipeline.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use redis::{Cmd, Value};
+use slotkeeper_core::domain::{ActionKind, MIGRATE_BYTES_PER_MS};
+
+use super::{KeyMigrator, MIGRATE_TIMEOUT_MS};
+use crate::Direction;
+use crate::redis::conn::connection::Connection;
+use crate::redis::conn::error::{ConnectionError, Reply};
+use crate::redis::conn::reply::{command, number, text};
+use crate::redis::keys::destination::Destination;
+use crate::redis::keys::in_doubt::{self, MigrateGuard};
+use crate::redis::keys::listing::{BYTES_MAX, KeyBatch};
+use crate::redis::probe::NodeError;
+use crate::redis::throttle::{BatchSample, BatchSizer};
+use crate::redis::window::{Reservation, window_share};
+
+/// The reply of `PTTL` for a key that does not exist.
+const PTTL_MISSING: i64 = -2;
+/// The timeout of `MIGRATE` applies to each of its network steps, so the command can take this many times as long.
+const TIMEOUTS_PER_MIGRATE: u64 = 4;
+
+/// The way of a `MIGRATE` from the controller through the source to the target.
+#[derive(Clone, Copy)]
+pub(super) struct Path<'a> {
+    /// The connection to the source.
+    pub(super) conn: &'a Connection,
+    /// How the source reaches the target.
+    pub(super) destination: &'a Destination,
+    /// The source's `cluster-node-timeout`.
+    pub(super) node_timeout_ms: u64,
+}
+
+impl KeyMigrator<'_> {
+    /// Sends one pipeline of `MIGRATE` commands and records its duration in `sizer`.
+    pub(super) async fn send_group(
+        &self,
+        path: Path<'_>,
+        group: &[KeyBatch],
+        sizer: &mut BatchSizer,
+    ) -> Result<Vec<Reply>, NodeError> {
+        let bytes = group.iter().map(KeyBatch::bytes).sum();
+        self.limiter.take(bytes, self.job.limits.bytes_per_second).await;
+        // The target must have enough free memory to evict no keys.
+        let headroom = self.migrations.headroom(&self.target.id);
+        let key_bytes: Vec<u64> = group.iter().flat_map(|batch| &batch.keys).map(|key| key.bytes).collect();
+        let memory = headroom.reserve(self.pool, self.job, self.target, group[0].slot, &key_bytes).await?;
+        let window = self.reserve_window(group).await?;
+        let exclusive = self.exclude_other_repairs().await;
+        // This returns only while no other leader can have been elected, so it comes after all other waits.
+        self.job.lease.held().await;
+
+        let commands = group.iter().map(|batch| self.build_migrate(path, batch, None)).collect();
+        let started = Instant::now();
+        let rtt = path.conn.rtt();
+        let replies = self.transfer(path, group, commands).await;
+        // These hold other senders back until now. Before the replies, the target's memory usage and replication offset
+        // may not include the keys.
+        drop((memory, window, exclusive));
+        let replies = replies.inspect_err(|_| {
+            in_doubt::warn_of_stale_copies(self.job, self.target, &group.iter().map(|batch| batch.slot).collect());
+        })?;
+        // Only a group that has moved its keys says how long that takes. `NOKEY` means that all keys of a batch were
+        // gone.
+        if replies.iter().all(|reply| reply.as_ref().is_ok_and(|value| text(value) != Some("NOKEY"))) {
+            let commands = u32::try_from(group.len()).expect("a MIGRATE pipeline has far fewer than 2^32 commands");
+            sizer.record(BatchSample {
+                keys: group.iter().map(|batch| batch.keys.len() as u64).sum::<u64>().div_ceil(commands.into()),
+                weight: group.iter().map(KeyBatch::weight).sum::<u64>().div_ceil(commands.into()),
+                blocked: started.elapsed().saturating_sub(rtt) / commands,
+            });
+        }
+        Ok(replies)
+    }
+
+    /// Sends `batch` again with `REPLACE`, which overwrites the target's copies of its keys.
+    pub(super) async fn send_replacing(&self, path: Path<'_>, batch: &KeyBatch) -> Result<Reply, NodeError> {
+        let group = std::slice::from_ref(batch);
+        let window = self.reserve_window(group).await?;
+        let exclusive = self.exclude_other_repairs().await;
+        self.job.lease.held().await;
+        let replace = self.build_migrate(path, batch, Some("REPLACE"));
+        let reply = self.transfer(path, group, vec![replace]).await?.remove(0);
+        drop((window, exclusive));
+        Ok(reply)
+    }
+
+    /// Waits until the target's *window* has room for `batches`, and records their keys in `transit`.
+    ///
+    /// The window limits the keys that the target has received and its replicas have not. `MIGRATE` has deleted those
+    /// on the source, so a failover of the target would lose them. A target without replicas needs no window.
+    async fn reserve_window(&self, batches: &[KeyBatch]) -> Result<Option<Reservation<'_>>, NodeError> {
+        let replicas = self.replicas();
+        let pace = self.job.limits.pace;
+        let room = batches.iter().map(|batch| window_share(pace, batch.keys.len() as u64, batch.bytes())).sum();
+        let reservation =
+            if replicas.is_empty() { None } else { Some(self.window.reserve(&replicas, pace, room).await?) };
+        let confirmed = reservation.as_ref().map(|reservation| &*reservation.confirmed);
+        self.transit.record(self.job, self.target, confirmed, batches);
+        Ok(reservation)
+    }
+
+    /// Lets one repair per cluster send a batch. Unlike moves, repairs send keys in any direction, and two servers that
+    /// run `MIGRATE` to each other block until both time out.
+    async fn exclude_other_repairs(&self) -> Option<tokio::sync::OwnedMutexGuard<()>> {
+        if !matches!(self.job.action.kind, ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. }) {
+            return None;
+        }
+        Some(self.migrations.repair_batch_lock(&self.job.cluster).lock_owned().await)
+    }
+
+    /// Builds the `MIGRATE` for `batch`, inside the guard if that is available.
+    fn build_migrate(&self, path: Path<'_>, batch: &KeyBatch, option: Option<&str>) -> Cmd {
+        let timeout_ms = migrate_timeout_ms(batch.bytes(), path.node_timeout_ms);
+        let migrate = path.destination.migrate(timeout_ms, option, batch.names());
+        self.guard().wrap(migrate, batch.slot, batch.keys.len())
+    }
+
+    /// Returns the Lua wrapper that keeps clients away from the copies that a failed `MIGRATE` leaves on the target.
+    pub(super) fn guard(&self) -> MigrateGuard<'_> {
+        MigrateGuard::new(
+            &self.migrations.in_doubt,
+            self.job,
+            self.source,
+            self.target,
+            self.returns_keys,
+            self.newer_copies,
+        )
+    }
+
+    /// Sends `commands`, which migrate `batches`, and returns their replies.
+    ///
+    /// If the target can fail over, the same pipeline first reads each key's TTL. A key that has expired by the time of
+    /// a failover would otherwise count as lost.
+    async fn transfer(
+        &self,
+        path: Path<'_>,
+        batches: &[KeyBatch],
+        commands: Vec<Cmd>,
+    ) -> Result<Vec<Reply>, ConnectionError> {
+        let Path { conn, node_timeout_ms, .. } = path;
+        let timeouts_ms: u64 = batches.iter().map(|batch| migrate_timeout_ms(batch.bytes(), node_timeout_ms)).sum();
+        let time_limit = conn.timeout() + Duration::from_millis(TIMEOUTS_PER_MIGRATE * timeouts_ms);
+        if self.replicas().is_empty() {
+            return conn.pipeline(commands, time_limit).await;
+        }
+        let names: Vec<&[u8]> = batches.iter().flat_map(KeyBatch::names).collect();
+        let mut pipeline = Vec::new();
+        for name in &names {
+            if self.returns_keys {
+                pipeline.push(command(&["ASKING"]));
+            }
+            let mut ttl = command(&["PTTL"]);
+            ttl.arg(name);
+            pipeline.push(ttl);
+        }
+        let query_count = pipeline.len();
+        pipeline.extend(commands);
+        let sent_at = Instant::now();
+        let mut ttls = conn.pipeline(pipeline, time_limit).await?;
+        let replies = ttls.split_off(query_count);
+        // With `ASKING`, only every second reply is a TTL.
+        let step = if self.returns_keys { 2 } else { 1 };
+        let ttls = ttls.iter().skip(step - 1).step_by(step).map(parse_ttl);
+        let expiring = names.into_iter().zip(ttls).filter_map(|(name, ttl)| Some((name, sent_at.checked_add(ttl?)?)));
+        self.transit.record_answer(self.job, self.target, &expiring.collect::<Vec<_>>());
+        Ok(replies)
+    }
+
+    /// Records a successful `MIGRATE`, unless none of its keys existed any more.
+    pub(super) fn record_progress(&self, batch: &KeyBatch, reply: &Value) {
+        if text(reply) != Some("NOKEY") {
+            self.sent.fetch_add(1, Ordering::Relaxed);
+            self.transit.record_reply(self.job, self.target, batch);
+            // `last_keys` remembers the keys that the target has received last. If it restarts and still has those, it
+            // has kept the earlier ones too. That proves nothing in a rollback or an abort: a returning key was on that
+            // server moments ago, so an outdated RDB or AOF file could have it too.
+            if self.job.direction == Direction::Back || self.job.is_ending() {
+                self.pool.last_keys.forget(Some(&self.target.id));
+            } else {
+                let names: Vec<&[u8]> = batch.names().collect();
+                self.pool.last_keys.record(&self.target.checkpoint, self.job.action.id, &names);
+            }
+            self.job.progress.record_migrated(batch.keys.len() as u64, batch.bytes());
+        }
+    }
+}
+
+/// Returns the I/O timeout for a batch. A large key gets more time, but at most half of the node timeout, so that the
+/// blocked source is not marked as failed.
+fn migrate_timeout_ms(bytes: u64, node_timeout_ms: u64) -> u64 {
+    (MIGRATE_TIMEOUT_MS + bytes.saturating_sub(BYTES_MAX) / MIGRATE_BYTES_PER_MS).min(node_timeout_ms / 2).max(1)
+}
+
+/// Parses the reply to `PTTL`. A key that is already gone has no time left. Returns `None` if the key has no TTL or the
+/// server did not tell.
+fn parse_ttl(reply: &Reply) -> Option<Duration> {
+    match reply {
+        Ok(Value::Int(PTTL_MISSING)) => Some(Duration::ZERO),
+        Ok(value) => number(value).map(Duration::from_millis),
+        // The owner of a `MIGRATING` slot redirects a query for a missing key.
+        Err(error_reply) => (error_reply.code() == "ASK").then_some(Duration::ZERO),
+    }
+}
