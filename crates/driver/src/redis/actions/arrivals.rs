@@ -20,7 +20,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use slotkeeper_core::domain::{ActionId, Arrival, Continuation, Fork, Remedy, Slot, SlotSet, TopologyShard};
+use slotkeeper_core::domain::{
+    ActionId, Arrival, Checkpoint, Continuation, Fork, Remedy, Slot, SlotSet, TopologyShard,
+};
 
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
@@ -45,15 +47,9 @@ pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) 
             Ok(primary) => {
                 // Give the executor a newer checkpoint to commit, for example after a restart or a promotion. Later
                 // checks compare against it. A shard that only gives slots away needs none.
-                if query.evidence.needs_checkpoint(&shard.id, &primary.checkpoint)
-                    && (query.targets.contains(&shard.id) || query.finished.contains_key(&shard.id))
-                {
-                    let memory = read_memory(pool, shard).await.ok().flatten();
-                    // The count of evicted keys starts over at a restart, so it must come from the same process.
-                    let memory = memory.filter(|memory| memory.run_id == primary.checkpoint.run_id);
-                    let mut checkpoint = primary.checkpoint.clone();
-                    checkpoint.evicted_keys = memory.map(|memory| memory.facts.evicted_keys);
-                    report.checkpoints.push((shard.id.clone(), checkpoint));
+                let receives_slots = query.targets.contains(&shard.id) || query.finished.contains_key(&shard.id);
+                if receives_slots && query.evidence.needs_checkpoint(&shard.id, &primary.checkpoint) {
+                    report.checkpoints.push((shard.id.clone(), read_checkpoint(pool, shard, &primary).await));
                 }
                 let unserved: Vec<Slot> = finished.filter(|slot| !primary.owns(*slot)).collect();
                 // A slotkeeper reserves the cluster through a named connection to each server, its *hold*. If this one
@@ -77,6 +73,16 @@ pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) 
     report
 }
 
+/// Returns the checkpoint of `primary`, with its count of evicted keys if that can be read.
+async fn read_checkpoint(pool: &ConnectionPool, shard: &TopologyShard, primary: &NodeProbe) -> Checkpoint {
+    let memory = read_memory(pool, shard).await.ok().flatten();
+    // The count of evicted keys starts over at a restart, so it must come from the same process.
+    let memory = memory.filter(|memory| memory.run_id == primary.checkpoint.run_id);
+    let mut checkpoint = primary.checkpoint.clone();
+    checkpoint.evicted_keys = memory.map(|memory| memory.facts.evicted_keys);
+    checkpoint
+}
+
 /// Probes the shard's primary, reports the moved keys that it has lost or may have lost, and returns the probe.
 async fn check_shard(
     pool: &ConnectionPool,
@@ -85,47 +91,82 @@ async fn check_shard(
 ) -> Result<NodeProbe, NodeError> {
     let mut primary = probe_primary(pool, query.topology.into(), shard, &shard.primary.id, &[]).await?;
     let Some(finished) = query.finished.get(&shard.id) else { return Ok(primary) };
-    // Case 1: a moved slot has no owner. Through the bug redis#12564, a primary that comes back after an outage can win
-    // the slot, which makes this server delete its keys, and then give the slot up again. The replication offset does
-    // not show that, so count the keys. Redis 8.4 reports none in a slot that it does not own, so its count says
-    // nothing.
-    let orphaned: SlotSet = finished.iter().filter(|slot| primary.owner(*slot).is_none()).collect();
-    if !orphaned.is_empty() && !primary.hides_unowned_keys() {
-        let arrivals: Vec<_> = query.evidence.arrivals_at(&shard.id).collect();
-        if let Some(mut count) = KeyCount::read(pool, query, &primary, &orphaned, &arrivals).await?
-            && is_mostly_lost(count.present, count.expected)
-        {
-            count.event = format!("{} lost its ownership", primary.node);
-            count.report(query);
-        }
-    }
-
+    check_orphaned_slots(pool, query, shard, &primary, finished).await?;
     let owned: SlotSet = finished.iter().filter(|slot| primary.owns(*slot)).collect();
-    // Case 2: the primary has restarted and has read these keys from disk. Count them, in case its files were missing.
-    // Deletes and expiry can explain fewer keys, so `is_mostly_lost` requires that more than half are gone.
+    check_reloaded_keys(pool, query, shard, &primary, &owned).await?;
+    check_unproven_keys(pool, query, shard, &mut primary, &owned).await?;
+    Ok(primary)
+}
+
+/// Counts the keys of those `finished` slots that have no owner.
+///
+/// Through the bug redis#12564, a primary that comes back after an outage can win a slot, which makes this server
+/// delete its keys, and then give the slot up again. The replication offset does not show that.
+async fn check_orphaned_slots(
+    pool: &ConnectionPool,
+    query: &ShardQuery<'_>,
+    shard: &TopologyShard,
+    primary: &NodeProbe,
+    finished: &SlotSet,
+) -> Result<(), NodeError> {
+    let orphaned: SlotSet = finished.iter().filter(|slot| primary.owner(*slot).is_none()).collect();
+    // Redis 8.4 reports no keys in a slot that it does not own, so its count says nothing.
+    if orphaned.is_empty() || primary.hides_unowned_keys() {
+        return Ok(());
+    }
+    let arrivals: Vec<_> = query.evidence.arrivals_at(&shard.id).collect();
+    if let Some(mut count) = KeyCount::read(pool, query, primary, &orphaned, &arrivals).await?
+        && is_mostly_lost(count.present, count.expected)
+    {
+        count.event = format!("{} lost its ownership", primary.node);
+        count.report(query);
+    }
+    Ok(())
+}
+
+/// Counts the keys that the primary has read from disk after a restart, in case its files were missing. Deletes and
+/// expiry can explain fewer keys, so more than half must be gone.
+async fn check_reloaded_keys(
+    pool: &ConnectionPool,
+    query: &ShardQuery<'_>,
+    shard: &TopologyShard,
+    primary: &NodeProbe,
+    owned: &SlotSet,
+) -> Result<(), NodeError> {
     let reloaded = query.evidence.reloaded_arrivals(&shard.id, &primary.checkpoint);
-    if let Some(count) = KeyCount::read(pool, query, &primary, &owned, &reloaded).await?
+    if let Some(count) = KeyCount::read(pool, query, primary, owned, &reloaded).await?
         && is_mostly_lost(count.present, count.expected)
     {
         count.report(query);
     }
-    // Case 3: after a restart or a failover, the replication position does not prove these arrivals.
+    Ok(())
+}
+
+/// Reports the arrivals that the primary's replication position does not prove, after a restart or a failover.
+///
+/// There is one exception: the server has restarted from its AOF, and every slot still has exactly its recorded count.
+/// A loss would hardly leave the counts so.
+async fn check_unproven_keys(
+    pool: &ConnectionPool,
+    query: &ShardQuery<'_>,
+    shard: &TopologyShard,
+    primary: &mut NodeProbe,
+    owned: &SlotSet,
+) -> Result<(), NodeError> {
     let unproven = query.evidence.unproven_arrivals(&shard.id, &primary.checkpoint);
-    let Some(count) = KeyCount::read(pool, query, &primary, &owned, &unproven).await? else { return Ok(primary) };
-    // Report them, unless the server has restarted from its AOF and every slot still has exactly its recorded count. A
-    // loss would hardly leave the counts so. Clients will soon change them, so this conclusion must be saved in the
-    // checkpoint, which the executor commits. The checkpoint's `fork` says up to which offset the server has an earlier
-    // replication stream. `Fork::after(last)` makes that cover the newest arrival.
+    let Some(count) = KeyCount::read(pool, query, primary, owned, &unproven).await? else { return Ok(()) };
     let last = unproven.iter().map(|(_, arrival)| &arrival.checkpoint).max_by_key(|checkpoint| checkpoint.uptime_ms);
     if let Some(last) = last
         && count.is_unchanged
         && primary.checkpoint.has_restarted_from_log(last)
     {
+        // Clients will soon change the counts, so save the conclusion in the checkpoint, which the executor commits.
+        // Its `fork` says up to which offset the server has an earlier replication stream.
         primary.checkpoint.fork.get_or_insert_with(|| Fork::after(last));
     } else {
         count.report(query);
     }
-    Ok(primary)
+    Ok(())
 }
 
 /// Reports the slots among `unserved` that another shard owns. A node deletes its keys in a slot that it loses.

@@ -114,18 +114,11 @@ pub(crate) async fn check(
     // the first emptied slot, which the report names.
     let Some(winner) = emptied.first().and_then(|(slot, _)| witness.owner(*slot)) else { return Ok(()) };
 
-    // The loss is certain (`Shown`) only if the source has won the slots, and has less than half of their keys. Deletes
-    // and expiry could explain a smaller difference.
     let conn = pool.shared(&job.cluster, &source.node).await?;
     let on_source = NodeProbe::fetch(&conn, &source.node, &slots).await?;
-    let present = emptied.iter().map(|(slot, _)| on_source.slot_state(*slot).keys).sum();
-    let (loss, consequence) = match emptied.iter().map(|(_, keys)| keys).sum::<u64>() {
-        0 => (Loss::Possible, "any writes that it took in between are lost".to_owned()),
-        keys if winner.id == source.id && is_mostly_lost(present, keys) => {
-            (Loss::Shown, format!("it has deleted their {keys} keys"))
-        }
-        keys => (Loss::Possible, format!("their {keys} keys are deleted unless another tool migrated them")),
-    };
+    let keys_before: u64 = emptied.iter().map(|(_, keys)| keys).sum();
+    let keys_on_source: u64 = emptied.iter().map(|(slot, _)| on_source.slot_state(*slot).keys).sum();
+    let (loss, consequence) = judge_loss(keys_before, (winner.id == source.id).then_some(keys_on_source));
     let winner = find_address(&job.topology, &winner.id);
     // Redis 6 does not replicate this deletion, so the operator can still recover the keys from a replica.
     let has_leftovers = target_shard.len() > 1 && target.deletes_slots_only_locally();
@@ -135,4 +128,16 @@ pub(crate) async fn check(
     let taken: SlotSet = emptied.iter().map(|(slot, _)| *slot).collect();
     job.report_data_loss(loss, &taken, &message);
     Ok(())
+}
+
+/// Returns how certain the loss of `keys_before` is, and the words for it. `keys_on_winner` is known only if the source
+/// has won the slots. Deletes and expiry could explain a small difference, so more than half must be gone.
+fn judge_loss(keys_before: u64, keys_on_winner: Option<u64>) -> (Loss, String) {
+    if keys_before == 0 {
+        (Loss::Possible, "any writes that it took in between are lost".to_owned())
+    } else if keys_on_winner.is_some_and(|present| is_mostly_lost(present, keys_before)) {
+        (Loss::Shown, format!("it has deleted their {keys_before} keys"))
+    } else {
+        (Loss::Possible, format!("their {keys_before} keys are deleted unless another tool migrated them"))
+    }
 }

@@ -1,51 +1,30 @@
-//! The steps of `RepairSlot`, which brings a slot in any state back to one owner that has all its keys.
+//! The steps of `RepairSlot`, which brings a slot in any state back to one owner, the *target*, that has all its keys.
 //!
-//! The *target* is the primary that the controller's slot table names as the owner. The parent module calls
-//! `repair_once` until it succeeds. Each call takes a *survey*, which has a *probe* (`CLUSTER NODES` and the slot's key
-//! count) of every primary, and then takes the first step that applies:
+//! The parent module calls `repair_once` until it succeeds. Each call takes a *survey* of the slot on every primary,
+//! and then the first step that applies:
 //!
 //! 1. If two nodes *claim* the slot, that is, list themselves as its owner, the older claim is withdrawn.
 //! 2. If another node has keys of the slot, they move to the target.
 //! 3. If another node owns the slot, it stops accepting new keys, and the target then claims the slot.
 //! 4. All `MIGRATING` and `IMPORTING` flags are cleared.
 //!
-//! A slot is *half-moved* if its owner A has it `MIGRATING`, and B already has some of its keys. A accepts those keys
-//! back only after it has stopped sending clients to B with `ASK`, so they would read as missing until they arrive. The
-//! repair therefore takes a *detour*: B becomes the target, and an ordinary move returns the slot to A later.
-//!
-//! A step that has changed something returns a transient error, which is no failure: it makes the caller read the slot
-//! again. Increasing `self.sent` tells the caller of progress, which restarts its timeout.
-//!
-//! Two helpers protect clients while keys move:
-//!
-//! - `resolve_in_doubt(.., a, b, ..)` cleans up after a `MIGRATE` from `a` to `b` that timed out. Both nodes may then
-//!   have the key. If a client deletes it on `a`, `ASK` would lead the next client to the stale copy on `b`, so that
-//!   copy is deleted.
-//! - `loss_check.redirects` lists the slots that this repair has set to `MIGRATING`. Redis does not replicate that
-//!   flag, so a background task sets it again on a promoted replica. The list is cleared when the redirect must end.
+//! A step that has changed something returns a transient error, which is no failure: it asks for another survey.
 
 use std::sync::atomic::Ordering;
 
 use redis::Cmd;
 use slotkeeper_cluster_nodes::{Flag, NodeEntry};
 use slotkeeper_core::domain::{Ack, Slot};
-use tokio::time::Instant;
 
 use super::slot_survey::{RepairStep, SlotSurvey};
-use super::{NOTIFY_MAX, SlotAssignment, bulk_commands, claim_commands};
+use super::{NOTIFY_MAX, SlotAssignment};
 use crate::drift::has_lost_redirect;
 use crate::redis::actions::stray_keys::discard;
 use crate::redis::actions::{detour, redirects};
 use crate::redis::conn::reply::{command, number};
 use crate::redis::hints;
-use crate::redis::keys::in_doubt::resolve_in_doubt;
-use crate::redis::keys::listing::{Listings, key_size_limit};
-use crate::redis::keys::migrate::KeyMigrator;
-use crate::redis::keys::newer_copies::NewerCopies;
-use crate::redis::ownership::{authorize_claim, withdraw_claim};
 use crate::redis::probe::{NodeError, NodeProbe, member_ids};
-use crate::redis::setslot::{SetSlot, set_slot, wait_for_gossip};
-use crate::redis::throttle::{BatchLimits, BatchSizer};
+use crate::redis::setslot::{SetSlot, set_slot};
 
 impl SlotAssignment<'_> {
     /// Reads the slot's state from all primaries and takes one step. Returns a transient error unless the slot is
@@ -62,14 +41,15 @@ impl SlotAssignment<'_> {
         let next_step = survey.next_step();
         // Redis 8.4 hides the keys of a slot that it neither owns nor imports. Every step but a withdrawal relies on
         // the counts.
-        if !matches!(next_step, RepairStep::Withdraw(..)) {
+        if !matches!(next_step, RepairStep::Withdraw { .. }) {
             self.check_no_uncounted_keys(&survey).await?;
         }
+        // A detour finishes an interrupted move instead of undoing it, so that clients never miss the moved keys.
         if survey.is_detour {
             self.prepare_detour(&survey).await?;
         }
         match next_step {
-            RepairStep::Withdraw(older, newer) => self.withdraw(slot, older, newer).await,
+            RepairStep::Withdraw { older, newer } => self.withdraw(slot, older, newer).await,
             RepairStep::Fetch(other) => {
                 let fetched = self.fetch(slot, other, target).await;
                 fetched.map_err(|error| if survey.is_detour { self.handle_detour_error(error) } else { error })?;
@@ -84,9 +64,62 @@ impl SlotAssignment<'_> {
                 let reason = format!("waiting to confirm that {} accepts no new keys in slot {slot}", owner.node);
                 Err(NodeError::Transient(reason.into()))
             }
-            RepairStep::Claim(..) => self.claim_exclusively(slot).await,
+            RepairStep::Claim { .. } => self.claim_exclusively(slot).await,
             RepairStep::Close => self.close_everywhere(&survey).await,
         }
+    }
+
+    /// Tells a node the new owner of the slots that it imports from a failed primary. An importing node misses the
+    /// failover, and rejects `MIGRATE` for every slot while it lists a failed owner for any. Returns a transient error
+    /// if it had to tell one.
+    async fn update_importers(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
+        let topology = &self.job.topology;
+        // Name only a slot's recorded owner. Any other owner could be about to lose the slot to a concurrent repair.
+        let find_successor = |slot: Slot| {
+            let shard = topology.shards.iter().find(|shard| topology.table.owner(slot) == Some(&shard.id))?;
+            survey.all().find(|probe| probe.owns(slot) && member_ids(shard).contains(&probe.id))
+        };
+        for importer in survey.all() {
+            let stale =
+                importer.imported_slots().filter(|slot| importer.owner(*slot).is_some_and(NodeEntry::has_failed));
+            let updates = stale.filter_map(|slot| {
+                let successor = find_successor(slot).filter(|new| importer.sees_as_running(&new.id))?;
+                Some(set_slot(slot, SetSlot::Node(&successor.id)))
+            });
+            let updates: Vec<Cmd> = updates.take(NOTIFY_MAX).collect();
+            if !updates.is_empty() {
+                self.execute(importer, updates).await?;
+                return Err(NodeError::Transient(format!("{} has missed a failover", importer.node).into()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes a batch of *stray* keys, which are on a node that does not own the slot, if the plan says to discard
+    /// them instead of moving them. Returns a transient error if there was a batch.
+    async fn discard_stray_keys(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
+        let slot = survey.slot;
+        let mut holders = survey.others.iter().filter(|other| !other.owns(slot) && other.slot_state(slot).keys > 0);
+        let Some(holder) = holders.find(|holder| self.discards(holder, slot)) else { return Ok(()) };
+        let Some(owner) = survey.all().find(|probe| probe.owns(slot)) else { return Ok(()) };
+        self.execute(holder, vec![set_slot(slot, SetSlot::Importing(&owner.id))]).await?;
+        discard(self.pool, self.job, holder, &[slot]).await?;
+        self.sent.fetch_add(1, Ordering::Relaxed);
+        Err(NodeError::Transient(format!("{} has stray keys in slot {slot}", holder.node).into()))
+    }
+
+    /// Reopens a half-moved slot whose source has failed over. The promoted replica has no `MIGRATING` flag, so it
+    /// reports the moved keys as missing instead of replying with `ASK`. Returns a transient error if it reopened the
+    /// slot.
+    async fn restore_redirect(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
+        let SlotSurvey { slot, target: owner, .. } = survey;
+        let mut holders = survey.others.iter().filter(|other| owner.owns(*slot) && other.slot_state(*slot).keys > 0);
+        let Some(receiver) = holders.find(|other| has_lost_redirect(owner, other, *slot)) else {
+            return Ok(());
+        };
+        redirects::warn_of_hidden_keys(self.job, &owner.node, &receiver.node, &[*slot].into_iter().collect());
+        self.open(*slot, owner, receiver).await?;
+        Err(NodeError::Transient(format!("waiting to confirm that slot {slot} is open").into()))
     }
 
     /// Records the state against which the end of the repair checks for lost keys.
@@ -133,6 +166,21 @@ impl SlotAssignment<'_> {
         checked.map_err(|error| self.handle_detour_error(error))
     }
 
+    /// Handles a detour that cannot continue. The keys can instead return directly, which hides them from clients for a
+    /// moment. This switches to that if the operator has acknowledged `hidden-keys`, and otherwise offers it.
+    fn handle_detour_error(&self, error: NodeError) -> NodeError {
+        match error {
+            // The operator must decide something first, and the direct return would need the same decision.
+            NodeError::Permanent(reason) if reason.needs_decision() => NodeError::Permanent(reason),
+            error if self.job.has_ack(&Ack::HiddenKeys) => {
+                self.returns_directly.store(true, Ordering::Relaxed);
+                NodeError::Transient(error.reason().clone())
+            }
+            NodeError::Permanent(reason) => NodeError::Permanent(hints::offer_return(&reason)),
+            NodeError::Transient(reason) => NodeError::Transient(hints::offer_return(&reason)),
+        }
+    }
+
     /// Clears the slot's flags on all primaries, and checks that they all know its owner.
     async fn close_everywhere(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
         let slot = survey.slot;
@@ -147,21 +195,6 @@ impl SlotAssignment<'_> {
             }
         }
         self.check_propagated(target, &[slot], self.reachable_primaries(&[slot]).await).await
-    }
-
-    /// Handles a detour that cannot continue. The keys can instead return directly, which hides them from clients for a
-    /// moment. This switches to that if the operator has acknowledged `hidden-keys`, and otherwise offers it.
-    fn handle_detour_error(&self, error: NodeError) -> NodeError {
-        match error {
-            // The operator must decide something first, and the direct return would need the same decision.
-            NodeError::Permanent(reason) if reason.needs_decision() => NodeError::Permanent(reason),
-            error if self.job.has_ack(&Ack::HiddenKeys) => {
-                self.returns_directly.store(true, Ordering::Relaxed);
-                NodeError::Transient(error.reason().clone())
-            }
-            NodeError::Permanent(reason) => NodeError::Permanent(hints::offer_return(&reason)),
-            NodeError::Transient(reason) => NodeError::Transient(hints::offer_return(&reason)),
-        }
     }
 
     /// Closes `slot` on a node to which `owner` still sends clients. Opens it again if a client has just created a key
@@ -182,140 +215,6 @@ impl SlotAssignment<'_> {
         Err(NodeError::Transient(format!("{} may have keys in slot {slot}", importer.node).into()))
     }
 
-    /// Deletes a batch of *stray* keys, which are on a node that does not own the slot, if the plan says to discard
-    /// them instead of moving them. Returns a transient error if there was a batch.
-    async fn discard_stray_keys(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
-        let slot = survey.slot;
-        let mut holders = survey.others.iter().filter(|other| !other.owns(slot) && other.slot_state(slot).keys > 0);
-        let Some(holder) = holders.find(|holder| self.discards(holder, slot)) else { return Ok(()) };
-        let Some(owner) = survey.all().find(|probe| probe.owns(slot)) else { return Ok(()) };
-        self.execute(holder, vec![set_slot(slot, SetSlot::Importing(&owner.id))]).await?;
-        discard(self.pool, self.job, holder, &[slot]).await?;
-        self.sent.fetch_add(1, Ordering::Relaxed);
-        Err(NodeError::Transient(format!("{} has stray keys in slot {slot}", holder.node).into()))
-    }
-
-    /// Reopens a half-moved slot whose source has failed over. The promoted replica has no `MIGRATING` flag, so it
-    /// reports the moved keys as missing instead of replying with `ASK`. Returns a transient error if it reopened the
-    /// slot.
-    async fn restore_redirect(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
-        let SlotSurvey { slot, target: owner, .. } = survey;
-        let mut holders = survey.others.iter().filter(|other| owner.owns(*slot) && other.slot_state(*slot).keys > 0);
-        let Some(receiver) = holders.find(|other| has_lost_redirect(owner, other, *slot)) else {
-            return Ok(());
-        };
-        redirects::warn_of_hidden_keys(self.job, &owner.node, &receiver.node, &[*slot].into_iter().collect());
-        self.open(*slot, owner, receiver).await?;
-        Err(NodeError::Transient(format!("waiting to confirm that slot {slot} is open").into()))
-    }
-
-    /// Tells a node the new owner of the slots that it imports from a failed primary. An importing node misses the
-    /// failover, and rejects `MIGRATE` for every slot while it lists a failed owner for any. Returns a transient error
-    /// if it had to tell one.
-    async fn update_importers(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
-        let topology = &self.job.topology;
-        // Name only a slot's recorded owner. Any other owner could be about to lose the slot to a concurrent repair.
-        let find_successor = |slot: Slot| {
-            let shard = topology.shards.iter().find(|shard| topology.table.owner(slot) == Some(&shard.id))?;
-            survey.all().find(|probe| probe.owns(slot) && member_ids(shard).contains(&probe.id))
-        };
-        for importer in survey.all() {
-            let stale =
-                importer.imported_slots().filter(|slot| importer.owner(*slot).is_some_and(NodeEntry::has_failed));
-            let updates = stale.filter_map(|slot| {
-                let successor = find_successor(slot).filter(|new| importer.sees_as_running(&new.id))?;
-                Some(set_slot(slot, SetSlot::Node(&successor.id)))
-            });
-            let updates: Vec<Cmd> = updates.take(NOTIFY_MAX).collect();
-            if !updates.is_empty() {
-                self.execute(importer, updates).await?;
-                return Err(NodeError::Transient(format!("{} has missed a failover", importer.node).into()));
-            }
-        }
-        Ok(())
-    }
-
-    /// Executes [`RepairStep::Claim`] while holding a lock that lets only one repair per cluster claim a slot at a
-    /// time.
-    ///
-    /// Claiming a slot raises the node's config epoch. If a concurrent repair had just taken another slot from that
-    /// node without it knowing, the node would win that slot back, and the rightful owner would delete its keys. The
-    /// lock is therefore held from probing the nodes until the previous owner has been notified.
-    async fn claim_exclusively(&self, slot: Slot) -> Result<(), NodeError> {
-        let lock = self.migrations.repair_locks.get(&self.job.cluster);
-        let since = Instant::now();
-        // The guard must live until this function returns. It holds the time of the cluster's last claim by a repair.
-        let mut claimed_at = lock.lock().await;
-        if *claimed_at > since {
-            // Another repair claimed a slot while this one waited for the lock. Count that as progress, so that the
-            // wait does not cause a timeout.
-            self.sent.fetch_add(1, Ordering::Relaxed);
-        }
-        let survey = self.survey_slot(slot).await?;
-        let RepairStep::Claim(claimant, owner) = survey.next_step() else {
-            return Err(NodeError::Transient(format!("slot {slot} has changed since the last probe").into()));
-        };
-        // First resolve any slot that one of the two nodes lists as its own although a newer claim has taken it.
-        for server in owner.into_iter().chain([claimant]) {
-            if let Some((lost, newer)) = survey.find_superseded_claim(server) {
-                return self.withdraw(lost, server, newer).await;
-            }
-        }
-        // The claim is safe only if the claimant has not been replaced unknowingly, and no node would delete keys.
-        self.check_not_partitioned(claimant)?;
-        let probes: Vec<&NodeProbe> = survey.all().collect();
-        authorize_claim(self.pool, self.job, claimant, &probes, &[slot]).await?;
-        // A claim raises the config epoch only if the slot is `IMPORTING`. Any other node can be named as the source of
-        // that import.
-        let from = owner.or_else(|| survey.all().find(|other| other.id != claimant.id));
-        let from = from.ok_or_else(|| NodeError::Permanent("cannot claim a slot in a single-node cluster".into()))?;
-        if let Some(other) = owner.filter(|other| !claimant.would_win_against(other)) {
-            // The claimant's new config epoch would not exceed the current owner's. A delayed gossip message from the
-            // owner could then take the slot back, and the claimant would delete the slot's keys.
-            let reason = format!("{} has not learned the config epoch of {} yet", claimant.node, other.node);
-            return Err(NodeError::Transient(reason.into()));
-        }
-        // A primary that loses its last slot through gossip becomes a replica and discards its keys, which repairs of
-        // other slots may still need. Prevent that by first removing the slot from it with `DELSLOTS`.
-        let is_last = owner.is_some_and(|owner| owner.owned().count() == 1);
-        if is_last {
-            if let Some(shard) = self.shards().find(|shard| member_ids(shard).contains(&from.id)) {
-                // Also keep the shard's nodes from becoming replicas of the claimant
-                // (`cluster-allow-replica-migration`).
-                self.suspensions.suspend_shard(self.pool, self.job, shard).await;
-            }
-            let mut commands = bulk_commands("DELSLOTS", &[slot]);
-            commands.push(set_slot(slot, SetSlot::Stable));
-            self.execute(from, commands).await?;
-        }
-        self.execute(claimant, claim_commands(slot, &from.id, &claimant.id)).await?;
-        if let Some(owner) = owner
-            && !is_last
-        {
-            let conn = self.pool.shared(&self.job.cluster, &owner.node).await?;
-            wait_for_gossip(&conn, &self.job.lease, slot, &claimant.id).await?;
-            // The next probe shows whether the former owner still claims the slot.
-            drop(self.notify_owner(owner, &claimant.id, &[slot]).await);
-        }
-        self.loss_check.redirects.clear();
-        *claimed_at = Instant::now();
-        self.sent.fetch_add(1, Ordering::Relaxed);
-        Err(NodeError::Transient(format!("waiting to confirm that {} has claimed slot {slot}", claimant.node).into()))
-    }
-
-    /// Resolves two claims to one slot: `older` drops its claim and marks the slot as `IMPORTING`, which preserves its
-    /// keys. `newer` remains the owner and redirects clients to `older` for keys that it lacks.
-    async fn withdraw(&self, slot: Slot, older: &NodeProbe, newer: &NodeProbe) -> Result<(), NodeError> {
-        withdraw_claim(self.pool, self.job, older, newer, &[slot]).await?;
-        resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, newer, older, &[slot]).await?;
-        if !self.discards(older, slot) {
-            self.execute(newer, vec![set_slot(slot, SetSlot::Migrating(&older.id))]).await?;
-        }
-        Err(NodeError::Transient(
-            format!("waiting to confirm that {} has released slot {slot} to {}", older.node, newer.node).into(),
-        ))
-    }
-
     /// After a failed repair, some of the slot's keys may remain on other nodes, where clients cannot find them. This
     /// marks the slot on its owner as `MIGRATING` to the importing node with the most keys, so that clients get `ASK`
     /// redirects to that node.
@@ -327,8 +226,7 @@ impl SlotAssignment<'_> {
             let other_state = other.slot_state(slot);
             other_state.keys > 0 && matches!(other_state.flag, Some(Flag::Importing(_))) && !self.discards(other, slot)
         };
-        if state.owner.as_ref() == Some(&state.me)
-            && state.flag.is_none()
+        if state.is_stable_owner()
             && let Some(other) = probes.iter().filter(serves).max_by_key(|other| other.slot_state(slot).keys)
             && let Err(error) = self.execute(target, vec![set_slot(slot, SetSlot::Migrating(&other.id))]).await
         {
@@ -339,86 +237,5 @@ impl SlotAssignment<'_> {
                 error.reason().message
             ));
         }
-    }
-
-    /// Sets the flags that let keys move from `from` to `to`. They depend on the slot's owner:
-    ///
-    /// - `from` owns it: `to` gets `IMPORTING` and `from` gets `MIGRATING`, as in an ordinary move.
-    /// - `to` owns it: `to` gets no flag, and `from` gets `IMPORTING`, which lets it run `MIGRATE` in a slot of another
-    ///   node.
-    /// - A third node owns it: both get `IMPORTING`.
-    ///
-    /// The two nodes can disagree about the owner. `reported_owner` is the owner according to `from`, and
-    /// `to_state.owner` according to `to`.
-    async fn open(&self, slot: Slot, from: &NodeProbe, to: &NodeProbe) -> Result<(), NodeError> {
-        // `to` is prepared first, so that it accepts keys and clients before `from` sends any. If it does not own the
-        // slot, it must import it. If it does, it must have no flag, because `MIGRATING` would reject the keys.
-        let reported_owner = from.slot_state(slot).owner;
-        let from_owns = reported_owner.as_ref() == Some(&from.id);
-        // A node accepts migrated keys (`RESTORE-ASKING`) only for a slot that it owns or is importing.
-        let to_state = to.slot_state(slot);
-        if to_state.owner.as_ref() != Some(&to.id) {
-            // Name the slot's actual owner in `SETSLOT IMPORTING`. If the named node does not own the slot, Valkey
-            // takes ownership automatically.
-            let owner = to_state.owner.as_ref().filter(|_| !from_owns).unwrap_or(&from.id);
-            let mut commands = vec![set_slot(slot, SetSlot::Importing(owner))];
-            if from_owns && to_state.owner.as_ref() != Some(owner) {
-                // Set the owner first, because a node ignores gossip about a slot while it imports that slot.
-                commands.insert(0, set_slot(slot, SetSlot::Node(owner)));
-            }
-            self.execute(to, commands).await?;
-        } else if to_state.flag.is_some() {
-            // An interrupted move in the other direction may have left copies of keys that clients have deleted since.
-            resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, to, from, &[slot]).await?;
-            if to_state.flag == Some(Flag::Migrating(from.id.clone())) {
-                // Closing the slot on `to` hides the keys on `from` until they are back, so warn the operator.
-                redirects::warn_of_return(self.job, &from.node, &[slot].into_iter().collect());
-            }
-            self.loss_check.redirects.clear();
-            self.execute(to, vec![set_slot(slot, SetSlot::Stable)]).await?;
-        }
-        resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, from, to, &[slot]).await?;
-        if !from_owns && to.owns(slot) && reported_owner.as_ref() != Some(&to.id) {
-            // `from` has an outdated owner for the slot, so tell it that `to` is the owner. A node that is importing a
-            // slot misses a failover of its owner, and rejects `MIGRATE` while it believes that a failed node owns the
-            // slot.
-            let states = [SetSlot::Node(&to.id), SetSlot::Importing(&to.id)];
-            return self.execute(from, states.map(|state| set_slot(slot, state)).into()).await;
-        }
-        // A node can run `MIGRATE` for a slot that it does not own only while it imports that slot.
-        let state = if from_owns {
-            self.loss_check.redirects.add(from, &from.id, &to.node, &[slot]);
-            SetSlot::Migrating(&to.id)
-        } else {
-            SetSlot::Importing(reported_owner.as_ref().unwrap_or(&to.id))
-        };
-        self.execute(from, vec![set_slot(slot, state)]).await
-    }
-
-    /// Moves the slot's keys from the primary `from` to the target `to`. If `from` does not own the slot, even keys
-    /// above the key size limit are moved, because clients may be unable to reach them where they are.
-    async fn fetch(&self, slot: Slot, from: &NodeProbe, to: &NodeProbe) -> Result<(), NodeError> {
-        self.open(slot, from, to).await?;
-        let returns_keys = from.slot_state(slot).owner.as_ref() != Some(&from.id);
-        let window = self.migrations.window(&to.id);
-        let migrator = KeyMigrator {
-            pool: self.pool,
-            migrations: self.migrations,
-            window: &window,
-            transit: &self.loss_check.transit,
-            job: self.job,
-            source: from,
-            target: to,
-            limiter: &self.limiter,
-            // If both nodes have a key, a repair has no history from which to tell that the source's copy is newer.
-            newer_copies: &NewerCopies::default(),
-            returns_keys,
-            // The last argument lifts the limit. It is also lifted during an abort or a rollback (`ending`).
-            max_key_bytes: key_size_limit(self.pool, self.job, self.job.ending || returns_keys),
-            sent: &self.sent,
-        };
-        let mut sizer = BatchSizer::new(BatchLimits::of(self.pool, self.job).block_time);
-        let outcome = Box::pin(migrator.run(&[slot], &mut Listings::new(), &mut sizer)).await?.remove(&slot);
-        outcome.map_or(Ok(()), |outcome| outcome.into_result(slot))
     }
 }

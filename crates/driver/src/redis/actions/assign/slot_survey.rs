@@ -38,15 +38,15 @@ pub(super) struct SlotSurvey {
 
 /// The next step of a repair.
 pub(super) enum RepairStep<'a> {
-    /// Two nodes claim the slot. The first has the older config epoch and must give up its claim to the second.
-    Withdraw(&'a NodeProbe, &'a NodeProbe),
+    /// Two nodes claim the slot. The one with the older config epoch must give up its claim.
+    Withdraw { older: &'a NodeProbe, newer: &'a NodeProbe },
     /// Move this node's keys to the target.
     Fetch(&'a NodeProbe),
     /// Set `MIGRATING` on this owner, so that it accepts no new keys.
     Open(&'a NodeProbe),
-    /// The first node takes ownership of the slot from the second, its current owner, if there is one. The first node
-    /// is normally the target. If the slot has no owner, it may instead be a node that holds some of its keys.
-    Claim(&'a NodeProbe, Option<&'a NodeProbe>),
+    /// `claimant` takes the slot. It is normally the target. If the slot has no owner, it may instead be a node that
+    /// holds some of its keys.
+    Claim { claimant: &'a NodeProbe, owner: Option<&'a NodeProbe> },
     /// The target owns the slot. Clear any remaining flags.
     Close,
 }
@@ -83,24 +83,27 @@ impl SlotSurvey {
     pub fn next_step(&self) -> RepairStep<'_> {
         let slot = self.slot;
         let target = &self.target;
-        let owners: Vec<&NodeProbe> =
-            self.all().filter(|probe| probe.slot_state(slot).owner.as_ref() == Some(&probe.id)).collect();
+        let owners: Vec<&NodeProbe> = self.all().filter(|probe| probe.slot_state(slot).is_owner()).collect();
         let newest = owners.iter().copied().max_by_key(|owner| owner.config_epoch());
         let older = owners.iter().copied().find(|owner| newest.is_some_and(|newest| newest.id != owner.id));
-        if let (Some(older), Some(newest)) = (older, newest) {
-            return RepairStep::Withdraw(older, newest);
+        if let (Some(older), Some(newer)) = (older, newest) {
+            return RepairStep::Withdraw { older, newer };
         }
         if let Some(other) = self.key_holder() {
             // Keys in an unassigned slot cannot be migrated. If the slot has no owner, the node with the keys claims it
             // first.
-            return if newest.is_some() { RepairStep::Fetch(other) } else { RepairStep::Claim(other, None) };
+            return if newest.is_some() {
+                RepairStep::Fetch(other)
+            } else {
+                RepairStep::Claim { claimant: other, owner: None }
+            };
         }
         match newest {
             Some(owner) if owner.id == target.id => RepairStep::Close,
             Some(owner) if owner.slot_state(slot).flag != Some(Flag::Migrating(target.id.clone())) => {
                 RepairStep::Open(owner)
             }
-            owner => RepairStep::Claim(target, owner),
+            owner => RepairStep::Claim { claimant: target, owner },
         }
     }
 
@@ -160,7 +163,7 @@ impl SlotAssignment<'_> {
         // owners and the nodes with keys, because the next step can send commands to any of them.
         for server in survey.all() {
             let state = server.slot_state(slot);
-            if server.id == target.id || state.keys > 0 || state.owner.as_ref() == Some(&server.id) {
+            if server.id == target.id || state.keys > 0 || state.is_owner() {
                 self.check_not_replaced(server, survey.all())?;
             }
         }

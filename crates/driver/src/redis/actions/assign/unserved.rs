@@ -98,21 +98,7 @@ impl SlotAssignment<'_> {
             let ownerless: Vec<Slot> =
                 unassigned.iter().copied().filter(|slot| self.lost.is_none() || is_ownerless(slot)).collect();
             self.check_no_stray_keys(&ownerless, target, &others).await?;
-            // The other nodes learn of `ADDSLOTS` only with the next ping. A `SETSLOT NODE` that ends an import makes
-            // the target broadcast all its slots at once, so the last slot is claimed that way. If that fails, the next
-            // step finds only this slot unassigned, and uses `ADDSLOTS` for it.
-            let mut last_slot_claim = Vec::new();
-            if unassigned.len() > 1
-                && let Some(source) = others.first()
-                && let Some(last) = unassigned.pop()
-            {
-                last_slot_claim = claim_commands(last, &source.id, &target.id);
-            }
-            commands.extend(bulk_commands("ADDSLOTS", &unassigned));
-            // Raise the target's config epoch, so that its claim wins over any previous owner that other nodes
-            // remember.
-            commands.push(command(&["CLUSTER", "BUMPEPOCH"]));
-            commands.extend(last_slot_claim);
+            commands.extend(add_slots_commands(unassigned, target, &others));
         }
         // Fail if any other node would delete keys when it hears of these claims.
         authorize_claim(self.pool, self.job, target, &Vec::from_iter(&others), slots).await?;
@@ -147,6 +133,26 @@ impl SlotAssignment<'_> {
         let reason = format!("{} has keys in slot {slot}, which is unassigned", other.node);
         Err(NodeError::Permanent(Reason::new(reason, Remedy::AbortAndRepair)))
     }
+}
+
+/// Returns the commands with which `target` takes the `unassigned` slots, and tells the `others` of it.
+fn add_slots_commands(mut unassigned: Vec<Slot>, target: &NodeProbe, others: &[NodeProbe]) -> Vec<Cmd> {
+    // The other nodes learn of `ADDSLOTS` only with the next ping. A `SETSLOT NODE` that ends an import makes
+    // the target broadcast all its slots at once, so the last slot is claimed that way. If that fails, the next
+    // step finds only this slot unassigned, and uses `ADDSLOTS` for it.
+    let mut last_slot_claim = Vec::new();
+    if unassigned.len() > 1
+        && let Some(source) = others.first()
+        && let Some(last) = unassigned.pop()
+    {
+        last_slot_claim = claim_commands(last, &source.id, &target.id);
+    }
+    let mut commands = bulk_commands("ADDSLOTS", &unassigned);
+    // Raise the target's config epoch, so that its claim wins over any previous owner that other nodes
+    // remember.
+    commands.push(command(&["CLUSTER", "BUMPEPOCH"]));
+    commands.extend(last_slot_claim);
+    commands
 }
 
 /// Returns the primary to which a lost shard was moving `slot`, if any.
