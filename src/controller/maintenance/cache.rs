@@ -3,7 +3,7 @@
 //! A *maintenance* reserves nodes so that an operator may stop them. memcached has no replication, so clients write
 //! each value to a shard's primary and to its replicas. A server loses its values when it restarts, so each shard must
 //! keep a full copy on another node. Afterwards, the controller's Raft leader *fills* the restarted server: it copies
-//! the shard's values to it. The parent module calls, in this order:
+//! the shard's values to it. A maintenance calls, in this order:
 //!
 //! 1. [`evacuate`], to find the *switchovers* (planned promotions of replicas) that take the primaries off the nodes,
 //! 2. [`check_returned`], once the operator says that the servers run again,
