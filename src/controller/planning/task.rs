@@ -5,10 +5,6 @@
 //! the request with the present cluster. The result is a task, which has the remaining [`Difference`], such as "two of
 //! the nodes must be added", and the [`Strategy`] for planning it. `draft` turns the task into a plan, and a *rollout*
 //! executes that plan. A maintenance and an automatic failover create their tasks directly.
-//!
-//! The *topology* is the controller's record of the nodes and slot owners, and *drift* is a difference between it and
-//! the servers. To *drain* a node is to move its slots or its role away. *Stray keys* are keys in slots that their node
-//! does not own. A repair moves them to the owner, or deletes them with `discards_stray_keys`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,6 +41,8 @@ pub enum Strategy {
     /// Move these slots and no others.
     MoveSlots(SlotMove),
     /// Make the servers match the topology.
+    ///
+    /// Keys on a node that does not own their slot are moved to the owner, or deleted with `discards_stray_keys`.
     Repair { discards_stray_keys: bool },
     /// Like `Repair`, but also replace nodes and reassign the slots of lost shards.
     Recovery { discards_stray_keys: bool },
@@ -126,6 +124,13 @@ impl Task {
     /// Returns the earlier plan if the new one replaces it, and `None` if there is none or it has finished.
     pub fn superseded(&self) -> Option<&PlanId> {
         self.previous.as_ref()?.superseded()
+    }
+}
+
+impl Difference {
+    /// Returns whether the task repairs faults that an earlier rollout of the request has left.
+    pub const fn is_follow_up_repair(&self) -> bool {
+        self.unmet_expectation.is_some()
     }
 }
 

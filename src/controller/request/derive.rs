@@ -1,22 +1,8 @@
-//! Compares a user's *request* with the present cluster, to find what the next *plan* (list of actions) has to do. The
-//! result is a [`Task`], the input of the planner. It has the [`Difference`] between the cluster and the request, and
-//! the [`Strategy`], which says what kind of plan to make.
+//! Compares a request with the present cluster, to find what its next plan has to do. The result is a [`Task`]: the
+//! [`Difference`] between the cluster and the request, and the [`Strategy`] for planning it.
 //!
-//! A request says what should hold, such as "10.0.0.7:6379 is a replica of shard a", and never changes. It can have
-//! several plans. A *refresh* replaces a plan that a change of the cluster has made stale. A *follow-up* does what the
-//! execution of a plan, its *rollout*, has left undone. Each of them begins with `derive_task`, which may query the
-//! servers but commits nothing.
-//!
-//! `derive_expectation` then builds the *expectation*: what the leader checks on the servers after the rollout, mainly
-//! which nodes must be running in their shards.
-//!
-//! An `Attempt` is one try at planning a request, and its `submission` has the request. `submission.previous` says from
-//! which plan the new one follows:
-//!
-//! - `Refreshed`: an open or aborted plan of the same request. A plan is *open* until it starts.
-//! - `Amended`: an open plan that its author replaces with another request.
-//! - `Finished`: a plan of the same request that has succeeded, and *awaits its verdict*: the leader has not decided
-//!   yet whether the request is fulfilled.
+//! A request says what should hold, such as "10.0.0.7:6379 is a replica of shard a", and never changes. Its first plan,
+//! each refresh and each follow-up begin with `derive_task`, which may query the servers but commits nothing.
 
 use slotkeeper_core::domain::{Goal, Rejection, ShardId, ShardRef, SlotMove};
 
@@ -139,32 +125,6 @@ impl Attempt<'_> {
             reason: submission.reason.clone(),
             previous,
             follows_rollout: false,
-        })
-    }
-
-    /// Returns what the leader verifies after the rollout, or `None` if it has nothing to do then.
-    pub(super) fn derive_expectation(cluster: &Cluster, difference: &Difference) -> Option<Expectation> {
-        if let Some(expectation) = &difference.unmet_expectation {
-            // This is a repair after a rollout, so the original expectation applies. But a server that has restarted
-            // under a new node ID is removed and added again, so expect the new IDs (`listed`) instead of the removed
-            // ones.
-            let mut expectation = expectation.clone();
-            expectation.nodes.retain(|node| !difference.node_actions.removals.contains(node));
-            expectation.nodes.extend(difference.listed.iter().cloned());
-            return Some(expectation);
-        }
-        // The leader can verify a result only if the driver can query the servers, as that for Redis can, or if health
-        // probes are on. Without either, it still needs an expectation if a follow-up is due, because that is where the
-        // follow-up is recorded.
-        let can_observe = cluster.driver.capabilities().observes_nodes || cluster.policy.health.is_enabled();
-        if !can_observe && difference.follow_up.is_none() {
-            return None;
-        }
-        Some(Expectation {
-            nodes: difference.listed.clone(),
-            follow_up: difference.follow_up,
-            removes_nodes: !difference.node_actions.removals.is_empty(),
-            ..Expectation::default()
         })
     }
 

@@ -8,22 +8,13 @@
 //!   reports whether the request is fulfilled, and closes the earlier plan that it replaces.
 //!
 //! Much of the code makes sure that this shortcut cannot be used to avoid a review.
-//!
-//! Terms:
-//!
-//! - A `Task` is what remains to be done for a request. Its `difference` has the changes to the recorded cluster, and
-//!   its `strategy` is the kind of plan. An `Attempt` is one try at planning a request.
-//! - To *drain* a node is to mark it for removal. Plans then move its slots away.
-//! - A plan is *open* until it starts. Its execution is a *rollout*.
-//! - `task.previous` names an earlier plan, if there is one. The same request may be planned again because the cluster
-//!   has changed (a *refresh*), or because its finished rollout has left work (a *follow-up*, `Previous::Finished`). Or
-//!   the author has replaced the request with another one (`Previous::Amended`).
 
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{ClusterName, Goal, NodeId, Rejection};
 
-use super::verdict::Scope;
+use super::expectation::derive_expectation;
+use super::shortfalls::DriftScope;
 use super::{Attempt, ChangeResult, Commit, Requests};
 use crate::controller::nodes::address;
 use crate::controller::planning::task::{Strategy, Task};
@@ -170,11 +161,10 @@ impl Attempt<'_> {
     /// why it is not fulfilled.
     pub(super) async fn end_without_plan(self, task: &Task, result: &mut ChangeResult) -> Result<(), ControlError> {
         let cluster = result.cluster.name.clone();
-        // The *expectation* lists the nodes that must work. No plan has run, so `Scope::Servers` asks only about the
-        // state of the servers, and not about other differences from the recorded topology.
-        let expectation = Self::derive_expectation(&result.cluster, &task.difference);
+        let expectation = derive_expectation(&result.cluster, &task.difference);
         let requests = self.controller.requests();
-        let assessment = Box::pin(requests.find_shortfalls(&cluster, expectation.as_ref(), Scope::Servers)).await?;
+        let assessment =
+            Box::pin(requests.find_shortfalls(&cluster, expectation.as_ref(), DriftScope::Ignored)).await?;
         result.shortfalls = assessment.shortfalls;
 
         let superseded = task.superseded().and_then(|id| result.cluster.plans.get(id));

@@ -1,17 +1,15 @@
 //! Turns what a user asks of a cluster into plans, and follows each request until it is fulfilled or has failed.
 //!
-//! Every API route that adds, drains or plans submits a [`Request`], which says what should hold. The controller
-//! answers with a *plan*: a list of actions that people review, and that a *rollout* then executes. A plan is *open*
-//! until it starts. [`Requests`] is the entry point, and an `Attempt` plans a request once, for one state of the
-//! cluster.
+//! Every API route that adds, drains or plans submits a [`Request`], which says what should hold. [`Requests`] is the
+//! entry point, and `attempt` plans a request once, for one state of the cluster.
 //!
 //! | Step | Module |
 //! |---|---|
 //! | Replace the request's addresses with IDs, once | `resolve` |
 //! | Derive the *task*: what remains to be done in the present cluster, and how to plan it | `derive` |
 //! | If a rollout is unfinished, decide whether to interrupt it or to wait | `turn` |
-//! | Commit the plan, or apply the changes at once if they need no action | `proposal`, `immediate` |
-//! | After the rollout, give the *verdict*: whether the cluster is as requested | `verdict` |
+//! | Commit the plan, or apply the changes at once if they need no action | `proposal`, `reuse`, `immediate` |
+//! | After the rollout, give the *verdict*: whether the cluster is as requested | `verdict`, `shortfalls` |
 //! | Tell how far the request has come, and what it waits for | `status` |
 //!
 //! For example, a user asks that server X be in the cluster. The task is to add X and give it slots, and the plan has a
@@ -24,13 +22,17 @@
 //!
 //! The calls of large `async` functions are wrapped in `Box::pin`, which keeps the futures of their callers small.
 
+mod attempt;
 mod derive;
+mod expectation;
 mod immediate;
 pub(super) mod local;
 pub(super) mod proposal;
 pub(super) mod queue;
 mod relate;
 mod resolve;
+mod reuse;
+mod shortfalls;
 mod status;
 mod turn;
 mod verdict;
@@ -39,10 +41,8 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{Address, ClusterName, PlanId, PlanState, Rejection, Shortfall, Statistics, Version};
 
-use super::planning::task::Task;
 use super::{
-    Caller, Cluster, CommandReceipt, ControlError, Controller, Edit, Op, PlanRecord, Previous, Request,
-    UnresolvedRequest,
+    Caller, Cluster, CommandReceipt, ControlError, Controller, Edit, PlanRecord, Previous, Request, UnresolvedRequest,
 };
 
 /// The most attempts to plan a request. Planning starts over if a concurrent request has changed the cluster, or has
@@ -271,93 +271,6 @@ impl Requests<'_> {
             let caller = caller.for_later_command();
             let rollouts = self.controller.rollouts();
             *record = Box::pin(rollouts.start_once_approved(&caller, &result.cluster.name, record)).await?;
-        }
-        Ok(result)
-    }
-}
-
-impl Attempt<'_> {
-    /// Plans the request for `snapshot`, the state of the cluster that this attempt has read.
-    async fn run(self, snapshot: &Arc<Cluster>) -> Result<ChangeResult, ControlError> {
-        let request = &self.submission.request;
-        let mut cluster = Arc::clone(snapshot);
-        self.caller.check_precondition(&cluster)?;
-        if let Some(running) = snapshot.list_rollouts().find(|running| *running.request == *request) {
-            return self.repeat_running(snapshot, running).await;
-        }
-        // `slotkeeper apply` can run a *local* controller inside its own process. That controller may have no record of
-        // an earlier run that was killed, so it looks for that run's traces on the servers:
-        // - Slots that are still `MIGRATING` get a clean-up plan. The request is then planned as its follow-up.
-        // - A server that was to become a replica can still be an empty primary. It is dropped from the recorded
-        //   topology, so that the plan joins it again.
-        //
-        // The *patch* has the servers that the request adds or drains. A repair, a switchover and a revert have none.
-        if let Some(patch) = request.patch()
-            && !cluster.has_rollout()
-            && self.controller.nodes().is_local()
-        {
-            if let Some(clean_up) = Box::pin(self.clean_up(&cluster, patch)).await? {
-                return Ok(clean_up);
-            }
-            cluster = Box::pin(self.forget_half_joined(cluster, patch)).await?;
-        }
-
-        let mut task = Box::pin(self.derive_task(&cluster)).await?;
-        // A request need not wait for an unfinished rollout if it is fulfilled however that rollout ends, as when it
-        // adds a node that is already there. `end_without_plan` then checks the servers and fills in `shortfalls`.
-        let mut result = if relate::holds_during_rollout(&cluster, &task) {
-            let mut result =
-                ChangeResult::without_plan(Arc::clone(&cluster), "the cluster is already as requested".to_owned());
-            self.end_without_plan(&task, &mut result).await?;
-            result
-        } else {
-            // If a rollout is unfinished, decide whether the new plan interrupts it or waits for it.
-            task = Box::pin(self.choose_turn(&cluster, task)).await?;
-            let mut result = Box::pin(self.propose(&cluster, task.clone())).await?;
-            // The task needs no action, but it may still have changes to record, such as a new zone.
-            if result.plan.is_none() && result.receipt.is_none() {
-                result = Box::pin(self.apply_at_once(&task, result)).await?;
-                self.end_without_plan(&task, &mut result).await?;
-            }
-            result
-        };
-
-        self.add_notes(&cluster, task, &mut result);
-        Ok(result)
-    }
-
-    /// Adds the warnings for the user to `result`, and the nodes that they should know about.
-    fn add_notes(self, cluster: &Cluster, task: Task, result: &mut ChangeResult) {
-        let stops_servers = result.plan.as_ref().is_some_and(|record| record.plan.intent.shutdown);
-        if task.difference.node_actions.shutdown && !stops_servers {
-            result.notes.push("no server is left to remove, so no further one is stopped".to_owned());
-        }
-        let other_plans = relate::describe_other_plans(cluster, self.caller, &task, result.plan.as_deref());
-        result.notes.extend(task.difference.notes);
-        result.notes.extend(other_plans);
-        result.unlisted = task.difference.unlisted;
-        result.rejoining = task.difference.rejoining;
-    }
-
-    /// Answers a repeated request with the plan that is already running for it.
-    ///
-    /// Suppose that an autoscaler sends a cluster file with 6 servers. During that rollout, it sends one with 8, and
-    /// then the one with 6 again. Its latest file counts, so the waiting plan for 8 servers is withdrawn.
-    async fn repeat_running(
-        self,
-        cluster: &Arc<Cluster>,
-        running: &Arc<PlanRecord>,
-    ) -> Result<ChangeResult, ControlError> {
-        let mut result = ChangeResult::uncommitted(Arc::clone(cluster), Some(Arc::clone(running)));
-        let Some(replaced) = relate::find_replaced_list(cluster, self.caller, &self.submission.request) else {
-            return Ok(result);
-        };
-        let plan = replaced.plan.id.clone();
-        result.notes.push(format!("this list replaces that of your plan {plan}, which is withdrawn"));
-        result.withdrawn = Some(plan.clone());
-        if self.commit != Commit::Nothing {
-            let op = Op::Withdraw { cluster: cluster.name.clone(), plan };
-            self.controller.submit(&self.caller.for_later_command(), op).await?;
         }
         Ok(result)
     }

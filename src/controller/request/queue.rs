@@ -1,24 +1,10 @@
-//! The leader's background task that starts approved plans, replaces outdated ones, and checks the results of finished
+//! The leader's background task that starts approved plans, replaces stale ones, and checks the results of finished
 //! ones.
 //!
-//! A *request* is what a user asks for, such as "add this node". A *plan* has the actions that fulfill it, and is
-//! *open* until it starts. Its execution is a *rollout*.
+//! [`queue_loop`] derives each [`Step`] that is due from the replicated state, so a new leader continues them.
 //!
-//! [`queue_loop`] runs on every controller of the Raft group, and looks at the plans whenever the state changes. On the
-//! leader, it spawns a task for each [`Step`] that is due:
-//!
-//! - It starts the approved plans that were set to start on approval. Only one rollout acts on a cluster at a time, so
-//!   a plan waits until it has its *turn*: until no other rollout is in its way.
-//! - It *refreshes* such plans, and those that the leader has proposed itself, when a change of the cluster has made
-//!   them *stale*. A refresh computes a new plan for the same request.
-//! - It *concludes* each successful rollout: it checks whether the request is fulfilled, and either commits that
-//!   verdict or proposes a follow-up plan.
-//!
-//! The loop derives the due steps from the replicated state each time, so a new leader continues them.
-//!
-//! A plan is *queued* if it is approved and waits for the leader to start it. An *urgent* plan, such as one that
-//! replaces a dead node, has its turn as soon as the acting rollout has stopped for it. That rollout is then
-//! *interrupted*. Any other plan has its turn only when all rollouts have ended.
+//! Only one rollout acts on a cluster at a time, so a plan waits until it has its *turn*. An urgent plan has its turn
+//! as soon as the acting rollout has stopped for it, and any other plan when all rollouts have ended.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,8 +32,11 @@ const PLANS_MAX: usize = 32;
 /// What the leader does for a plan.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
+    /// Start an approved plan that was set to start on approval.
     Start,
+    /// Replace a stale plan with a new one for the same request.
     Refresh,
+    /// Commit the verdict on a successful rollout, or propose its follow-up.
     Conclude,
 }
 
@@ -91,9 +80,8 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
 fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
     let mut steps = Vec::new();
     for record in cluster.plans.values().filter(|record| record.awaits_verdict()) {
-        // `follow_up` is set if the plan was known to do only a part of the request. The conclusion then proposes the
-        // next plan, so it waits until no other rollout is changing the cluster.
-        if record.follow_up().is_none() || cluster.ensure_turn(record).is_ok() {
+        // A follow-up is planned only when no other rollout is changing the cluster.
+        if record.follow_up().is_none() || has_turn(cluster, record) {
             steps.push((Step::Conclude, record));
         }
     }
@@ -101,47 +89,49 @@ fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
     if !steps.is_empty() {
         return steps;
     }
-    // Go through the open plans in the order in which they would start. `is_kept_fresh` selects those that start on
-    // approval or that the leader has proposed. The others are left to their authors.
+    // The leader looks after the plans that start on approval, and after its own. They are in the order of their
+    // starts.
     for open in cluster.list_waiting_plans().into_iter().filter(|open| open.is_kept_fresh()) {
-        let has_turn = cluster.ensure_turn(open).is_ok();
-        // A stale plan is normally refreshed only at its turn, when no rollout is changing the cluster. One that is
-        // still under review is refreshed at once, because its reviewers need a current plan. While a rollout is
-        // interrupted, that applies only to urgent plans.
-        let may_refresh_early = open.state == PlanState::Proposed && (open.is_urgent || cluster.interrupted.is_empty());
-        if !has_turn && !may_refresh_early {
+        let is_next = has_turn(cluster, open);
+        if !is_next && !may_refresh_before_turn(cluster, open) {
             continue;
         }
-        if cluster.stale_reasons(open).is_empty() {
-            if open.is_queued() {
-                steps.push((Step::Start, open));
-            }
-        } else if !cluster.awaits_former_primary(open) {
-            // The exception is a primary that was switched over for maintenance, such as a restart. It can become the
-            // primary again afterwards, which makes the plan current without a refresh.
-            steps.push((Step::Refresh, open));
+        if let Some(step) = choose_start_or_refresh(cluster, open) {
+            steps.push((step, open));
         }
         // The plans behind this one would be stale as soon as it starts.
-        if has_turn && !steps.is_empty() {
+        if is_next && !steps.is_empty() {
             break;
         }
     }
     steps
 }
 
+fn has_turn(cluster: &Cluster, record: &PlanRecord) -> bool {
+    cluster.ensure_turn(record).is_ok()
+}
+
+/// A plan under review is refreshed at once, because its reviewers need a current plan. While a rollout is interrupted,
+/// that applies only to urgent plans.
+fn may_refresh_before_turn(cluster: &Cluster, open: &PlanRecord) -> bool {
+    open.state == PlanState::Proposed && (open.is_urgent || cluster.interrupted.is_empty())
+}
+
+fn choose_start_or_refresh(cluster: &Cluster, open: &PlanRecord) -> Option<Step> {
+    let is_stale = !cluster.stale_reasons(open).is_empty();
+    if !is_stale {
+        return open.is_queued().then_some(Step::Start);
+    }
+    // A primary that was switched over for maintenance can become the primary again afterwards, which makes the plan
+    // current without a refresh.
+    if cluster.awaits_former_primary(open) { None } else { Some(Step::Refresh) }
+}
+
 fn is_due(cluster: &Cluster, step: Step, plan: &PlanId) -> bool {
     list_due_steps(cluster).iter().any(|(due, record)| *due == step && record.plan.id == *plan)
 }
 
-/// Takes one step, and handles its failure:
-///
-/// - An obstacle on the servers that can go away (`may_pass`), such as a restarting node, is retried for
-///   [`RETRY_TIMEOUT`]. The limit ensures that no plan starts hours after anyone expected it.
-/// - If another rollout is in the way, the task waits for it and returns. The loop then decides again.
-/// - A temporary error of the controller (`is_transient`), such as a missing leader, is retried without a limit.
-/// - Any other failure is recorded in the plan, which then no longer starts by itself.
-///
-/// A failed conclusion is never given up.
+/// Takes one step, and tries again for as long as it is due and its failure can pass.
 async fn take_step(controller: &Controller, name: &ClusterName, step: Step, record: &PlanRecord) {
     let plan = &record.plan.id;
     let started = Instant::now();
@@ -153,24 +143,24 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
         if step == Step::Conclude || !is_due(&cluster, step, plan) {
             return sleep(RETRY_DELAY).await;
         }
-        let has_turn = cluster.ensure_turn(record).is_ok();
         let reason = failure.error.to_string();
-        if failure.may_pass && started.elapsed() < RETRY_TIMEOUT {
-            // Record once why the start is delayed, so that users can see what the plan waits for.
-            let current = &cluster.plans[plan];
-            if current.is_queued() && current.start_delay.is_none() {
-                record_failure(controller, plan, Op::DelayStart { cluster: name.clone(), plan: plan.clone(), reason })
-                    .await;
+        match choose_reaction(&cluster, record, &failure, started.elapsed()) {
+            Reaction::WaitForServers => {
+                // Record once why the start is delayed, so that users can see what the plan waits for.
+                let current = &cluster.plans[plan];
+                if current.is_queued() && current.start_delay.is_none() {
+                    let op = Op::DelayStart { cluster: name.clone(), plan: plan.clone(), reason };
+                    record_failure(controller, plan, op).await;
+                }
             }
-        } else if !has_turn {
-            // The obstacle may go away when the other rollout ends, so neither give up nor retry before then.
-            return wait_for_other_rollout(controller, &cluster).await;
-        } else if !failure.error.is_transient() {
-            // Give up. The recorded failure takes the plan out of the queue.
-            warn!(cluster = %name, %plan, error = reason, "could not start the plan");
-            let op = Op::ScheduleStart { cluster: name.clone(), plan: plan.clone(), failure: Some(reason) };
-            if record_failure(controller, plan, op).await {
-                return;
+            Reaction::WaitForRollout => return wait_for_other_rollout(controller, &cluster).await,
+            Reaction::Retry => {}
+            Reaction::GiveUp => {
+                warn!(cluster = %name, %plan, error = reason, "could not start the plan");
+                let op = Op::ScheduleStart { cluster: name.clone(), plan: plan.clone(), failure: Some(reason) };
+                if record_failure(controller, plan, op).await {
+                    return;
+                }
             }
         }
         // The checks put load on the servers, so they become rarer.
@@ -179,6 +169,31 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
         if !is_leader || !controller.cluster(name).is_ok_and(|cluster| is_due(&cluster, step, plan)) {
             return;
         }
+    }
+}
+
+/// What the leader does after a start or a refresh has failed.
+enum Reaction {
+    /// An obstacle on the servers can go away, such as a restarting node. The leader retries only for
+    /// [`RETRY_TIMEOUT`], so that no plan starts hours after anyone expected it.
+    WaitForServers,
+    /// Another rollout is in the way, and the obstacle may go away when it ends.
+    WaitForRollout,
+    /// The controller has a temporary error, such as a missing leader.
+    Retry,
+    /// The failure is recorded in the plan, which then no longer starts by itself.
+    GiveUp,
+}
+
+fn choose_reaction(cluster: &Cluster, record: &PlanRecord, failure: &StartFailure, elapsed: Duration) -> Reaction {
+    if failure.may_pass && elapsed < RETRY_TIMEOUT {
+        Reaction::WaitForServers
+    } else if !has_turn(cluster, record) {
+        Reaction::WaitForRollout
+    } else if failure.error.is_transient() {
+        Reaction::Retry
+    } else {
+        Reaction::GiveUp
     }
 }
 

@@ -1,12 +1,6 @@
 //! Answers how a request relates to the other plans of its cluster. Performs no I/O.
 //!
-//! A *request* is what a user asks for, such as "add this node", and a *plan* has the actions that fulfill it. One
-//! request can have several plans in turn. A *refresh* replaces a plan that a change of the cluster has outdated, and a
-//! *follow-up* does the work that remains after a plan has run. A `Task` is a request that has been compared with the
-//! cluster: its `difference` lists what is still to be done.
-//!
-//! Several plans can exist at once: *open* ones, which wait for their review or their start, and those whose *rollout*
-//! is executing them. While the controller plans a request, it asks this module:
+//! While the controller plans a request, it asks this module:
 //!
 //! - Which open plan does the request replace? Its author can *amend* a plan by naming it in a new request, and a new
 //!   list of the cluster's servers replaces their previous list.

@@ -1,14 +1,10 @@
 //! Decides whether a new request interrupts the unfinished rollouts, or waits for them.
 //!
-//! A user's *request*, such as "add this server", is turned into a *plan*, a list of actions. A *rollout* executes a
-//! plan. It can take hours, and only one acts on a cluster at a time. Suppose that a rollout is moving slots:
+//! Suppose that a rollout is moving slots:
 //!
-//! - A request to replace a dead replica is *urgent*, as is any that restores service or redundancy or changes a
-//!   primary. It interrupts the rollout, so its plan is made for the present cluster.
+//! - A request to replace a dead replica is urgent. It interrupts the rollout, so its plan is made for the present
+//!   cluster.
 //! - A request to add a shard waits, so its plan is made for the cluster that the rollout will leave.
-//!
-//! The planner's input is a `Task`. Its `difference` lists the changes to nodes and shards that the request still
-//! needs, and its `strategy` says which kind of plan to make. An `Attempt` is one try at planning a request.
 
 use super::Attempt;
 use crate::controller::planning::task::{Strategy, Task};
@@ -18,7 +14,6 @@ impl Attempt<'_> {
     /// Returns the task to plan. `task` was computed for the present `cluster`. If the request must wait, the result is
     /// a new task for the cluster after the rollouts, with `follows_rollout` set.
     pub(super) async fn choose_turn(self, cluster: &Cluster, mut task: Task) -> Result<Task, ControlError> {
-        // A switchover promotes replicas in place of their primaries.
         let is_always_urgent = task.strategy.repairs() || matches!(task.strategy, Strategy::Switchover(_));
         if !cluster.has_rollout() || is_always_urgent {
             return Ok(task);

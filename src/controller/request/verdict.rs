@@ -1,75 +1,26 @@
-//! Gives the *verdict* on a request: whether the cluster is now as its author has asked.
+//! Gives the verdict on a request: whether the cluster is now as its author has asked.
 //!
-//! A *request*, such as "add this replica to shard A", becomes a plan, and a *rollout* executes that plan. All its
-//! actions can succeed while the request remains unfulfilled, for example because Redis has since moved the replica to
-//! shard B. After each successful rollout, the leader's `queue` therefore calls `conclude`, which repeats these steps:
+//! All actions of a plan can succeed while its request remains unfulfilled, for example because Redis has since moved a
+//! new replica to another shard. After each successful rollout, the leader therefore repeats these steps:
 //!
-//! 1. Query the servers and list the *shortfalls*: the reasons why the request is not fulfilled. Slots may be unserved,
-//!    a requested node may be down, or there may be *drift*: a difference between the recorded topology and what the
-//!    servers report.
-//! 2. If more work is known to remain, or a repair would help, propose a *follow-up* plan. The verdict then waits for
-//!    the rollout of that plan.
-//! 3. Otherwise, commit the verdict once there are no shortfalls, or they have had the time to end without
-//!    intervention.
-//!
-//! A request that needs no plan is judged with a single query.
-//!
-//! The plan's [`Expectation`] is recorded when the plan is made. It lists the nodes that must be running afterwards,
-//! and the drift that was there before and is therefore not the plan's fault. It also says whether a follow-up is
-//! foreseen.
-//!
-//! Each item of drift has a *remedy*, which says what ends it: a repair plan, some more time (`Wait`), or the work of a
-//! person.
-//!
-//! A *local* controller (`is_local`) runs inside the command `slotkeeper apply`, and knows only the topology that it
-//! has read from the servers.
+//! 1. Query the servers and list the shortfalls.
+//! 2. If more work is known to remain, or a repair would help, propose a follow-up plan. The verdict then waits for the
+//!    rollout of that plan.
+//! 3. Otherwise, commit the verdict once there are no shortfalls, or they have had the time to end by themselves.
 
 use std::time::Duration;
 
-use slotkeeper_core::domain::{
-    ClusterName, Drift, Finding, FindingCode, HealthStatus, NodeId, Rejection, Remedy, Shortfall, ShortfallCode,
-    WrongRole,
-};
-use slotkeeper_driver::nodes::Depth;
+use slotkeeper_core::domain::{ClusterName, Rejection, ShortfallCode};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
+use super::shortfalls::{Assessment, DriftScope, GOSSIP_TIMEOUT};
 use super::{Attempt, ChangeResult, Commit, Submission};
-use crate::controller::healing::checkup::find_restraint;
-use crate::controller::{Caller, Cluster, ControlError, Expectation, FollowUp, Op, PlanRecord, Previous, Requests};
+use crate::controller::{Caller, ControlError, FollowUp, Op, PlanRecord, Previous, Requests};
 
-/// How long a difference may last before a repair is planned, because gossip can still resolve it.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest wait for servers that have a long node timeout.
-const NODE_TIMEOUT_WAIT_MAX: Duration = Duration::from_secs(120);
-/// How long the first probes of a new cache node may take.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A request fails if it needs more follow-up rollouts than this.
 const FOLLOW_UPS_MAX: usize = 3;
-/// The most shortfalls that a verdict lists.
-const SHORTFALLS_MAX: usize = 16;
-
-/// Which drift keeps a request from being fulfilled.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
-    /// No drift as such, because no plan has run. Only unserved slots and nodes that are down count.
-    Servers,
-    /// For a user's plan: the new drift that `breaks_goal` selects. If the user has asked for a repair, all drift.
-    Request,
-    /// For a plan that the leader has proposed itself. Like `Request`, except that a repair need not end the drift that
-    /// only a person can resolve.
-    Remedy,
-}
-
-/// The result of one look at the cluster.
-pub(super) struct Assessment {
-    pub shortfalls: Vec<Shortfall>,
-    /// Whether a repair would end a shortfall, without undoing the work of another tool.
-    can_repair: bool,
-    /// How long the shortfalls may last before they are final.
-    timeout: Duration,
-}
 
 impl Requests<'_> {
     /// Observes the cluster after the rollout of `record`, and commits either a follow-up or the verdict.
@@ -80,8 +31,8 @@ impl Requests<'_> {
         record: &PlanRecord,
     ) -> Result<(), ControlError> {
         let expectation = record.derivation.expectation.as_ref();
-        // A local controller has read its topology from the broken cluster, so that topology can lack the nodes which
-        // the repair has reconnected. Import it again.
+        // The controller of `apply --seed` has read its topology from the broken cluster, so that topology can lack the
+        // nodes which the repair has reconnected. Import it again.
         if record.request.is_repair()
             && self.controller.nodes().is_local()
             && !self.controller.cluster(name)?.has_rollout()
@@ -89,15 +40,15 @@ impl Requests<'_> {
         {
             warn!(cluster = %name, %error, "could not read the servers again after the repair");
         }
-        let scope = if record.plan.author.is_system() { Scope::Remedy } else { Scope::Request };
+        let scope = if record.plan.author.is_system() { DriftScope::LeaderPlan } else { DriftScope::UserPlan };
         let started = Instant::now();
         let mut has_tried_repair = false;
         loop {
             let Assessment { mut shortfalls, can_repair, timeout } =
                 self.find_shortfalls(name, expectation, scope).await?;
-            let is_late = started.elapsed() >= timeout;
+            let has_timed_out = started.elapsed() >= timeout;
             // A repair is tried early, and once more at the end, when a failover may have cleared its way.
-            let is_repair_due = is_late || (!has_tried_repair && started.elapsed() >= SETTLE_TIMEOUT);
+            let is_repair_due = has_timed_out || (!has_tried_repair && started.elapsed() >= GOSSIP_TIMEOUT);
             let needs_follow_up = match record.follow_up() {
                 // The plan was known to do only a part of the request. For example, a server must leave the cluster
                 // before it can join in another role.
@@ -123,7 +74,7 @@ impl Requests<'_> {
                     }
                 }
             }
-            if is_late || shortfalls.is_empty() {
+            if has_timed_out || shortfalls.is_empty() {
                 let op = Op::Conclude { cluster: name.clone(), plan: record.plan.id.clone(), shortfalls };
                 return self.controller.submit(caller, op).await.map(drop);
             }
@@ -152,183 +103,4 @@ impl Requests<'_> {
         let submission = &Submission::repeat(record, Previous::Finished(record.plan.id.clone()));
         Attempt { controller: self.controller, caller, submission, commit }.run(&cluster).await
     }
-
-    /// Observes the cluster once, and returns how it falls short.
-    pub(super) async fn find_shortfalls(
-        self,
-        name: &ClusterName,
-        expectation: Option<&Expectation>,
-        scope: Scope,
-    ) -> Result<Assessment, ControlError> {
-        let expectation = expectation.cloned().unwrap_or_default();
-        let is_repair = expectation.follow_up == Some(FollowUp::Repair);
-        let mut drift = Vec::new();
-        let mut node_timeout = Duration::ZERO;
-        // Only a driver that queries its nodes, as that for Redis Cluster does, has an inspector and can find drift.
-        if self.controller.nodes().inspector(self.controller.cluster(name)?.driver).is_some() {
-            // `Depth::Keys` also counts the keys that nodes have in slots that they do not own. That is expensive for
-            // the servers, so only the verdict on a repair does it.
-            let depth = if is_repair { Depth::Keys } else { Depth::Full };
-            let report = self.controller.nodes().read_drift(name, depth).await?;
-            drift = report.drift;
-            node_timeout = Duration::from_millis(report.node_timeout_ms.unwrap_or(0));
-        }
-        let cluster = self.controller.cluster(name)?;
-
-        let mut shortfalls = find_outages(&cluster, &expectation, &drift);
-        shortfalls.extend(self.find_replaced_nodes(&cluster, &expectation, &drift).await);
-        let mut can_repair = false;
-        for item in &drift {
-            let is_harmful = if is_repair && scope == Scope::Remedy {
-                // The leader's own repair answers only for the drift that a repair or some more time can end.
-                item.remedy.is_repair() || matches!(item.remedy, Remedy::Wait(_))
-            } else if is_repair {
-                // A user who asks for a repair expects that no drift remains.
-                true
-            } else {
-                scope != Scope::Servers && breaks_goal(&cluster, &expectation, item, &drift)
-            };
-            if is_harmful {
-                shortfalls.push(ShortfallCode::Drift.with(item.to_string()));
-            }
-            // Drift of a requested node may be the cause of another shortfall, even if it is not one itself.
-            let is_expected_node = item.node.as_ref().is_some_and(|node| expectation.nodes.contains(node));
-            let may_cause_shortfall = is_expected_node && !shortfalls.is_empty();
-            if item.remedy == Remedy::Repair && (is_harmful || may_cause_shortfall) {
-                can_repair = true;
-            }
-        }
-        // A repair ends all drift at once. None is proposed if it would move back slots that another tool has moved, or
-        // act on a node in maintenance.
-        if find_restraint(&cluster, &drift).is_some() {
-            can_repair = false;
-        }
-        shortfalls.truncate(SHORTFALLS_MAX);
-        let timeout = choose_timeout(&shortfalls, node_timeout);
-        Ok(Assessment { shortfalls, can_repair, timeout })
-    }
-
-    /// Reports the requested nodes whose servers now have another node ID.
-    ///
-    /// Drift does not show that for a node in maintenance, or for one that its peers have forgotten, so this function
-    /// asks those servers directly.
-    async fn find_replaced_nodes(
-        self,
-        cluster: &Cluster,
-        expectation: &Expectation,
-        drift: &[Drift],
-    ) -> Vec<Shortfall> {
-        let mut shortfalls = Vec::new();
-        for id in &expectation.nodes {
-            let is_hidden_from_drift = cluster.is_reserved(id) || has_drift(drift, id, &[FindingCode::MissingNode]);
-            if is_hidden_from_drift
-                && let Some(node) = cluster.nodes.get(id)
-                && let Some(other) = self.controller.nodes().find_other_id(cluster, &node.value).await
-            {
-                let message = format!("the request lists {}, but that server now has the node ID {other}", node.value);
-                shortfalls.push(ShortfallCode::NodeDown.with(message));
-            }
-        }
-        shortfalls
-    }
-}
-
-/// Returns how long `shortfalls` can take to end by themselves.
-fn choose_timeout(shortfalls: &[Shortfall], node_timeout: Duration) -> Duration {
-    if shortfalls.iter().any(|shortfall| shortfall.code == ShortfallCode::Unverified) {
-        return PROBE_TIMEOUT;
-    }
-    // The servers need twice their node timeout to elect a replica, and to trust a primary that has returned.
-    node_timeout.saturating_mul(2).clamp(SETTLE_TIMEOUT, NODE_TIMEOUT_WAIT_MAX)
-}
-
-/// Reports slots that are not served, and requested nodes that are down.
-fn find_outages(cluster: &Cluster, expectation: &Expectation, drift: &[Drift]) -> Vec<Shortfall> {
-    let mut shortfalls = Vec::new();
-    if !serves_all_slots(cluster, drift) {
-        shortfalls.push(ShortfallCode::NotServing.with("the cluster does not serve all of its slots"));
-    }
-    for id in &expectation.nodes {
-        if is_down(cluster, drift, id)
-            && let Some(node) = cluster.nodes.get(id)
-        {
-            let message = format!("the request lists {}, but that node is down", node.value);
-            shortfalls.push(ShortfallCode::NodeDown.with(message));
-        }
-    }
-    // Another plan may have removed a requested node. That is no shortfall if a new node has its address.
-    for (_, node) in cluster.list_departed() {
-        if expectation.nodes.contains(&node.id) && cluster.find_at(&node.address).is_none() {
-            let message = format!("the request lists {}, but that node has been removed", node.address);
-            shortfalls.push(ShortfallCode::NodeDown.with(message));
-            break;
-        }
-    }
-    // A node that the health checks have not reached yet cannot be assumed to be up.
-    if cluster.policy.health.is_enabled()
-        && let Some(node) = cluster.nodes.values().find(|node| !cluster.health.contains_key(&node.value.id))
-    {
-        let message = format!("cannot tell whether the cluster serves: {} has no probe result yet", node.value);
-        shortfalls.push(ShortfallCode::Unverified.with(message));
-    }
-    shortfalls
-}
-
-fn serves_all_slots(cluster: &Cluster, drift: &[Drift]) -> bool {
-    if cluster.table.unassigned_count() > 0 {
-        return false;
-    }
-    if drift.iter().any(|item| matches!(item.code(), FindingCode::ClusterDown | FindingCode::Uncovered)) {
-        return false;
-    }
-    !cluster.nodes.keys().any(|id| is_down(cluster, drift, id) && cluster.serves_slots(id))
-}
-
-/// Returns whether the node does not reply, another server replies at its address, or it fails its health checks.
-fn is_down(cluster: &Cluster, drift: &[Drift], node: &NodeId) -> bool {
-    has_drift(drift, node, &[FindingCode::Unreachable, FindingCode::OtherNode])
-        || cluster.health_status(node) == HealthStatus::Unhealthy
-}
-
-/// Returns whether `drift` has an item about `node` with one of `codes`.
-fn has_drift(drift: &[Drift], node: &NodeId, codes: &[FindingCode]) -> bool {
-    drift.iter().any(|item| item.node.as_ref() == Some(node) && codes.contains(&item.code()))
-}
-
-/// Returns whether `item` undoes what a plan achieves: it is new, and changes who is a member, in which shard, or who
-/// owns a slot.
-fn breaks_goal(cluster: &Cluster, expectation: &Expectation, item: &Drift, drift: &[Drift]) -> bool {
-    let was_there_before = expectation.known_drift.contains(&(item.code(), item.node.clone()));
-    if was_there_before {
-        return false;
-    }
-    // A recorded replica runs as a primary. After an ordinary failover, the remedy is to wait until the leader has
-    // recorded it, and no harm is done. If the remedy is a repair, the node is a former primary that has returned
-    // without a role, and replicates no shard at all.
-    if matches!(item.finding, Finding::WrongRole { role: WrongRole::Promoted, .. }) {
-        return item.remedy.is_repair();
-    }
-    match item.code() {
-        FindingCode::ReplicaElsewhere => {
-            item.node.as_ref().is_some_and(|node| is_needed_in_shard(cluster, expectation, drift, node))
-        }
-        // A removed server that returns has a new ID, so it appears as an unknown node.
-        FindingCode::UnknownNode => expectation.removes_nodes && matches!(item.remedy, Remedy::Import(_)),
-        // A server with another node ID replies at the node's address.
-        FindingCode::OtherNode => true,
-        code => code.affects_ownership(),
-    }
-}
-
-/// Returns whether the request needs `replica` in its recorded shard, although the server now follows another primary.
-///
-/// By default, Redis itself moves spare replicas and the nodes of an emptied shard. That matters only if the shard has
-/// slots, and either the request lists the replica or the shard has no other one left.
-fn is_needed_in_shard(cluster: &Cluster, expectation: &Expectation, drift: &[Drift], replica: &NodeId) -> bool {
-    let Some(shard) = cluster.shard_of(replica).map(|shard| &shard.value) else { return false };
-    if shard.primary == *replica || cluster.table.count_of(&shard.id) == 0 {
-        return false;
-    }
-    expectation.nodes.contains(replica)
-        || shard.replicas.iter().all(|id| has_drift(drift, id, &[FindingCode::ReplicaElsewhere]))
 }

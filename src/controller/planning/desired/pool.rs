@@ -1,21 +1,13 @@
 //! Forms shards from a *pool*: a plain list of servers with a replica count, for which the user chooses no roles. Six
 //! servers with one replica each become three shards, for example.
 //!
-//! The parent module computes the changes that turn the cluster into what a request asks for. Its `Comparison` holds
-//! the `cluster` and the request (`patch`). `ids` has the node ID for each address in the request, and `listed` the
-//! address of each node that the cluster should have. For a pool, the steps are:
-//!
-//! 1. `group_pool` lets the planner sort the servers into *groups*, one per desired shard, so that the cluster survives
+//! 1. `group_pool` lets the planner sort the servers into groups, one per desired shard, so that the cluster survives
 //!    the loss of a host or a zone.
-//! 2. The parent takes the nodes that must *rejoin* out of their groups. A primary, for example, cannot move to another
-//!    shard directly, so this plan removes it and the next one adds it again. The shard that waits for it is
-//!    *incomplete*.
+//! 2. `rejoin` takes the nodes out of their groups that can only arrive in the next plan. A shard that waits for such a
+//!    node is *incomplete*.
 //! 3. `defer_replica_moves` postpones the moves that would take replicas away from an incomplete shard.
 //! 4. `request_primaries` asks for the promotions that the planner has chosen, or for a follow-up plan if they are not
 //!    possible yet.
-//!
-//! A *lost* node has been given up as dead, and a *reserved* one is in maintenance, so its server may be stopped.
-//! `FollowUp::Remainder` has the request planned again after this plan has run.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! The changes that follow from a desired state.
 
-use slotkeeper_core::domain::{ClusterName, DriverKind, SlotTable};
+use slotkeeper_core::domain::{ClusterName, DriverKind, Node, ShardRef, SlotTable, Weight};
 
 use super::*;
 use crate::controller::planning::task::NodeActions;

@@ -1,0 +1,185 @@
+//! Builds the complete plan for a task, which says what remains to be done for a request. [`draft`] performs no I/O and
+//! commits nothing.
+//!
+//! If the cluster that it gets has an unfinished rollout, the plan is urgent and interrupts that rollout. A plan that
+//! waits is drafted for the cluster as the rollout will leave it.
+
+mod action_size;
+mod no_plan;
+mod review;
+
+use std::collections::BTreeSet;
+
+use slotkeeper_core::domain::{
+    Base, Goal, Instant, Intent, Invalid, NodeId, Plan, PlanBody, PlanId, Rejection, Shard, ShardId, Statistics, Weight,
+};
+use slotkeeper_planner::Input;
+
+use self::action_size::ActionSize;
+use self::no_plan::describe_no_plan;
+use self::review::{count_required_approvals, run_checks};
+use super::actions::plan_actions;
+use super::estimates::add_estimates;
+use super::inputs::{Observations, lost_shards};
+use super::intent::describe_intent;
+use super::roles::{order_removals, will_join};
+use super::scope::find_scope;
+use super::task::{Strategy, Task};
+use crate::controller::{Caller, Cluster, ControlError, ids};
+
+/// A plan's JSON may take this many bytes, plus [`PLAN_BYTES_PER_NODE`] for each node. This bounds the state's size.
+const PLAN_BASE_BYTES: usize = 512 * 1024;
+/// Extra plan size allowed per node. It fits the address, one shard's slot counts and several actions, with ids of
+/// maximum length.
+const PLAN_BYTES_PER_NODE: usize = 1536;
+/// Extra plan size allowed per repaired slot, which needs an action of its own.
+const PLAN_BYTES_PER_REPAIR: usize = 160;
+const HOUR_MS: u64 = 3_600_000;
+
+/// A plan, or the reason why none is needed.
+#[derive(Default)]
+pub struct Draft {
+    pub plan: Option<Plan>,
+    pub no_plan_reason: Option<String>,
+}
+
+/// Computes the plan for `task`, whose changes must already be applied to `cluster`. `observations` is `None` if the
+/// servers were not queried.
+pub fn draft(
+    cluster: &Cluster,
+    task: &Task,
+    caller: &Caller,
+    now: Instant,
+    random: &dyn Fn() -> ids::Bits,
+    observations: Option<&Observations>,
+) -> Result<Draft, ControlError> {
+    let mut limits = task.limits.clone().unwrap_or_else(|| cluster.policy.limits.clone());
+    limits.validate().map_err(|invalid| Rejection::invalid("limits", &invalid))?;
+    let statistics = task.statistics.as_deref();
+    check_statistics_age(statistics, now)?;
+    let lost = lost_shards(cluster);
+    let shards = list_shards(cluster, &task.strategy, &lost);
+    let input = Input { table: &cluster.table, shards: &shards, lost: &lost, statistics };
+    let facts = observations.map(|observations| &observations.facts);
+    let scope = find_scope(cluster, &input, task)?;
+
+    let guessed_size = ActionSize::guess(cluster, task, &lost);
+    guessed_size.apply(cluster, &mut limits);
+    let mut body = plan_actions(cluster, input, task, &scope, &limits, observations)?;
+    let remove = list_removals_without_action(cluster, task, &body)?;
+    // A server is stopped by the action that removes it, so without such an action the option has no effect.
+    let shutdown = task.difference.node_actions.shutdown && body.removed_nodes().next().is_some();
+    if body.actions.is_empty() {
+        let reason = describe_no_plan(cluster, &task.strategy, body, &scope, facts);
+        return Ok(Draft { plan: None, no_plan_reason: Some(reason) });
+    }
+    let size = ActionSize::of(cluster, task, &body);
+    if size != guessed_size {
+        size.apply(cluster, &mut limits);
+        body = plan_actions(cluster, input, task, &scope, &limits, observations)?;
+    }
+    if let Some(conflict) = cluster.find_maintenance_conflict(&body) {
+        return Err(Rejection::conflict(format!("{conflict}: end the maintenance first")).into());
+    }
+
+    add_estimates(&mut body, cluster, &shards, &limits, facts);
+    let checks = run_checks(cluster, input, task, &scope, &body, &limits, facts);
+
+    // A plan that continues a request keeps the author of that request, whoever has asked for the new plan.
+    let author = match cluster.find_predecessor(task.previous.as_ref()) {
+        Some(predecessor) => predecessor.plan.author.clone(),
+        None => caller.actor.principal.clone(),
+    };
+    let approvals_required = count_required_approvals(cluster, &author, &body, &checks);
+    let plan = Plan {
+        id: new_plan_id(cluster, random),
+        supersedes: task.superseded().cloned(),
+        reverts: task.strategy.reverted_plan().cloned(),
+        intent: Intent { remove, shutdown, ..describe_intent(cluster, task, scope) },
+        base: describe_base(cluster, &body),
+        driver: cluster.driver,
+        nodes: cluster.plan_nodes(),
+        body,
+        checks,
+        limits,
+        approvals_required,
+        author_may_approve: cluster.policy.author_may_approve,
+        tokens_may_approve: cluster.policy.tokens_may_approve,
+        author,
+        created_at: now,
+        expires_at: now.plus_ms(cluster.policy.ttl_ms),
+    };
+    check_size(&plan, cluster.nodes.len())?;
+    Ok(Draft { plan: Some(plan), no_plan_reason: None })
+}
+
+/// Rejects statistics that are too old or dated in the future. Outdated numbers make the planner move the wrong slots.
+fn check_statistics_age(statistics: Option<&Statistics>, now: Instant) -> Result<(), Rejection> {
+    let Some(taken_at) = statistics.and_then(Statistics::taken_at) else { return Ok(()) };
+    let hours = now.since_ms(taken_at) / HOUR_MS;
+    let reason = if now.since_ms(taken_at) > Statistics::AGE_MAX_MS {
+        format!("collected {hours} hours ago, but the maximum age is 24 hours: collect them again")
+    } else if taken_at.since_ms(now) > Statistics::AHEAD_MAX_MS {
+        "the timestamp is in the future: check the clocks".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Rejection::invalid("statistics.taken_at", &Invalid::new("statistics", reason)))
+}
+
+/// Returns the shards as the planner should see them. Those that must not get slots have the weight zero.
+fn list_shards(cluster: &Cluster, strategy: &Strategy, lost: &BTreeSet<ShardId>) -> Vec<Shard> {
+    let reassigns_during_rollout = cluster.has_rollout() && !lost.is_empty();
+    let is_cache_failover = *strategy == Strategy::Rebalance(Goal::DrainOnly);
+    let mut shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
+    for shard in &mut shards {
+        if reassigns_during_rollout && is_joining_or_leaving(cluster, shard) {
+            shard.weight = Weight::ZERO;
+        }
+        // A dead primary stays in service if a person has rejected its failover, but it must not get more slots.
+        if is_cache_failover && cluster.is_ejection_declined(&shard.primary) {
+            shard.weight = Weight::ZERO;
+        }
+    }
+    shards
+}
+
+/// Returns whether the interrupted rollout has yet to add `shard` to the cluster, or its rollback is about to remove
+/// it.
+fn is_joining_or_leaving(cluster: &Cluster, shard: &Shard) -> bool {
+    let is_joining = !cluster.has_joined(&shard.primary) && !will_join(cluster, &shard.primary);
+    let is_leaving = cluster.is_rolled_back(&shard.primary) && cluster.table.count_of(&shard.id) == 0;
+    is_joining || is_leaving
+}
+
+/// Returns the nodes that simply leave the topology when the plan succeeds, such as cache servers. A Redis Cluster node
+/// leaves through an action instead, because its peers must forget it.
+fn list_removals_without_action(cluster: &Cluster, task: &Task, body: &PlanBody) -> Result<Vec<NodeId>, ControlError> {
+    let mut nodes = order_removals(cluster, body, &task.difference.node_actions.removals, &task.strategy)?;
+    nodes.retain(|node| !cluster.needs_plan_to_remove(node));
+    Ok(nodes)
+}
+
+/// Records the state for which the plan is made. The start compares it with the cluster, and refuses a plan that a
+/// change in between has made *stale*.
+fn describe_base(cluster: &Cluster, body: &PlanBody) -> Base {
+    let fingerprint = cluster.fingerprint(&body.moved_slots());
+    Base { cluster_id: cluster.id.clone(), version: cluster.version(), fingerprint }
+}
+
+fn new_plan_id(cluster: &Cluster, random: &dyn Fn() -> ids::Bits) -> PlanId {
+    let mut candidates = std::iter::repeat_with(|| ids::plan_id(&random()));
+    candidates.find(|id| !cluster.plans.contains_key(id)).expect("an endless sequence of plan ids has an unused one")
+}
+
+/// Rejects a plan that is too large for the replicated state.
+fn check_size(plan: &Plan, nodes: usize) -> Result<(), Rejection> {
+    let bytes = serde_json::to_vec(plan).expect("a plan serializes to JSON: all map keys are strings").len();
+    let limit =
+        PLAN_BASE_BYTES + nodes * PLAN_BYTES_PER_NODE + plan.body.repaired_slots().len() * PLAN_BYTES_PER_REPAIR;
+    if bytes <= limit {
+        return Ok(());
+    }
+    let what = format!("bytes in one plan (this plan has {bytes}; raise slots_per_move or set a move budget)");
+    Err(Rejection::LimitExceeded { what, limit: limit as u64 })
+}

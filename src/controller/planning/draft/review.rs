@@ -1,0 +1,81 @@
+//! Determines what the review of a plan involves: the results of its checks, and the number of approvals.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::{Check, FindingCode, Goal, Limits, PlanBody, Principal};
+use slotkeeper_planner::{self as planner, Facts, Input, ReviewInput};
+
+use crate::controller::Cluster;
+use crate::controller::planning::recovery;
+use crate::controller::planning::scope::MoveScope;
+use crate::controller::planning::task::{Strategy, Task};
+
+/// Runs the review checks on `body`, and leaves out the results that do not concern this plan.
+pub(super) fn run_checks(
+    cluster: &Cluster,
+    input: Input<'_>,
+    task: &Task,
+    scope: &MoveScope,
+    body: &PlanBody,
+    limits: &Limits,
+    facts: Option<&Facts>,
+) -> Vec<Check> {
+    let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
+    let mut checks = planner::checks(&ReviewInput {
+        input,
+        nodes: &nodes,
+        // The number of slot ranges that an earlier rollout is still migrating.
+        moving: cluster.moving.len(),
+        notes: scope.note.as_slice(),
+        driver: cluster.driver,
+        body,
+        goal: scope.goal.unwrap_or(Goal::EXACT_BALANCE),
+        limits,
+        reverts: task.strategy.reverted_plan().is_some(),
+        plain_keys: cluster.policy.plain_keys,
+        probe: cluster.policy.health.probe,
+        returning: &cluster.returning_nodes(),
+        facts,
+    });
+    checks.retain(|check| is_relevant(&task.strategy, check.name));
+    let interrupts_rollout = cluster.has_rollout();
+    if interrupts_rollout {
+        // Uneven and half-drained shards are the work that the interrupted rollout has left to do.
+        checks.retain(|check| !matches!(check.name, FindingCode::OffBalance | FindingCode::NotEmptied));
+    }
+    let ignores_time_windows = !task.follows_rollout && cluster.is_urgent(body) && !body.has_moves();
+    if ignores_time_windows {
+        checks.retain(|check| check.name != FindingCode::TimeWindows);
+    }
+    if let Some(facts) = facts
+        && task.strategy.repairs()
+    {
+        checks.extend(recovery::describe_faults(cluster, facts));
+    }
+    checks
+}
+
+/// Returns whether a check is about something that a plan with this strategy can change. For example, a repair cannot
+/// give a shard a second node.
+const fn is_relevant(strategy: &Strategy, check: FindingCode) -> bool {
+    match check {
+        FindingCode::NotEmptied | FindingCode::SingleNodeShard | FindingCode::ZoneSingle | FindingCode::HostSingle => {
+            !matches!(strategy, Strategy::Repair { .. } | Strategy::CleanUp | Strategy::Switchover(_))
+        }
+        FindingCode::OffBalance => !matches!(strategy, Strategy::Recovery { .. } | Strategy::MoveSlots(_)),
+        _ => true,
+    }
+}
+
+/// Returns how many approvals the plan needs. A small plan of a user needs none, unless it has a risk to acknowledge.
+pub(super) fn count_required_approvals(cluster: &Cluster, author: &Principal, body: &PlanBody, checks: &[Check]) -> u8 {
+    if author.is_system() {
+        // The leader has proposed this plan itself, so it needs an approval even if users' plans need none. The
+        // policy's `healing` setting decides whether the leader may go ahead without a person.
+        cluster.policy.approvals.max(1)
+    } else if cluster.is_small_plan(body) && !checks.iter().any(|check| check.needs_ack) {
+        0
+    } else {
+        cluster.policy.approvals
+    }
+}

@@ -1,0 +1,93 @@
+//! Plans a request once, for one state of the cluster. The result is one of these:
+//!
+//! - the plan that is already running for an equal request,
+//! - no plan, because the cluster is as requested however an unfinished rollout ends,
+//! - a proposed plan, which is new or was already open,
+//! - no plan, because the changes need no action and were applied at once.
+
+use std::sync::Arc;
+
+use super::{Attempt, ChangeResult, Commit, relate};
+use crate::controller::planning::task::Task;
+use crate::controller::{Cluster, ControlError, Op, PlanRecord};
+
+impl Attempt<'_> {
+    /// Plans the request for `snapshot`, the state of the cluster that this attempt has read.
+    pub(super) async fn run(self, snapshot: &Arc<Cluster>) -> Result<ChangeResult, ControlError> {
+        let request = &self.submission.request;
+        let mut cluster = Arc::clone(snapshot);
+        self.caller.check_precondition(&cluster)?;
+        if let Some(running) = snapshot.list_rollouts().find(|running| *running.request == *request) {
+            return self.repeat_running(snapshot, running).await;
+        }
+        // The controller of `apply --seed` may have no record of an earlier run that was killed, so it looks for that
+        // run's traces on the servers (see `local`).
+        if let Some(patch) = request.patch()
+            && !cluster.has_rollout()
+            && self.controller.nodes().is_local()
+        {
+            if let Some(clean_up) = Box::pin(self.clean_up(&cluster, patch)).await? {
+                return Ok(clean_up);
+            }
+            cluster = Box::pin(self.forget_half_joined(cluster, patch)).await?;
+        }
+
+        let mut task = Box::pin(self.derive_task(&cluster)).await?;
+        let mut result = if relate::holds_during_rollout(&cluster, &task) {
+            let mut result =
+                ChangeResult::without_plan(Arc::clone(&cluster), "the cluster is already as requested".to_owned());
+            self.end_without_plan(&task, &mut result).await?;
+            result
+        } else {
+            // If a rollout is unfinished, decide whether the new plan interrupts it or waits for it.
+            task = Box::pin(self.choose_turn(&cluster, task)).await?;
+            let mut result = Box::pin(self.propose(&cluster, task.clone())).await?;
+            // A task without actions may still have changes to record, such as a new zone.
+            let needs_no_action = result.plan.is_none() && result.receipt.is_none();
+            if needs_no_action {
+                result = Box::pin(self.apply_at_once(&task, result)).await?;
+                self.end_without_plan(&task, &mut result).await?;
+            }
+            result
+        };
+
+        self.add_notes(&cluster, task, &mut result);
+        Ok(result)
+    }
+
+    /// Adds the warnings for the user to `result`, and the nodes that they should know about.
+    fn add_notes(self, cluster: &Cluster, task: Task, result: &mut ChangeResult) {
+        let stops_servers = result.plan.as_ref().is_some_and(|record| record.plan.intent.shutdown);
+        if task.difference.node_actions.shutdown && !stops_servers {
+            result.notes.push("no server is left to remove, so no further one is stopped".to_owned());
+        }
+        let other_plans = relate::describe_other_plans(cluster, self.caller, &task, result.plan.as_deref());
+        result.notes.extend(task.difference.notes);
+        result.notes.extend(other_plans);
+        result.unlisted = task.difference.unlisted;
+        result.rejoining = task.difference.rejoining;
+    }
+
+    /// Answers a repeated request with the plan that is already running for it.
+    ///
+    /// Suppose that an autoscaler sends a cluster file with 6 servers. During that rollout, it sends one with 8, and
+    /// then the one with 6 again. Its latest file counts, so the waiting plan for 8 servers is withdrawn.
+    async fn repeat_running(
+        self,
+        cluster: &Arc<Cluster>,
+        running: &Arc<PlanRecord>,
+    ) -> Result<ChangeResult, ControlError> {
+        let mut result = ChangeResult::uncommitted(Arc::clone(cluster), Some(Arc::clone(running)));
+        let Some(replaced) = relate::find_replaced_list(cluster, self.caller, &self.submission.request) else {
+            return Ok(result);
+        };
+        let plan = replaced.plan.id.clone();
+        result.notes.push(format!("this list replaces that of your plan {plan}, which is withdrawn"));
+        result.withdrawn = Some(plan.clone());
+        if self.commit != Commit::Nothing {
+            let op = Op::Withdraw { cluster: cluster.name.clone(), plan };
+            self.controller.submit(&self.caller.for_later_command(), op).await?;
+        }
+        Ok(result)
+    }
+}

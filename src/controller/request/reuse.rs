@@ -1,0 +1,84 @@
+//! Decides whether a repeated request gets its existing open plan, so that the reviewers need not start over. Otherwise
+//! a new plan replaces that one.
+
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{ActionKind, Instant, Plan, PlanState};
+use slotkeeper_planner as planner;
+
+use crate::controller::planning::inputs::Observations;
+use crate::controller::planning::task::Task;
+use crate::controller::{Caller, Cluster, PlanRecord, Request};
+
+/// Returns the caller's open plan for an equal request.
+pub(super) fn find_open_plan<'c>(
+    cluster: &'c Cluster,
+    caller: &Caller,
+    request: &Request,
+    task: &Task,
+) -> Option<&'c Arc<PlanRecord>> {
+    cluster.open_plans().find(|open| {
+        if *open.request != *request || !open.plan.author.is(&caller.actor.principal) {
+            return false;
+        }
+        // If the task replaces or follows up a plan, the open plan must do so too.
+        let has_same_origin = task.previous.is_none() || task.previous == open.derivation.previous;
+        // A maintenance starts its own plan, so no other request may reuse that.
+        let belongs_to_maintenance =
+            cluster.maintenance.iter().any(|maintenance| maintenance.plan.as_ref() == Some(&open.plan.id));
+        has_same_origin && !belongs_to_maintenance
+    })
+}
+
+/// Returns whether the open plan `old` is as good as the `new` one for the same request. `planned` is the cluster with
+/// the changes of that request.
+pub(super) fn is_as_good(
+    old: &PlanRecord,
+    new: &PlanRecord,
+    planned: &Cluster,
+    observations: Option<&Observations>,
+    now: Instant,
+) -> bool {
+    let has_expired = now >= old.plan.expires_at;
+    if has_expired || new.plan.has_risks_beyond(&old.plan) {
+        return false;
+    }
+    let does_the_same =
+        old.edits == new.edits && old.plan.limits == new.plan.limits && have_same_actions(&old.plan, &new.plan);
+    if !does_the_same {
+        return false;
+    }
+    // While the review is still going on, a plan that is easier to approve is worth the replacement.
+    if old.state != PlanState::Approved && needs_stricter_review(&old.plan, &new.plan) {
+        return false;
+    }
+    // If the old plan cannot start, the new one is better only if it can.
+    can_start(planned, &old.plan, observations) || !can_start(planned, &new.plan, observations)
+}
+
+fn have_same_actions(old: &Plan, new: &Plan) -> bool {
+    if old.body.actions.len() != new.body.actions.len() || old.intent.remove != new.intent.remove {
+        return false;
+    }
+    old.body.actions.iter().zip(&new.body.actions).all(|(old, new)| match (&old.kind, &new.kind) {
+        // The planner promotes the replica with the highest offset, which can differ each time the nodes are queried.
+        (ActionKind::Promote { shard, .. }, ActionKind::Promote { shard: same, .. }) => shard == same,
+        (old, new) => old == new,
+    })
+}
+
+/// Returns whether the old plan has a stricter approval policy, or asks to acknowledge a risk that has gone.
+fn needs_stricter_review(old: &Plan, new: &Plan) -> bool {
+    let remains = |name| new.checks.iter().any(|check| check.name == name && check.needs_ack);
+    old.checks.iter().any(|check| check.needs_ack && !remains(check.name))
+        || old.approvals_required > new.approvals_required
+        || (new.author_may_approve && !old.author_may_approve)
+        || (new.tokens_may_approve && !old.tokens_may_approve)
+}
+
+/// Returns whether the plan has passed its checks, and the observed servers do not stand in its way.
+fn can_start(planned: &Cluster, plan: &Plan, observations: Option<&Observations>) -> bool {
+    let shards: Vec<_> = planned.shards.values().map(|shard| shard.value.clone()).collect();
+    plan.list_failures().is_empty()
+        && observations.is_none_or(|observed| planner::obstacles(&plan.body, &shards, &observed.facts).is_empty())
+}
