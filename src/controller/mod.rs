@@ -66,7 +66,7 @@ pub use self::maintenance::{EndOptions, StopPermit, begin_maintenance, end_maint
 pub use self::members::{Invitation, Joined, Member, MemberAdmin, Membership, Removal};
 pub use self::nodes::hold::{hold_if_busy, keep_holds};
 pub use self::nodes::import::{ImportOptions, ImportResult, import_nodes_text, import_seed};
-pub use self::nodes::monitor::Observed;
+pub use self::nodes::observed::Observed;
 pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
 pub use self::nodes::status::ClusterStatus;
 pub use self::nodes::succession::import_topology;

@@ -48,7 +48,7 @@ const RAW_VIEW_READERS: &[&str] = &[
     "crates/driver/src/drift",
     "crates/driver/src/redis/probe.rs",
     "crates/driver/src/redis/nodes/discover.rs",
-    "src/controller/nodes/import.rs",
+    "src/controller/nodes/import/mod.rs",
 ];
 
 /// The types of the `CLUSTER NODES` parser that every module may name, because readings and discovery return them.

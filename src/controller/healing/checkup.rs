@@ -1,17 +1,8 @@
-//! Reduces one look at a cluster to a list of what is wrong now. Performs no I/O.
+//! Reduces one look at a cluster to a [`Checkup`], which lists what is wrong now. Performs no I/O.
 //!
-//! The result is a [`Checkup`]. It has at most one *finding* per *subject*. A finding, of type `Check`, is a fault with
-//! its *remedy*, the advice on how to end it. A subject is a node, the memory or the redundancy of a shard, or the
-//! cluster as a whole.
-//!
-//! The parent module runs on the Raft leader, and asks for a checkup regularly. It records a finding that lasts for 30
-//! s as a *problem*, and can propose a plan that ends it.
-//!
-//! A Redis cluster is judged after each *survey*, in which the leader reads every node's view of the cluster. Most of
-//! its findings are *drift*, that is, differences between those views and the recorded topology. A *repair* is the plan
-//! that ends all drift. Caches and workers are judged by the recorded results of their health probes.
-//!
-//! A *lost* node has been given up as dead. A node in *maintenance* is reserved for an operator, who may stop it.
+//! It has at most one finding per *subject*: a node, the memory or the redundancy of a shard, or the cluster as a
+//! whole. A Redis cluster is judged by a *survey*, in which the leader reads every node's view of the cluster. Caches
+//! and workers are judged by the recorded results of their health probes.
 
 use std::collections::BTreeMap;
 

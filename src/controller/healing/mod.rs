@@ -1,9 +1,8 @@
 //! Records the problems of a cluster that last, and proposes plans that end them.
 //!
-//! A *finding* is a fault that the leader sees now, such as a slot that was left `MIGRATING`. If it lasts for a grace
-//! period of 30 s, it becomes a *problem* in the replicated state. Each finding can carry advice on what to do, its
-//! `Remedy`. The leader can follow three kinds of advice by itself, and `Treatment` lists them, the most urgent first:
-//! repair the cluster, remove unused nodes, and rebalance by memory. Any other advice needs a person.
+//! A finding, such as a slot that was left `MIGRATING`, becomes a problem in the replicated state once it has lasted
+//! for 30 s. The leader can follow three kinds of remedy by itself, which [`Treatment`] lists. Any other needs a
+//! person.
 //!
 //! The executor runs one [`Healer`] per cluster while this member is the Raft leader. Once per second, it takes these
 //! steps:
@@ -18,13 +17,6 @@
 //!
 //! Steps 3 and 4 apply only to Redis Cluster. The failover of a cache or a worker cannot wait for a grace period, so
 //! the `health` module proposes it.
-//!
-//! A plan is *open* until it starts, and its *rollout* then executes it. A rollout is *blocked* if it cannot go on by
-//! itself. After a rollout, the leader checks on the servers that the request is fulfilled, and may propose a
-//! *follow-up* plan for the rest. Until that check, the plan *awaits its verdict*.
-//!
-//! A `Checkup` has the present findings, and possibly a `Restraint`, which is a reason to leave the servers alone: the
-//! leader reaches too few primaries, another tool has moved slots, or a repair would act on a node in maintenance.
 
 pub(super) mod checkup;
 mod tracker;
@@ -139,7 +131,8 @@ impl Healer {
             self.submit(None, Op::ReportProblems { cluster: self.cluster.clone(), found, ended }).await?;
         }
         // A leader that misses most primaries may itself be cut off, so it neither proposes nor ends a plan.
-        if !is_surveyed || checkup.restraint == Some(Restraint::PartialView) {
+        let may_be_cut_off = checkup.restraint == Some(Restraint::PartialView);
+        if !is_surveyed || may_be_cut_off {
             return Ok(());
         }
 
@@ -211,21 +204,18 @@ impl Healer {
         // A new leader does not know what its predecessor proposed the plan for, and assumes the present situation.
         let has_changed = *self.attempted.get_or_insert_with(|| situation.clone()) != situation;
         let has_treatable_problem = cluster.problems.iter().any(|problem| Treatment::of(&problem.finding).is_some());
-        // `earlier` has the previous plans of the same request. If one of them has run, this plan is its follow-up. It
-        // can fix something that the leader's polls do not show, such as keys on the wrong node, so it stays even if no
-        // problem is recorded.
-        let is_follow_up = own.earlier.iter().any(|id| cluster.plans.get(id).is_some_and(|old| old.rollout.is_some()));
-        // `start_delay` is set while the servers fail the plan's checks and the leader keeps trying to start it, and
-        // `start_failure` once it has given up. The servers may have changed for good, and a new plan is then quicker
-        // than more retries.
-        let cannot_start = self.has_been_stuck(own.start_delay.is_some()) || own.start_failure.is_some();
+        // The servers may have changed for good, and a new plan is then quicker than more retries.
+        let is_start_delayed = own.start_delay.is_some();
+        let has_start_failed = own.start_failure.is_some();
+        let cannot_start = self.has_been_stuck(is_start_delayed) || has_start_failed;
         let reason = if cluster.policy.healing == HealingMode::Report {
             "the cluster only reports its problems now"
         } else if cannot_start {
             "the plan could not start"
         } else if checkup.restraint.is_some() {
             "a repair would now undo a reshard or act on a node in maintenance"
-        } else if is_follow_up {
+        } else if is_follow_up(cluster, own) {
+            // It can fix something that the leader's polls do not show, such as keys on the wrong node.
             return Ok(());
         } else if !has_treatable_problem {
             "its problem has ended, or needs another remedy"
@@ -283,6 +273,11 @@ fn create_caller(reason: Option<&str>) -> Caller {
 fn find_own_plan(cluster: &Cluster) -> Option<&Arc<PlanRecord>> {
     let mut own = cluster.plans.values().filter(|record| record.plan.author.is_system());
     own.find(|record| !record.state.is_final() || record.awaits_verdict())
+}
+
+/// Returns whether an earlier plan of the same request has run.
+fn is_follow_up(cluster: &Cluster, record: &PlanRecord) -> bool {
+    record.earlier.iter().any(|id| cluster.plans.get(id).is_some_and(|old| old.rollout.is_some()))
 }
 
 /// Returns whether the work of a user may make `treatment` unnecessary.

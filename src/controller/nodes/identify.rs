@@ -1,37 +1,23 @@
-//! Finds out which servers the addresses in a request refer to.
+//! Finds out which nodes the addresses in a request refer to. Users name servers by address, but the topology knows
+//! them by node ID.
 //!
-//! Users name servers by address, but the topology knows them by node ID. One server can have several addresses: a host
-//! name, an IP address, or a port that a container publishes. An address is therefore looked up in this order:
+//! Redis Cluster nodes can be asked for their IDs (see `identifier`). For other kinds of cluster there is no
+//! `inspector`, so only the recorded addresses count, and new nodes get generated IDs.
 //!
-//! 1. among the recorded addresses of the cluster's nodes,
-//! 2. by its IP addresses from DNS, among the same recorded addresses,
-//! 3. by asking the server for its node ID.
-//!
-//! Only Redis Cluster nodes can be asked, through an *inspector*. For other kinds of cluster, `inspector` returns
-//! `None`. Only the first step then applies, and new nodes get generated IDs.
-//!
-//! A `Patch` is the content of a request: the servers that the cluster should have, and those that it should lose.
-//!
-//! A *departed* node is one that a plan has removed. It is still recognized, so that a repeated request to *drain*
-//! (empty and remove) it succeeds.
+//! A *departed* node is one that a plan has removed. It is still recognized, so that a repeated drain succeeds.
 
 use std::collections::BTreeMap;
 
-use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use slotkeeper_core::domain::{Address, NodeId, Rejection, ShardId, ShardRef};
 use slotkeeper_driver::NodeAdmin;
 
-use super::address::authorize_connection;
+use super::identifier::Identifier;
 use crate::controller::planning::desired;
 use crate::controller::planning::task::Difference;
-use crate::controller::{Caller, Cluster, ControlError, Controller, NodeQueries, Patch, ids};
+use crate::controller::{Caller, Cluster, ControlError, NodeQueries, Patch, ids};
 
 const CONCURRENT_QUERIES: usize = 32;
-/// One lookup asks at most this many removed servers for their ID.
-const FORMER_ADDRESSES_MAX: usize = 8;
-/// Enough attempts to outlast a removal, which pauses its server for 6 s. An attempt to connect times out after 2 s.
-const PAUSED_SERVER_RETRIES: usize = 3;
 
 impl NodeQueries<'_> {
     /// Identifies the servers that `patch` lists, and returns how `cluster` differs from what the patch asks for. This
@@ -72,23 +58,8 @@ impl NodeQueries<'_> {
         let inspections: Vec<_> = new.iter().map(|at| inspector.nodes().inspect(&topology, at, &new)).collect();
         let candidates: Vec<_> = stream::iter(inspections).buffered(CONCURRENT_QUERIES).try_collect().await?;
         difference.notes.extend(candidates.into_iter().flat_map(|candidate| candidate.notes));
-        // The rest is only for the temporary controller that the `apply` command runs in its own process.
-        if !self.is_local() {
-            return Ok(difference);
-        }
-
-        // If an earlier `apply` was killed while it filled a new shard, this process has no record of that, and the
-        // shard looks small on purpose. The earlier run has therefore left marks on the servers, which say what shards
-        // were growing or shrinking. Read those of the shards that this request may concern, so that the plan finishes
-        // the work.
-        match inspector.nodes().read_resizes(&cluster.topology(), &difference.resumable).await {
-            Ok(resumed) => difference.resumed = resumed,
-            // If the shards are even, there is no resize left to finish.
-            Err(_) if has_equal_shards(cluster) => {}
-            Err(error) => difference.notes.push(format!(
-                "cannot tell whether an interrupted run has left the shards uneven, which a rebalance would correct: \
-                 {error}"
-            )),
+        if self.is_local() {
+            read_marks_of_killed_apply(inspector.nodes(), cluster, &mut difference).await;
         }
         Ok(difference)
     }
@@ -169,6 +140,22 @@ fn check_requested_names(patch: &Patch, ids: &BTreeMap<Address, NodeId>) -> Resu
     Ok(())
 }
 
+/// Adds the resizes that a killed `apply --seed` has left unfinished, so that the plan finishes them.
+///
+/// This run may have no record of that one, and a half-filled shard looks small on purpose. The command therefore
+/// leaves marks on the servers, which say what shards are growing or shrinking.
+async fn read_marks_of_killed_apply(nodes: &dyn NodeAdmin, cluster: &Cluster, difference: &mut Difference) {
+    match nodes.read_resizes(&cluster.topology(), &difference.resumable).await {
+        Ok(resumed) => difference.resumed = resumed,
+        // If the shards are even, there is no resize left to finish.
+        Err(_) if has_equal_shards(cluster) => {}
+        Err(error) => difference.notes.push(format!(
+            "cannot tell whether an interrupted run has left the shards uneven, which a rebalance would correct: \
+                 {error}"
+        )),
+    }
+}
+
 /// Identifies the listed servers if they cannot be asked, and generates IDs for the new ones that have no name.
 fn identify_by_address(cluster: &Cluster, patch: &Patch) -> Result<BTreeMap<Address, NodeId>, Rejection> {
     let mut ids = BTreeMap::new();
@@ -201,112 +188,6 @@ fn identify_by_address(cluster: &Cluster, patch: &Patch) -> Result<BTreeMap<Addr
     let generated = ids::names(cluster, &unnamed, &taken);
     ids.extend(unnamed.into_iter().zip(generated));
     Ok(ids)
-}
-
-/// Identifies Redis servers on behalf of one caller, who must be allowed to connect to each server that is asked.
-struct Identifier<'a> {
-    controller: &'a Controller,
-    caller: &'a Caller,
-    cluster: &'a Cluster,
-    nodes: &'a dyn NodeAdmin,
-}
-
-impl Identifier<'_> {
-    /// Fails if node `id` announces `address` to clients, and that address now leads to another server.
-    ///
-    /// A node can announce a host name besides its recorded IP address. If its pod is replaced, that name leads to the
-    /// new server, while the lookup still finds the old node. A server that does not reply passes this check.
-    async fn check_announced(&self, address: &Address, id: &NodeId) -> Result<(), ControlError> {
-        let node = self.cluster.nodes.get(id).map(|node| &node.value);
-        let Some(node) = node.filter(|node| node.announced.as_ref() == Some(address)) else { return Ok(()) };
-        authorize_connection(self.controller, self.caller, self.nodes, &self.cluster.name, address).await?;
-        if self.nodes.read_view(address).await.is_ok_and(|reading| reading.own_id().is_some_and(|own| own != id)) {
-            let reason =
-                format!("{address} is the name of {node}, but leads to another server: remove that node first");
-            return Err(Rejection::conflict(reason).into());
-        }
-        Ok(())
-    }
-
-    /// Returns the node that has `address` or one of its IP addresses.
-    async fn resolve(&self, address: &Address) -> Result<Option<NodeId>, ControlError> {
-        let resolved = self.nodes.resolve(address).await?;
-        Ok(std::iter::once(address).chain(&resolved).find_map(|at| self.cluster.find_at(at).cloned()))
-    }
-
-    /// Returns the ID of the server at `address`. Asks it only if no node has that address, so a node may be down.
-    async fn identify(&self, address: &Address) -> Result<NodeId, ControlError> {
-        if let Some(id) = self.resolve(address).await? {
-            return Ok(id);
-        }
-        authorize_connection(self.controller, self.caller, self.nodes, &self.cluster.name, address).await?;
-        Ok(self.nodes.identify(&self.cluster.planned_topology(), address).await?)
-    }
-
-    /// Returns the address under which the server at `address` was a node before its removal.
-    ///
-    /// The recorded node ID does not help, because a removal resets the server, which gives it a new ID. The candidates
-    /// are the removed nodes with the same port. If DNS links none of them to `address`, each is asked for its present
-    /// ID, which is compared with that of the server at `address`.
-    async fn find_former_address(&self, address: &Address) -> Option<Address> {
-        let departed = self.cluster.list_departed().map(|(_, node)| node.address.clone());
-        let mut candidates: Vec<Address> = departed.filter(|former| former.port == address.port).collect();
-        if candidates.is_empty() {
-            return None;
-        }
-        let resolved = self.nodes.resolve(address).await.ok()?;
-        if let Some(former) = candidates.iter().find(|former| resolved.contains(former)) {
-            return Some(former.clone());
-        }
-        let id = self.identify(address).await.ok()?;
-        candidates.truncate(FORMER_ADDRESSES_MAX);
-        let ids = join_all(candidates.iter().map(|former| self.identify(former))).await;
-        let index = ids.into_iter().position(|found| found.is_ok_and(|found| found == id))?;
-        Some(candidates.swap_remove(index))
-    }
-
-    /// Like [`Self::identify`], but the name of a node need not resolve any more. An unknown server that does not reply
-    /// is an error, because it may be a node under another address.
-    async fn identify_drained(&self, address: &Address) -> Result<NodeId, ControlError> {
-        if let Some(id) = self.cluster.find_at(address).cloned() {
-            return Ok(id);
-        }
-        let id = match self.identify(address).await {
-            // A server that was removed earlier may have been stopped since.
-            Err(ControlError::NodeUnreachable(_)) => match Box::pin(self.find_departed_id(address)).await {
-                Some(id) => return Ok(id),
-                None => Box::pin(self.identify_after_pause(address)).await?,
-            },
-            result => result?,
-        };
-        if self.cluster.nodes.contains_key(&id) {
-            return Ok(id);
-        }
-        // The server is no node, so its drain succeeds at once. A script would then stop the server, which is safe only
-        // if nothing else uses it.
-        self.nodes.check_unused(address).await?;
-        Ok(Box::pin(self.find_departed_id(address)).await.unwrap_or(id))
-    }
-
-    async fn find_departed_id(&self, address: &Address) -> Option<NodeId> {
-        let (_, id) = self.controller.nodes().find_departed(self.caller, self.cluster, address).await?;
-        Some(id)
-    }
-
-    /// Asks a silent server again.
-    ///
-    /// The removal of a node pauses its server for a few seconds, so that its clients leave. An `apply` command may
-    /// have been killed right after that, and be repeated at once. If the port is closed instead, each attempt fails
-    /// without delay.
-    async fn identify_after_pause(&self, address: &Address) -> Result<NodeId, ControlError> {
-        for _ in 0..PAUSED_SERVER_RETRIES {
-            match self.identify(address).await {
-                Err(ControlError::NodeUnreachable(_)) => {}
-                result => return result,
-            }
-        }
-        Err(Rejection::not_found("node", address).into())
-    }
 }
 
 /// Returns the node that has this address, or that had it when a plan removed it.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-use super::{monitor, status};
+use super::{observed, status};
 use crate::controller::Controller;
 use crate::controller::events::DRIFT_CALL;
 use crate::raft::LeaderCallFn;
@@ -46,7 +46,7 @@ async fn respond(controller: &Controller, text: &str) -> Option<String> {
         return None;
     }
     if text == DRIFT_CALL {
-        return serde_json::to_string(&monitor::drift_counts(controller)).ok();
+        return serde_json::to_string(&observed::drift_counts(controller)).ok();
     }
     if let Ok(subject) = serde_json::from_str(text) {
         return Some(controller.observer().take_reading(&subject).await);

@@ -7,25 +7,29 @@
 //!
 //! | Purpose | Modules |
 //! |---|---|
-//! | Read the nodes for a check or a plan | `survey`, `migration`, `slot_stats` |
-//! | Identify and check the servers that a request names | `identify`, `membership`, `returning`, `address` |
+//! | Read the nodes for a check or a plan | `survey`, `migration`, `repair_probe`, `replica_reads`, `slot_stats` |
+//! | Identify and check the servers that a request names | `identify`, `identifier`, `membership`, `returning`, `address` |
 //! | Probe cache servers and workers | `probes`, `fitness` |
-//! | Poll on the leader, and share the results | `monitor`, `status`, `readings`, `leader_call` |
+//! | Poll on the leader, and share the results | `monitor`, `observed`, `status`, `readings`, `leader_call` |
 //! | Import an existing cluster | `import`, `succession` |
 //! | Keep other slotkeepers from changing a cluster | `hold` |
 //! | Move the leadership to a member that reaches the nodes | `takeover` |
 
 pub(super) mod address;
 pub(super) mod hold;
+mod identifier;
 mod identify;
 pub(super) mod import;
 mod leader_call;
 pub(super) mod membership;
 pub(super) mod migration;
 pub(super) mod monitor;
+pub(super) mod observed;
 mod probes;
 pub(super) mod fitness;
 pub(super) mod readings;
+mod repair_probe;
+mod replica_reads;
 mod returning;
 pub(super) mod slot_stats;
 pub(super) mod status;
@@ -40,7 +44,7 @@ use slotkeeper_core::domain::{DriverKind, Rejection};
 use slotkeeper_driver::health::Prober;
 
 use self::leader_call::register_leader_handler;
-use self::monitor::Observed;
+use self::observed::Observed;
 use self::readings::Readings;
 use self::survey::{Drivers, NodeInspector};
 use super::{Cluster, ControlError, Controller};

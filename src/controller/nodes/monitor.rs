@@ -1,6 +1,5 @@
 //! Polls the nodes of a Redis cluster from the Raft leader, to notice what changes without slotkeeper.
 //!
-//! *Drift* is a difference between what the nodes report and the recorded topology, such as a slot with another owner.
 //! A background task on the leader calls [`Observer::observe`] periodically, which takes these steps:
 //!
 //! 1. If the cluster has been quiet, make a cheap *poll* of each node's status, and stop if nothing has changed.
@@ -9,155 +8,22 @@
 //!    from which the module `healing` proposes repair plans.
 //! 4. Commit what Redis has changed by itself: failovers, lasting moves of replicas to other shards, and new addresses.
 //!
-//! All other drift is only reported, and ending it needs a repair plan. The results stay in the leader's memory, in
-//! [`Observed`].
+//! All other drift is only reported, and ending it needs a repair plan. The results are kept in [`Observed`].
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-use slotkeeper_core::domain::{ClusterName, Drift, FindingCode, NodeId, ShardId, Topology, Version};
+use slotkeeper_core::domain::{ClusterName, FindingCode, Topology};
 use slotkeeper_driver::drift;
 use slotkeeper_driver::nodes::{Depth, Survey};
 use tracing::{info, warn};
 
 use super::address;
-use super::status::{ClusterStatus, PollChange, StatusTracker, TimedLoad};
-use crate::controller::events::DriftCounts;
+use super::observed::Observed;
+use super::status::PollChange;
 use crate::controller::expected::{expected_changes_between, is_planned_outage, is_progressing};
 use crate::controller::healing::checkup::Checkup;
-use crate::controller::{Caller, Cluster, ControlError, Controller, Failover, Observer, Op, ReplicaMigration};
+use crate::controller::{Caller, ControlError, Failover, Observer, Op, ReplicaMigration};
 use crate::raft::off_thread;
-
-/// While nothing changes, only one in `nodes / NODES_PER_SKIPPED_POLL` polls is a survey, because the total size of the
-/// views grows quadratically. That is every poll below 16 nodes, and every tenth poll with 80 nodes.
-const NODES_PER_SKIPPED_POLL: usize = 8;
-/// Even in a large and quiet cluster, at least one in this many polls is a survey.
-const POLLS_PER_SURVEY_MAX: usize = 15;
-/// Drift counts as lasting once this many consecutive surveys have found it.
-const SURVEYS_TO_CONFIRM: u64 = 2;
-
-/// Identifies a drift item across surveys, even if its message changes.
-type DriftKey = (FindingCode, Option<ShardId>, Option<NodeId>);
-
-fn drift_key(drift: &Drift) -> DriftKey {
-    (drift.code(), drift.shard.clone(), drift.node.clone())
-}
-
-/// Tracks one cluster across polls. A survey is a poll that also reads every node's view of the cluster.
-#[derive(Debug, Default)]
-struct ClusterTracker {
-    /// How many surveys this leader has made in its current Raft term.
-    surveys: u64,
-    /// The drift found by the last survey. Drift is reported only if the next survey finds it too, because it may just
-    /// be gossip delay.
-    last_drift: BTreeSet<DriftKey>,
-    /// The drift that two consecutive surveys found and that has been logged, with its latest message.
-    reported: BTreeMap<DriftKey, String>,
-    /// Set if the cluster is quiet: the last two surveys have found the same drift, and no failover or new address to
-    /// record. It holds the topology version of the last survey. While it is `None`, every poll is a survey.
-    settled: Option<Version>,
-    polls_since_survey: usize,
-    statuses: StatusTracker,
-    /// The faults that the last survey has found, for the module `healing`.
-    checkup: Option<Arc<Checkup>>,
-}
-
-impl ClusterTracker {
-    fn drift_counts(&self) -> BTreeMap<FindingCode, u64> {
-        let mut counts = BTreeMap::new();
-        for (kind, ..) in self.reported.keys() {
-            *counts.entry(*kind).or_default() += 1;
-        }
-        counts
-    }
-
-    /// Logs the drift that has ended, and the drift that a second survey has now confirmed. `current` has the keys of
-    /// `drift`.
-    fn log_drift_changes(&mut self, cluster: &ClusterName, drift: &[Drift], current: &BTreeSet<DriftKey>) {
-        self.reported.retain(|key, message| {
-            let persists = current.contains(key);
-            if !persists {
-                info!(%cluster, kind = key.0.as_str(), was = message, "topology drift resolved");
-            }
-            persists
-        });
-        for item in drift {
-            let key = drift_key(item);
-            if !self.last_drift.contains(&key) {
-                continue;
-            }
-            let is_new = self.reported.insert(key, item.to_string()).is_none();
-            if is_new {
-                let kind = item.code();
-                warn!(%cluster, kind = kind.as_str(), detail = item.to_string(), hint = %item.remedy, "topology drift detected");
-            }
-        }
-    }
-}
-
-/// What this member has observed in each cluster as the leader.
-#[derive(Debug, Default)]
-pub struct Observed(Mutex<BTreeMap<ClusterName, ClusterTracker>>);
-
-impl Observed {
-    /// Returns the node statuses of a cluster, and the drift that two consecutive surveys have found.
-    #[must_use]
-    pub fn status(&self, cluster: &ClusterName) -> ClusterStatus {
-        match self.0.lock().get(cluster) {
-            Some(tracker) => tracker.statuses.status(tracker.drift_counts()),
-            None => StatusTracker::default().status(BTreeMap::new()),
-        }
-    }
-
-    pub(super) fn history(&self, cluster: &ClusterName, node: Option<&NodeId>) -> Vec<TimedLoad> {
-        self.0.lock().get(cluster).map(|tracker| tracker.statuses.history(node)).unwrap_or_default()
-    }
-
-    /// Returns what the last survey has found, or `None` if this leader has made none.
-    pub(in crate::controller) fn checkup(&self, cluster: &ClusterName) -> Option<Arc<Checkup>> {
-        self.0.lock().get(cluster)?.checkup.clone()
-    }
-
-    /// Counts a poll, and returns whether it may read only the statuses and leave out the views.
-    fn begin_poll(&self, cluster: &Cluster) -> bool {
-        let mut observed = self.0.lock();
-        let tracker = observed.entry(cluster.name.clone()).or_default();
-        tracker.polls_since_survey += 1;
-        let polls_per_survey = (cluster.nodes.len() / NODES_PER_SKIPPED_POLL).min(POLLS_PER_SURVEY_MAX);
-        // A new topology version calls for a survey. The exception is a rollout (the execution of a plan) that runs
-        // without an obstacle: it makes new versions all the time, and checks the views itself.
-        let is_settled = tracker.settled.is_some_and(|version| version == cluster.version() || is_progressing(cluster));
-        is_settled && tracker.polls_since_survey < polls_per_survey
-    }
-
-    /// Discards what is known about every cluster for which `keep` returns false.
-    pub fn retain(&self, keep: impl Fn(&ClusterName) -> bool) {
-        self.0.lock().retain(|cluster, _| keep(cluster));
-    }
-
-    /// Stores the result of a survey of `polled`, and decides whether the next polls may leave out the views.
-    fn record_survey(&self, polled: &Cluster, drift: &[Drift], checkup: Checkup) {
-        let mut observed = self.0.lock();
-        let tracker = observed.entry(polled.name.clone()).or_default();
-        let current: BTreeSet<DriftKey> = drift.iter().map(drift_key).collect();
-        tracker.log_drift_changes(&polled.name, drift, &current);
-
-        // The leader ends these kinds of drift itself, and needs the views for that.
-        let needs_leader =
-            drift.iter().any(|drift| matches!(drift.code(), FindingCode::Failover | FindingCode::StaleAddress));
-        // While a rollout moves slots, disagreements about their owners come and go, and do not count as a change.
-        let mut differences = tracker.last_drift.symmetric_difference(&current);
-        let is_unchanged = differences.all(|(code, ..)| *code == FindingCode::Disagreement && is_progressing(polled));
-        let is_settled = tracker.surveys > 0 && is_unchanged && !needs_leader;
-
-        tracker.settled = if is_settled { Some(polled.version()) } else { None };
-        tracker.polls_since_survey = 0;
-        tracker.last_drift = current;
-        tracker.surveys += 1;
-        tracker.checkup = Some(Arc::new(checkup));
-    }
-}
 
 impl<'a> Observer<'a> {
     /// Returns what this member has observed as the leader.
@@ -180,11 +46,13 @@ impl<'a> Observer<'a> {
             self.observed.retain(|known| known != cluster);
             return Ok(());
         };
-        if self.observed.begin_poll(&before) {
+        let is_quiet = self.observed.begin_poll(&before);
+        if is_quiet {
             let poll = inspector.nodes().survey(&polled, Depth::Status).await;
             // A rollout changes the views all the time. Then only a new condition or role of a node calls for a survey.
             let tolerated = if is_progressing(&before) { PollChange::View } else { PollChange::Nothing };
-            if self.record_statuses(cluster, &polled, &poll) <= tolerated {
+            let needs_survey = self.record_statuses(cluster, &polled, &poll) > tolerated;
+            if !needs_survey {
                 return Ok(());
             }
         }
@@ -283,24 +151,6 @@ impl<'a> Observer<'a> {
     fn record_statuses(self, cluster: &ClusterName, topology: &Topology, poll: &Survey) -> PollChange {
         let now = self.controller.now();
         let Ok(current) = self.controller.cluster(cluster) else { return PollChange::Nothing };
-        self.observed.0.lock().entry(cluster.clone()).or_default().statuses.record(&current, topology, poll, now)
+        self.observed.record_statuses(&current, topology, poll, now)
     }
-}
-
-/// Counts the lasting drift of every cluster. Omits clusters that this leader has not surveyed twice yet, so that a
-/// leader change does not look like the end of their drift.
-pub(super) fn drift_counts(controller: &Controller) -> DriftCounts {
-    let mut counts = DriftCounts::new();
-    // A cluster that is never surveyed has no drift.
-    for cluster in controller.clusters() {
-        // `unjoined` nodes are recorded, but join only when their plan runs, so they are not polled.
-        let has_joined_nodes = cluster.nodes.len() != cluster.unjoined.len();
-        if controller.nodes().inspector(cluster.driver).is_none() || !has_joined_nodes {
-            counts.insert(cluster.name.clone(), BTreeMap::new());
-        }
-    }
-    let observed = controller.observer().observed().0.lock();
-    let surveyed = observed.iter().filter(|(_, tracker)| tracker.surveys >= SURVEYS_TO_CONFIRM);
-    counts.extend(surveyed.map(|(cluster, tracker)| (cluster.clone(), tracker.drift_counts())));
-    counts
 }

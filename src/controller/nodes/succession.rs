@@ -14,9 +14,6 @@
 //!
 //! A cache with *plain keys* has no number in its keys. If a slot returns to a server that has owned it before, clients
 //! read the outdated values that are still there (`can_revive_values`).
-//!
-//! A *draining* node is being taken out of the cluster, and a *lost* one has been given up as dead. The operator
-//! returns either to service by *undraining* it. The `notes` of the result tell the operator what is left to do.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +21,8 @@ use slotkeeper_core::domain::{
     ClusterName, Node, NodeState, Rejection, Serving, Shard, ShardState, Topology, TopologyShard,
 };
 
-use super::import::{ImportOptions, ImportResult, assign_weights};
+use super::import::settings::assign_weights;
+use super::import::{ImportOptions, ImportResult};
 use crate::controller::{Caller, ControlError, Controller, Op};
 use crate::state::Predecessor;
 

@@ -7,13 +7,6 @@
 //! For example, a request replaces shard A with a new server X. The task's `difference.changes` edit the recorded
 //! topology: add X, and mark A as draining. Its `difference.node_actions` say that the nodes of A must leave. The
 //! actions are then: join X, move the slots of A, and remove the nodes of A.
-//!
-//! The result is a [`PlanBody`], whose actions are grouped into *waves*. The waves run in order, and the actions of one
-//! wave can run concurrently. *Drift* is a difference between the recorded topology and what the servers report.
-//!
-//! A *lost* node has been given up as dead, and a *draining* one is on its way out but still runs. *Stray keys* are
-//! keys on a node that does not own their slot. `observations` has what the servers have just reported, and is `None`
-//! if they were not queried. Its `repairs` are the slots that have drift, each with the shard that should own it.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +15,9 @@ use slotkeeper_driver::drift::COVERED_MAX;
 use slotkeeper_planner::{self as planner, AssemblyInput, Facts, Input, Roles};
 
 use super::inputs::Observations;
+use super::promotions::{choose_promotions, has_disk_error, promote_placed};
 use super::revert::plan_revert;
-use super::roles::{
-    choose_promotions, has_disk_error, order_joins, order_removals, order_replica_moves, promote_placed,
-};
+use super::roles::{order_joins, order_removals, order_replica_moves};
 use super::scope::MoveScope;
 use super::task::{NodeActions, Strategy, Task};
 use super::{history, recovery};
@@ -78,21 +70,8 @@ fn plan_slot_moves(
     observations: Option<&Observations>,
 ) -> Result<PlanBody, ControlError> {
     let facts = observations.map(|observations| &observations.facts);
-    let NodeActions { replica_moves, primaries, removals, .. } = task.difference.node_actions.clone();
-    // Replace each primary that is draining or lost. If the user has listed servers without grouping them into shards,
-    // the planner has also chosen `primaries` that are spread over the hosts. Promote those too.
-    let mut promotions = choose_promotions(cluster, facts, &replica_moves);
-    promote_placed(&mut promotions, cluster, facts, &primaries);
-    // A repair collects stray keys with `MIGRATE`, which only a primary accepts, so it promotes the replicas that have
-    // such keys. That is left to a later plan in two cases. While a primary is being replaced, the cluster may be
-    // unable to vote. While a slot has drift, the old primary's `MIGRATING` and `IMPORTING` flags would be lost.
-    if let Some(facts) = facts
-        && task.strategy.repairs()
-        && promotions.is_empty()
-        && facts.drift.iter().all(|drift| drift.slots.is_empty())
-    {
-        recovery::add_key_promotions(&mut promotions, cluster, facts);
-    }
+    let NodeActions { replica_moves, removals, .. } = task.difference.node_actions.clone();
+    let promotions = list_promotions(cluster, task, facts);
     // Promotions normally follow the joins, so that a failed join costs no failover. But a new replica cannot copy a
     // primary that has a disk error, so such a primary is replaced before the joins.
     let (early_promotions, promotions): (Vec<_>, Vec<_>) = promotions.into_iter().partition(|kind| match kind {
@@ -126,6 +105,27 @@ fn plan_slot_moves(
     // exists only in the recorded topology, and `draft` notes its removal elsewhere in the plan.
     removals.retain(|node| cluster.needs_plan_to_remove(node));
     Ok(planner::with_removals(body, removals))
+}
+
+/// Returns the promotions that replace draining or lost primaries, that spread the primaries over the hosts, and that a
+/// repair needs.
+fn list_promotions(cluster: &Cluster, task: &Task, facts: Option<&Facts>) -> Vec<ActionKind> {
+    let NodeActions { replica_moves, primaries, .. } = &task.difference.node_actions;
+    let mut promotions = choose_promotions(cluster, facts, replica_moves);
+    promote_placed(&mut promotions, cluster, facts, primaries);
+    if let Some(facts) = facts
+        && task.strategy.repairs()
+    {
+        // Only a primary can send its stray keys away, so a repair promotes the replicas that have some. That is left
+        // to a later plan while a primary is being replaced, because the cluster may be unable to vote. It also waits
+        // while a slot has drift, because the old primary's `MIGRATING` and `IMPORTING` flags would be lost.
+        let replaces_primary = !promotions.is_empty();
+        let has_slot_drift = facts.drift.iter().any(|drift| !drift.slots.is_empty());
+        if !replaces_primary && !has_slot_drift {
+            recovery::add_key_promotions(&mut promotions, cluster, facts);
+        }
+    }
+    promotions
 }
 
 /// Plans the removal of nodes, one at a time, after the join of the replicas that take their places.

@@ -11,7 +11,7 @@
 //! | `inputs` | Holds what the servers report, and finds the shards that have lost their data |
 //! | `draft` | Builds the plan for a task, with the help of the modules below |
 //! | `scope` | Limits which shards may gain or lose slots |
-//! | `actions` | Lists the actions, with parts from `roles`, `recovery` and `revert` |
+//! | `actions` | Lists the actions, with parts from `roles`, `promotions`, `recovery` and `revert` |
 //! | `estimates`, `intent` | Describe the plan for its reviewers |
 //! | `history` | Finds the previous owners of slots |
 //! | `explain` | Tells a user why a slot has its owner, or why a plan moves it |
@@ -24,6 +24,7 @@ pub(super) mod explain;
 mod history;
 pub(super) mod inputs;
 mod intent;
+mod promotions;
 mod scope;
 pub(super) mod recovery;
 pub(super) mod revert;

@@ -1,8 +1,6 @@
 //! Adds the actions that repair a Redis cluster to a plan.
 //!
-//! The controller first reads the servers. The result is [`Facts`], which includes the *drift*: the differences between
-//! the recorded topology and what the servers report. The `actions` module then calls these functions for a request to
-//! repair the cluster. The finished plan repairs in this order:
+//! The finished plan repairs in this order:
 //!
 //! 1. Reconnect the nodes that do not know each other (`CLUSTER MEET`).
 //! 2. Replace the primaries that are *lost*, which means given up as dead.
@@ -48,36 +46,8 @@ pub fn has_lost_primary(cluster: &Cluster) -> bool {
     cluster.shards.values().any(|shard| cluster.nodes[&shard.value.primary].value.state == NodeState::Lost)
 }
 
-/// Returns a note for the reviewers about each fault that a repair has found. `cluster` has the changes of the repair.
-pub fn describe_faults(cluster: &Cluster, facts: &Facts) -> Vec<Check> {
-    let mut faults = Vec::new();
-    // The repair records a restarted server as a new node, and a dead one as lost. Neither then shows as drift, so
-    // these faults are read from the changes.
-    for edit in cluster.list_edits() {
-        match edit {
-            Edit::AddNode { address, .. } => faults.push(Finding::Restarted(address.to_string())),
-            Edit::SetState { node, to: NodeState::Lost, .. } => {
-                let address = Address::from(&cluster.nodes[&node].value);
-                // If a restarted server has taken this node's address, the node has only a placeholder (`is_former`).
-                // The `AddNode` of that server reports the fault.
-                if !address.is_former() {
-                    faults.push(Finding::GivenUp(address.to_string()));
-                }
-            }
-            _ => {}
-        }
-    }
-    for drift in &facts.drift {
-        let is_about_lost_node = drift.node.as_ref().is_some_and(|node| cluster.is_lost(node));
-        if !is_about_lost_node {
-            faults.push(Finding::Fault(Box::new(drift.finding.clone())));
-        }
-    }
-    faults.into_iter().take(FAULTS_MAX).map(Check::from).collect()
-}
-
-/// Adds the repairs of nodes (steps 1 and 4 to 6). `strategy` is the kind of request. `Repair` and `Recovery`, which
-/// also replaces nodes, get every repair. Any other request gets only those that its plan cannot do without.
+/// Adds the repairs of nodes (steps 1 and 4 to 6). A full repair gets all of them, and any other request only those
+/// that its plan cannot do without.
 pub fn add_node_repairs(
     body: PlanBody,
     cluster: &Cluster,
@@ -85,12 +55,7 @@ pub fn add_node_repairs(
     found: &NodeFindings,
     facts: &Facts,
 ) -> PlanBody {
-    let (is_full_repair, discards_stray_keys) = match *strategy {
-        Strategy::Repair { discards_stray_keys } | Strategy::Recovery { discards_stray_keys } => {
-            (true, discards_stray_keys)
-        }
-        _ => (false, false),
-    };
+    let is_full_repair = is_full_repair(strategy);
     let mut promoted = BTreeSet::new();
     for action in &body.actions {
         if let ActionKind::Promote { to, .. } = &action.kind {
@@ -98,28 +63,10 @@ pub fn add_node_repairs(
         }
     }
 
-    // First list every repair that could be made.
-    let mut repairs = found.repairs.clone();
-    let key_repair = if discards_stray_keys { NodeRepair::DiscardKeys } else { NodeRepair::CollectKeys };
-    for (id, node) in &facts.nodes {
-        // Only a primary can migrate or delete keys, so a server that runs as a replica must be promoted first. If a
-        // server already runs as a primary and the plan promotes it, its keys only seem stray: they belong to the slots
-        // that it takes over.
-        let can_clear_keys = if node.is_replica() { promoted.contains(id) } else { !promoted.contains(id) };
-        if node.stray_keys.found() > 0 && !node.lost && can_clear_keys {
-            repairs.insert((key_repair, id.clone()));
-        }
-    }
-    // A server that returns with its keys becomes a replica again, unless it is to be the primary.
-    repairs.extend(facts.returning.iter().map(|id| (NodeRepair::Reattach, id.clone())));
-    if is_full_repair {
-        repairs.extend(found.unmet.iter().map(|id| (NodeRepair::Meet, id.clone())));
-    }
-
-    // Then keep those that this plan needs. Each kind of repair becomes one wave: actions that can run concurrently.
+    // Each kind of repair becomes one wave.
     let repaired_slots = body.repaired_slots();
     let mut waves: BTreeMap<NodeRepair, Vec<ActionKind>> = BTreeMap::new();
-    for (repair, node) in repairs {
+    for (repair, node) in list_possible_repairs(strategy, found, facts, &promoted) {
         let is_needed = match repair {
             // The topology may have changed since the nodes were queried. Only a node that is not in it may be
             // forgotten, and only one that is in it can be repaired.
@@ -144,6 +91,41 @@ pub fn add_node_repairs(
     // All other actions need nodes that know each other. The remaining waves come last, in the order of `NodeRepair`.
     let body = planner::with_leading_waves(body, Vec::from_iter(waves.remove(&NodeRepair::Meet)));
     planner::with_trailing_waves(body, waves.into_values().collect())
+}
+
+/// Returns whether the request is for a repair of everything, unlike a clean-up or a plan that gives up a primary.
+const fn is_full_repair(strategy: &Strategy) -> bool {
+    matches!(strategy, Strategy::Repair { .. } | Strategy::Recovery { .. })
+}
+
+/// Returns every repair of a node that the plan could make. `promoted` has the nodes that it makes primaries.
+fn list_possible_repairs(
+    strategy: &Strategy,
+    found: &NodeFindings,
+    facts: &Facts,
+    promoted: &BTreeSet<&NodeId>,
+) -> BTreeSet<(NodeRepair, NodeId)> {
+    let mut repairs = found.repairs.clone();
+    let discards_stray_keys = matches!(
+        strategy,
+        Strategy::Repair { discards_stray_keys: true } | Strategy::Recovery { discards_stray_keys: true }
+    );
+    let key_repair = if discards_stray_keys { NodeRepair::DiscardKeys } else { NodeRepair::CollectKeys };
+    for (id, node) in &facts.nodes {
+        // Only a primary can migrate or delete keys, so a server that runs as a replica must be promoted first. If a
+        // server already runs as a primary and the plan promotes it, its keys only seem stray: they belong to the slots
+        // that it takes over.
+        let can_clear_keys = if node.is_replica() { promoted.contains(id) } else { !promoted.contains(id) };
+        if node.stray_keys.found() > 0 && !node.lost && can_clear_keys {
+            repairs.insert((key_repair, id.clone()));
+        }
+    }
+    // A server that returns with its keys becomes a replica again, unless it is to be the primary.
+    repairs.extend(facts.returning.iter().map(|id| (NodeRepair::Reattach, id.clone())));
+    if is_full_repair(strategy) {
+        repairs.extend(found.unmet.iter().map(|id| (NodeRepair::Meet, id.clone())));
+    }
+    repairs
 }
 
 /// Appends a repair for each damaged slot. `repairs` has the slots that have drift, each with its intended owner.
@@ -205,4 +187,32 @@ pub fn add_key_promotions(promotions: &mut Vec<ActionKind>, cluster: &Cluster, f
             promotions.push(ActionKind::Promote { shard: home.id.clone(), from: home.primary.clone(), to: id.clone() });
         }
     }
+}
+
+/// Returns a note for the reviewers about each fault that a repair has found. `cluster` has the changes of the repair.
+pub fn describe_faults(cluster: &Cluster, facts: &Facts) -> Vec<Check> {
+    let mut faults = Vec::new();
+    // The repair records a restarted server as a new node, and a dead one as lost. Neither then shows as drift, so
+    // these faults are read from the changes.
+    for edit in cluster.list_edits() {
+        match edit {
+            Edit::AddNode { address, .. } => faults.push(Finding::Restarted(address.to_string())),
+            Edit::SetState { node, to: NodeState::Lost, .. } => {
+                let address = Address::from(&cluster.nodes[&node].value);
+                // If a restarted server has taken this node's address, the node has only a placeholder (`is_former`).
+                // The `AddNode` of that server reports the fault.
+                if !address.is_former() {
+                    faults.push(Finding::GivenUp(address.to_string()));
+                }
+            }
+            _ => {}
+        }
+    }
+    for drift in &facts.drift {
+        let is_about_lost_node = drift.node.as_ref().is_some_and(|node| cluster.is_lost(node));
+        if !is_about_lost_node {
+            faults.push(Finding::Fault(Box::new(drift.finding.clone())));
+        }
+    }
+    faults.into_iter().take(FAULTS_MAX).map(Check::from).collect()
 }

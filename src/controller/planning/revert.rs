@@ -10,10 +10,6 @@
 //! Only completed work is undone. An action is also skipped if it is *obsolete*, which means that an urgent plan
 //! interrupted the rollout and made it impossible to run or undo that action. A revert that could not return every slot
 //! is refused with the reason.
-//!
-//! A *rollout* is the execution of a plan, and its record has the progress of each action. A node is *active*,
-//! *draining* (on its way out, but still running) or *lost* (given up as dead). `rank` returns that state as a
-//! [`Rank`], which rises from `Lost` over `Draining` to `Active`. To *undrain* a node or a shard is to make it active.
 
 use std::collections::BTreeSet;
 
@@ -210,7 +206,7 @@ pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rej
     let mut changes = Vec::new();
     for id in &record.plan.intent.drain {
         let Some(shard) = cluster.shards.get(id).map(|shard| &shard.value) else { continue };
-        let has_running_node = shard.nodes().any(|node| rank(cluster, node) > Rank::Lost);
+        let has_running_node = shard.nodes().any(|node| rank(cluster, node) != Rank::Lost);
         if shard.state == ShardState::Draining && has_running_node {
             changes.push(Change::UndrainShard { shard: shard.id.clone() });
         }

@@ -10,15 +10,13 @@
 //! - `forget_half_joined` takes the servers whose join was cut short out of the topology, so that they join again.
 //!
 //! A controller that runs as a service needs none of this, because its Raft log has the progress.
-//!
-//! *Drift* is a difference between what the servers report and the topology. A slot is *open* while it is marked as
-//! `MIGRATING` or `IMPORTING`. A *patch* is the part of a request that lists the servers to add or to *drain* (empty
-//! and remove). A *follow-up* is a further plan for the same request, which is made once the first one has run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Address, ClusterName, FindingCode, NodeId, NodeState, Rejection, ShardState, Weight};
+use slotkeeper_core::domain::{
+    Address, ClusterName, Drift, FindingCode, NodeId, NodeState, Rejection, ShardState, Weight,
+};
 
 use super::{Attempt, ChangeResult, Commit, Requests};
 use crate::controller::planning::task::{Difference, Strategy};
@@ -30,27 +28,15 @@ impl Attempt<'_> {
     /// Proposes a plan that reconnects nodes, closes open slots and finishes removals. The user's request is planned
     /// after that plan has run. Returns `None` if no clean-up is needed or possible, and the caller then plans the
     /// request at once.
-    ///
-    /// `self` is one attempt to plan the request. It is a dry run if `self.commit` is `Commit::Nothing`.
     pub(super) async fn clean_up(self, cluster: &Cluster, patch: &Patch) -> Result<Option<ChangeResult>, ControlError> {
-        // `Previous::Finished` marks a follow-up. A plan of this same run has then finished, so any clean-up has
-        // already happened.
-        if cluster.nodes.is_empty() || matches!(self.submission.previous, Some(Previous::Finished(_))) {
+        // A follow-up comes after a plan of this same run, so any clean-up has already happened.
+        let is_follow_up = matches!(self.submission.previous, Some(Previous::Finished(_)));
+        if cluster.nodes.is_empty() || is_follow_up {
             return Ok(None);
         }
         let drift = self.controller.nodes().drift(&cluster.name).await?.drift;
         let half_joined = self.find_half_joined(cluster, patch).await;
-        // A patch that *prunes* drains every node that it does not list.
-        let removes_nodes = patch.prunes() || !patch.drain.is_empty() || !patch.drain_shards.is_empty();
-        let has_leftovers = drift.iter().any(|item| match item.code() {
-            // With `StaleAddress`, some peers still look for a node at an address that it has left.
-            FindingCode::OpenSlot | FindingCode::StaleAddress => true,
-            // A half-joined server may not have met every primary yet. It needs no repair, because it joins again.
-            FindingCode::Disagreement => item.node.as_ref().is_none_or(|node| !half_joined.contains(node)),
-            // An interrupted removal leaves a node that some servers have not forgotten.
-            FindingCode::UnknownNode => removes_nodes,
-            _ => false,
-        });
+        let has_leftovers = drift.iter().any(|item| is_leftover(item, patch, &half_joined));
         if !has_leftovers {
             return Ok(None);
         }
@@ -151,6 +137,19 @@ impl Requests<'_> {
             }
         }
         result
+    }
+}
+
+/// Returns whether an interrupted run of `patch` can have caused `drift`, and a clean-up must end it.
+fn is_leftover(drift: &Drift, patch: &Patch, half_joined: &BTreeSet<NodeId>) -> bool {
+    match drift.code() {
+        // With `StaleAddress`, some peers still look for a node at an address that it has left.
+        FindingCode::OpenSlot | FindingCode::StaleAddress => true,
+        // A half-joined server may not have met every primary yet. It needs no repair, because it joins again.
+        FindingCode::Disagreement => drift.node.as_ref().is_none_or(|node| !half_joined.contains(node)),
+        // An interrupted removal leaves a node that some servers have not forgotten.
+        FindingCode::UnknownNode => patch.prunes() || !patch.drain.is_empty() || !patch.drain_shards.is_empty(),
+        _ => false,
     }
 }
 

@@ -1,0 +1,262 @@
+//! Finds the changes to the recorded topology that a repair of a Redis cluster needs.
+//!
+//! Most repairs only send commands to servers. The topology must change too if a server has come back as another node,
+//! or if nodes are gone for good. [`NodeQueries::find_recovery`] queries the servers and lists those changes.
+//!
+//! A *returning* server joins the cluster again, possibly with keys. It replaces its former node, which is *given up*:
+//! marked as lost and then removed. The module `replace` has an example.
+
+mod capacity;
+mod replace;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, Rejection, Shard, ShardId, Topology};
+use slotkeeper_driver::drift::{self, COVERED_MAX, ExpectedChanges};
+use slotkeeper_driver::nodes::{Depth, Survey};
+use slotkeeper_driver::reading::Reading;
+
+use self::capacity::make_room;
+use self::replace::{add_replica, give_up, replace, set_address};
+use super::address::authorize_connection;
+use crate::controller::planning::task::Difference;
+use crate::controller::{Caller, Change, Cluster, ControlError, NodeQueries, Repair};
+
+/// What a repair has found out so far.
+#[derive(Default)]
+struct Recovery {
+    /// The changes that add the returning servers and correct addresses.
+    changes: Vec<Change>,
+    /// The node IDs of the returning servers.
+    returning: BTreeSet<NodeId>,
+    /// The nodes to give up, because returning servers take their places.
+    replaced: Vec<NodeId>,
+}
+
+impl NodeQueries<'_> {
+    /// Returns the changes of the topology that a repair needs, or `None` if it only acts on servers. Changes nothing.
+    ///
+    /// # Errors
+    /// Fails if a server that the request names is unreachable or belongs to another cluster.
+    pub(in crate::controller) async fn find_recovery(
+        self,
+        caller: &Caller,
+        cluster: &Cluster,
+        repair: &Repair,
+    ) -> Result<Option<Difference>, ControlError> {
+        let Some(inspector) = self.inspector(cluster.driver) else { return Ok(None) };
+        let requested_losses: Vec<Change> =
+            repair.lost.iter().filter(|id| cluster.nodes.contains_key(*id)).map(give_up).collect();
+        let topology = cluster.topology();
+        let survey = inspector.nodes().survey(&topology, Depth::Keys).await;
+        let mut recovery = Recovery::default();
+
+        recovery.take_back_reset_servers(cluster, &topology, &survey, &requested_losses)?;
+
+        // Take back the servers that the request names.
+        for (address, named_shard) in &repair.servers {
+            authorize_connection(self.controller, caller, inspector.nodes(), &cluster.name, address).await?;
+            let id = inspector.nodes().identify(&topology, address).await?;
+            // The server may be a known node that has only moved. It then needs a new address, and no join.
+            if is_missing_at_recorded_address(&survey, &id) {
+                recovery.changes.push(set_address(&id, address.clone(), false));
+            }
+            if cluster.nodes.contains_key(&id) || recovery.returning.contains(&id) {
+                continue;
+            }
+            recovery.returning.insert(id.clone());
+            let reading = inspector.nodes().read_view(address).await?;
+            if !drift::can_return(&topology, &reading) {
+                let reason = format!("{address} cannot join: it serves or knows another cluster");
+                return Err(Rejection::conflict(reason).into());
+            }
+            let shard = choose_shard(cluster, &survey, named_shard.as_ref(), &reading)?;
+            recovery.add_server(cluster, shard, id, address)?;
+        }
+
+        recovery.take_back_unjoined_servers(cluster);
+
+        // A node that does not reply cannot forget another one, so none can be removed until it replies or is given up.
+        let can_remove = !has_silent_node(&topology, &survey);
+        // An earlier repair may have left a replaced node behind for that reason, with its `former.` placeholder.
+        let has_overdue_removal = can_remove && topology.nodes().any(|node| Address::from(node).is_former());
+        let has_changes = !recovery.changes.is_empty() || !requested_losses.is_empty();
+        if !has_changes && !has_overdue_removal && !needs_new_owners(&topology, &survey) {
+            return Ok(None);
+        }
+        // When the leader asks for a repair by itself, it gives up no silent node. It joins the returning servers now,
+        // and removes the replaced nodes in a later plan.
+        let postpones_removals = !can_remove && requested_losses.is_empty() && caller.actor.principal.is_system();
+
+        // Give up nodes last, because a lost shard accepts no new node. The nodes that are already lost are given up
+        // again, so that the plan removes them too.
+        let Recovery { mut changes, returning, replaced: mut lost } = recovery;
+        lost.extend(topology.nodes().filter(|node| node.state == NodeState::Lost).map(|node| node.id.clone()));
+        changes.extend(lost.iter().map(give_up).filter(|change| !requested_losses.contains(change)));
+        changes.extend(requested_losses);
+        let mut difference = describe_recovery(make_room(cluster, changes), returning);
+        if postpones_removals {
+            difference.node_actions.removals.clear();
+        }
+        Ok(Some(difference))
+    }
+
+    /// Returns the ID of the server at the address of `node`, if it replies and has another one.
+    pub(in crate::controller) async fn find_other_id(self, cluster: &Cluster, node: &Node) -> Option<NodeId> {
+        let reading = self.inspector(cluster.driver)?.nodes().read_view(&Address::from(node)).await.ok()?;
+        reading.own_id().cloned().filter(|id| *id != node.id)
+    }
+
+    /// Returns the replicas among `nodes` whose servers run under a new ID, and the changes that replace them. The end
+    /// of a maintenance calls this.
+    pub(in crate::controller) async fn find_reset_replicas(
+        self,
+        cluster: &Cluster,
+        nodes: &BTreeSet<NodeId>,
+    ) -> Result<(Vec<NodeId>, Vec<Change>), ControlError> {
+        let topology = cluster.topology();
+        let survey = self.require_inspector(cluster)?.nodes().survey(&topology, Depth::Views).await;
+        let mut found = drift::find_new_identities(&topology, &survey);
+        found.retain(|old, _| nodes.contains(old) && !cluster.is_primary(old));
+        let mut changes = Vec::new();
+        for (old, new) in &found {
+            changes.extend(replace(cluster, old, new.clone())?);
+            changes.push(give_up(old));
+        }
+        Ok((found.into_keys().collect(), changes))
+    }
+}
+
+impl Recovery {
+    /// Takes back the servers that run under a new ID at the address of a node, unless the request gives that node up.
+    fn take_back_reset_servers(
+        &mut self,
+        cluster: &Cluster,
+        topology: &Topology,
+        survey: &Survey,
+        requested_losses: &[Change],
+    ) -> Result<(), Rejection> {
+        for (old, new) in drift::find_new_identities(topology, survey) {
+            if !requested_losses.contains(&give_up(&old)) {
+                self.replace(cluster, &old, new.clone())?;
+                self.returning.insert(new);
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes back the servers that an aborted repair has added to the topology, but has not joined.
+    fn take_back_unjoined_servers(&mut self, cluster: &Cluster) {
+        let added_earlier = cluster.plans.values().flat_map(|record| record.plan.list_returning_servers());
+        for node in added_earlier.filter(|node| cluster.unjoined.contains_key(*node)) {
+            self.changes.push(Change::UndrainNode { node: node.clone() });
+            self.returning.insert(node.clone());
+        }
+    }
+
+    /// Lets the server with the ID `new` take the address and the shard of node `old`.
+    fn replace(&mut self, cluster: &Cluster, old: &NodeId, new: NodeId) -> Result<(), Rejection> {
+        self.changes.extend(replace(cluster, old, new)?);
+        self.replaced.push(old.clone());
+        Ok(())
+    }
+
+    /// Adds the server `id` at `address`, which is no node of the cluster yet, to `shard`. If a node has that address,
+    /// the server replaces that node instead.
+    fn add_server(&mut self, cluster: &Cluster, shard: &Shard, id: NodeId, address: &Address) -> Result<(), Rejection> {
+        if let Some(old) = cluster.nodes.at(&address.host, address.port) {
+            return self.replace(cluster, old, id);
+        }
+        let Address { host, port } = address.clone();
+        let node = Node { id, host, port, zone: None, state: NodeState::Active, announced: None };
+        self.changes.extend(add_replica(cluster, shard, node));
+        // The server takes the place of the shard's nodes that have no real address.
+        self.replaced.extend(shard.nodes().filter(|id| has_placeholder(cluster, id)).cloned());
+        Ok(())
+    }
+}
+
+/// Returns whether `id` is a node of the cluster, and its recorded address leads to no server or to another one.
+fn is_missing_at_recorded_address(survey: &Survey, id: &NodeId) -> bool {
+    let Some(node) = survey.nodes.get(id) else { return false };
+    !node.report.as_ref().is_ok_and(|report| report.facts.id.as_ref() == Some(id))
+}
+
+fn has_placeholder(cluster: &Cluster, node: &NodeId) -> bool {
+    Address::from(&cluster.nodes[node].value).is_placeholder()
+}
+
+/// Returns whether a node has not replied to `survey`, although it is not marked as lost.
+fn has_silent_node(topology: &Topology, survey: &Survey) -> bool {
+    topology.nodes().any(|node| node.state != NodeState::Lost && survey.report(&node.id).is_none())
+}
+
+/// Returns the input for planning: the `changes` to apply, and the removal of the nodes that they give up.
+///
+/// `listed` gets the nodes that must be in the cluster afterwards, and `named` all nodes that the repair is about.
+fn describe_recovery(changes: Vec<Change>, returning: BTreeSet<NodeId>) -> Difference {
+    let mut difference = Difference::default();
+    for change in &changes {
+        match change {
+            Change::AddNode { node, .. } => _ = difference.listed.insert(node.id.clone()),
+            Change::DrainNode { node, .. } => difference.node_actions.removals.push(node.clone()),
+            _ => {}
+        }
+    }
+    difference.named.extend(difference.listed.iter().chain(&difference.node_actions.removals).cloned());
+    difference.node_actions.returning = returning;
+    difference.changes = changes;
+    difference
+}
+
+/// Returns whether the repair must promote a replica or assign slot ranges, even if no node changes. The caller then
+/// returns an empty difference instead of `None`, because a repair that only acts on servers does neither.
+///
+/// That is so if a primary with slots is lost, if a replica has stray keys (only a primary can send them away), or if
+/// more than `COVERED_MAX` slots are unassigned, which is too many to repair one by one.
+fn needs_new_owners(topology: &Topology, survey: &Survey) -> bool {
+    let table = &topology.table;
+    if topology.shards.iter().any(|shard| shard.primary.state == NodeState::Lost && table.count_of(&shard.id) > 0) {
+        return true;
+    }
+    if survey.reports().any(|(_, report)| report.facts.is_replica_with_stray_keys()) {
+        return true;
+    }
+    if table.unassigned_count() <= COVERED_MAX {
+        return false;
+    }
+    // A server may own slots that are unassigned in the table. A repair of the servers must record those first, or the
+    // plan would give them to a shard that does not have their keys. The rest is left to a later plan.
+    let repairs = drift::repairs(topology, survey, &ExpectedChanges::default());
+    repairs.keys().all(|slot| table.owner(*slot).is_some())
+}
+
+/// Returns the shard for a returning server, whose view of the cluster is `reading`. A shard that the request has
+/// `named` is the only candidate.
+fn choose_shard<'a>(
+    cluster: &'a Cluster,
+    survey: &Survey,
+    named: Option<&ShardId>,
+    reading: &Reading,
+) -> Result<&'a Shard, Rejection> {
+    let mut claimed = BTreeMap::<&ShardId, usize>::new();
+    for owner in reading.owned().filter_map(|slot| cluster.table.owner(slot)) {
+        *claimed.entry(owner).or_default() += 1;
+    }
+    let followed = reading.followed_primary().and_then(|primary| cluster.shards.containing(primary));
+
+    let shards = cluster.shards.values().map(|shard| &shard.value);
+    let candidates = shards.filter(|shard| named.is_none_or(|id| *id == shard.id));
+    let best = candidates.max_by_key(|shard| {
+        // The criteria are compared in this order. The first two show where the server belonged. An empty server has
+        // neither, and goes where it is needed most.
+        let is_replicated_by_server = followed == Some(&shard.id);
+        let slots_claimed_by_server = claimed.get(&shard.id);
+        let primary_has_no_address = has_placeholder(cluster, &shard.primary);
+        let has_slots = cluster.table.count_of(&shard.id) > 0;
+        let running_replicas = shard.replicas.iter().filter(|id| survey.report(id).is_some()).count();
+        (is_replicated_by_server, slots_claimed_by_server, primary_has_no_address, has_slots, Reverse(running_replicas))
+    });
+    best.ok_or_else(|| Rejection::conflict("the cluster has no such shard for the server"))
+}
