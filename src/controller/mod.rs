@@ -5,9 +5,6 @@
 //! generates ids, queries the data nodes and calls the planner. It puts the results into an operation ([`Op`]), adds
 //! the time and the [`Caller`], and commits that command through Raft. Every member of the Raft group has a controller.
 //!
-//! A user's *request* becomes a *plan*, which lists actions such as slot moves. A *rollout* executes an approved plan.
-//! *Drift* is a difference between the data nodes and the recorded topology.
-//!
 //! The state machine remembers the latest time of any command, and plans and tokens expire by it. So that one wrong
 //! clock cannot expire them all, commands carry the *group time*: the time on which the clocks of a majority of the
 //! Raft voters agree. A member that has just started does not know it yet, and waits for it in `wait_until_confirmed`.
@@ -28,11 +25,13 @@
 //! maintenance, event subscriptions, and *holds*, which are locks that keep another slotkeeper off a Redis cluster.
 
 mod background;
+mod bootstrap;
 mod clock;
 mod consensus;
 mod error;
 mod events;
 mod expected;
+mod expiry;
 mod healing;
 mod health;
 mod ids;
@@ -55,7 +54,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use slotkeeper_core::domain::{Actor, ClusterName, ClusterScope, Instant, MemberId, PlanId, Rejection, ShardId, Slot};
 use tokio::sync::watch;
 
-pub use self::background::BootstrapConfig;
+pub use self::bootstrap::BootstrapConfig;
 pub use self::consensus::Group;
 pub use self::error::ControlError;
 pub use self::events::{ClusterEvent, EventKind, subscribe};

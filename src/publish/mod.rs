@@ -1,8 +1,5 @@
 //! Prepares the topologies that clients fetch, and wakes the clients that wait for a new one.
 //!
-//! A *topology* is a cluster's slot table with the addresses of its nodes. Its version consists of an *epoch*, which
-//! rises with each change, and a *generation*, which rises with each restore from a backup.
-//!
 //! Thousands of clients can ask for the same version. After each change, the controller therefore calls
 //! [`Publisher::publish`], which serializes and compresses the topology once into a [`Snapshot`]. The server answers
 //! requests from that, and its long polls wait in [`Publisher::wait_newer`]. A client that has a recent version can get
@@ -11,184 +8,21 @@
 //! Serialization runs outside the Raft state machine, so it does not delay applying entries.
 
 mod changes;
+mod rendered;
+mod snapshot;
 
 use std::collections::BTreeMap;
-use std::io::Write as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, VARY};
-use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
-use serde::Serialize;
-use sha2::{Digest as _, Sha256};
-use slotkeeper_core::domain::{ClusterName, Epoch, Topology, Version};
-use slotkeeper_core::wire;
+use parking_lot::RwLock;
+use slotkeeper_core::domain::{ClusterName, Topology, Version};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use self::changes::Changes;
-
-/// One version of a cluster's topology, with its rendered responses.
-#[derive(Debug)]
-pub struct Snapshot {
-    /// The topology that was rendered.
-    pub topology: Topology,
-    /// The rendered [`wire::TopologyBody`].
-    pub full: Rendered,
-    /// Which slots and shards have changed in the recent versions. Deltas are built from this.
-    changes: Changes,
-    /// Cached deltas to this version, keyed by the epoch that the client has. `None` means that the client needs the
-    /// full topology.
-    deltas: Mutex<BTreeMap<Epoch, Option<Arc<Rendered>>>>,
-}
-
-/// A response body and its headers, uncompressed and gzip-encoded.
-#[derive(Debug)]
-pub struct Rendered {
-    /// Uncompressed JSON.
-    pub json: Bytes,
-    /// Gzip-encoded JSON.
-    pub json_gzip: Bytes,
-    /// Strong entity tag of `json`, with its quotes.
-    pub etag: String,
-    /// Strong entity tag of `json_gzip`, with its quotes.
-    pub etag_gzip: String,
-    /// Response headers for `json`, including [`PLACEHOLDER_HEADERS`].
-    pub headers: HeaderMap,
-    /// Response headers for `json_gzip`.
-    pub headers_gzip: HeaderMap,
-    version: Version,
-    /// The result of [`Self::event`], built on first use.
-    event: OnceLock<Bytes>,
-}
-
-/// Maximum cached deltas per snapshot. Polling clients are usually only a few epochs behind.
-const DELTAS_MAX: usize = 64;
-
-/// Headers whose values the server sets for each response. The pre-rendered header map includes them with empty values,
-/// so that each response's copy of the map does not have to grow.
-pub const PLACEHOLDER_HEADERS: [HeaderName; 4] = [ROLE, LEADER, STALE_MS, HeaderName::from_static("x-request-id")];
-
-/// The responding member's Raft role.
-pub const ROLE: HeaderName = HeaderName::from_static("slotkeeper-role");
-/// The leader's member ID.
-pub const LEADER: HeaderName = HeaderName::from_static("slotkeeper-leader");
-/// The staleness of the responding member's state, in milliseconds.
-pub const STALE_MS: HeaderName = HeaderName::from_static("slotkeeper-stale-ms");
-const CLUSTER: HeaderName = HeaderName::from_static("slotkeeper-cluster");
-const GENERATION: HeaderName = HeaderName::from_static("slotkeeper-generation");
-const EPOCH: HeaderName = HeaderName::from_static("slotkeeper-epoch");
-
-impl Snapshot {
-    /// Renders a topology without a change history.
-    #[must_use]
-    pub fn render(topology: Topology) -> Self {
-        Self::with_changes(topology, Changes::default())
-    }
-
-    /// Renders the next topology. Also renders the delta from `self` to it, which pending long polls will request.
-    fn render_next(&self, topology: Topology) -> Self {
-        let changes = self.changes.with_publication(&self.topology, &topology);
-        let next = Self::with_changes(topology, changes);
-        _ = next.since(self.topology.version);
-        next
-    }
-
-    fn with_changes(topology: Topology, changes: Changes) -> Self {
-        let full = Rendered::new(&topology, to_json(&wire::TopologyBody::from(&topology)));
-        Self { topology, full, changes, deltas: Mutex::default() }
-    }
-
-    /// Returns the rendered [`wire::TopologyDelta`] from `version`. Returns `None` if the version is unknown, the delta
-    /// is not smaller than the full topology, or the cache is full. The client then needs [`Self::full`].
-    #[must_use]
-    pub fn since(&self, version: Version) -> Option<Arc<Rendered>> {
-        if version.generation != self.topology.version.generation {
-            return None;
-        }
-        let mut deltas = self.deltas.lock();
-        if let Some(known) = deltas.get(&version.epoch) {
-            return known.clone();
-        }
-        if deltas.len() == DELTAS_MAX {
-            return None;
-        }
-        let delta = self.render_delta(version);
-        deltas.insert(version.epoch, delta.clone());
-        delta
-    }
-
-    fn render_delta(&self, base: Version) -> Option<Arc<Rendered>> {
-        let (slots, shards) = self.changes.since(base)?;
-        let json = to_json(&wire::TopologyDelta::new(base.epoch, &self.topology, &slots, &shards));
-        if json.len() >= self.full.json.len() {
-            return None;
-        }
-        Some(Arc::new(Rendered::new(&self.topology, json)))
-    }
-}
-
-impl Rendered {
-    fn new(topology: &Topology, json: Vec<u8>) -> Self {
-        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
-        let json_gzip = encoder.write_all(&json).and_then(|()| encoder.finish()).expect("writing to a Vec cannot fail");
-        let etag = entity_tag(&json);
-        let etag_gzip = entity_tag(&json_gzip);
-        let headers = headers(topology, &etag, &json);
-        let mut headers_gzip = self::headers(topology, &etag_gzip, &json_gzip);
-        headers_gzip.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-        let (json, json_gzip) = (json.into(), json_gzip.into());
-        Self {
-            json,
-            json_gzip,
-            etag,
-            etag_gzip,
-            headers,
-            headers_gzip,
-            version: topology.version,
-            event: OnceLock::new(),
-        }
-    }
-
-    /// Returns the body as a server-sent event, which all streams share.
-    #[must_use]
-    pub fn event(&self) -> Bytes {
-        let encode = || {
-            let head = format!("event: topology\nid: {}\ndata: ", self.version);
-            [head.as_bytes(), &self.json, b"\n\n"].concat().into()
-        };
-        self.event.get_or_init(encode).clone()
-    }
-}
-
-fn to_json(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).expect("a topology serializes to JSON because all of its map keys are strings")
-}
-
-fn headers(topology: &Topology, etag: &str, body: &[u8]) -> HeaderMap {
-    let mut headers = HeaderMap::with_capacity(16);
-    let text = |value: &str| HeaderValue::from_str(value).expect("cluster IDs and entity tags are ASCII");
-    headers.insert(CONTENT_LENGTH, body.len().into());
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    headers.insert(ETAG, text(etag));
-    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    headers.insert(VARY, HeaderValue::from_static("accept, accept-encoding"));
-    headers.insert(CLUSTER, text(topology.cluster_id.as_str()));
-    headers.insert(GENERATION, topology.version.generation.0.into());
-    headers.insert(EPOCH, topology.version.epoch.0.into());
-    headers.extend(PLACEHOLDER_HEADERS.map(|name| (name, HeaderValue::from_static(""))));
-    headers
-}
-
-/// Derives a strong entity tag from the content, so that it is stable across members and restarts.
-fn entity_tag(bytes: &[u8]) -> String {
-    let hash = Sha256::digest(bytes);
-    let prefix = u128::from_be_bytes(*hash.first_chunk().expect("a SHA-256 hash is longer than 16 bytes"));
-    format!("\"{prefix:032x}\"")
-}
+pub use self::rendered::{LEADER, PLACEHOLDER_HEADERS, ROLE, Rendered, STALE_MS};
+pub use self::snapshot::Snapshot;
 
 /// The newest snapshot of every cluster. Cheap to clone.
 #[derive(Clone, Default)]

@@ -4,9 +4,10 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    ClusterId, Generation, Host, KeyLayout, Moving, Node, NodeId, NodeState, Serving, ShardId, ShardState, Slot,
+    ClusterId, Epoch, Generation, Host, KeyLayout, Moving, Node, NodeId, NodeState, Serving, ShardId, ShardState, Slot,
     SlotRange, SlotTable, TopologyShard, Weight,
 };
+use slotkeeper_core::wire;
 
 use super::*;
 

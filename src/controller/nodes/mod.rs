@@ -10,7 +10,7 @@
 //! | Read the nodes for a check or a plan | `survey`, `migration`, `repair_probe`, `replica_reads`, `slot_stats` |
 //! | Identify and check the servers that a request names | `identify`, `identifier`, `membership`, `returning`, `address` |
 //! | Probe cache servers and workers | `probes`, `fitness` |
-//! | Poll on the leader, and share the results | `monitor`, `observed`, `status`, `readings`, `leader_call` |
+//! | Poll on the leader, and share the results | `monitor`, `observed`, `relocation`, `status`, `readings`, `leader_call` |
 //! | Import an existing cluster | `import`, `succession` |
 //! | Keep other slotkeepers from changing a cluster | `hold` |
 //! | Move the leadership to a member that reaches the nodes | `takeover` |
@@ -28,6 +28,7 @@ pub(super) mod observed;
 mod probes;
 pub(super) mod fitness;
 pub(super) mod readings;
+mod relocation;
 mod repair_probe;
 mod replica_reads;
 mod returning;

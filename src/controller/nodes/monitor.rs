@@ -17,8 +17,8 @@ use slotkeeper_driver::drift;
 use slotkeeper_driver::nodes::{Depth, Survey};
 use tracing::{info, warn};
 
-use super::address;
 use super::observed::Observed;
+use super::relocation;
 use super::status::PollChange;
 use crate::controller::expected::{expected_changes_between, is_planned_outage, is_progressing};
 use crate::controller::healing::checkup::Checkup;
@@ -87,11 +87,11 @@ impl<'a> Observer<'a> {
         // normally ends that, but it cannot start during a rollout, so the leader then reconnects the nodes itself.
         if drift.iter().any(|drift| drift.code() == FindingCode::StaleAddress)
             && let Err(error) =
-                address::reconnect_during_rollout(self.controller, term, &inspector, &after, &survey).await
+                relocation::reconnect_during_rollout(self.controller, term, &inspector, &after, &survey).await
         {
             warn!(%cluster, %error, "could not reconnect the nodes; retrying");
         }
-        address::follow_addresses(self.controller, term, inspector.nodes(), &before, survey).await
+        relocation::follow_addresses(self.controller, term, inspector.nodes(), &before, survey).await
     }
 
     /// Commits each failover separately. One may be rejected because it conflicts with a running rollout action, and

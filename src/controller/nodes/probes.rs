@@ -37,7 +37,8 @@ impl NodeQueries<'_> {
         before: &Cluster,
         changes: &[Change],
     ) -> Result<(), ControlError> {
-        if changes.is_empty() || before.driver.capabilities().observes_nodes || self.access.prober.get().is_none() {
+        let compares_node_ids = before.driver.capabilities().observes_nodes;
+        if changes.is_empty() || compares_node_ids || self.access.prober.get().is_none() {
             return Ok(());
         }
         let after = before.with_changes(changes)?;
@@ -50,7 +51,8 @@ impl NodeQueries<'_> {
         let new_ports: BTreeSet<u16> = by_ip.iter().filter(|node| is_new(node)).map(|node| node.port).collect();
         let mut lookups = Vec::new();
         for node in by_name {
-            if new_ports.contains(&node.port) || (is_new(node) && ports.contains(&node.port)) {
+            let may_be_new_duplicate = new_ports.contains(&node.port) || (is_new(node) && ports.contains(&node.port));
+            if may_be_new_duplicate {
                 lookups.push(async move { (node, lookup_ips(&before.policy.health, node.host.as_str()).await) });
             }
         }

@@ -10,7 +10,7 @@
 //! | If a rollout is unfinished, decide whether to interrupt it or to wait | `turn` |
 //! | Commit the plan, or apply the changes at once if they need no action | `proposal`, `reuse`, `immediate` |
 //! | After the rollout, give the *verdict*: whether the cluster is as requested | `verdict`, `shortfalls` |
-//! | Tell how far the request has come, and what it waits for | `status` |
+//! | Tell how far the request has come, and what it waits for | `status`, `wait` |
 //!
 //! For example, a user asks that server X be in the cluster. The task is to add X and give it slots, and the plan has a
 //! join and some moves. Sending the request again returns the same plan, and after the rollout it returns no plan,
@@ -36,6 +36,7 @@ mod shortfalls;
 mod status;
 mod turn;
 mod verdict;
+mod wait;
 
 use std::sync::Arc;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use slotkeeper_core::domain::{PlanState, Version};
 
-use super::super::background::EXPIRY_INTERVAL;
+use super::super::expiry::EXPIRY_INTERVAL;
 use super::*;
 use crate::state::AuditOnlyOp;
 

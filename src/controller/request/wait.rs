@@ -1,0 +1,112 @@
+//! Tells users what keeps a request from making progress. Performs no I/O.
+//!
+//! The text of a [`Wait`] completes the sentence "The request waits for ...".
+
+use slotkeeper_core::domain::{
+    CauseCode, Instant, Maintenance, MaintenanceTarget, PlanState, Rollout, RolloutState, Wait, WaitKind, opens_at,
+    plural,
+};
+
+use crate::controller::{Cluster, PlanRecord, Precedence};
+
+impl Cluster {
+    /// Returns what the plan of `record` or its rollout waits for, or `None` if it makes progress or has ended.
+    #[must_use]
+    pub fn find_wait(&self, record: &PlanRecord, now: Instant) -> Option<Wait> {
+        match (record.state, &record.rollout) {
+            (PlanState::Running, Some(rollout)) => self.find_rollout_wait(record, rollout, now),
+            (PlanState::Proposed | PlanState::Approved, _) => self.find_start_wait(record),
+            _ => None,
+        }
+    }
+
+    /// Returns the first thing that keeps an open plan from starting.
+    fn find_start_wait(&self, record: &PlanRecord) -> Option<Wait> {
+        if record.start_failure.is_some() || !record.plan.list_failures().is_empty() {
+            return Some(WaitKind::Operator.with("an operator, because the plan cannot start as it is"));
+        }
+        if record.state == PlanState::Proposed {
+            let missing = usize::from(record.plan.approvals_required).saturating_sub(record.approvals.len());
+            return Some(WaitKind::Review.with(plural(missing.max(1), "approval")));
+        }
+        // The plan is approved, but neither the leader nor a maintenance has been asked to start it.
+        if !self.is_ready(record) {
+            return Some(WaitKind::Operator.with("an operator to start it"));
+        }
+        // An urgent plan waits only for the rollout that is acting now. Others also wait for the interrupted ones.
+        let running = if record.is_urgent { self.active_plan() } else { self.first_rollout() };
+        if let Some(running) = running {
+            // `must_yield` means that the running rollout stops at its next safe point, instead of running to its end.
+            let event = if record.is_urgent && self.must_yield() { "stop" } else { "end" };
+            return Some(wait_for_plan(running, &format!("the rollout of plan {} to {event}", running.plan.id)));
+        }
+        if let Some(reason) = &record.start_delay {
+            return Some(WaitKind::Server.with(format!("the servers: {reason}")));
+        }
+        if self.awaits_former_primary(record) {
+            return Some(WaitKind::Maintenance.with("the end of a maintenance that has replaced a primary"));
+        }
+        // Plans that are ready start one at a time. The first in that queue waits for nothing.
+        let first = *self.list_waiting_plans().first()?;
+        if first.plan.id == record.plan.id {
+            return None;
+        }
+        Some(wait_for_plan(first, &format!("plan {}", first.plan.id)))
+    }
+
+    /// Returns the first thing that keeps a rollout from making progress.
+    fn find_rollout_wait(&self, record: &PlanRecord, rollout: &Rollout, now: Instant) -> Option<Wait> {
+        // A rollout that was restored from a backup waits for an operator, like a paused one.
+        if rollout.restored || matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused) {
+            return Some(WaitKind::Operator.with("an operator to resume it"));
+        }
+        // An urgent plan and a maintenance go before a rollout, which stops until they have ended.
+        match self.find_precedence(record) {
+            Some(Precedence::Plan(urgent)) => {
+                return Some(wait_for_plan(urgent, &format!("the urgent plan {}", urgent.plan.id)));
+            }
+            Some(Precedence::Maintenance(maintenance)) => return Some(self.wait_for_maintenance(maintenance)),
+            None => {}
+        }
+        // The *cause* is the obstacle that the leader has recorded for the rollout. Its code says who must act.
+        if let Some(cause) = rollout.effective_cause() {
+            // Movers are the programs that execute the actions for a user's own service.
+            let has_movers = self.driver.capabilities().external_movers;
+            let (kind, subject) = match cause.code {
+                _ if cause.needs_decision => (WaitKind::Operator, "an operator"),
+                CauseCode::NoMover => (WaitKind::Mover, "a mover"),
+                CauseCode::ActionWaiting if has_movers => (WaitKind::Mover, "a mover"),
+                CauseCode::ActionWaiting
+                | CauseCode::ActionStalled
+                | CauseCode::ActionIncomplete
+                | CauseCode::BackingOff
+                | CauseCode::Outage
+                | CauseCode::FencingFailed
+                | CauseCode::VerificationFailed
+                | CauseCode::SlotsOpen => (WaitKind::Server, "a server"),
+                _ => (WaitKind::Operator, "an operator"),
+            };
+            return Some(kind.with(format!("{subject}: {}", cause.message)));
+        }
+        // The policy can confine rollouts to time windows. Only an action that has yet to begin waits for one.
+        let has_pending = record.plan.body.actions.iter().any(|action| rollout.is_pending(action.id));
+        if rollout.state != RolloutState::Running || !has_pending {
+            return None;
+        }
+        // `opens_at` returns `None` while a window is open, and the rollout then waits for nothing.
+        let minutes = opens_at(record.windows(), now)?.since_ms(now).div_ceil(60_000);
+        Some(WaitKind::Window.with(format!("its time window, which opens in {}h {:02}m", minutes / 60, minutes % 60)))
+    }
+
+    fn wait_for_maintenance(&self, maintenance: &Maintenance) -> Wait {
+        let subject = match &maintenance.key.target {
+            MaintenanceTarget::Node(id) if self.nodes.contains_key(id) => format!("node {}", self.nodes[id].value),
+            target => target.to_string(),
+        };
+        WaitKind::Maintenance.with(format!("the end of the maintenance of {subject}"))
+    }
+}
+
+fn wait_for_plan(record: &PlanRecord, message: &str) -> Wait {
+    Wait { plan: Some(record.plan.id.clone()), ..WaitKind::Request.with(message) }
+}
