@@ -36,8 +36,8 @@ pub struct StopPermit {
 /// `roll` share one approval.
 ///
 /// # Errors
-/// Returns [`Rejection::MaintenancePending`] while the switchovers await approval or run, and while another rollout
-/// stops. Returns [`Rejection::MaintenanceRefused`] if stopping the nodes is not safe.
+/// Returns `Rejection::MaintenancePending` while the switchovers await approval or run, and while another rollout
+/// stops. Returns `Rejection::MaintenanceRefused` if stopping the nodes is not safe.
 pub async fn begin_maintenance(
     controller: &Controller,
     caller: &Caller,

@@ -7,10 +7,11 @@
 //!
 //! | Purpose | Modules |
 //! |---|---|
-//! | Read the nodes for a check or a plan | `survey`, `migration`, `repair_probe`, `replica_reads`, `slot_stats` |
-//! | Identify and check the servers that a request names | `identify`, `identifier`, `membership`, `returning`, `address` |
+//! | Read the nodes for a check or a plan | `survey`, `slot_stats` |
+//! | Ask whether the actions of a plan can run | `migration`, `repair_probe`, `replica_reads` |
+//! | Check the servers that a request names | `identify`, `identifier`, `membership`, `returning`, `address` |
 //! | Probe cache servers and workers | `probes`, `fitness` |
-//! | Poll on the leader, and share the results | `monitor`, `observed`, `relocation`, `status`, `readings`, `leader_call` |
+//! | Poll on the leader, and share results | `monitor`, `observed`, `relocation`, `status`, `readings`, `leader_call` |
 //! | Import an existing cluster | `import`, `succession` |
 //! | Keep other slotkeepers from changing a cluster | `hold` |
 //! | Move the leadership to a member that reaches the nodes | `takeover` |
