@@ -60,7 +60,7 @@ impl Attempt<'_> {
     /// Refuses a new server that is already listed under another name, does not reply, or cannot join the cluster.
     async fn check_new_servers(self, cluster: &Cluster, task: &Task) -> Result<(), ControlError> {
         let changes = &task.difference.changes;
-        let at_start = &cluster.basis(task.follows_rollout);
+        let at_start = &cluster.at_plan_start(task.follows_rollout);
         self.controller.nodes().refuse_second_names(at_start, changes).await?;
         self.controller.nodes().probe_new_addresses(at_start, changes).await?;
         membership::check_request(self.controller, cluster, &task.difference).await?;
@@ -87,7 +87,7 @@ impl Attempt<'_> {
 
         // The plan is made for the cluster that it will find at its start, after a running rollout has ended or
         // stopped.
-        let at_start = cluster.basis(task.follows_rollout);
+        let at_start = cluster.at_plan_start(task.follows_rollout);
         let planned = at_start.with_changes(&task.difference.changes)?;
         let Draft { plan, no_plan_reason } = self.draft(&planned, &task, observations)?;
         let Some(plan) = plan.map(Arc::new) else {

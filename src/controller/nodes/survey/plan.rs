@@ -30,7 +30,7 @@ impl NodeQueries<'_> {
         let inspector = self.inspector(current.driver)?;
         // Plans are made for the cluster that they will find at their start. But the servers are compared with
         // `requested`, which has the slots where they are now.
-        let at_start = current.basis(task.follows_rollout).with_changes(&task.difference.changes).ok()?;
+        let at_start = current.at_plan_start(task.follows_rollout).with_changes(&task.difference.changes).ok()?;
         let requested = current.with_changes(&task.difference.changes).ok()?;
         let random = || self.controller.random().bits();
         let try_plan = |observations: Option<&Observations>| {
