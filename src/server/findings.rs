@@ -8,7 +8,7 @@
 //! The conversion adds what depends on the cluster's present state: the IDs of the nodes that a finding names by
 //! address or by shard, and whether a *rollout* (a plan that has started) must end before the remedy can be used.
 
-use slotkeeper_core::domain::{Address, Check, CheckLevel, Drift, Plan, Remedy, RolloutState};
+use slotkeeper_core::domain::{Address, Check, CheckLevel, Drift, Plan, Remedy, Rollout, RolloutState};
 use slotkeeper_core::wire::{FindingView, NodeNames, RemedyView};
 
 use crate::controller::Cluster;
@@ -59,20 +59,28 @@ impl<'a> Findings<'a> {
 
     /// Returns `None` if the cause is unknown, so that the remedy has nothing to say.
     fn view_remedy(&self, remedy: &Remedy) -> Option<RemedyView> {
-        // The active rollout, or else the one that continues next.
-        let rollout = self.cluster.first_rollout().and_then(|record| record.rollout.as_ref());
-        // If that rollout is in the way, the remedy's text (`hint`) tells the operator to end it first.
-        let obstacle = rollout.filter(|rollout| must_end_first(rollout.state, remedy));
+        // If a rollout is in the way, the remedy's text (`hint`) tells the operator to end it first.
+        let obstacle = self.find_obstacle(remedy);
         let view = RemedyView::new(remedy, &self.cluster.name, obstacle.map(|rollout| (&rollout.plan, rollout.state)));
         if view.hint.is_empty() { None } else { Some(view) }
     }
-}
 
-/// Returns whether a rollout in `state` must end before `remedy` can be used.
-///
-/// `Remedy::Import` reads the whole topology from the servers again, and needs every rollout to have ended. For other
-/// remedies, only a rollout that is aborting or blocked (stopped at an obstacle) is in the way. Any other rollout can
-/// be left alone: a repair plan interrupts it, and other plans wait behind it.
-const fn must_end_first(state: RolloutState, remedy: &Remedy) -> bool {
-    matches!(remedy, Remedy::Import(_)) || matches!(state, RolloutState::Blocked | RolloutState::Aborting)
+    /// Returns the rollout that must end before `remedy` can be used. Most rollouts need not: a repair plan interrupts
+    /// them, and other plans wait behind them.
+    fn find_obstacle(&self, remedy: &Remedy) -> Option<&'a Rollout> {
+        let first = self.cluster.first_rollout()?.rollout.as_ref()?;
+        if matches!(first.state, RolloutState::Blocked | RolloutState::Aborting) {
+            return Some(first);
+        }
+        match remedy {
+            // An import replaces the topology for which the rollout was planned.
+            Remedy::Import(_) => Some(first),
+            // A request to remove a node is refused while a rollout is going to remove it.
+            Remedy::Remove(addresses) => {
+                let mut nodes = addresses.iter().filter_map(|address| self.cluster.find_at(address));
+                nodes.find_map(|node| self.cluster.find_rollout_that_removes(node))
+            }
+            _ => None,
+        }
+    }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Ack, ActionKind, ActionState, Maintenance, MaintenanceState, NodeId, NodeState, PlanId, PlanState, Rejection,
-    RolloutState, ShardId,
+    Rollout, RolloutState, ShardId,
 };
 
 use super::{Cluster, Edit, PlanRecord, UndoLog};
@@ -53,6 +53,21 @@ impl Cluster {
     #[must_use]
     pub fn first_rollout(&self) -> Option<&Arc<PlanRecord>> {
         self.list_rollouts().next()
+    }
+
+    /// Returns the unfinished rollout whose plan removes `node`, unless that rollout is aborting or rolling back.
+    #[must_use]
+    pub fn find_rollout_that_removes(&self, node: &NodeId) -> Option<&Rollout> {
+        let removal = ActionKind::Remove { node: node.clone() };
+        for record in self.list_rollouts() {
+            if let Some(rollout) = &record.rollout
+                && !rollout.is_ending()
+                && record.plan.body.actions.iter().any(|action| action.kind == removal)
+            {
+                return Some(rollout);
+            }
+        }
+        None
     }
 
     /// Returns whether any rollout has not ended.

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{Action, ActionKind, Drift, FindingCode, NodeId, Rollout, RolloutState, ShardId, Slot};
+use slotkeeper_core::domain::{Action, ActionKind, Drift, Finding, FindingCode, NodeId, Remedy, Rollout, RolloutState, ShardId, Slot, WrongRole};
 use slotkeeper_driver::drift::ExpectedChanges;
 
 use super::Cluster;
@@ -23,8 +23,30 @@ pub(super) fn is_progressing(cluster: &Cluster) -> bool {
     })
 }
 
+/// Removes the items of `drift` that a maintenance or a rollout explains, or is about to end.
+pub(super) fn remove_planned_drift(cluster: &Cluster, drift: &mut Vec<Drift>) {
+    let faulty_nodes: BTreeSet<NodeId> = drift.iter().filter_map(|item| item.node.clone()).collect();
+    drift.retain(|item| !is_planned_outage(cluster, item) && !is_leaving_spare(cluster, item, &faulty_nodes));
+}
+
+/// Returns whether `drift` is about a spare replica that follows another shard, and that a rollout will remove anyway.
+///
+/// Redis moves a spare replica to a primary that has none, also out of a shard that is being drained. Nobody needs to
+/// act on that while the drained shard has another replica that works.
+fn is_leaving_spare(cluster: &Cluster, drift: &Drift, faulty_nodes: &BTreeSet<NodeId>) -> bool {
+    let Some(node) = &drift.node else { return false };
+    let follows_other_shard = matches!(drift.finding, Finding::WrongRole { role: WrongRole::FollowsOtherShard(_), .. });
+    // Another remedy means that the node is still needed, for example as the last copy of a dead primary's keys.
+    let needs_only_removal = matches!(drift.remedy, Remedy::Remove(_));
+    if !follows_other_shard || !needs_only_removal || cluster.find_rollout_that_removes(node).is_none() {
+        return false;
+    }
+    let Some(shard) = cluster.shard_of(node) else { return false };
+    shard.value.replicas.iter().any(|replica| !faulty_nodes.contains(replica) && !cluster.is_lost(replica))
+}
+
 /// Returns whether `drift` is what a node causes while it is in maintenance or leaves the cluster.
-pub(super) fn is_planned_outage(cluster: &Cluster, drift: &Drift) -> bool {
+fn is_planned_outage(cluster: &Cluster, drift: &Drift) -> bool {
     let Some(node) = &drift.node else { return false };
     if !matches!(drift.code(), FindingCode::Unreachable | FindingCode::UnhealthyNode | FindingCode::MarkedFailed) {
         return false;

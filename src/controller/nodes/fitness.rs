@@ -104,7 +104,7 @@ async fn check_server(
         (ServerRole::Replica | ServerRole::NewReplicaOf(_) | ServerRole::SuccessorOf(_), _) => {
             return Err(ProbeError::Inconclusive(format!(
                 "the controller may not promote this Redis replica; cluster {} needs the probe `redis` and the \
-                 failover mode `propose` or `automatic`",
+                 healing mode `propose` or `automatic`",
                 cluster.name
             )));
         }

@@ -20,7 +20,7 @@ use tracing::{info, warn};
 use super::observed::Observed;
 use super::relocation;
 use super::status::PollChange;
-use crate::controller::expected::{expected_changes_between, is_planned_outage, is_progressing};
+use crate::controller::expected::{expected_changes_between, remove_planned_drift, is_progressing};
 use crate::controller::healing::checkup::Checkup;
 use crate::controller::{Caller, ControlError, Failover, Observer, Op, ReplicaMigration};
 use crate::raft::off_thread;
@@ -66,13 +66,13 @@ impl<'a> Observer<'a> {
         let expected_changes = expected_changes_between(&before, &after);
         let current = Arc::clone(&after);
         let compared = off_thread(move || {
-            // `drift` has the differences from the topology, and `unhealthy` the nodes that match it but are not well.
-            // Neither includes a node that is in maintenance or is being removed.
+            // `drift` has the differences from the topology, and `problems` also the nodes that match it but are not well.
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
-            let mut unhealthy = drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift);
-            drift.retain(|drift| !is_planned_outage(&current, drift));
-            unhealthy.retain(|drift| !is_planned_outage(&current, drift));
-            let checkup = Checkup::of_survey(&current, &topology, &survey, &[drift.clone(), unhealthy].concat());
+            let mut problems = drift.clone();
+            problems.extend(drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift));
+            remove_planned_drift(&current, &mut drift);
+            remove_planned_drift(&current, &mut problems);
+            let checkup = Checkup::of_survey(&current, &topology, &survey, &problems);
             let failovers = drift::failovers(&topology, &survey, &expected_changes);
             let migrations = drift::replica_migrations(&topology, &survey, &expected_changes);
             (drift, checkup, failovers, migrations, survey)

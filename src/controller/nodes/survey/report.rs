@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::compare_off_thread;
 use super::facts::collect_node_facts;
-use crate::controller::expected::{expected_changes_between, is_planned_outage};
+use crate::controller::expected::{expected_changes_between, remove_planned_drift};
 use crate::controller::{ControlError, NodeQueries};
 
 /// A replica tries to connect once per second, so it briefly has no link after a join or a failover.
@@ -83,7 +83,7 @@ impl NodeQueries<'_> {
         let report = compare_off_thread(move || {
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
             drift.extend(drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift));
-            drift.retain(|drift| !is_planned_outage(&after, drift));
+            remove_planned_drift(&after, &mut drift);
             // The warnings are about risks that last, such as a shard whose nodes share a host. None of them depends on
             // whether a lost node is in fact running, so `|_| false` skips that question.
             let facts = Facts { nodes: collect_node_facts(&after, &survey.nodes, |_| false), ..Facts::default() };

@@ -155,6 +155,34 @@ async fn switchovers_of_the_target_lose_no_evidence_and_a_later_request_waits_fo
     assert_eq!([SOURCE, TARGET].map(|index| fixture.count_keys(index)), [KEYS_PER_SLOT, moved]);
 }
 
+/// Redis does this by itself when another primary loses its replicas. A request to remove the node would be refused.
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_that_leaves_a_draining_shard_is_a_fault_only_if_it_was_the_last() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), 3, 2).await;
+    let limits = json!({"slots_per_second": 1});
+    let drain = fixture.propose(json!({"drain_shards": [fixture.address(SOURCE)], "limits": limits})).await;
+    let rollout = fixture.start(&drain).await;
+    let target = fixture.cluster.servers[TARGET].id();
+    let mut replicas = Vec::new();
+    for server in &fixture.cluster.servers {
+        let source_port = format!("master_port:{}\r", fixture.cluster.servers[SOURCE].address().port);
+        if server.query(&["INFO", "replication"]).text().contains(&source_port) {
+            replicas.push(server);
+        }
+    }
+    let [spare, last] = replicas[..] else { panic!("the source must have two replicas") };
+
+    spare.query(&["CLUSTER", "REPLICATE", &target]);
+    fixture.wait_for_drift(&[]).await;
+
+    last.query(&["CLUSTER", "REPLICATE", &target]);
+    for item in fixture.wait_for_drift(&["replica-elsewhere"; 2]).await {
+        let requests = &item["remedy"]["choices"][0]["requests"];
+        assert_eq!(requests[0]["path"], format!("{rollout}/abort"), "{item}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn approved_start_waits_for_a_stalled_server() {
     let dir = tempfile::tempdir().unwrap();
