@@ -90,14 +90,15 @@ fn next_state(rollout: &Rollout, verb: RolloutVerb) -> Option<RolloutState> {
     if rollout.restored && continues { Some(rollout.state) } else { rollout.state.after(verb) }
 }
 
-/// Returns whether the rollout is blocked by a cause whose end the executor watches for, and then calls `retry`. That
-/// function accepts further causes, which only an event such as a node's new address makes it retry.
+/// Returns whether the rollout is blocked by a cause that another attempt can end, so that [`retry`] resumes it. Other
+/// causes, such as a full target, need an operator.
 fn resumes_by_itself(rollout: &Rollout) -> bool {
-    use CauseCode::{ActionIncomplete, FencingFailed, Outage};
+    use CauseCode::{ActionFailed, ActionIncomplete, FencingFailed, MoverFailed, Outage, VerificationFailed};
     if rollout.state != RolloutState::Blocked || !rollout.data_loss.unacknowledged().is_empty() {
         return false;
     }
-    rollout.cause.as_ref().is_some_and(|cause| matches!(cause.code, ActionIncomplete | FencingFailed | Outage))
+    let Some(cause) = &rollout.cause else { return false };
+    matches!(cause.code, ActionFailed | ActionIncomplete | FencingFailed | MoverFailed | Outage | VerificationFailed)
 }
 
 /// Puts the rollout into the `state` to which `verb` leads, and clears what held it in its former state.
@@ -127,26 +128,21 @@ pub(in crate::state::apply) fn retry(
     context: &Context<'_>,
     id: &PlanId,
 ) -> Result<Outcome, Rejection> {
-    use CauseCode::{ActionFailed, ActionIncomplete, FencingFailed, MoverFailed, Outage, VerificationFailed};
     let rollout = active_rollout(cluster, id, "retry")?;
     if rollout.restored || !rollout.data_loss.unacknowledged().is_empty() {
         return Ok(Outcome::default());
     }
-    let has_failures = rollout.in_state(&[ActionState::Failed]).next().is_some();
-    // Only the causes that another attempt can end are resumed. Others, such as a full target, need an operator.
-    match (rollout.state, rollout.cause.as_ref().map(|cause| cause.code)) {
-        (
-            RolloutState::Blocked,
-            Some(ActionFailed | ActionIncomplete | FencingFailed | MoverFailed | Outage | VerificationFailed),
-        ) => steer(cluster, context, id, SteerVerb::Resume, &BTreeSet::new()),
-        (RolloutState::Running, _) if has_failures => {
-            let in_flight = rollout.in_flight().count();
-            active_rollout_mut(cluster, id)?.actions.forget_failed();
-            let event = AuditEvent::RolloutControlled { command: SteerVerb::Resume, in_flight };
-            Ok(rollout_outcome(cluster, id, vec![event]))
-        }
-        _ => Ok(Outcome::default()),
+    if resumes_by_itself(rollout) {
+        return steer(cluster, context, id, SteerVerb::Resume, &BTreeSet::new());
     }
+    let has_failures = rollout.in_state(&[ActionState::Failed]).next().is_some();
+    if rollout.state != RolloutState::Running || !has_failures {
+        return Ok(Outcome::default());
+    }
+    let in_flight = rollout.in_flight().count();
+    active_rollout_mut(cluster, id)?.actions.forget_failed();
+    let event = AuditEvent::RolloutControlled { command: SteerVerb::Resume, in_flight };
+    Ok(rollout_outcome(cluster, id, vec![event]))
 }
 
 /// Sets a rate in slots per second that is at most the plan's approved limit. `None` returns to that limit.
