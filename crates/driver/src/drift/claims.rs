@@ -1,12 +1,14 @@
-//! Records which nodes claim to own each slot, as ranges of slots with the same claimants.
+//! Records which nodes *claim* each slot, that is, own it according to `CLUSTER NODES`. A healthy cluster has one
+//! claimant for each slot, but a damaged one can have none or several.
 //!
-//! A node *claims* a slot if `CLUSTER NODES` lists it as the slot's owner. A healthy cluster has one claimant for each
-//! slot, but a damaged one can have none or several. Drift detection builds this index once for each survey of the
-//! nodes, and compares it with the recorded slot table range by range.
+//! Slots with the same claimants form a *run*. If A claims 0-99 and B claims 50-149, the runs are 0-49 (A), 50-99 (A
+//! and B), 100-149 (B) and 150-16383 (none).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{NodeId, SLOT_COUNT, Slot, SlotRange};
+use slotkeeper_core::domain::{NodeId, SLOT_COUNT, Slot, SlotRange, ranges_of};
+
+use crate::reading::Reading;
 
 /// The nodes that claim each slot.
 #[derive(Debug, PartialEq, Eq)]
@@ -15,32 +17,67 @@ pub(super) struct Claims<'a> {
     runs: Vec<(SlotRange, Vec<&'a NodeId>)>,
 }
 
+/// The first slot of a claim, or the slot after its last.
+struct Edge<'a> {
+    position: usize,
+    begins_claim: bool,
+    node: &'a NodeId,
+}
+
 impl<'a> Claims<'a> {
+    /// A node that has replied is taken at its word. Any other node claims the slots that a majority of the `primaries`
+    /// list for it. `readings` must be sorted by ID.
+    pub fn from_readings(readings: &[(&'a NodeId, &'a Reading)], primaries: &[(&'a NodeId, &'a Reading)]) -> Self {
+        let mut claims: Vec<(&NodeId, SlotRange)> = Vec::new();
+        for (id, reading) in readings.iter().copied() {
+            let Some(me) = reading.own_entry() else { continue };
+            claims.extend(me.ranges.iter().map(|range| (id, *range)));
+        }
+
+        let has_replied = |node: &NodeId| readings.binary_search_by(|(id, _)| (*id).cmp(node)).is_ok();
+        // For each owner that did not reply: how many primaries list it for each slot.
+        let mut tallies: BTreeMap<&NodeId, Vec<usize>> = BTreeMap::new();
+        for entry in primaries.iter().flat_map(|(_, reading)| reading.entries()) {
+            if !entry.has_slots() || has_replied(&entry.id) {
+                continue;
+            }
+            let votes = tallies.entry(&entry.id).or_insert_with(|| vec![0; SLOT_COUNT]);
+            for slot in entry.ranges.iter().flat_map(|range| range.slots()) {
+                votes[slot.index()] += 1;
+            }
+        }
+        for (owner, votes) in tallies {
+            let slots = Slot::all().filter(|slot| votes[slot.index()] * 2 > primaries.len());
+            claims.extend(ranges_of(slots).into_iter().map(|range| (owner, range)));
+        }
+        Self::new(claims)
+    }
+
     /// Builds the index from `(node, slot range)` claims in any order. The ranges of one node must not overlap.
     pub fn new(claims: impl IntoIterator<Item = (&'a NodeId, SlotRange)>) -> Self {
-        // Sweep over the range boundaries. At the same position, ends sort before starts.
-        let boundaries = |(node, range): (&'a NodeId, SlotRange)| {
-            [(range.first().index(), true, node), (range.last().index() + 1, false, node)]
-        };
-        // An edge is the slot number, whether a claim begins there, and the node. A claim ends one past its last slot.
-        let mut edges: Vec<(usize, bool, &NodeId)> = claims.into_iter().flat_map(boundaries).collect();
-        edges.sort_by_key(|(position, begins, _)| (*position, *begins));
+        let mut edges = Vec::new();
+        for (node, range) in claims {
+            edges.push(Edge { position: range.first().index(), begins_claim: true, node });
+            edges.push(Edge { position: range.last().index() + 1, begins_claim: false, node });
+        }
+        // At the same position, ends sort before beginnings.
+        edges.sort_by_key(|edge| (edge.position, edge.begins_claim));
         let mut runs = Vec::new();
         let mut first = 0;
         let mut claimants = BTreeSet::new();
-        for group in edges.chunk_by(|one, other| one.0 == other.0) {
-            let position = group[0].0;
+        for group in edges.chunk_by(|one, other| one.position == other.position) {
+            let position = group[0].position;
             // The claimants are about to change, so close the run that ends before this position.
             if position > first {
                 runs.push((run(first, position), claimants.iter().copied().collect()));
                 first = position;
             }
-            for (_, begins, node) in group {
-                if *begins {
-                    claimants.insert(*node)
+            for edge in group {
+                if edge.begins_claim {
+                    claimants.insert(edge.node);
                 } else {
-                    claimants.remove(node)
-                };
+                    claimants.remove(edge.node);
+                }
             }
         }
         if first < SLOT_COUNT {

@@ -5,18 +5,14 @@
 //!
 //! - If A is lost, the slot is *leaving* a lost shard. B has the keys that had moved, and a repair should keep them.
 //! - If B is lost, the slot is *entering* a lost shard. The keys that had moved are gone, and A has the rest.
-//!
-//! The controller calls [`find_lost_moves`] before it plans for a cluster with a lost primary. The function compares
-//! slotkeeper's recorded slot table with a *survey*, which has the `CLUSTER NODES` reply of each node. A node *claims*
-//! a slot if it lists itself as the owner or, if it does not reply, if most primaries list it so. A slot is *open* on a
-//! node that has it as `MIGRATING` or `IMPORTING`.
 
 use std::collections::BTreeSet;
 
-use slotkeeper_cluster_nodes::Flag;
+use slotkeeper_cluster_nodes::{Flag, Open};
 use slotkeeper_core::domain::{NodeId, ShardId, Slot, SlotSet, Topology};
 
 use super::index::SurveyIndex;
+use super::unrepairable::list_unrepairable_slots;
 use crate::nodes::Survey;
 
 /// The slots that were moving between a lost shard and another one.
@@ -54,21 +50,26 @@ pub fn find_lost_moves(topology: &Topology, survey: &Survey) -> LostMoves {
     // Second, the slots that are still open on a running primary.
     for open in index.primaries().flat_map(|(_, reading)| reading.open_slots()) {
         let (Flag::Migrating(other) | Flag::Importing(other)) = &open.flag;
-        // If a `MIGRATE` times out, the target may have stale copies of its keys. To keep clients away from those,
-        // slotkeeper marks the slot as `MIGRATING` to an uninvolved third primary. That case shows as a running `other`
-        // that has no flag for the slot. The real target is then unknown, and may be a lost node.
-        let hides_target = matches!(open.flag, Flag::Migrating(_))
-            && index.reading(other).is_some_and(|reading| reading.flag(open.slot).is_none());
+        let may_have_lost_target = hides_target(&index, open) && !lost.is_empty();
         if has_lost_owner(open.slot) {
             moves.leaving.insert(open.slot);
-        } else if is_lost(other) || hides_target && !lost.is_empty() {
+        } else if is_lost(other) || may_have_lost_target {
             moves.entering.insert(open.slot);
         }
     }
     // A repair collects keys only from the recorded primaries. It must skip the slots whose keys are on another node,
     // such as one outside the topology.
-    for slot in index.unrepairable_slots().iter() {
+    for slot in list_unrepairable_slots(&index).iter() {
         moves.leaving.remove(slot);
     }
     moves
+}
+
+/// Whether `open` names a running node that has no flag for the slot, so that the real target is unknown.
+///
+/// If a `MIGRATE` times out, the target may have stale copies of its keys. To keep clients away from those, slotkeeper
+/// marks the slot as `MIGRATING` to an uninvolved third primary.
+fn hides_target(index: &SurveyIndex<'_>, open: &Open) -> bool {
+    let Flag::Migrating(named) = &open.flag else { return false };
+    index.reading(named).is_some_and(|reading| reading.flag(open.slot).is_none())
 }

@@ -26,19 +26,23 @@ use crate::reading::Reading;
 pub(crate) fn members<'a>(topology: &Topology, survey: &'a Survey) -> Vec<(&'a NodeId, &'a Reading)> {
     let shards: Vec<Vec<&NodeId>> =
         quorum_shards(topology).into_iter().map(|shard| representatives(shard, survey)).collect();
-    // Stop counting once a majority is found, because checking every shard for every node takes quadratic time.
-    let knows_most = |report: &Reading| {
-        let knows = |nodes: &&Vec<&NodeId>| nodes.iter().any(|id| report.knows(id));
-        shards.iter().filter(knows).nth(shards.len() / 2).is_some()
-    };
     let mut members: Vec<(&NodeId, &Reading)> =
         survey.reports().filter(|(id, report)| has_expected_id(id, report)).collect();
-    let confirmed: Vec<&NodeId> = members.iter().filter(|(_, report)| knows_most(report)).map(|(id, _)| *id).collect();
+    let confirmed: Vec<&NodeId> =
+        members.iter().filter(|(_, report)| knows_majority(report, &shards)).map(|(id, _)| *id).collect();
     // A confirmed node passes this test too, because it lists itself.
     members.retain(|(id, report)| {
         confirmed.iter().any(|id| report.knows(id)) || is_restored(topology, survey, id, report)
     });
     members
+}
+
+/// Whether `report` lists a node of most of the `shards`, each of which is given by its [`representatives`].
+fn knows_majority(report: &Reading, shards: &[Vec<&NodeId>]) -> bool {
+    let majority = shards.len() / 2 + 1;
+    let known = shards.iter().filter(|nodes| nodes.iter().any(|id| report.knows(id)));
+    // Stop at the majority, because checking every shard for every node takes quadratic time.
+    known.take(majority).count() == majority
 }
 
 /// Returns whether a repair can send `CLUSTER MEET` to a server that is not in the topology, without harm to another

@@ -13,8 +13,9 @@ use slotkeeper_cluster_nodes::LineRole;
 use slotkeeper_core::domain::{Node, NodeId, NodeState, ShardId, Topology, TopologyShard};
 
 use super::ExpectedChanges;
+use super::failover::has_taken_over;
 use super::index::SurveyIndex;
-use super::repairs::can_reattach;
+use super::node_repairs::can_reattach;
 use crate::nodes::Survey;
 
 /// A replica that the servers have moved to another shard.
@@ -39,7 +40,6 @@ pub fn replica_migrations(
     survey: &Survey,
     expected_changes: &ExpectedChanges,
 ) -> Vec<ObservedMigration> {
-    // The index looks up each node's role and slots, as the survey shows them.
     let index = SurveyIndex::new(topology, survey);
     let mut migrations = Vec::new();
     // A node is active unless it is being taken out of service or was declared dead. The nodes of such a shard must
@@ -74,9 +74,8 @@ fn is_active(node: &Node) -> bool {
 fn find_actual_shard<'a>(index: &SurveyIndex<'a>, home: &TopologyShard, node: &NodeId) -> Option<&'a TopologyShard> {
     let mut others = index.topology.shards.iter().filter(|shard| shard.id != home.id);
     match index.role(node)? {
-        // `claims.has` says that the primary owns slots.
         LineRole::ReplicaOf(primary) => others.find(|shard| shard.primary.id == *primary && index.claims.has(primary)),
-        LineRole::Master => others.find(|shard| index.has_taken_over(node, shard)),
+        LineRole::Master => others.find(|shard| has_taken_over(index, node, shard)),
         _ => None,
     }
 }

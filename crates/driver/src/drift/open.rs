@@ -1,15 +1,5 @@
-//! Finds slots that are marked as `MIGRATING` or `IMPORTING` although slotkeeper is not moving them.
-//!
-//! Such a slot is *open*. An interrupted `redis-cli --cluster reshard`, for example, leaves one behind. The controller
-//! regularly reads `CLUSTER NODES` from every node, and calls both functions with the replies. `index` has those
-//! replies, called *readings*, and the topology that the controller has on record.
-//!
-//! Each result is a `Drift`, a difference from that record. Its `finding` says what is wrong, and its `remedy` is the
-//! advice that the operator sees.
-//!
-//! `expected_changes` lists what slotkeeper has opened itself, which is not reported. `busy` has the slots that it is
-//! moving. `collected` has the nodes from which it is fetching keys of slots that they do not own. It sets those slots
-//! to `IMPORTING` there, because the node would otherwise refuse `MIGRATE`.
+//! Finds *open* slots, which are marked as `MIGRATING` or `IMPORTING`, that slotkeeper has not opened itself. An
+//! interrupted `redis-cli --cluster reshard`, for example, leaves one behind.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +7,7 @@ use slotkeeper_cluster_nodes::Flag;
 use slotkeeper_core::domain::{Drift, Finding, NodeId, Slot, SlotSet};
 
 use super::index::SurveyIndex;
+use super::unrepairable::list_unrepairable_slots;
 use super::{ExpectedChanges, node_drift, remedies};
 
 /// Finds unexpected migrating and importing flags on primaries.
@@ -30,10 +21,7 @@ pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
     if found.is_empty() {
         return Vec::new();
     }
-    // The usual advice is a repair plan, which gathers the keys from the recorded primaries and clears the flags. A
-    // slot is unrepairable if its keys may be elsewhere, for example because it is migrating to a node that is not on
-    // record. The advice is then to import the topology from the servers again, which puts that node on record.
-    let unrepairable = index.unrepairable_slots();
+    let unrepairable = list_unrepairable_slots(index);
     let to_drift = |((node, flag), slots): ((&NodeId, &Flag), SlotSet)| {
         let finding = match flag {
             Flag::Migrating(to) => {

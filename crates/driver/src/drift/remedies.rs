@@ -1,17 +1,11 @@
-//! Chooses the remedies that depend on the whole cluster or on more than one finding.
+//! Chooses the *remedies*, the advice to the operator, that depend on the whole cluster or on more than one finding.
 //!
-//! *Drift* is a difference between what the Redis servers report and the recorded topology. A *remedy* tells the
-//! operator what to do about one item of drift (a *finding*). The main ones are:
-//!
-//! - *Repair*: run a plan that makes the servers match the recorded topology.
+//! - *Repair*: run a plan that makes the servers match the topology.
 //! - *Import*: record the servers' present layout as the topology.
-//! - *Give up*: start the nodes that are down, or declare that they will not return, which marks them as *lost*.
+//! - *Give up*: start the nodes that are down, or declare them lost.
 //! - *Replace*: start the replicas that are down, or add new servers in their place.
 //!
-//! Each check in `drift` picks a remedy for its own finding, and [`order`] then corrects them all together.
-//!
-//! The *topology* is what slotkeeper has recorded. The `index` combines it with a *survey*, which has the reply of each
-//! node. Nothing here changes a server: a remedy is only advice.
+//! Each check picks a remedy for its own finding, and [`put_prerequisites_first`] then corrects them all together.
 
 use slotkeeper_core::domain::{Address, Condition, Drift, FindingCode, NodeId, NodeState, Remedy, SlotSet, Until};
 
@@ -38,8 +32,7 @@ pub(super) const fn choose_default(kind: FindingCode) -> Remedy {
 pub(super) fn import(index: &SurveyIndex<'_>) -> Remedy {
     let seed = index.readings.iter().max_by_key(|(id, reading)| (index.claims.has(id), reading.node_count()));
     let Some((id, _)) = seed else { return Remedy::Wait(Until::Gossip) };
-    let (_, address, _) = &index.members[id];
-    Remedy::Import(address.clone())
+    Remedy::Import(index.recorded[id].address.clone())
 }
 
 /// Returns a repair, or an import if one of `slots` is `unrepairable`. The keys of such a slot are on a node that is
@@ -48,11 +41,21 @@ pub(super) fn choose_for_slots(index: &SurveyIndex<'_>, unrepairable: &SlotSet, 
     if slots.iter().any(|slot| unrepairable.contains(slot)) { import(index) } else { Remedy::Repair }
 }
 
-/// Returns the remedy for a node that is down. [`order`] adds the other such nodes.
-///
-/// `may_have_moved` says that the node may be running at a new address, of which the advice then warns.
-pub(super) fn give_up(address: &Address, may_have_moved: bool) -> Remedy {
-    Remedy::GiveUp { nodes: vec![address.clone()], may_have_moved, may_have_successor: false }
+/// Returns the remedy for a node that is down. [`put_prerequisites_first`] adds the other such nodes.
+pub(super) fn give_up(address: &Address) -> Remedy {
+    Remedy::GiveUp { nodes: vec![address.clone()], may_have_moved: false, may_have_successor: false }
+}
+
+/// Like [`give_up`], but warns that the node may be running at a new address.
+pub(super) fn give_up_unless_moved(address: &Address) -> Remedy {
+    Remedy::GiveUp { nodes: vec![address.clone()], may_have_moved: true, may_have_successor: false }
+}
+
+/// Returns the removal of a node. A primary can be removed only after its replicas.
+pub(super) fn remove(index: &SurveyIndex<'_>, node: &NodeId) -> Remedy {
+    let led = index.topology.shards.iter().filter(|shard| shard.primary.id == *node);
+    let replicas = led.flat_map(|shard| &shard.replicas).map(Address::from);
+    Remedy::Remove(replicas.chain([index.survey.nodes[node].address.clone()]).collect())
 }
 
 /// Replaces each remedy that cannot succeed yet with the one that must come first. There are three rules:
@@ -63,21 +66,21 @@ pub(super) fn give_up(address: &Address, may_have_moved: bool) -> Remedy {
 /// 3. The advice for a node that is down names all such nodes, because no plan can remove one without the others.
 ///
 /// Other remedies, such as waiting for gossip, stay as they are.
-pub(super) fn order(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges, found: &mut [Drift]) {
+pub(super) fn put_prerequisites_first(
+    index: &SurveyIndex<'_>,
+    expected_changes: &ExpectedChanges,
+    found: &mut [Drift],
+) {
     let down = list_down_nodes(expected_changes, found);
-    let lacks_primary = index.topology.shards.iter().any(|shard| down.contains(&&shard.primary.id));
-    let are_replicas = down.iter().all(|node| is_needed_replica(index, node));
-    let required_import = find_required_import(found, lacks_primary);
+    let is_primary_down = index.topology.shards.iter().any(|shard| down.contains(&&shard.primary.id));
+    let are_only_replicas_down = down.iter().all(|node| is_needed_replica(index, node));
+    let required_import = find_required_import(found, is_primary_down);
     // If peers have an outdated address for one running node, the nodes that seem down may have moved too.
     let have_others_moved = found.iter().any(|drift| drift.code() == FindingCode::StaleAddress);
 
     let mut addresses: Vec<Address> = down.iter().map(|node| index.survey.nodes[*node].address.clone()).collect();
     addresses.sort();
-    // A server that loses its `nodes.conf` returns with a new ID, and may still hold the keys of a node that seems
-    // down. There are two signs of that: such a node is recorded without a real address (a *placeholder*), or the peers
-    // flag an unrecorded ID as `noaddr`, because another ID has replied at its address.
-    let has_replaced_node = addresses.iter().any(Address::is_placeholder)
-        || find_replaced_nodes(index.survey).iter().any(|node| index.shard_of(node).is_none());
+    let may_have_successor = may_have_returned_with_new_id(index, &addresses);
     // Leave out the nodes whose address has gone to their replacement (`is_former`). They are marked as lost already,
     // and no command can name them by an address.
     addresses.retain(|address| !address.is_former());
@@ -89,20 +92,20 @@ pub(super) fn order(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges,
             remedy.clone_from(import);
             continue;
         }
-        // Only a `GiveUp`, and a repair under rule 2, get past this `match`.
         let may_have_moved = match remedy {
             Remedy::GiveUp { may_have_moved, .. } => *may_have_moved || have_others_moved,
-            _ if remedy.is_repair() && lacks_primary => have_others_moved,
+            // Rule 2.
+            _ if remedy.is_repair() && is_primary_down => have_others_moved,
             _ => continue,
         };
         // Rule 3.
         let nodes = addresses.clone();
-        let are_certainly_dead = !may_have_moved && !has_replaced_node;
-        *remedy = if are_certainly_dead && are_replicas && !nodes.is_empty() {
+        let are_certainly_dead = !may_have_moved && !may_have_successor;
+        *remedy = if are_certainly_dead && are_only_replicas_down && !nodes.is_empty() {
             // Only replicas are down. Giving them up would end the finding, but leave their shards with fewer copies.
             Remedy::Replace(nodes)
         } else {
-            Remedy::GiveUp { nodes, may_have_moved, may_have_successor: has_replaced_node }
+            Remedy::GiveUp { nodes, may_have_moved, may_have_successor }
         };
     }
 }
@@ -125,16 +128,24 @@ fn list_down_nodes<'a>(expected_changes: &ExpectedChanges, found: &'a [Drift]) -
 /// That is so if a slot has the wrong owner or is open (`affects_ownership`), or if a node has keys in slots that it
 /// does not own. A replica that follows another shard counts only while a primary is down. Other imports, such as that
 /// for an unknown node without slots, need not come first.
-fn find_required_import(found: &[Drift], lacks_primary: bool) -> Option<Remedy> {
+fn find_required_import(found: &[Drift], is_primary_down: bool) -> Option<Remedy> {
     for drift in found {
         let misplaces_data = drift.code().affects_ownership()
             || drift.code() == FindingCode::StrayKeys
-            || drift.code() == FindingCode::ReplicaElsewhere && lacks_primary;
+            || drift.code() == FindingCode::ReplicaElsewhere && is_primary_down;
         if misplaces_data && matches!(drift.remedy, Remedy::Import(_)) {
             return Some(drift.remedy.clone());
         }
     }
     None
+}
+
+/// Whether a server that has lost its `nodes.conf`, and thus has a new ID, may hold the keys of a node that is `down`.
+fn may_have_returned_with_new_id(index: &SurveyIndex<'_>, down: &[Address]) -> bool {
+    // One sign is a node that is recorded without a real address. The other is an unrecorded ID that the peers flag as
+    // `noaddr`, because another ID has replied at its address.
+    down.iter().any(Address::is_placeholder)
+        || find_replaced_nodes(index.survey).iter().any(|node| !index.is_recorded(node))
 }
 
 /// Returns whether `node` is an active replica of a shard that has slots.

@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 use slotkeeper_cluster_nodes::Flag;
 use slotkeeper_core::domain::{Drift, Finding, NodeId, Remedy, Slot, SlotSet, Topology};
 
+use super::departed::list_isolated;
 use super::index::SurveyIndex;
 use super::{new_drift, remedies};
 use crate::nodes::Survey;
@@ -40,7 +41,7 @@ pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeM
     let bulk_assigned = list_bulk_assigned_slots(&index);
     let mut slots = BTreeMap::new();
     // An isolated node has no peers and no slots, as after `CLUSTER RESET SOFT`. It runs as a primary too.
-    for node in index.primaries().map(|(node, _)| node).chain(index.list_isolated()) {
+    for node in index.primaries().map(|(node, _)| node).chain(list_isolated(&index)) {
         slots.insert(node.clone(), list_foreign_to_primary(&index, node, &open, &bulk_assigned));
     }
     for shard in &topology.shards {

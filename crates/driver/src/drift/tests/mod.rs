@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use slotkeeper_cluster_nodes::{adopt, view};
 use slotkeeper_core::domain::{
-    Address, ClusterId, KeyLayout, Node, NodeFacts, NodeState, SLOT_COUNT, ShardState, SlotRange, SlotTable,
-    TopologyShard, Version, Weight,
+    Address, ClusterId, Condition, KeyLayout, Node, NodeFacts, NodeState, SLOT_COUNT, ShardState, SlotRange, SlotTable,
+    TopologyShard, Until, Version, Weight,
 };
 
 use super::*;
-use crate::nodes::NodeSurvey;
+use crate::nodes::{NodeSurvey, NodesError};
 use crate::reading::Reading;
 
 mod addresses;

@@ -1,4 +1,4 @@
-//! Finds the nodes whose membership or replication a repair plan can fix. The parent module does the same for slots.
+//! Finds the nodes whose membership or replication a repair plan can fix. `slot_repairs` does the same for slots.
 //!
 //! The controller calls this when it plans a repair, and the driver repeats some checks when it runs the plan. The
 //! functions compare the recorded *topology* with a *survey*, which has the reply of each node. There are three
@@ -7,20 +7,14 @@
 //! - *Meet*: peers have a wrong address for a running node, and get a `CLUSTER MEET`.
 //! - *Reattach*: a recorded replica does not follow the primary of its shard, and is made to.
 //! - *Forget*: the servers list a *ghost*, which is a dead node outside the topology, and get a `CLUSTER FORGET`.
-//!
-//! `SurveyIndex` answers questions about a survey:
-//!
-//! - `reading(node)` is the node's `CLUSTER NODES` output, and `role(node)` is the role that it gives itself there.
-//!   Both are `None` if the node is down or no longer in this cluster.
-//! - `claims.has(node)` says whether the node owns slots.
-//! - `failover(shard)` is `Some` if most primaries confirm that a replica has taken over from the recorded primary.
-//! - `list_isolated()` has the nodes that kept their ID but have no peers and no slots, as after `CLUSTER RESET SOFT`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_cluster_nodes::{FlagHealth, LineRole, NodeEntry};
 use slotkeeper_core::domain::{NodeId, NodeRepair, NodeState, Topology, TopologyShard};
 
+use super::departed::{find_new_identity, list_isolated};
+use super::failover::find_failover;
 use super::index::SurveyIndex;
 use crate::nodes::Survey;
 
@@ -56,7 +50,7 @@ pub fn find_unmet<'a>(topology: &'a Topology, survey: &'a Survey) -> BTreeMap<&'
         }
     }
     // An isolated node has forgotten everyone, so all members must meet it.
-    unmet.extend(index.list_isolated().map(|node| (node, members.iter().map(|(id, _)| *id).collect())));
+    unmet.extend(list_isolated(&index).map(|node| (node, members.iter().map(|(id, _)| *id).collect())));
     unmet
 }
 
@@ -64,7 +58,7 @@ pub fn find_unmet<'a>(topology: &'a Topology, survey: &'a Survey) -> BTreeMap<&'
 #[must_use]
 pub fn find_new_identities(topology: &Topology, survey: &Survey) -> BTreeMap<NodeId, NodeId> {
     let index = SurveyIndex::new(topology, survey);
-    topology.nodes().filter_map(|node| Some((node.id.clone(), index.find_new_identity(&node.id)?.clone()))).collect()
+    topology.nodes().filter_map(|node| Some((node.id.clone(), find_new_identity(&index, &node.id)?.clone()))).collect()
 }
 
 /// Returns the nodes that a peer flags as `noaddr`, because a server with another ID has replied at their address.
@@ -83,7 +77,7 @@ pub(super) fn is_ghost(index: &SurveyIndex<'_>, node: &NodeId) -> bool {
         matches!(index.role(id), Some(LineRole::ReplicaOf(primary)) if primary == node)
             && !index.topology.shards.iter().any(|shard| can_reattach(index, shard, id))
     };
-    index.shard_of(node).is_none()
+    !index.is_recorded(node)
         && entries().any(NodeEntry::has_failed)
         && entries().all(|entry| !entry.is_healthy() && !entry.has_slots())
         && !index.readings.iter().any(|(id, _)| must_stay(id))
@@ -124,7 +118,7 @@ pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node:
         return false;
     }
     // The recorded primary must still be the shard's primary, as far as the nodes tell.
-    index.role(&shard.primary.id).is_none_or(|role| *role == LineRole::Master) && index.failover(shard).is_none()
+    index.role(&shard.primary.id).is_none_or(|role| *role == LineRole::Master) && find_failover(index, shard).is_none()
 }
 
 /// Whether `node` is *detached*, which means that it does not replicate the recorded primary of `shard`, and also
@@ -139,7 +133,7 @@ fn is_detached_and_free(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &N
         // The node runs as a primary. It is free unless it owns slots, whose keys a reattachment would erase.
         Some(_) => return !index.claims.has(node),
         // The node has not replied as a member. A repair can take it back only after a soft reset.
-        None => return index.list_isolated().any(|id| id == node),
+        None => return list_isolated(index).any(|id| id == node),
     };
     // The node follows the right primary, but two faults of the servers can still break the replication.
     if followed == primary {
@@ -151,12 +145,12 @@ fn is_detached_and_free(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &N
     if index.shard_of(followed) == Some(&shard.id) {
         return !follows_owner;
     }
-    if index.reading(followed).is_none() {
+    if !index.is_member(followed) {
         // The node follows a server that is down, and may have the last copy of that server's keys. It is free only if
         // it has no keys, and that server has no slots which it might have to take over.
         return !follows_owner && index.survey.report(node).is_some_and(|report| report.facts.is_empty());
     }
-    if index.reading(primary).is_none() {
+    if !index.is_member(primary) {
         // The recorded primary is down, so there is nothing to replicate. The node has the data of another shard, so it
         // cannot take over from that primary either.
         return false;
