@@ -46,8 +46,8 @@ const REDIS_LAYERS: &[(&str, &[&str])] = &[
 const RAW_VIEW_READERS: &[&str] = &[
     "crates/driver/src/reading.rs",
     "crates/driver/src/drift",
-    "crates/driver/src/redis/probe.rs",
-    "crates/driver/src/redis/nodes/discover.rs",
+    "crates/driver/src/redis/probe",
+    "crates/driver/src/redis/nodes/discover",
     "src/controller/nodes/import/mod.rs",
 ];
 

@@ -9,7 +9,7 @@
 //!
 //! | Part | Module |
 //! |---|---|
-//! | Move the values of a previous owner | `moves` |
+//! | Move the values of a previous owner | `moves`, `move_batch` |
 //! | Copy the values of a memcached primary to its replica | `fill` |
 //! | The limits and the topology of a job | `job` |
 //! | The commands that both need | `server`, implemented by `memcached` and `redis` |
@@ -19,6 +19,7 @@ mod fill;
 mod job;
 mod key_file;
 mod memcached;
+mod move_batch;
 mod moves;
 mod redis;
 mod server;

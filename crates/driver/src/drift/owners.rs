@@ -9,7 +9,7 @@ use slotkeeper_core::domain::{Drift, Finding, NodeId, ShardId, SlotSet};
 use super::failover::is_second_primary;
 use super::index::SurveyIndex;
 use super::unrepairable::list_unrepairable_slots;
-use super::{COVERED_MAX, ExpectedChanges, new_drift, node_drift, remedies};
+use super::{COVERED_MAX, ExpectedChanges, new_drift, remedies};
 
 /// Finds slots whose owner on the nodes differs from the slot table. Slots with the same claiming nodes and the same
 /// recorded owner are reported as one item.

@@ -25,7 +25,7 @@ use crate::drift::{has_expected_id, runs};
 use crate::nodes::{Depth, LeaseGuard, NodesError};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
-use crate::redis::nodes::{Servers, Standing, start_removal};
+use crate::redis::nodes::{JoinProgress, Servers, start_removal};
 use crate::redis::probe::{find_address, probe_primary, shard};
 use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Job, Reason};
@@ -60,14 +60,14 @@ pub(in crate::redis) async fn join(
     };
     let reason = error.reason().clone();
     // The join has failed. The result depends on what the members of the cluster know about the new server.
-    match servers.find_standing(&job.topology, node).await {
+    match servers.find_join_progress(&job.topology, node).await {
         // No member knows it, so nothing has changed.
-        Standing::Unknown => Err(error),
+        JoinProgress::Unknown => Err(error),
         // The primary failed after the first sync, and the new replica has replaced it.
-        Standing::OwnsSlots if replica_of.is_some() => Ok(()),
+        JoinProgress::OwnsSlots if replica_of.is_some() => Ok(()),
         // The rollout is being aborted or rolled back, so undo the join. That involves the present nodes and the new
         // one, but no other node that the plan adds.
-        Standing::Known if job.is_ending() => {
+        JoinProgress::Known if job.is_ending() => {
             let members = Topology::clone(&job.planned)
                 .without(|id| id != node && job.topology.nodes().all(|member| member.id != *id));
             if let Err(error) = leave(servers, job, members, node).await {
@@ -75,7 +75,7 @@ pub(in crate::redis) async fn join(
             }
             Err(DriverError::Failed(reason))
         }
-        Standing::Known | Standing::OwnsSlots => Err(DriverError::Incomplete(reason)),
+        JoinProgress::Known | JoinProgress::OwnsSlots => Err(DriverError::Incomplete(reason)),
     }
 }
 

@@ -1,5 +1,5 @@
-//! Makes a joining server and all members of the cluster know each other. `join` has validated the server, which is the
-//! *candidate*. [`Introduction::run`] has these steps:
+//! Makes a joining server and all members of the cluster know each other. `candidate` has validated the server, which
+//! is the *candidate*. [`Introduction::run`] has these steps:
 //!
 //! 1. Copy the cluster's functions to a new primary.
 //! 2. Send `CLUSTER MEET` until the server and each member list each other.
@@ -56,22 +56,13 @@ pub(super) struct Introduction<'a> {
 impl Introduction<'_> {
     /// Introduces the server, and makes it a replica if `replica_of` is set. Updates `survey`.
     pub async fn run(&self, survey: &mut Survey, replica_of: Option<&NodeId>) -> Result<(), NodesError> {
-        let Self { servers, guard, topology, planned, candidate } = *self;
         if replica_of.is_none() {
-            let shard = planned.shards.iter().find(|shard| shard.primary.id == candidate.id);
-            let gains_replicas = shard.is_some_and(|shard| !shard.replicas.is_empty());
-            let server = servers.client(&candidate.address);
-            // The functions are the libraries of `FUNCTION LOAD`, which Redis does not spread to a new primary.
-            // With `min-replicas-to-write`, a primary rejects the functions until it has replicas. In that case,
-            // `copy_deferred_functions` copies them later.
-            if !gains_replicas || server.report(Depth::Status).await?.facts.min_replicas == 0 {
-                servers.copy_functions(guard, topology, &candidate.address).await?;
-            }
+            self.copy_functions().await?;
         }
         self.meet_members(survey).await?;
         // `survey` may be out of date, so the first round may have missed a member. Survey again and repeat. The new
         // survey also shows the handshakes that remain.
-        *survey = servers.survey_cluster(planned, Depth::Views).await;
+        *survey = self.servers.survey_cluster(self.planned, Depth::Views).await;
         self.meet_members(survey).await?;
         self.wait_for_handshakes(survey).await?;
         match replica_of {
@@ -80,10 +71,28 @@ impl Introduction<'_> {
         }
     }
 
-    /// Returns the members other than the candidate.
-    fn list_peers<'s>(&self, survey: &'s Survey) -> Vec<(&'s NodeId, &'s Reading)> {
-        let mut peers = members(self.topology, survey);
-        peers.retain(|(id, _)| **id != self.candidate.id);
+    /// Copies the cluster's functions to a new primary. With `min-replicas-to-write`, a primary rejects them until it
+    /// has replicas, and `copy_deferred_functions` copies them later.
+    async fn copy_functions(&self) -> Result<(), NodesError> {
+        let Self { servers, guard, topology, planned, candidate } = *self;
+        let shard = planned.shards.iter().find(|shard| shard.primary.id == candidate.id);
+        let gains_replicas = shard.is_some_and(|shard| !shard.replicas.is_empty());
+        let server = servers.client(&candidate.address);
+        let is_deferred = gains_replicas && server.report(Depth::Status).await?.facts.min_replicas > 0;
+        if is_deferred {
+            return Ok(());
+        }
+        servers.copy_functions(guard, topology, &candidate.address).await
+    }
+
+    /// Returns the members, other than the candidate, whose ID and report match.
+    fn select_peers(&self, survey: &Survey, is_match: impl Fn(&NodeId, &Reading) -> bool) -> Vec<NodeId> {
+        let mut peers = Vec::new();
+        for (id, report) in members(self.topology, survey) {
+            if *id != self.candidate.id && is_match(id, report) {
+                peers.push(id.clone());
+            }
+        }
         peers
     }
 
@@ -99,14 +108,7 @@ impl Introduction<'_> {
     async fn meet_members(&self, survey: &mut Survey) -> Result<(), NodesError> {
         let Self { servers, guard, topology, candidate, .. } = *self;
         let is_primary = |id: &NodeId| live_shards(topology).any(|shard| shard.primary.id == *id);
-        // `unaware` has the members that do not list the server yet. `pending` below adds those whose role and slots
-        // the server has not learned.
-        let mut unaware = Vec::new();
-        for (id, report) in self.list_peers(survey) {
-            if !report.knows(&candidate.id) {
-                unaware.push(id.clone());
-            }
-        }
+        let mut unaware = self.select_peers(survey, |_, report| !report.knows(&candidate.id));
         let mut timer = PollTimer::start(POLL_INTERVAL);
         let mut refreshed_at = Instant::now();
         let mut met_at = BTreeMap::<NodeId, Instant>::new();
@@ -120,12 +122,8 @@ impl Introduction<'_> {
                 }
                 reading => reading?,
             };
-            let mut pending = Vec::new();
-            for (id, report) in self.list_peers(survey) {
-                if unaware.contains(id) || !has_learned(&reading, report) {
-                    pending.push(id.clone());
-                }
-            }
+            let mut pending =
+                self.select_peers(survey, |id, report| unaware.contains(id) || !has_learned(&reading, report));
             // Put the primaries first.
             pending.sort_by_key(|id| !is_primary(id));
             let Some(first) = pending.first() else { return Ok(()) };
@@ -211,12 +209,7 @@ impl Introduction<'_> {
     async fn wait_for_handshakes(&self, survey: &mut Survey) -> Result<(), NodesError> {
         let mut timer = PollTimer::start(POLL_INTERVAL);
         loop {
-            let mut busy = Vec::new();
-            for (id, report) in self.list_peers(survey) {
-                if is_meeting(report, &self.candidate.id) {
-                    busy.push(id.clone());
-                }
-            }
+            let busy = self.select_peers(survey, |_, report| is_meeting(report, &self.candidate.id));
             let Some(first) = busy.first() else { return Ok(()) };
             if timer.has_lasted(JOIN_TIMEOUT) {
                 return Err(self.describe_timeout(&format!("{} is in a handshake", survey.nodes[first].address)));
@@ -230,13 +223,11 @@ impl Introduction<'_> {
     async fn replicate(&self, survey: &Survey, primary: &NodeId) -> Result<(), NodesError> {
         let Self { servers, guard, topology, candidate, .. } = *self;
         let server = servers.client(&candidate.address);
-        let mut unaware: Vec<NodeId> = self.list_peers(survey).into_iter().map(|(id, _)| id.clone()).collect();
-        unaware.retain(|id| topology.nodes().any(|node| node.id == *id));
+        let mut unaware = self.select_peers(survey, |id, _| topology.nodes().any(|node| node.id == *id));
         let mut timer = PollTimer::start(POLL_INTERVAL);
         let mut announced_at = None::<Instant>;
         loop {
             let reading = server.read().await?;
-            // Each round either sends `CLUSTER REPLICATE` (in the `else` branch), or spreads the news of the new role.
             if reading.follows(primary) {
                 let answers = servers.ask_about((survey, &unaware), &candidate.id, Some(primary)).await;
                 // A member that does not reply is dropped too, so that it cannot hold up the join.
@@ -252,14 +243,7 @@ impl Introduction<'_> {
                     announced_at = Some(Instant::now());
                 }
             } else {
-                // If the server is already a replica of another node, `CLUSTER REPLICATE` erases its keys. Fail if they
-                // may be the last copy of that node's data.
-                if !reading.has_primary_role() {
-                    let latest = servers.survey_cluster(topology, Depth::Views).await;
-                    check_last_copy(&latest, &candidate.address, &reading)?;
-                }
-                // The last argument names a failpoint for tests.
-                server.execute(guard, &["CLUSTER", "REPLICATE", primary.as_str()], "before-replicate").await?;
+                self.send_replicate(&reading, primary).await?;
             }
             if timer.has_lasted(JOIN_TIMEOUT) {
                 let reason = format!("not every node sees {} as a replica of {primary} yet", candidate.address);
@@ -267,6 +251,20 @@ impl Introduction<'_> {
             }
             timer.pause().await;
         }
+    }
+
+    /// Sends `CLUSTER REPLICATE` to the server, whose view is `reading`. If it is already a replica of another node,
+    /// that erases its keys, so this fails if they may be the last copy of that node's data.
+    async fn send_replicate(&self, reading: &Reading, primary: &NodeId) -> Result<(), NodesError> {
+        let Self { servers, guard, topology, candidate, .. } = *self;
+        if !reading.has_primary_role() {
+            let latest = servers.survey_cluster(topology, Depth::Views).await;
+            check_last_copy(&latest, &candidate.address, reading)?;
+        }
+        let server = servers.client(&candidate.address);
+        let failpoint = "before-replicate";
+        server.execute(guard, &["CLUSTER", "REPLICATE", primary.as_str()], failpoint).await?;
+        Ok(())
     }
 }
 

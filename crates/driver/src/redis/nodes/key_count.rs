@@ -30,7 +30,7 @@ use crate::redis::conn::reply::{command, field, list, number, text};
 use crate::redis::info::databases;
 use crate::redis::tasks::list_running_tasks;
 
-/// Returns the fields of a [`Step`] for the inclusive slot ranges in `ARGV`. The pattern `last_save:` matches
+/// Returns the fields of a [`ScriptReply`] for the inclusive slot ranges in `ARGV`. The pattern `last_save:` matches
 /// `rdb_changes_since_last_save`.
 const SCRIPT: &str = "\
 local function read(section, pattern) return tonumber(string.match(redis.call('INFO', section), pattern) or 0) end
@@ -49,7 +49,7 @@ const DISPLACING_COMMANDS: [&str; 5] = ["asking", "setslot", "delslots", "flushs
 /// A module can write to any slot without such a command, so a count also expires.
 const COUNT_LIFETIME: Duration = Duration::from_secs(600);
 
-/// The recent counts and when each was made. The key is the result of `hash_evidence`.
+/// The recent counts and when each was made. The key is the result of `fingerprint_server`.
 pub(super) type KnownCounts = Mutex<BTreeMap<u64, (Instant, Count)>>;
 
 /// A finished count.
@@ -70,7 +70,7 @@ impl Count {
 }
 
 /// What one script has read.
-struct Step {
+struct ScriptReply {
     /// The keys in the slots that the script was given.
     keys: u64,
     total_keys: u64,
@@ -89,8 +89,8 @@ impl Servers {
         let replies = self.client(&node.address).pipeline(queries).await.ok()?;
         let cluster_info = replies[0].as_ref().ok().and_then(text);
         let command_stats = replies[1].as_ref().ok().and_then(text);
-        let evidence = command_stats.map(|stats| hash_evidence(facts.cluster_hash, foreign, stats));
-        if let Some(known) = self.find_recent_count(evidence)
+        let fingerprint = command_stats.map(|stats| fingerprint_server(facts.cluster_hash, foreign, stats));
+        if let Some(known) = self.find_recent_count(fingerprint)
             && depth == Depth::ChangedKeys
             && known.is_current(facts.keys)
         {
@@ -101,15 +101,15 @@ impl Servers {
         // stall the shared one. It only reads, so it needs no *fencing*, the protection against commands of a former
         // leader.
         let link = self.links.dial_unfenced(&node.address.host, node.address.port).await.ok()?;
-        // Only Redis 8.4 and later have this field, so it also serves as the version check. Those servers report no
-        // keys for a slot that they do not own, which rules out method 3.
         let running_trims = field(cluster_info.unwrap_or_default(), "cluster_slot_migration_active_trim_running");
+        // Only Redis 8.4 and later have that field. They report no keys for a slot that they do not own.
+        let hides_foreign_keys = running_trims.is_some();
         let own: Vec<Slot> = Slot::all().filter(|slot| !foreign.contains(*slot)).collect();
         // A server that has not replied in time gets no further queries.
         let keys = match subtract_in_steps(&link, &own).await {
             Some(keys) => keys,
             None if link.has_timed_out() => return None,
-            None if running_trims.is_some() => subtract_at_once(&link, &own).await?,
+            None if hides_foreign_keys => subtract_at_once(&link, &own).await?,
             None => self.add_up(&link, &node.address, foreign).await?,
         };
         // An atomic slot migration (`CLUSTER MIGRATION`, or `CLUSTER MIGRATESLOTS` on Valkey) keeps keys in foreign
@@ -119,18 +119,18 @@ impl Servers {
         if keys > 0 && (is_trimming || !list_running_tasks(&link, QUERY_TIMEOUT).await.ok()?.is_empty()) {
             return Some(0);
         }
-        if let Some(hash) = evidence {
+        if let Some(hash) = fingerprint {
             let count = Count { foreign_keys: keys, total_keys: facts.keys };
             self.counts.lock().insert(hash, (Instant::now(), count));
         }
         Some(keys)
     }
 
-    /// Drops the counts that have expired, and returns the one that was made with the same `evidence`.
-    fn find_recent_count(&self, evidence: Option<u64>) -> Option<Count> {
+    /// Drops the counts that have expired, and returns the one that was made with the same `fingerprint`.
+    fn find_recent_count(&self, fingerprint: Option<u64>) -> Option<Count> {
         let mut counts = self.counts.lock();
         counts.retain(|_, (counted_at, _)| counted_at.elapsed() < COUNT_LIFETIME);
-        counts.get(&evidence?).map(|(_, count)| *count)
+        counts.get(&fingerprint?).map(|(_, count)| *count)
     }
 
     /// Method 3: adds up the keys of the `foreign` slots. They are the majority, so this takes more commands, but no
@@ -152,7 +152,7 @@ impl Servers {
 
 /// Hashes all that changes when a server gains a stray key: its view of the cluster, its foreign slots, and how often
 /// it has run the [`DISPLACING_COMMANDS`].
-fn hash_evidence(cluster_hash: u64, foreign: &SlotSet, command_stats: &str) -> u64 {
+fn fingerprint_server(cluster_hash: u64, foreign: &SlotSet, command_stats: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     (cluster_hash, foreign.ranges()).hash(&mut hasher);
     let is_displacing = |line: &&str| DISPLACING_COMMANDS.iter().any(|name| line.contains(name));
@@ -160,14 +160,14 @@ fn hash_evidence(cluster_hash: u64, foreign: &SlotSet, command_stats: &str) -> u
     hasher.finish()
 }
 
-async fn run_script(link: &Connection, slots: &[Slot]) -> Option<Step> {
+async fn run_script(link: &Connection, slots: &[Slot]) -> Option<ScriptReply> {
     let mut script = command(&["EVAL", SCRIPT, "0"]);
     for range in ranges_of(slots.iter().copied()) {
         script.arg(range.first().get()).arg(range.last().get());
     }
     let reply = link.request(&script, REPLY_TIMEOUT).await.ok()?.ok()?;
     let [keys, total_keys, writes] = list(&reply)? else { return None };
-    Some(Step { keys: number(keys)?, total_keys: number(total_keys)?, writes: number(writes)? })
+    Some(ScriptReply { keys: number(keys)?, total_keys: number(total_keys)?, writes: number(writes)? })
 }
 
 /// Method 1: subtracts the keys of the `own` slots from the total. Returns `None` if the data changes between two

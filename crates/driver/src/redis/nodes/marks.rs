@@ -27,7 +27,8 @@ use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, ShardId, Topolog
 use tokio::time::timeout;
 
 use super::client::NodeClient;
-use super::{CONCURRENCY, QUERY_TIMEOUT, REPLICA_MIGRATION, SURVEY_TIMEOUT, Servers};
+use super::survey::SURVEY_TIMEOUT;
+use super::{CONCURRENCY, QUERY_TIMEOUT, REPLICA_MIGRATION, Servers};
 use crate::nodes::{NodesError, Resize};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::ConnectionError;

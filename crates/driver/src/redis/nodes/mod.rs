@@ -1,24 +1,17 @@
 //! Node administration for Redis and Valkey: what the controller asks of the servers besides moving slots.
 //!
 //! [`Servers`] implements [`NodeAdmin`], mostly by calling one submodule for each task, such as `discover`, `join`,
-//! `leave` and `sample`. The trait documents those methods. This file itself takes the *survey*: it queries all nodes
-//! that slotkeeper has recorded, and returns the parsed reply (the *report*) or the error of each. The [`Depth`] says
-//! how much each node is asked:
-//!
-//! - `Status` reads `INFO` and `CLUSTER INFO`, and `Views` adds `CLUSTER NODES`. The controller that leads the Raft
-//!   group polls the nodes at these depths.
-//! - `Full` adds all other facts that the checks of a plan need.
-//! - `Keys` and `ChangedKeys` also count the keys in slots that their server does not own. The latter reuses the count
-//!   of a server that shows no change.
-//!
-//! Queries use pooled connections, which keep working when a server no longer accepts new ones, for example at
-//! `maxclients`. Some surveys therefore also try a new connection to each node.
+//! `leave` and `sample`. The trait documents those methods.
 
+mod candidate;
 mod client;
 mod condition;
 mod discover;
 mod duplicates;
 mod endpoints;
+mod forget;
+mod functions;
+mod identity;
 mod introduction;
 mod join;
 mod key_count;
@@ -29,10 +22,12 @@ mod members;
 mod memory;
 mod other_migrations;
 mod rejoin;
+mod removable;
 mod sample;
 mod sizes;
 mod slot_stats;
 mod stray_keys;
+mod survey;
 mod temporary_changes;
 mod timing;
 mod vitals;
@@ -42,54 +37,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use futures::future::{BoxFuture, join};
+use futures::future::BoxFuture;
 use futures::stream;
 use parking_lot::Mutex;
 use slotkeeper_core::domain::{
     ActionKind, Address, ClusterId, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Timing, Topology,
 };
-use tokio::time::{Instant, timeout};
 
 use self::client::NodeClient;
 pub(super) use self::condition::diagnose_memory;
-pub(super) use self::join::Standing;
+pub(super) use self::join::JoinProgress;
 pub(super) use self::leave::start_removal;
 pub(super) use self::memory::read_memory;
 pub(super) use self::sample::sample_server;
+use self::survey::PreviousSurvey;
 pub(super) use self::vitals::read_vitals;
 use super::config::MethodSetting;
-use super::conn::connection::diagnose_timeout;
 use super::conn::pool::ConnectionPool;
 use super::keys::rehearsal;
 use super::method;
-use super::wait::{Interval, PollTimer};
 use crate::hold::Holder;
-use crate::nodes::{
-    Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeSurvey, NodesError, OtherMigrations, Resize, Survey,
-};
+use crate::nodes::{Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodesError, OtherMigrations, Resize, Survey};
 use crate::reading::Reading;
 
 /// The only server setting that slotkeeper changes. While it is on, a primary that gives away its last slot turns into
 /// a replica.
 pub(super) const REPLICA_MIGRATION: &str = "cluster-allow-replica-migration";
-/// The time limit for connecting to one node and reading its state during a survey, which queries all nodes.
-const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The time limit for one query of a survey.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_200);
-/// A node that misses a `Full` survey can make the controller refuse a user's request. Such a survey therefore asks a
-/// slow node again, until that node has not replied for this long.
-const SLOW_NODE_GRACE: Duration = Duration::from_secs(5);
-/// Multiplies `SURVEY_TIMEOUT` and `QUERY_TIMEOUT` during `SLOW_NODE_GRACE`.
-const SLOW_NODE_FACTOR: u32 = 3;
-const RETRY_DELAY: Interval = Interval::Fixed(Duration::from_millis(200));
-/// The minimum time between two attempts of the leader's polls to open a new connection to every node.
-const CONNECT_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of nodes queried concurrently.
 const CONCURRENCY: usize = 64;
-/// The maximum number of concurrent queries to nodes that failed the previous survey. It bounds memory use if they all
-/// recover at once.
-const UNREACHABLE_CONCURRENCY: usize = 4 * CONCURRENCY;
-
 /// Implements [`NodeAdmin`] for Redis and Valkey.
 #[derive(Debug)]
 pub struct Servers {
@@ -97,19 +74,6 @@ pub struct Servers {
     previous: Mutex<BTreeMap<ClusterId, PreviousSurvey>>,
     /// Recent counts of stray keys, which are keys in slots that their server does not own.
     counts: key_count::KnownCounts,
-}
-
-/// What the next survey of a cluster needs to know about the last one.
-#[derive(Clone, Debug, Default)]
-struct PreviousSurvey {
-    /// The nodes that did not reply, each with the start of the first survey that it missed.
-    unreachable: BTreeMap<NodeId, Instant>,
-    /// The nodes that replied on an open connection, but refused a new one.
-    refusing: BTreeSet<NodeId>,
-    /// The nodes whose ID a second server also has, with the address of that server.
-    duplicates: BTreeMap<NodeId, Address>,
-    /// When a new connection to every node was last tried.
-    connected_at: Option<Instant>,
 }
 
 impl Servers {
@@ -121,133 +85,6 @@ impl Servers {
 
     fn client<'a>(&'a self, address: &'a Address) -> NodeClient<'a> {
         NodeClient::new(&self.links, address)
-    }
-
-    /// Queries every node of `topology`. A node that does not reply gets an error in the result.
-    pub(super) async fn survey_cluster(&self, topology: &Topology, depth: Depth) -> Survey {
-        let previous = self.previous.lock().get(&topology.cluster_id).cloned();
-        let previous = previous.unwrap_or_default();
-        // The leader's frequent polls use `Status` and `Views`, and must stay cheap. Checks use the other depths.
-        let tries_new_connection = match depth {
-            Depth::Status => false,
-            Depth::Views => previous.connected_at.is_some_and(|at| at.elapsed() >= CONNECT_INTERVAL),
-            Depth::Full | Depth::Keys | Depth::ChangedKeys => true,
-        };
-        let started = Instant::now();
-        let unreachable_since = |id: &NodeId| previous.unreachable.get(id).copied().unwrap_or(started);
-        // Query previously unreachable nodes in a separate queue, so that their timeouts do not delay the healthy
-        // nodes.
-        let mut suspects = Vec::new();
-        let mut others = Vec::new();
-        for (id, address) in nodes_of(topology) {
-            // The grace period of a slow node starts with the first survey that it missed, so that a node which hangs
-            // does not delay every survey.
-            let retry = matches!(depth, Depth::Full).then(|| PollTimer::start_at(unreachable_since(id), RETRY_DELAY));
-            let tries_new_connection = tries_new_connection || previous.refusing.contains(id);
-            let queue = if previous.unreachable.contains_key(id) { &mut suspects } else { &mut others };
-            queue.push(self.query_node(id.clone(), address, depth, tries_new_connection, retry));
-        }
-        let others = stream::iter(others).buffer_unordered(CONCURRENCY).collect::<Vec<_>>();
-        let suspects = stream::iter(suspects).buffer_unordered(UNREACHABLE_CONCURRENCY).collect::<Vec<_>>();
-        let (others, suspects) = join(others, suspects).await;
-        let mut survey = Survey { nodes: others.into_iter().chain(suspects).collect() };
-        // Look for a second server that runs with the ID of a recorded node.
-        let duplicates = duplicates::find(self, topology, &survey, previous.duplicates).await;
-        for (id, address) in &duplicates {
-            if let Some(Ok(report)) = survey.nodes.get_mut(id).map(|node| &mut node.report) {
-                report.facts.duplicate = Some(address.clone());
-            }
-        }
-        // Add what only a comparison of the nodes shows, such as replication lag.
-        condition::complete(topology, &mut survey);
-        // These nodes have replied, but would not serve a new connection. The next survey tries one at any depth,
-        // because the pooled connection alone would make them look healthy again.
-        let refusing = survey.reports().filter(|(_, report)| report.facts.outage().is_some());
-        let next = PreviousSurvey {
-            unreachable: survey.unreachable().into_iter().map(|id| (id.clone(), unreachable_since(id))).collect(),
-            refusing: refusing.map(|(id, _)| id.clone()).collect(),
-            duplicates,
-            connected_at: match previous.connected_at {
-                Some(at) if !tries_new_connection => Some(at),
-                // The first survey also starts the interval, even if it has tried no new connection.
-                _ => Some(Instant::now()),
-            },
-        };
-        self.previous.lock().insert(topology.cluster_id.clone(), next);
-        survey
-    }
-
-    /// Queries `nodes` again, and replaces their reports in `survey`.
-    async fn refresh(&self, survey: &mut Survey, nodes: &[NodeId]) {
-        let mut queries = Vec::new();
-        for id in nodes {
-            queries.push(self.query_node(id.clone(), survey.nodes[id].address.clone(), Depth::Views, false, None));
-        }
-        survey.nodes.extend(stream::iter(queries).buffer_unordered(CONCURRENCY).collect::<Vec<_>>().await);
-    }
-
-    /// Asks `peers` whether they know `node`, as a replica of `primary` if that is set. Omits those that do not reply.
-    async fn ask_about(
-        &self,
-        (survey, peers): (&Survey, &[NodeId]),
-        node: &NodeId,
-        primary: Option<&NodeId>,
-    ) -> BTreeMap<NodeId, bool> {
-        let mut queries = Vec::new();
-        for peer in peers {
-            let server = self.client(&survey.nodes[peer].address).with_timeout(QUERY_TIMEOUT);
-            queries.push(async move { Some((peer.clone(), server.knows(node, primary).await.ok()?)) });
-        }
-        let replies: Vec<_> = stream::iter(queries).buffer_unordered(CONCURRENCY).collect().await;
-        replies.into_iter().flatten().collect()
-    }
-
-    /// Reads a node's state within `factor` times the usual limits. After a timeout, the error is `Unresponsive` if the
-    /// server still accepts TCP connections, and is worth asking again. It is `Unavailable` if the server does not.
-    async fn read_report(&self, address: &Address, depth: Depth, factor: u32) -> Result<Reading, NodesError> {
-        let time_limit = SURVEY_TIMEOUT * factor;
-        let server = self.client(address).with_timeout(QUERY_TIMEOUT * factor);
-        let started = Instant::now();
-        let time_limit = match timeout(time_limit, server.report(depth)).await {
-            // The limit for connecting can end first, and its error does not tell a slow server from a missing one.
-            Ok(Err(NodesError::Unavailable(_))) if started.elapsed() >= SURVEY_TIMEOUT => SURVEY_TIMEOUT,
-            Ok(report) => return report,
-            Err(_) => time_limit,
-        };
-        // The query has timed out. A plain TCP connection tells a server that hangs from one that is gone.
-        let error = diagnose_timeout(&self.links.settings(), (&address.host, address.port), time_limit).await;
-        let unreachable = || NodesError::Unavailable(format!("no connection within {} ms", time_limit.as_millis()));
-        Err(error.unwrap_or_else(unreachable))
-    }
-
-    /// Queries a node on its pooled connection, and also on a new one if `tries_new_connection` is set. A node that
-    /// accepts connections but replies too late is asked again until `retry` has lasted for [`SLOW_NODE_GRACE`].
-    async fn query_node(
-        &self,
-        id: NodeId,
-        address: Address,
-        depth: Depth,
-        tries_new_connection: bool,
-        mut retry: Option<PollTimer>,
-    ) -> (NodeId, NodeSurvey) {
-        let may_retry = |timer: &PollTimer| !timer.has_lasted(SLOW_NODE_GRACE);
-        let factor = if retry.as_ref().is_some_and(may_retry) { SLOW_NODE_FACTOR } else { 1 };
-        let mut report = self.read_report(&address, depth, factor).await;
-        while matches!(report, Err(NodesError::Unresponsive(_)))
-            && let Some(timer) = &mut retry
-            && may_retry(timer)
-        {
-            timer.pause().await;
-            report = self.read_report(&address, depth, factor).await;
-        }
-        let server = self.client(&address).with_timeout(QUERY_TIMEOUT);
-        if let Ok(report) = &mut report
-            && tries_new_connection
-            && let Some(refusal) = server.find_connection_refusal().await
-        {
-            condition::add_diagnosis(&mut report.facts, refusal);
-        }
-        (id, NodeSurvey { address, report })
     }
 }
 
@@ -271,7 +108,7 @@ impl NodeAdmin for Servers {
     }
 
     fn resolve<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<Vec<Address>, NodesError>> {
-        Box::pin(discover::resolve(address))
+        Box::pin(identity::resolve(address))
     }
 
     fn identify<'a>(
@@ -279,7 +116,7 @@ impl NodeAdmin for Servers {
         topology: &'a Topology,
         address: &'a Address,
     ) -> BoxFuture<'a, Result<NodeId, NodesError>> {
-        Box::pin(discover::identify(self, topology, address))
+        Box::pin(identity::identify(self, topology, address))
     }
 
     fn read_view<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<Reading, NodesError>> {
@@ -287,7 +124,7 @@ impl NodeAdmin for Servers {
     }
 
     fn check_unused<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<(), NodesError>> {
-        Box::pin(discover::check_unused(self, address))
+        Box::pin(identity::check_unused(self, address))
     }
 
     fn read_resizes<'a>(
@@ -328,15 +165,7 @@ impl NodeAdmin for Servers {
     }
 
     fn survey_some<'a>(&'a self, topology: &'a Topology, nodes: &'a BTreeSet<NodeId>) -> BoxFuture<'a, Survey> {
-        let query = |(id, address): (&NodeId, Address)| {
-            self.query_node(id.clone(), address, Depth::Full, true, Some(PollTimer::start(RETRY_DELAY)))
-        };
-        let queries: Vec<_> = nodes_of(topology).filter(|(id, _)| nodes.contains(*id)).map(query).collect();
-        Box::pin(async move {
-            let mut survey = Survey { nodes: stream::iter(queries).buffer_unordered(CONCURRENCY).collect().await };
-            condition::complete(topology, &mut survey);
-            survey
-        })
+        self.survey_nodes(topology, nodes)
     }
 
     fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {
@@ -396,7 +225,7 @@ impl NodeAdmin for Servers {
         address: &'a Address,
         together: &'a [Address],
     ) -> BoxFuture<'a, Result<Candidate, NodesError>> {
-        Box::pin(join::inspect(self, topology, address, together))
+        Box::pin(candidate::inspect(self, topology, address, together))
     }
 
     fn check_membership<'a>(
@@ -409,20 +238,24 @@ impl NodeAdmin for Servers {
         Box::pin(async move {
             // Just after a failover, some nodes still list the old roles. Judge the nodes as if gossip had reached them
             // all, because the removal itself waits for that.
-            let settled = leave::anticipate_gossip(survey, None);
+            let anticipated = removable::anticipate_gossip(survey, None);
             let mut joins = Vec::new();
             let mut removed = Vec::new();
             let mut errors = Vec::new();
             let mut changes_roles_or_slots = false;
             for action in actions {
                 match action {
-                    ActionKind::Join { node, .. } => joins.push(join::check(self, topology, planned, survey, node)),
+                    ActionKind::Join { node, .. } => {
+                        joins.push(candidate::check(self, topology, planned, survey, node))
+                    }
                     ActionKind::Remove { node } => {
-                        // `check_after` requires a node without slots and replicas. If an earlier action of the plan
-                        // takes those away, the survey does not show that yet. `check_others` then checks only that the
-                        // remaining nodes can be sent `CLUSTER FORGET`.
-                        let check = if changes_roles_or_slots { leave::check_others } else { leave::check_after };
-                        errors.extend(check(topology, &settled, node, &removed).err());
+                        let result = if changes_roles_or_slots {
+                            // The survey does not show yet which slots and replicas the earlier actions take away.
+                            removable::check_peers_can_forget(topology, &anticipated, node, &removed)
+                        } else {
+                            removable::check_unneeded(topology, &anticipated, node, &removed)
+                        };
+                        errors.extend(result.err());
                         removed.push(node);
                     }
                     _ => changes_roles_or_slots = true,

@@ -17,7 +17,8 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{Address, ClusterId};
 
-use super::{CONCURRENCY, SLOW_NODE_GRACE, Servers};
+use super::survey::SLOW_NODE_GRACE;
+use super::{CONCURRENCY, Servers};
 use crate::hold::{Holder, PATIENCE};
 use crate::nodes::OtherMigrations;
 use crate::redis::conn::fence::parse_cluster_id;

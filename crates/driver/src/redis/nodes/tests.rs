@@ -12,9 +12,10 @@ use slotkeeper_core::domain::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::leave::{anticipate_gossip, check};
 use super::members::{check_last_copy, members};
-use super::{CONCURRENCY, QUERY_TIMEOUT, Servers, UNREACHABLE_CONCURRENCY, nodes_of};
+use super::removable::{anticipate_gossip, check};
+use super::survey::UNREACHABLE_CONCURRENCY;
+use super::{CONCURRENCY, QUERY_TIMEOUT, Servers, nodes_of};
 use crate::nodes::{Depth, NodeSurvey, NodesError, Survey};
 use crate::reading::Reading;
 use crate::redis::config::{Credentials, RedisSettings, Secret};
@@ -148,7 +149,7 @@ fn removal_is_planned_by_the_role_that_a_replica_reports_itself() {
     let chained = current.replace(line, &line.replace(primary, EMPTY));
 
     let has_left = survey(&topology, &chained, (REPLICA, &printed_by(REPLICA, &current)));
-    assert!(!super::leave::list_lagging(&has_left, &id).is_empty(), "the removal itself waits for the other nodes");
+    assert!(!super::removable::list_lagging(&has_left, &id).is_empty(), "the removal itself waits for the other nodes");
     assert_eq!(check(&topology, &anticipate_gossip(&has_left, None), &id), Ok(()));
 
     let has_arrived = survey(&topology, &current, (REPLICA, &printed_by(REPLICA, &chained)));
