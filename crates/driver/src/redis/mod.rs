@@ -4,17 +4,6 @@
 //! [`Redis`] as a [`Job`]. This file dispatches it to a module of `actions`, and keeps what the jobs of one plan share.
 //! Each call is an *attempt*. It derives its steps from the servers, so an action can be repeated after any crash.
 //!
-//! A move of slots (`move_slots`) has these steps:
-//!
-//! 1. `recover` handles a rare leftover of a failover. A primary has taken a slot, saved it to `nodes.conf`, and
-//!    crashed before telling anyone. Its replica is promoted without that slot. The *former primary* restarts with the
-//!    only copy of the slot, which must be migrated from there.
-//! 2. `migrate` moves the keys and changes the owner. If both servers support *atomic* migration, they run it
-//!    themselves as a background *task*. Otherwise the driver uses *classic* migration: `CLUSTER SETSLOT` and
-//!    `MIGRATE`.
-//! 3. `complete` waits until the change of owner would survive a failover, and checks for lost keys. If a failover has
-//!    undone the change meanwhile, the move begins again at step 1.
-//!
 //! [`protocol`] is the pure state machine for migrating one slot. `keys` sends `MIGRATE`, `confirm` waits for replicas,
 //! and `conn` manages connections. `ARCHITECTURE.md` lists the layers, and `docs/internals/redis-protocol.md` explains
 //! the safety rules.
@@ -139,6 +128,102 @@ struct PlanState {
     removing_since: Option<Instant>,
 }
 
+impl Driver for Redis {
+    fn kind(&self) -> DriverKind {
+        DriverKind::Redis
+    }
+
+    fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(async move {
+            let result = self.execute_watched(job).await;
+            if !matches!(result, Err(DriverError::Incomplete(_)))
+                && let Some(loss_check) = self.with_plan(job, |state| state.loss_checks.remove(&loss_check_key(job)))
+            {
+                loss_check.transit.finish(job);
+            }
+            // Add to the error's advice whether the rollout continues by itself after the fix, or must be resumed.
+            result.map_err(|error| hints::add_continuation(job, error))
+        })
+    }
+
+    fn hold(&self, cluster: &ClusterName, request: HoldRequest) -> Option<Hold> {
+        Some(self.pool.hold(cluster, request))
+    }
+
+    fn fence<'a>(
+        &'a self,
+        cluster: &'a ClusterName,
+        topology: &'a Topology,
+        lease: &'a Lease,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(async move {
+            lease.held().await;
+            self.pool
+                .fence(cluster, topology, lease)
+                .await
+                .map_err(|error| DriverError::Retry(error.to_string().into()))
+        })
+    }
+
+    fn set_addresses(&self, cluster: &ClusterName, topology: &Topology) {
+        self.pool.set_addresses(cluster, topology);
+    }
+
+    fn step_down(&self) {
+        self.pool.step_down();
+        self.migrations.clear();
+    }
+
+    fn nodes(&self) -> Option<&dyn NodeAdmin> {
+        Some(&self.servers)
+    }
+
+    fn read_memory<'a>(&'a self, shard: &'a TopologyShard) -> BoxFuture<'a, Result<Option<Memory>, NodesError>> {
+        Box::pin(nodes::read_memory(&self.pool, shard))
+    }
+
+    fn measure_slots<'a>(
+        &'a self,
+        address: &'a Address,
+        slots: &'a SlotSet,
+        effort: Effort,
+    ) -> BoxFuture<'a, Result<Sample, NodesError>> {
+        Box::pin(nodes::sample_server(&self.pool, address, slots, effort))
+    }
+
+    fn read_vitals<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Vitals, String>> {
+        Box::pin(nodes::read_vitals(&self.pool, node))
+    }
+
+    fn verify_slots_closed<'a>(
+        &'a self,
+        topology: &'a Topology,
+        slots: &'a SlotSet,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(async move {
+            let ((), closed) =
+                futures::join!(self.restore_settings(topology), verify::slots_closed(&self.pool, topology, slots));
+            Ok(closed?)
+        })
+    }
+
+    fn find_outage<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Option<Reason>> {
+        Box::pin(verify::find_outage(&self.pool, topology))
+    }
+
+    fn check_shards<'a>(&'a self, query: &'a ShardQuery<'a>) -> BoxFuture<'a, ShardReport> {
+        Box::pin(arrivals::check_shards(&self.pool, query))
+    }
+
+    fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(async move {
+            verify::verify(topology, &self.servers.survey(topology, Depth::Views).await)?;
+            self.restore_settings(topology).await;
+            Ok(())
+        })
+    }
+}
+
 impl Redis {
     /// Creates a driver that uses `pool`.
     #[must_use]
@@ -212,8 +297,9 @@ impl Redis {
             }
             ActionKind::Remove { node } => {
                 self.restore_before_reset(job, node).await;
-                let since = self.with_plan(job, |state| *state.removing_since.get_or_insert_with(Instant::now));
-                membership::remove(&self.pool, &self.servers, job, node, since).await
+                let removing_since =
+                    self.with_plan(job, |state| *state.removing_since.get_or_insert_with(Instant::now));
+                membership::remove(&self.pool, &self.servers, job, node, removing_since).await
             }
             ActionKind::RepairNode { node, repair } => self.repair_node(job, node, *repair).await,
             ActionKind::AssignSlots { .. } if is_rollback => Err(DriverError::Failed(Reason::new(
@@ -226,23 +312,13 @@ impl Redis {
             }
             ActionKind::RepairSlot { slot, owner } => {
                 let owner = find_shard(owner)?;
-                self.recover(job, owner, owner, &[*slot]).await?;
+                self.recover_from_former_primary(job, owner, owner, &[*slot]).await?;
                 self.assignment(job, owner, None).run(AssignmentKind::Repair(*slot)).await?;
                 self.complete(job, (None, owner), &[*slot], &self.loss_check(job)).await?.into_result()
             }
             ActionKind::Promote { shard: id, from, to } => {
                 let (from, to) = if is_rollback { (to, from) } else { (from, to) };
-                let shard = find_shard(id)?;
-                // `to` is recorded as a replica, but the server does not replicate, so `CLUSTER FAILOVER` cannot
-                // promote it. The plan's reviewers have accepted that it takes over with whichever keys it has.
-                if !is_rollback && job.accepts(&Risk::DetachedReplica(to.clone())) {
-                    return self.inherit_slots(job, shard, from, to).await;
-                }
-                promotion::promote(&self.pool, job, shard, from, to).await?;
-                // The new primary briefly seems to have no replicas, so Redis would move a spare replica of another
-                // shard to it. Turn `cluster-allow-replica-migration` off on the spares for that time.
-                Box::pin(self.suspensions.hold_spares(&self.pool, job, shard, to)).await;
-                Ok(())
+                self.promote(job, find_shard(id)?, from, to).await
             }
             ActionKind::SetReplicaOf { node, shard: id } => {
                 let destination = if is_rollback { job.came_from.as_ref() } else { Some(id) };
@@ -290,6 +366,20 @@ impl Redis {
         }
     }
 
+    /// Makes `to` the primary of `shard` in place of `from`.
+    async fn promote(&self, job: &Job, shard: &TopologyShard, from: &NodeId, to: &NodeId) -> Result<(), DriverError> {
+        // `to` is recorded as a replica, but the server does not replicate, so `CLUSTER FAILOVER` cannot
+        // promote it. The plan's reviewers have accepted that it takes over with whichever keys it has.
+        if job.direction != Direction::Back && job.accepts(&Risk::DetachedReplica(to.clone())) {
+            return self.inherit_slots(job, shard, from, to).await;
+        }
+        promotion::promote(&self.pool, job, shard, from, to).await?;
+        // The new primary briefly seems to have no replicas, so Redis would move a spare replica of another
+        // shard to it. Turn `cluster-allow-replica-migration` off on the spares for that time.
+        Box::pin(self.suspensions.hold_spares(&self.pool, job, shard, to)).await;
+        Ok(())
+    }
+
     /// Promotes a node that is no replica, and so cannot be elected: it claims the slots of its lost primary.
     async fn inherit_slots(
         &self,
@@ -310,7 +400,12 @@ impl Redis {
         Ok(())
     }
 
-    /// Moves slots between two shards and confirms the move.
+    /// Moves slots between two shards, in these steps:
+    ///
+    /// 1. Take back any slot that a failover has left on a former primary.
+    /// 2. Migrate the keys and change the owner.
+    /// 3. Wait until the change of owner would survive a failover, and check for lost keys. If a failover has undone
+    ///    the change meanwhile, begin again.
     async fn move_slots(
         &self,
         job: &Job,
@@ -322,14 +417,14 @@ impl Redis {
         // A shard that loses its last slot would become a replica of the target, unless that is turned off first.
         self.suspensions.prepare_move(&self.pool, job, from, slots).await;
         // The timer starts after the first migration, and limits for how long the move is repeated.
-        let mut repetition = None;
+        let mut repeat_timer = None;
         let unmoved = loop {
             let unmoved = self.recover_and_migrate(job, (from, to), slots, &loss_check).await?;
             let moved: Vec<Slot> = slots.iter().copied().filter(|slot| !unmoved.contains(*slot)).collect();
             if moved.is_empty() {
                 break unmoved;
             }
-            let timer = repetition.get_or_insert_with(|| PollTimer::start(MOVE_REPEAT_DELAY));
+            let timer = repeat_timer.get_or_insert_with(|| PollTimer::start(MOVE_REPEAT_DELAY));
             let repeating_for = timer.elapsed();
             match self.complete(job, (Some(from), to), &moved, &loss_check).await? {
                 CompletionResult::Confirmed => break unmoved,
@@ -355,11 +450,11 @@ impl Redis {
         slots: &[Slot],
         loss_check: &LossCheck,
     ) -> Result<SlotSet, DriverError> {
-        Box::pin(self.recover(job, from, to, slots)).await?;
+        Box::pin(self.recover_from_former_primary(job, from, to, slots)).await?;
         let mut result = Box::pin(self.migrate(job, (from, to), slots, loss_check)).await;
         // A primary that failed over may have restarted during the failed attempt and still own some of the slots. If
         // so, move those slots to the target and try once more.
-        if result.is_err() && Box::pin(self.recover(job, from, to, slots)).await? {
+        if result.is_err() && Box::pin(self.recover_from_former_primary(job, from, to, slots)).await? {
             result = Box::pin(self.migrate(job, (from, to), slots, loss_check)).await;
         }
         // A move that has failed leaves its slots on the source. Check that they have lost no keys.
@@ -369,21 +464,12 @@ impl Redis {
         result
     }
 
-    /// Waits until the ownership of `slots` would survive a failover of `owner`, and checks for lost keys. `former` is
-    /// the shard that gave them up, if any.
-    async fn complete(
-        &self,
-        job: &Job,
-        (former, owner): (Option<&TopologyShard>, &TopologyShard),
-        slots: &[Slot],
-        loss_check: &LossCheck,
-    ) -> Result<CompletionResult, DriverError> {
-        Completion { pool: &self.pool, job, former, owner, slots, loss_check }.run().await
-    }
-
-    /// Finds those of `slots` that a former primary still owns after a failover, and migrates them to the target.
-    /// Returns whether there were any.
-    async fn recover(
+    /// Finds those of `slots` that a *former primary* still owns, and migrates them to the target. Returns whether
+    /// there were any.
+    ///
+    /// This is a rare leftover of a failover. A primary has taken a slot, saved it to `nodes.conf`, and crashed before
+    /// telling anyone. Its replica is promoted without that slot, and the former primary restarts with the only copy.
+    async fn recover_from_former_primary(
         &self,
         job: &Job,
         from: &TopologyShard,
@@ -393,13 +479,7 @@ impl Redis {
         let Some(recovery) = Recovery::find(&self.pool, job, from, to, slots).await else { return Ok(false) };
         let node = &recovery.from.primary;
         info!(cluster = %job.cluster, action = %job.action.id, %node, "recovering slots from a former primary");
-        // `job.checkpoint` has the target's process and replication offset from the start of the action. If that target
-        // was this former primary, its keys are safe in two cases: the same process has been a primary ever since
-        // (`continues`), or it has restarted from an AOF with `appendfsync always` (`has_reloaded`).
-        if let Some(before) = job.checkpoint.as_ref().filter(|before| before.node == node.id)
-            && !recovery.former.checkpoint.continues(before)
-            && !recovery.former.checkpoint.has_reloaded(before)
-        {
+        if may_have_lost_keys(job, &recovery) {
             let message = format!("{node} restarted while it had the only copy of the slots");
             job.report_data_loss(Loss::Possible, &recovery.slots.iter().copied().collect(), &message);
         }
@@ -437,35 +517,12 @@ impl Redis {
         slots: &[Slot],
         loss_check: &LossCheck,
     ) -> Result<SlotSet, DriverError> {
-        let outcome = if let Some(dialect) = self.dialects.dialect(&self.pool, job, shards, slots).await {
-            let pool = &self.pool;
-            let (from, to) = shards;
-            let migration = AtomicMigration {
-                pool,
-                job,
-                from,
-                to,
-                dialect,
-                limiter: self.limiter(job),
-                busy: &self.busy,
-                failed_routes: self.with_plan(job, |state| Arc::clone(&state.failed_routes)),
-                started_at: OnceLock::new(),
-                loss_check,
-            };
-            let outcome = migration.run(slots).await;
-            if outcome == Ok(AtomicOutcome::Migrated) {
-                migration.record_migrated().await;
-            }
-            outcome
-        } else {
-            Ok(AtomicOutcome::Classic)
-        };
+        let outcome = self.migrate_atomically(job, shards, slots, loss_check).await;
         let result = match outcome {
             Ok(AtomicOutcome::Migrated) => Ok(SlotSet::new()),
             Ok(AtomicOutcome::Stopped { unmoved }) => Ok(unmoved),
-            // Atomic migration is unavailable for these shards, or has failed.
             Ok(AtomicOutcome::Classic) => {
-                let result = self.move_by_key(job, shards, slots, loss_check).await;
+                let result = self.migrate_classically(job, shards, slots, loss_check).await;
                 // `resumed` means that there may have been an earlier attempt. If that was atomic, its target may have
                 // taken the slots after the source had given up and accepted writes again. Those writes are lost, so
                 // look for that case in the servers' task lists.
@@ -476,8 +533,72 @@ impl Redis {
             }
             Err(error) => Err(error),
         };
-        // An atomic migration task that remains on a server could still move the slots that this job leaves behind. The
-        // action therefore stays incomplete until all such tasks are cancelled.
+        self.cancel_leftover_tasks(job, shards, slots, result).await
+    }
+
+    /// Lets the servers migrate the slots themselves, as a background *task*. Returns [`AtomicOutcome::Classic`] if
+    /// they do not support that, or if it has failed.
+    async fn migrate_atomically(
+        &self,
+        job: &Job,
+        (from, to): (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+        loss_check: &LossCheck,
+    ) -> Result<AtomicOutcome, DriverError> {
+        let Some(dialect) = self.dialects.dialect(&self.pool, job, (from, to), slots).await else {
+            return Ok(AtomicOutcome::Classic);
+        };
+        let pool = &self.pool;
+        let migration = AtomicMigration {
+            pool,
+            job,
+            from,
+            to,
+            dialect,
+            limiter: self.limiter(job),
+            busy: &self.busy,
+            failed_routes: self.with_plan(job, |state| Arc::clone(&state.failed_routes)),
+            started_at: OnceLock::new(),
+            loss_check,
+        };
+        let outcome = migration.run(slots).await;
+        if outcome == Ok(AtomicOutcome::Migrated) {
+            migration.record_migrated().await;
+        }
+        outcome
+    }
+
+    /// Migrates slots with `CLUSTER SETSLOT` and `MIGRATE`. Keeps the state for the next attempt if this one is
+    /// incomplete.
+    async fn migrate_classically(
+        &self,
+        job: &Job,
+        shards: (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+        loss_check: &LossCheck,
+    ) -> Result<SlotSet, DriverError> {
+        let key = (job.action.id, job.direction == Direction::Back);
+        let mut retry_state = self.with_plan(job, |state| state.retries.remove(&key)).unwrap_or_default();
+        let limiter = self.limiter(job);
+        let result =
+            ClassicMigration::new(&self.pool, &self.migrations, job, shards, limiter, &mut retry_state, loss_check)
+                .run(slots, &self.suspensions)
+                .await;
+        if matches!(result, Err(DriverError::Incomplete(_))) {
+            self.with_plan(job, |state| state.retries.insert(key, retry_state));
+        }
+        result
+    }
+
+    /// Passes on the `result` of a migration, but only once no atomic task remains that could still move the slots
+    /// that the job leaves behind. Until then, the action is incomplete.
+    async fn cancel_leftover_tasks(
+        &self,
+        job: &Job,
+        shards: (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+        result: Result<SlotSet, DriverError>,
+    ) -> Result<SlotSet, DriverError> {
         match result {
             Ok(unmoved) if !unmoved.is_empty() => {
                 let left_behind: Vec<Slot> = unmoved.iter().collect();
@@ -496,6 +617,18 @@ impl Redis {
             }
             result => result,
         }
+    }
+
+    /// Waits until the ownership of `slots` would survive a failover of `owner`, and checks for lost keys. `former` is
+    /// the shard that gave them up, if any.
+    async fn complete(
+        &self,
+        job: &Job,
+        (former, owner): (Option<&TopologyShard>, &TopologyShard),
+        slots: &[Slot],
+        loss_check: &LossCheck,
+    ) -> Result<CompletionResult, DriverError> {
+        Completion { pool: &self.pool, job, former, owner, slots, loss_check }.run().await
     }
 
     /// Returns the key counts and other records with which the action detects lost keys. They last across its attempts.
@@ -525,27 +658,6 @@ impl Redis {
         }
     }
 
-    /// Runs classic migration. Keeps its state for the next attempt if this one is incomplete.
-    async fn move_by_key(
-        &self,
-        job: &Job,
-        shards: (&TopologyShard, &TopologyShard),
-        slots: &[Slot],
-        loss_check: &LossCheck,
-    ) -> Result<SlotSet, DriverError> {
-        let key = (job.action.id, job.direction == Direction::Back);
-        let mut retry_state = self.with_plan(job, |state| state.retries.remove(&key)).unwrap_or_default();
-        let limiter = self.limiter(job);
-        let result =
-            ClassicMigration::new(&self.pool, &self.migrations, job, shards, limiter, &mut retry_state, loss_check)
-                .run(slots, &self.suspensions)
-                .await;
-        if matches!(result, Err(DriverError::Incomplete(_))) {
-            self.with_plan(job, |state| state.retries.insert(key, retry_state));
-        }
-        result
-    }
-
     fn limiter(&self, job: &Job) -> Arc<ByteRateLimiter> {
         self.with_plan(job, |state| Arc::clone(&state.limiter))
     }
@@ -569,100 +681,13 @@ impl Redis {
     }
 }
 
-impl Driver for Redis {
-    fn kind(&self) -> DriverKind {
-        DriverKind::Redis
-    }
-
-    fn hold(&self, cluster: &ClusterName, request: HoldRequest) -> Option<Hold> {
-        Some(self.pool.hold(cluster, request))
-    }
-
-    fn fence<'a>(
-        &'a self,
-        cluster: &'a ClusterName,
-        topology: &'a Topology,
-        lease: &'a Lease,
-    ) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(async move {
-            lease.held().await;
-            self.pool
-                .fence(cluster, topology, lease)
-                .await
-                .map_err(|error| DriverError::Retry(error.to_string().into()))
-        })
-    }
-
-    fn set_addresses(&self, cluster: &ClusterName, topology: &Topology) {
-        self.pool.set_addresses(cluster, topology);
-    }
-
-    fn step_down(&self) {
-        self.pool.step_down();
-        self.migrations.clear();
-    }
-
-    fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(async move {
-            let result = self.execute_watched(job).await;
-            if !matches!(result, Err(DriverError::Incomplete(_)))
-                && let Some(loss_check) = self.with_plan(job, |state| state.loss_checks.remove(&loss_check_key(job)))
-            {
-                loss_check.transit.finish(job);
-            }
-            // Add to the error's advice whether the rollout continues by itself after the fix, or must be resumed.
-            result.map_err(|error| hints::add_continuation(job, error))
-        })
-    }
-
-    fn nodes(&self) -> Option<&dyn NodeAdmin> {
-        Some(&self.servers)
-    }
-
-    fn read_memory<'a>(&'a self, shard: &'a TopologyShard) -> BoxFuture<'a, Result<Option<Memory>, NodesError>> {
-        Box::pin(nodes::read_memory(&self.pool, shard))
-    }
-
-    fn measure_slots<'a>(
-        &'a self,
-        address: &'a Address,
-        slots: &'a SlotSet,
-        effort: Effort,
-    ) -> BoxFuture<'a, Result<Sample, NodesError>> {
-        Box::pin(nodes::sample_server(&self.pool, address, slots, effort))
-    }
-
-    fn read_vitals<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Vitals, String>> {
-        Box::pin(nodes::read_vitals(&self.pool, node))
-    }
-
-    fn verify_slots_closed<'a>(
-        &'a self,
-        topology: &'a Topology,
-        slots: &'a SlotSet,
-    ) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(async move {
-            let ((), closed) =
-                futures::join!(self.restore_settings(topology), verify::slots_closed(&self.pool, topology, slots));
-            Ok(closed?)
-        })
-    }
-
-    fn find_outage<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Option<Reason>> {
-        Box::pin(verify::find_outage(&self.pool, topology))
-    }
-
-    fn check_shards<'a>(&'a self, query: &'a ShardQuery<'a>) -> BoxFuture<'a, ShardReport> {
-        Box::pin(arrivals::check_shards(&self.pool, query))
-    }
-
-    fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(async move {
-            verify::verify(topology, &self.servers.survey(topology, Depth::Views).await)?;
-            self.restore_settings(topology).await;
-            Ok(())
-        })
-    }
+/// Returns whether the former primary was the target at the start of the action, and has since restarted without its
+/// keys. They are safe if the same process has been a primary ever since, or has reloaded them from an AOF with
+/// `appendfsync always`.
+fn may_have_lost_keys(job: &Job, recovery: &Recovery) -> bool {
+    let Some(at_start) = &job.checkpoint else { return false };
+    let now = &recovery.former.checkpoint;
+    at_start.node == recovery.from.primary.id && !now.continues(at_start) && !now.has_reloaded(at_start)
 }
 
 fn find_member<'a>(job: &'a Job, id: &NodeId) -> Result<(&'a TopologyShard, &'a Node), DriverError> {

@@ -46,13 +46,17 @@ pub(crate) fn check_claim<N: Clone + Eq>(
 ) -> Result<(), UnsafeClaim<N>> {
     for state in states {
         let Some(owner) = state.owner.as_ref().filter(|owner| *owner != claimant) else { continue };
-        // An owner that was probed is judged only by its own state. It must be empty, and `MIGRATING` to the claimant,
-        // which makes it redirect new keys instead of storing them.
         if *owner == state.me {
-            if state.keys > 0 || state.flag != Some(Flag::Migrating(claimant.clone())) {
+            // An owner that is `MIGRATING` to the claimant redirects new keys instead of storing them.
+            let redirects_to_claimant = state.flag == Some(Flag::Migrating(claimant.clone()));
+            if state.keys > 0 || !redirects_to_claimant {
                 return Err(UnsafeClaim::NotMigrated(owner.clone()));
             }
-        } else if states.iter().all(|probed| probed.me != *owner) && !is_exempt(owner) {
+            continue;
+        }
+        // An owner that was probed is judged only by its own state, above.
+        let was_probed = states.iter().any(|probed| probed.me == *owner);
+        if !was_probed && !is_exempt(owner) {
             return Err(UnsafeClaim::Unchecked(owner.clone()));
         }
     }
@@ -74,16 +78,15 @@ pub(crate) async fn authorize_claim(
     let mut probes = [&[claimant], others].concat();
     let owners = probe_reported_owners(pool, job, &probes, slots).await;
     probes.extend(&owners);
+    // The slots that may be claimed only because an operator has given up a node during the rollout. Unlike a loss that
+    // was declared with `--lost`, the reviewers of the plan have not seen this one.
     let mut abandoned = SlotSet::new();
     for &slot in slots {
         let states: Vec<_> = probes.iter().map(|probe| probe.slot_state(slot)).collect();
         let is_exempt = |node: &NodeId| is_loss_acknowledged(job, node) || is_superseded(&probes, node, slot);
         check_claim(&claimant.id, &states, is_exempt).map_err(|error| describe(job, claimant, slot, &error))?;
-        // An operator can give up a node in two ways: with `--lost` in the plan, or later, when the running plan is
-        // stuck on that node. Only in the first case have the reviewers seen the loss. Check again without the later
-        // acknowledgements, and report the slots that depend on them.
-        let is_planned = |node: &NodeId| is_declared_lost(job, node) || is_superseded(&probes, node, slot);
-        if check_claim(&claimant.id, &states, is_planned).is_err() {
+        let was_exempt_in_plan = |node: &NodeId| is_declared_lost(job, node) || is_superseded(&probes, node, slot);
+        if check_claim(&claimant.id, &states, was_exempt_in_plan).is_err() {
             abandoned.insert(slot);
         }
     }

@@ -42,7 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// first ends the import of each slot but the last. Only the last is thus still `IMPORTING` when it is claimed, so the
 /// server broadcasts only once. `MULTI` would not work, because a server above `maxmemory` rejects every command in a
 /// transaction.
-const SCRIPT: &str = concat!(
+const BROADCAST_SCRIPT: &str = concat!(
     deadline_check!("2"),
     "\
 redis.call('CLUSTER', 'BUMPEPOCH')
@@ -53,7 +53,7 @@ end
 return redis.call('CLUSTER', 'SETSLOT', ARGV[#ARGV], 'NODE', ARGV[1])"
 );
 
-/// Like [`SCRIPT`], but without a broadcast, which would cancel the veto before its slot is claimed.
+/// Like [`BROADCAST_SCRIPT`], but without a broadcast, which would cancel the veto before its slot is claimed.
 ///
 /// It uses `DELSLOTS` and `ADDSLOTS`, which end the import too, because Valkey allows no `SETSLOT` in a script. Unlike
 /// `SETSLOT`, these commands also work on a replica, so the script first checks that the node is still a primary.
@@ -112,24 +112,64 @@ pub(crate) async fn claim_slots(
     let chunk_size = pipeline_size(max_block_time, 2 * SETSLOT_COST);
     // Valkey needs a plain `SETSLOT` for the broadcast, so its last chunk is a single slot.
     let last_chunk_size = if server.is_valkey() { 1 } else { chunk_size };
-    // Each chunk is paired with its script. A single last slot needs none, and gets a plain `SETSLOT NODE`.
     let (quiet, last) = slots.split_at(slots.len().saturating_sub(last_chunk_size));
     let mut chunks: Vec<_> = quiet.chunks(chunk_size).map(|chunk| (Some(QUIET_SCRIPT), chunk)).collect();
-    chunks.push((if last.len() > 1 { Some(SCRIPT) } else { None }, last));
+    // A single last slot needs no script, and gets a plain `SETSLOT NODE`.
+    let last_script = if last.len() > 1 { Some(BROADCAST_SCRIPT) } else { None };
+    chunks.push((last_script, last));
     let mut replies: Vec<Reply> = Vec::new();
     for (script, chunk) in chunks {
-        let reply = match (replies.last(), script) {
-            // Once a chunk has missed the deadline, the others would miss it too.
-            (Some(Err(error_reply)), _) if is_late(error_reply) => Some(Err(error_reply.clone())),
-            (_, Some(script)) => claim_in_script(conn, server, (script, deadline_ms), chunk).await?,
-            (_, None) => None,
+        // Once a chunk has missed the deadline, the others would miss it too.
+        let missed_deadline = replies.last().filter(|reply| reply.as_ref().is_err_and(is_late)).cloned();
+        let shared_reply = if missed_deadline.is_some() {
+            missed_deadline
+        } else if let Some(script) = script {
+            claim_in_script(conn, server, script, deadline_ms, chunk).await?
+        } else {
+            None
         };
-        replies.extend(match reply {
-            Some(reply) => vec![reply; chunk.len()],
-            // The batch script was skipped or failed. Send one command per slot, which works without Lua and reports
-            // each slot's error separately.
-            None => claim_each(conn, server, deadline_ms, chunk, max_block_time).await?,
-        });
+        match shared_reply {
+            Some(reply) => replies.extend(vec![reply; chunk.len()]),
+            // The script was skipped or has failed. Send one command per slot, which works without Lua and reports each
+            // slot's error separately.
+            None => replies.extend(claim_each(conn, server, deadline_ms, chunk, max_block_time).await?),
+        }
+    }
+    Ok(replies)
+}
+
+/// Claims all slots with one Lua script. Returns `None` if they must be claimed individually instead, which is after
+/// any error except `TRYAGAIN`. That error is returned, because the claim is too late or the node is a replica.
+async fn claim_in_script(
+    conn: &Connection,
+    server: &NodeProbe,
+    script: &str,
+    deadline_ms: u64,
+    slots: &[Slot],
+) -> Result<Option<Reply>, ConnectionError> {
+    let mut eval = command(&["EVAL", script, "0", server.id.as_str()]);
+    eval.arg(deadline_ms);
+    for slot in slots {
+        eval.arg(slot.get());
+    }
+    match conn.request(&eval, conn.timeout()).await? {
+        Err(error_reply) if !is_late(&error_reply) => Ok(None),
+        reply => Ok(Some(reply)),
+    }
+}
+
+/// Claims each slot with its own `SETSLOT NODE`, and returns one reply per slot.
+async fn claim_each(
+    conn: &Connection,
+    server: &NodeProbe,
+    deadline_ms: u64,
+    slots: &[Slot],
+    max_block_time: Duration,
+) -> Result<Vec<Reply>, ConnectionError> {
+    let mut replies = Vec::with_capacity(slots.len());
+    for chunk in slots.chunks(pipeline_size(max_block_time, CLAIM_COST)) {
+        let commands = chunk.iter().map(|slot| set_slot(*slot, SetSlot::Node(&server.id))).collect();
+        replies.extend(deadline::pipeline_with_deadline(conn, server, deadline_ms, commands).await?);
     }
     Ok(replies)
 }
@@ -184,41 +224,6 @@ static PROBE_KEYS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
     }
     names
 });
-
-/// Claims all slots with one Lua script. Returns `None` if they must be claimed individually instead, which is after
-/// any error except `TRYAGAIN`. That error is returned, because the claim is too late or the node is a replica.
-async fn claim_in_script(
-    conn: &Connection,
-    server: &NodeProbe,
-    (script, deadline_ms): (&str, u64),
-    slots: &[Slot],
-) -> Result<Option<Reply>, ConnectionError> {
-    let mut eval = command(&["EVAL", script, "0", server.id.as_str()]);
-    eval.arg(deadline_ms);
-    for slot in slots {
-        eval.arg(slot.get());
-    }
-    match conn.request(&eval, conn.timeout()).await? {
-        Err(error_reply) if !is_late(&error_reply) => Ok(None),
-        reply => Ok(Some(reply)),
-    }
-}
-
-/// Claims each slot with its own `SETSLOT NODE`, and returns one reply per slot.
-async fn claim_each(
-    conn: &Connection,
-    server: &NodeProbe,
-    deadline_ms: u64,
-    slots: &[Slot],
-    max_block_time: Duration,
-) -> Result<Vec<Reply>, ConnectionError> {
-    let mut replies = Vec::with_capacity(slots.len());
-    for chunk in slots.chunks(pipeline_size(max_block_time, CLAIM_COST)) {
-        let commands = chunk.iter().map(|slot| set_slot(*slot, SetSlot::Node(&server.id))).collect();
-        replies.extend(deadline::pipeline_with_deadline(conn, server, deadline_ms, commands).await?);
-    }
-    Ok(replies)
-}
 
 #[cfg(test)]
 mod tests {
