@@ -6,7 +6,9 @@
 
 mod build;
 mod line;
+mod members;
 mod merge;
+mod parse;
 mod print;
 
 use std::collections::BTreeMap;
@@ -266,7 +268,7 @@ impl View {
 /// # Errors
 /// Returns [`ParseError::Malformed`] for invalid input.
 pub fn view(text: &[u8], default_host: Option<&Host>) -> Result<View, ParseError> {
-    build::view(text, default_host)
+    parse::view(text, default_host)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! `id host:port@bus[,hostname[,aux=value…]] flags master ping pong epoch link slots…`
 //!
-//! Each field is checked on its own here, and an error quotes the offending text. `build` then checks the lines against
+//! Each field is checked on its own here, and an error quotes the offending text. `parse` then checks the lines against
 //! each other.
 
 use std::collections::BTreeMap;

@@ -32,6 +32,15 @@ enum Evidence {
     Claimed,
 }
 
+/// One view's statement that a node owns some slots. The order of the fields makes the stronger claim the greater one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Claim<'a> {
+    evidence: Evidence,
+    config_epoch: u64,
+    node: &'a NodeId,
+    range: SlotRange,
+}
+
 /// Maps the ID of each node that answered `CLUSTER NODES` to the `myself` entry in its reply.
 type Reporters<'a> = BTreeMap<&'a NodeId, &'a NodeEntry>;
 
@@ -127,8 +136,32 @@ fn resolve_owners<'a>(
     views: &[&'a View],
     reporters: &Reporters<'a>,
 ) -> (BTreeMap<&'a NodeId, Vec<Slot>>, BTreeSet<&'a NodeId>) {
-    // The set is ordered by evidence, and then by config epoch.
-    let mut claims: BTreeSet<(Evidence, u64, &NodeId, SlotRange)> = BTreeSet::new();
+    let claims = list_claims(views, reporters);
+    let mut winners: Vec<Option<Claim<'a>>> = vec![None; SLOT_COUNT];
+    let mut rivals = BTreeSet::new();
+    // The strongest claims come first, so the first claim to a slot wins.
+    for claim in claims.into_iter().rev() {
+        for slot in claim.range.slots() {
+            let winner = *winners[slot.index()].get_or_insert(claim);
+            let is_equally_supported = claim.evidence == winner.evidence;
+            // Redis gives the slot back to an unreachable node with a higher config epoch when that returns.
+            let wins_on_return = claim.evidence == Evidence::Reported && claim.config_epoch > winner.config_epoch;
+            if claim.node != winner.node && (is_equally_supported || wins_on_return) {
+                rivals.insert(claim.node);
+            }
+        }
+    }
+    let mut slots: BTreeMap<&NodeId, Vec<Slot>> = BTreeMap::new();
+    for (slot, winner) in Slot::all().zip(winners) {
+        if let Some(winner) = winner {
+            slots.entry(winner.node).or_default().push(slot);
+        }
+    }
+    (slots, rivals)
+}
+
+fn list_claims<'a>(views: &[&'a View], reporters: &Reporters<'a>) -> BTreeSet<Claim<'a>> {
+    let mut claims = BTreeSet::new();
     for entry in views.iter().flat_map(|view| &view.nodes).filter(|entry| !entry.ranges.is_empty()) {
         let evidence = match reporters.get(&entry.id) {
             _ if entry.myself => Evidence::Claimed,
@@ -137,31 +170,11 @@ fn resolve_owners<'a>(
             Some(_) => continue,
             None => Evidence::Reported,
         };
-        claims.extend(entry.ranges.iter().map(|range| (evidence, entry.config_epoch, &entry.id, *range)));
-    }
-    let mut owners = vec![None; SLOT_COUNT];
-    let mut rivals = BTreeSet::new();
-    // The strongest claims come first, so the first claim to a slot wins.
-    for (evidence, epoch, node, range) in claims.into_iter().rev() {
-        for slot in range.slots() {
-            // This records `node` as the owner if the slot has none yet.
-            let (best, best_epoch, owner) = *owners[slot.index()].get_or_insert((evidence, epoch, node));
-            // Ownership is ambiguous if `node` has the same evidence as the chosen owner. It is also ambiguous if
-            // `node` is unreachable and has a higher config epoch, because Redis gives the slot back to that node when
-            // it returns.
-            let wins_on_return = evidence == Evidence::Reported && epoch > best_epoch;
-            if node != owner && (evidence == best || wins_on_return) {
-                rivals.insert(node);
-            }
+        for range in &entry.ranges {
+            claims.insert(Claim { evidence, config_epoch: entry.config_epoch, node: &entry.id, range: *range });
         }
     }
-    let mut slots: BTreeMap<&NodeId, Vec<Slot>> = BTreeMap::new();
-    for (slot, owner) in Slot::all().zip(owners) {
-        if let Some((.., node)) = owner {
-            slots.entry(node).or_default().push(slot);
-        }
-    }
-    (slots, rivals)
+    claims
 }
 
 /// Points each replica at the primary at the end of its replication chain. If the chain does not end at a primary, the

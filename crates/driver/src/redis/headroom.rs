@@ -36,6 +36,7 @@ const ALLOWANCE_DIVISOR: u64 = 3 * UNMEASURED_GROWTH.percent as u64 / 100;
 /// The size limit of a batch never falls below this. Even at 16 times its size, such a batch fits into the *margin*,
 /// the 512 KiB that must stay free on every target. The *spare* memory is what is free beyond that margin.
 const SMALL_BATCH_BYTES: u64 = 16 << 10;
+const UNLIMITED_BYTES: u64 = u64::MAX;
 /// An allowance expires after this time, because clients also write to the target.
 const ALLOWANCE_LIFETIME: Duration = Duration::from_millis(200);
 
@@ -44,7 +45,7 @@ const ALLOWANCE_LIFETIME: Duration = Duration::from_millis(200);
 pub(crate) struct Headroom {
     allowance: Mutex<Allowance>,
     /// The size of the latest allowance when it was granted, which limits the size of a batch. It is 0 before the first
-    /// `INFO`, and `u64::MAX` if no limit applies.
+    /// `INFO`, and [`UNLIMITED_BYTES`] if no limit applies.
     granted_bytes: AtomicU64,
 }
 
@@ -55,15 +56,26 @@ pub(super) struct Allowance {
     bytes: u64,
     /// The actions that `is_exempt` has accepted. They skip the check until this allowance expires.
     exempt_actions: Vec<ActionId>,
-    /// `None` before the first `INFO`, which compares as expired.
+    /// `None` before the first `INFO`.
     expires_at: Option<Instant>,
+}
+
+impl Allowance {
+    fn has_expired(&self) -> bool {
+        self.expires_at.is_none_or(|at| at <= Instant::now())
+    }
+
+    /// Returns whether `action` may send `bytes` without a new `INFO`.
+    fn covers(&self, action: ActionId, bytes: u64) -> bool {
+        bytes <= self.bytes || self.exempt_actions.contains(&action)
+    }
 }
 
 impl Headroom {
     /// Returns the size limit of the next batch. The first batch is small, and so are those to a nearly full target.
     pub(super) fn batch_bytes_max(&self, job: &Job, target: &NodeProbe) -> u64 {
         if !needs_check(job, target) {
-            return u64::MAX;
+            return UNLIMITED_BYTES;
         }
         self.granted_bytes.load(Ordering::Relaxed).max(SMALL_BATCH_BYTES)
     }
@@ -89,22 +101,19 @@ impl Headroom {
         }
         let bytes = key_bytes.iter().sum();
         let mut allowance = self.allowance.lock().await;
-        if allowance.expires_at <= Some(Instant::now()) {
+        if allowance.has_expired() {
             *allowance = Allowance { expires_at: Some(Instant::now() + ALLOWANCE_LIFETIME), ..Allowance::default() };
-        } else if bytes <= allowance.bytes || allowance.exempt_actions.contains(&job.action.id) {
-            // The common case: the last `INFO` still covers this batch.
+        } else if allowance.covers(job.action.id, bytes) {
             allowance.bytes = allowance.bytes.saturating_sub(bytes);
             return Ok(None);
         }
         // The allowance has expired or is used up. The lock stays held, so that only one batch reads the memory.
         let Some(memory) = read_memory(pool, job, &target.node).await? else {
             // The server does not report its memory, so there is nothing to check. The plan has warned of that.
-            self.granted_bytes.store(u64::MAX, Ordering::Relaxed);
+            self.granted_bytes.store(UNLIMITED_BYTES, Ordering::Relaxed);
             return Ok(None);
         };
-        // An empty payload needs only the margin.
-        let margin_bytes = memory.facts.needed_bytes(Payload::default());
-        let granted_bytes = memory.facts.free_bytes().saturating_sub(margin_bytes) / ALLOWANCE_DIVISOR;
+        let granted_bytes = count_spare_bytes(&memory) / ALLOWANCE_DIVISOR;
         self.granted_bytes.store(granted_bytes, Ordering::Relaxed);
         allowance.bytes = granted_bytes.saturating_sub(bytes);
         if bytes <= granted_bytes {
@@ -116,20 +125,31 @@ impl Headroom {
             // A full target would otherwise keep this move at `SMALL_BATCH_BYTES`. This lifts the size limit for all
             // actions, but not their check: the allowance is now 0, so the next batch of an action that is not exempt
             // sends `INFO`, is checked with its actual size, and sets the limit again.
-            self.granted_bytes.store(u64::MAX, Ordering::Relaxed);
+            self.granted_bytes.store(UNLIMITED_BYTES, Ordering::Relaxed);
             return Ok(None);
         }
-        // The batch exceeds a whole allowance, so compare its own size with the free memory. A failure here stops the
-        // move, so this uses the growth that was measured, or none, as the check before the move does. The worst case
-        // only makes batches small, and the margin covers the growth of a batch of `SMALL_BATCH_BYTES`.
-        let payload = Payload {
-            bytes: job.memory.growth.unwrap_or(Growth::NONE).apply(bytes),
-            largest_key_bytes: key_bytes.iter().copied().max().unwrap_or(0),
-        };
-        match find_shortage(&memory, payload) {
+        // The batch exceeds a whole allowance, so compare its own size with the free memory.
+        match find_shortage(&memory, estimate_payload(job, bytes, key_bytes)) {
             Some(reason) => Err(NodeError::Permanent(reason)),
             None => Ok(Some(allowance)),
         }
+    }
+}
+
+/// Returns the free memory beyond the margin, which is what an empty payload needs.
+fn count_spare_bytes(target: &Memory) -> u64 {
+    let margin_bytes = target.facts.needed_bytes(Payload::default());
+    target.facts.free_bytes().saturating_sub(margin_bytes)
+}
+
+/// Returns what a batch of `total_bytes` takes on the target.
+///
+/// A shortage stops the move, so this uses the growth that was measured, or none, as the check before the move does.
+/// The worst case only makes batches small, and the margin covers the growth of a batch of `SMALL_BATCH_BYTES`.
+fn estimate_payload(job: &Job, total_bytes: u64, key_bytes: &[u64]) -> Payload {
+    Payload {
+        bytes: job.memory.growth.unwrap_or(Growth::NONE).apply(total_bytes),
+        largest_key_bytes: key_bytes.iter().copied().max().unwrap_or(0),
     }
 }
 
@@ -147,13 +167,12 @@ pub(super) async fn is_exempt(pool: &ConnectionPool, job: &Job, slot: Slot, targ
     let Some(shard) = job.topology.shards.iter().find(|shard| Some(&shard.id) == owner) else { return false };
     let Ok(primary) = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await else { return false };
     let Ok(Some(owner)) = read_memory(pool, job, &primary.node).await else { return false };
-    // `slot_counts` says how many slots the source has before the plan, and the target after it. Only moves have it, so
-    // it is `None` in a repair. Equal `run_id`s mean that the target is the owner itself, as in a rollback.
-    match job.memory.slot_counts.filter(|_| owner.run_id != target.run_id) {
+    let is_target_the_owner = owner.run_id == target.run_id;
+    match job.memory.slot_counts {
         // A move to another server: compare the `maxmemory` per slot before and after the plan.
-        Some(counts) => owner.facts.is_relieved_by(&target.facts, counts),
-        // A repair or a rollback: the slot ends where it began, with the memory that it had.
-        None => owner.facts.is_full_cache(),
+        Some(counts) if !is_target_the_owner => owner.facts.is_relieved_by(&target.facts, counts),
+        // A rollback, or a repair, which has no slot counts: the slot ends where it began, with the memory that it had.
+        _ => owner.facts.is_full_cache(),
     }
 }
 

@@ -50,14 +50,17 @@ pub(crate) struct Window {
     queue: Mutex<()>,
 }
 
-/// The four counters are running sums of shares. They never shrink, and `reserved >= answered >= asked >= confirmed`.
-/// `reserved - confirmed` is the part of the window that is in use.
+/// The four counters are running sums of shares. They never shrink, and
+/// `reserved >= answered >= confirming >= confirmed`.
+///
+/// For example, with 500 reserved, 450 answered and 350 confirmed, 150 of the window are in use: 50 are in flight, and
+/// 100 wait for the replicas.
 #[derive(Debug, Default)]
 struct State {
     reserved: u64,
     answered: u64,
     /// The value of `answered` when the last confirmation began.
-    asked: u64,
+    confirming: u64,
     confirmed: u64,
     /// The newest successful confirmation. While there is none, the window counts as full, because a former Raft leader
     /// may have sent keys that are still unconfirmed.
@@ -74,13 +77,12 @@ impl State {
         if has_room && primary.continues(&latest.checkpoint) { Some(Arc::clone(latest)) } else { None }
     }
 
-    /// Returns whether only a new confirmation can make room. None may be running, and one of these must hold:
-    ///
-    /// - There are answered batches to confirm.
-    /// - No batch is in flight, so there is nothing else to wait for. The window is then blocked because `latest` is
-    ///   missing or is from before a restart.
+    /// Returns whether only a new confirmation can make room.
     const fn needs_confirmation(&self) -> bool {
-        self.running_confirmations == 0 && (self.answered > self.confirmed || self.answered == self.reserved)
+        let has_unconfirmed_batches = self.answered > self.confirmed;
+        // With nothing in flight, the window is blocked because `latest` is missing or is from before a restart.
+        let is_nothing_in_flight = self.answered == self.reserved;
+        self.running_confirmations == 0 && (has_unconfirmed_batches || is_nothing_in_flight)
     }
 }
 
@@ -141,7 +143,7 @@ impl Window {
     /// after each reply, so that room is free before the next batch needs it. A failure is left for [`Self::reserve`]
     /// to report.
     pub(crate) async fn slide(&self, replicas: &Replicas<'_>) {
-        let has_news = |state: &State| state.answered > state.asked;
+        let has_news = |state: &State| state.answered > state.confirming;
         if has_news(&self.state.borrow()) {
             drop(self.confirm(replicas).await);
         }
@@ -155,7 +157,7 @@ impl Window {
         let mut covered = 0;
         self.state.send_modify(|state| {
             covered = state.answered;
-            state.asked = covered;
+            state.confirming = covered;
             state.running_confirmations += 1;
         });
         let _running = RunningConfirmation(self);

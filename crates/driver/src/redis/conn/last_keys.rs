@@ -49,24 +49,24 @@ struct Record {
     receiver: Option<Checkpoint>,
     /// The newest first.
     names: VecDeque<SentKey>,
-    /// The process that was probed last, whether or not it has restarted. Its verdict must stay the same when `record`
+    /// The process that was probed last, whether or not it has restarted. Its evidence must stay the same when `record`
     /// or `forget` changes the other two fields.
-    restart: Option<Restart>,
+    process: Option<Process>,
 }
 
 /// A server process, and whether it has the keys that an earlier process received.
 #[derive(Debug)]
-struct Restart {
+struct Process {
     run_id: String,
     /// The uptime at the first probe of this process.
     first_uptime_ms: u64,
-    verdict: Verdict,
+    evidence: Evidence,
 }
 
 #[derive(Debug)]
-enum Verdict {
+enum Evidence {
     /// No lookup has been answered, or none is needed so far.
-    Open,
+    Pending,
     /// The keys were found. Every checkpoint of this process gets this fork.
     Kept(Fork),
     /// The keys were not found, or a lookup does not apply. The loss checks use only what the server reports.
@@ -104,8 +104,8 @@ impl LastKeys {
     /// Stops using the keys of `node`, or of all nodes if it is `None`. Call this when keys may arrive without
     /// [`Self::record`], as in an atomic migration or under another leader. The recorded keys are then not the last.
     ///
-    /// Clearing `receiver` is enough: no lookup happens without it, and the next `record` drops the names. A verdict
-    /// that has been reached stays valid.
+    /// Clearing `receiver` is enough: no lookup happens without it, and the next `record` drops the names. Evidence
+    /// that has been found stays valid.
     pub(crate) fn forget(&self, node: Option<&NodeId>) {
         for (_, record) in self.0.lock().iter_mut().filter(|(id, _)| node.is_none_or(|node| node == *id)) {
             record.receiver = None;
@@ -129,48 +129,47 @@ impl LastKeys {
         let found = replies.iter().map(|reply| reply.as_ref().ok().and_then(number).is_some());
         let has_all = has_kept_all(&actions.into_iter().zip(found).collect::<Vec<_>>());
         // The lock was released during the lookup, so the record can be about a later process by now.
-        if let Some(restart) = self.0.lock().get_mut(&current.node).and_then(|record| record.restart.as_mut())
-            && restart.run_id == current.run_id
+        if let Some(process) = self.0.lock().get_mut(&current.node).and_then(|record| record.process.as_mut())
+            && process.run_id == current.run_id
         {
             // A concurrent lookup can have decided, and all probes of one process must agree. `Fork::after` stands for
             // all writes of `receiver`.
-            if matches!(restart.verdict, Verdict::Open) {
-                restart.verdict = if has_all { Verdict::Kept(Fork::after(&receiver)) } else { Verdict::Unproven };
+            if matches!(process.evidence, Evidence::Pending) {
+                process.evidence = if has_all { Evidence::Kept(Fork::after(&receiver)) } else { Evidence::Unproven };
             }
-            restart.apply(current);
+            process.apply(current);
         }
         Ok(())
     }
 
-    /// Returns what to look up if the server has restarted since it received keys, and has no verdict yet. Otherwise
-    /// applies the verdict, if any, to `current` and returns `None`.
+    /// Returns what to look up if the server has restarted since it received keys, and has no evidence yet. Otherwise
+    /// applies the evidence, if any, to `current` and returns `None`.
     fn prepare_lookup(&self, current: &mut Checkpoint) -> Option<Lookup> {
         let mut records = self.0.lock();
         let record = records.get_mut(&current.node)?;
-        // Each process gets its own verdict.
-        record.restart.take_if(|restart| restart.run_id != current.run_id);
-        let new =
-            || Restart { run_id: current.run_id.clone(), first_uptime_ms: current.uptime_ms, verdict: Verdict::Open };
-        let restart = record.restart.get_or_insert_with(new);
+        // Each process gets its own evidence.
+        record.process.take_if(|process| process.run_id != current.run_id);
+        let new = || Process {
+            run_id: current.run_id.clone(),
+            first_uptime_ms: current.uptime_ms,
+            evidence: Evidence::Pending,
+        };
+        let process = record.process.get_or_insert_with(new);
 
         // This is `None` if the keys were forgotten, or if the process that received them is still running.
         let former_process = record.receiver.clone().filter(|receiver| receiver.run_id != current.run_id);
-        // A fork that the server itself reports takes precedence over a lookup.
-        if current.fork.is_some() {
-            restart.verdict = Verdict::Unproven;
+        let reports_own_fork = current.fork.is_some();
+        let is_lookup_useless = former_process.as_ref().is_some_and(|receiver| !is_lookup_useful(current, receiver));
+        if reports_own_fork || is_lookup_useless {
+            process.evidence = Evidence::Unproven;
         }
-        if let Some(receiver) = &former_process
-            && !is_lookup_useful(current, receiver)
-        {
-            restart.verdict = Verdict::Unproven;
-        }
-        if !matches!(restart.verdict, Verdict::Open) {
-            restart.apply(current);
+        if !matches!(process.evidence, Evidence::Pending) {
+            process.apply(current);
             return None;
         }
 
         let receiver = former_process?;
-        let is_last_attempt = current.uptime_ms >= restart.first_uptime_ms.saturating_add(LOOKUP_PERIOD_MS);
+        let is_last_attempt = current.uptime_ms >= process.first_uptime_ms.saturating_add(LOOKUP_PERIOD_MS);
         let keys = record.names.iter().cloned().collect();
         drop(records);
         Some(Lookup { receiver, keys, is_last_attempt })
@@ -186,10 +185,10 @@ fn is_lookup_useful(current: &Checkpoint, receiver: &Checkpoint) -> bool {
     has_append_only_file && !is_already_proven
 }
 
-impl Restart {
+impl Process {
     /// Sets the fork of `current` if the keys were found.
     fn apply(&self, current: &mut Checkpoint) {
-        if let Verdict::Kept(fork) = &self.verdict {
+        if let Evidence::Kept(fork) = &self.evidence {
             current.fork = Some(fork.clone());
         }
     }

@@ -20,7 +20,7 @@ use slotkeeper_core::domain::{Address, Node, NodeId, Slot, Topology};
 use super::Servers;
 use super::members::{address_of, members};
 use crate::drift::{can_return, find_unmet, is_taken_for_primary};
-use crate::nodes::{Candidate, Depth, LeaseGuard, NodesError};
+use crate::nodes::{Candidate, Depth, LeaseGuard, NodesError, Survey};
 use crate::reading::Reading;
 use crate::redis::wait::{Interval, PollTimer};
 
@@ -47,12 +47,13 @@ impl Servers {
     ) -> Result<(), NodesError> {
         let address = address_of(planned, node)?;
         let reading = self.client(&address).read().await?;
-        let has_begun = topology.nodes().any(|member| reading.knows(&member.id));
-        // `can_return` checks that the server is not part of another cluster, which `CLUSTER MEET` would merge with
-        // this one. The check can fail if an earlier attempt has already dropped the server's slots and introduced it
-        // to some members, so accept that state too.
-        let may_join =
-            |me: &&NodeEntry| me.id == *node && (has_begun && !me.has_slots() || can_return(topology, &reading));
+        let knows_member = topology.nodes().any(|member| reading.knows(&member.id));
+        let may_join = |me: &&NodeEntry| {
+            // An earlier attempt has dropped the server's slots, and introduced it to some members.
+            let is_half_joined = knows_member && !me.has_slots();
+            // `can_return` rules out a node of another cluster, which `CLUSTER MEET` would merge with this one.
+            me.id == *node && (is_half_joined || can_return(topology, &reading))
+        };
         let Some(me) = reading.own_entry().filter(may_join) else {
             return Err(NodesError::Refused(format!("{address} cannot join: it has changed since the plan")));
         };
@@ -77,14 +78,11 @@ impl Servers {
         let members = members(topology, &survey);
         // First come the members that do not list the node, or all members if the node was reset.
         let mut peers = find_unmet(topology, &survey).remove(node).unwrap_or_default();
-        if !peers.is_empty() && report.has_no_peers() && report.own_entry().is_some_and(|me| !me.has_slots()) {
+        let was_reset = report.has_no_peers() && report.own_entry().is_some_and(|me| !me.has_slots());
+        if was_reset && !peers.is_empty() {
             // `CLUSTER RESET SOFT` has made the node drop its slots, but its peers still list it as their owner. Give
-            // it those recorded slots back before it meets them, except any that a member lists for another node.
-            let shard = topology.shards.iter().find(|shard| shard.primary.id == *node);
-            let ranges = shard.map(|shard| topology.table.ranges_of(&shard.id)).unwrap_or_default();
-            let is_uncontested =
-                |slot: &Slot| members.iter().all(|(_, peer)| peer.owner(*slot).is_none_or(|owner| owner.id == *node));
-            let slots = ranges.iter().flat_map(|range| range.slots()).filter(is_uncontested).collect();
+            // it those slots back before it meets them.
+            let slots = list_uncontested_slots(topology, &members, node);
             self.change_slots(guard, &survey.nodes[node].address, "ADDSLOTS", slots).await?;
         }
         // Once every member knows the node, continue with the members that the node does not know.
@@ -122,15 +120,13 @@ impl Servers {
                 // than its own. Valkey then discards the replica's messages as stale, and would never learn the new
                 // role. `CLUSTER BUMPEPOCH` ends that. The higher epoch would also win any slot that the primary
                 // wrongly claims, so all members must first agree on its slots.
-                let list_slots = |reading: &Reading| reading.entry(&primary.id).map(|entry| entry.ranges.clone());
-                let mut disputing = members(topology, &survey);
-                disputing.retain(|(_, peer)| list_slots(peer) != list_slots(primary_view));
+                let disputing = list_disputing_members(topology, &survey, &primary.id, primary_view);
                 if disputing.is_empty() {
                     self.client(&primary.into()).execute(guard, &["CLUSTER", "BUMPEPOCH"], "before-meet").await?;
                 } else if timer.has_lasted(DISPUTE_TIMEOUT) {
                     break;
                 }
-                to_read_again.extend(disputing.into_iter().map(|(id, _)| id.clone()));
+                to_read_again.extend(disputing);
             }
             timer.pause().await;
             self.refresh(&mut survey, &to_read_again).await;
@@ -154,4 +150,25 @@ impl Servers {
         args.extend(numbers.iter().map(String::as_str));
         self.client(address).execute(guard, &args, "before-meet").await.map(drop)
     }
+}
+
+/// Returns the recorded slots of the primary `node`, except any that a member lists for another node.
+fn list_uncontested_slots(topology: &Topology, members: &[(&NodeId, &Reading)], node: &NodeId) -> Vec<Slot> {
+    let shard = topology.shards.iter().find(|shard| shard.primary.id == *node);
+    let ranges = shard.map(|shard| topology.table.ranges_of(&shard.id)).unwrap_or_default();
+    let is_uncontested =
+        |slot: &Slot| members.iter().all(|(_, peer)| peer.owner(*slot).is_none_or(|owner| owner.id == *node));
+    ranges.iter().flat_map(|range| range.slots()).filter(is_uncontested).collect()
+}
+
+/// Returns the members that list other slots for `primary` than it does in its `own_view`.
+fn list_disputing_members(topology: &Topology, survey: &Survey, primary: &NodeId, own_view: &Reading) -> Vec<NodeId> {
+    let list_slots = |reading: &Reading| reading.entry(primary).map(|entry| entry.ranges.clone());
+    let mut disputing = Vec::new();
+    for (id, peer) in members(topology, survey) {
+        if list_slots(peer) != list_slots(own_view) {
+            disputing.push(id.clone());
+        }
+    }
+    disputing
 }

@@ -27,31 +27,6 @@ use crate::redis::wait::delay;
 /// The time between two counts. Keys in a slot that another tool is migrating appear in at most one of them.
 const RECOUNT_DELAY: Duration = Duration::from_millis(300);
 
-/// Returns, for each replica at risk, the slots whose keys it would delete if it were promoted.
-///
-/// A promoted Valkey 9 replica deletes its keys in all slots that another shard owns and that it is not importing (see
-/// `verifyClusterConfigWithData`). It can have such keys if its primary has stray keys or could not be counted. All
-/// other nodes are left out of the result.
-fn list_slots_lost_on_promotion(survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
-    let list = |report: &Reading| {
-        let primary = report.followed_primary()?;
-        let on_primary = survey.report(primary).map(|primary| primary.facts.stray_keys);
-        // A linked replica mirrors its primary, so it needs no count of its own if that has no stray keys. `Skipped`
-        // means that the primary cannot have any, or that its slots changed during the count.
-        let has_clean_primary = matches!(on_primary, Some(StrayCount::Skipped | StrayCount::Counted(0)));
-        if !report.facts.release()?.deletes_stray_keys_on_promotion()
-            || !report.facts.may_hold_keys()
-            || has_clean_primary
-        {
-            return None;
-        }
-        let others = report.entries().filter(|node| node.id != *primary);
-        let foreign = others.flat_map(NodeEntry::slots);
-        Some(foreign.filter(|slot| report.flag(*slot).is_none()).collect())
-    };
-    survey.reports().filter_map(|(node, report)| Some((node.clone(), list(report)?))).collect()
-}
-
 impl Servers {
     /// Returns a full survey with the stray keys of each node. With `Depth::Keys`, every node is counted again. With
     /// `Depth::ChangedKeys`, a node that shows no change since its last count keeps that count.
@@ -63,10 +38,10 @@ impl Servers {
             delay(RECOUNT_DELAY).await;
             // `Depth::Views` is a cheaper survey, which still has each node's `CLUSTER NODES`.
             let latest = self.survey_cluster(topology, Depth::Views).await;
-            let later = list_foreign_slots(topology, &latest);
+            let latest_slots = list_foreign_slots(topology, &latest);
             self.skip_mirroring_replicas(topology, (&survey, &latest), &mut slots, &counts, depth).await;
             // If a node's foreign slots have changed, slots are moving, and its count would prove nothing.
-            slots.retain(|node, foreign| later.get(node) == Some(foreign));
+            slots.retain(|node, foreign| latest_slots.get(node) == Some(foreign));
             counts = self.count_all(&latest, &slots, depth).await;
         }
         for (node, foreign_slots) in slots {
@@ -74,7 +49,12 @@ impl Servers {
             report.facts.foreign_slots = foreign_slots;
             report.facts.stray_keys = counts[&node].into();
         }
-        let endangered = list_slots_lost_on_promotion(&survey);
+        let mut endangered = BTreeMap::new();
+        for (node, report) in survey.reports() {
+            if let Some(at_risk) = list_slots_lost_on_promotion(&survey, report) {
+                endangered.insert(node.clone(), at_risk);
+            }
+        }
         for (node, keys) in self.count_all(&survey, &endangered, depth).await {
             let Some(Ok(report)) = survey.nodes.get_mut(&node).map(|node| &mut node.report) else { continue };
             report.facts.keys_lost_on_promotion = keys.into();
@@ -133,4 +113,23 @@ impl Servers {
         }
         stream::iter(queries).buffer_unordered(CONCURRENCY).collect().await
     }
+}
+
+/// Returns the slots whose keys `replica` would delete if it were promoted, or `None` if it is no replica at risk.
+///
+/// A promoted Valkey 9 replica deletes its keys in all slots that another shard owns and that it is not importing (see
+/// `verifyClusterConfigWithData`). It can have such keys if its primary has stray keys or could not be counted.
+fn list_slots_lost_on_promotion(survey: &Survey, replica: &Reading) -> Option<SlotSet> {
+    let primary = replica.followed_primary()?;
+    if !replica.facts.release()?.deletes_stray_keys_on_promotion() || !replica.facts.may_hold_keys() {
+        return None;
+    }
+    // A linked replica mirrors its primary, so it needs no count of its own if that has no stray keys. `Skipped` means
+    // that the primary cannot have any, or that its slots changed during the count.
+    let on_primary = survey.report(primary).map(|primary| primary.facts.stray_keys);
+    if matches!(on_primary, Some(StrayCount::Skipped | StrayCount::Counted(0))) {
+        return None;
+    }
+    let foreign = replica.entries().filter(|node| node.id != *primary).flat_map(NodeEntry::slots);
+    Some(foreign.filter(|slot| replica.flag(*slot).is_none()).collect())
 }
