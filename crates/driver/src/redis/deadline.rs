@@ -126,7 +126,7 @@ pub(crate) async fn pipeline_in_scripts(
     deadline_ms: u64,
     commands: Vec<Cmd>,
 ) -> Result<Vec<Reply>, ConnectionError> {
-    send(conn, deadline_ms, commands, false).await
+    send(conn, deadline_ms, commands, Prefix::None).await
 }
 
 /// Like [`pipeline_in_scripts`], with `ASKING` before each command so that it can access an importing slot.
@@ -135,7 +135,14 @@ pub(crate) async fn pipeline_asking(
     deadline_ms: u64,
     commands: Vec<Cmd>,
 ) -> Result<Vec<Reply>, ConnectionError> {
-    send(conn, deadline_ms, commands, true).await
+    send(conn, deadline_ms, commands, Prefix::Asking).await
+}
+
+/// What is sent before each command.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Prefix {
+    None,
+    Asking,
 }
 
 /// Sends each command in its own deadline script, and returns one reply per command. If the server refuses any script,
@@ -144,10 +151,10 @@ async fn send(
     conn: &Connection,
     deadline_ms: u64,
     commands: Vec<Cmd>,
-    asking: bool,
+    prefix: Prefix,
 ) -> Result<Vec<Reply>, ConnectionError> {
     let wrapped = commands.iter().map(|command| wrap(SCRIPT, command, deadline_ms)).collect();
-    let replies = pipeline(conn, wrapped, asking).await?;
+    let replies = pipeline(conn, wrapped, prefix).await?;
     // Resend the plain commands if the server rejects the scripts. This includes `MASTERDOWN`, which a replica before
     // Redis 7 returns for every script once it has lost its primary.
     let needs_fallback =
@@ -156,16 +163,16 @@ async fn send(
     if !replies.iter().any(is_rejected) {
         return Ok(replies);
     }
-    pipeline(conn, commands, asking).await
+    pipeline(conn, commands, prefix).await
 }
 
-/// Sends `commands`, each after `ASKING` if `asking` is set. The replies to `ASKING` are dropped.
-async fn pipeline(conn: &Connection, commands: Vec<Cmd>, asking: bool) -> Result<Vec<Reply>, ConnectionError> {
-    if !asking {
+/// Sends `commands`, each after `prefix`. The replies to the prefix are dropped.
+async fn pipeline(conn: &Connection, commands: Vec<Cmd>, prefix: Prefix) -> Result<Vec<Reply>, ConnectionError> {
+    if prefix == Prefix::None {
         return conn.pipeline(commands, conn.timeout()).await;
     }
-    let prefixed = commands.into_iter().flat_map(|inner| [command(&["ASKING"]), inner]).collect();
-    Ok(conn.pipeline(prefixed, conn.timeout()).await?.into_iter().skip(1).step_by(2).collect())
+    let with_asking = commands.into_iter().flat_map(|inner| [command(&["ASKING"]), inner]).collect();
+    Ok(conn.pipeline(with_asking, conn.timeout()).await?.into_iter().skip(1).step_by(2).collect())
 }
 
 /// Builds the `EVAL` that passes the deadline and the words of `inner` to `script`.

@@ -74,9 +74,11 @@ impl SyncWait {
             replica.number("master_sync_read_bytes"),
             primary.number("current_save_keys_processed"),
         ];
-        // A lower position means that a new sync has begun. That counts as progress, unless syncs keep starting over. A
-        // repeated sync makes progress only when it gets further than those before it.
-        if position > self.position || position < self.position && repeats.is_none() {
+        // A lower position means that a new sync has begun. If syncs keep starting over, one makes progress only when
+        // it gets further than those before it.
+        let has_advanced = position > self.position;
+        let is_new_sync = position < self.position && repeats.is_none();
+        if has_advanced || is_new_sync {
             self.position = position;
             self.progressed_at = self.seen_at;
         }

@@ -106,19 +106,31 @@ impl BatchSizer {
         let Some(fastest) = self.samples.iter().min_by_key(|sample| sample.blocked) else {
             return pipeline_size(self.max_block_time, INITIAL_WEIGHT_COST * commands) as u64;
         };
-        // Once a single key has been measured, the fastest batch shows the fixed cost, and the limit can be twice that.
-        let limit = if self.samples.iter().any(|sample| sample.keys == 1) {
-            self.max_block_time.max(2 * fastest.blocked)
-        } else if fastest.blocked > self.max_block_time / 2 {
-            // Even the fastest batch took more than half of the limit, so the fixed cost may be high enough to raise
-            // the limit. A weight of 0 makes the next batch a single key, which measures that.
+        let Some(limit) = self.find_time_limit(fastest) else {
+            // A weight of 0 makes the next batch a single key, which measures the fixed cost.
             return 0;
-        } else {
-            self.max_block_time
         };
         // Each command costs at least as much as the fastest batch, and carries that batch's weight for it.
         let Some(spare_time) = limit.checked_sub(fastest.blocked * commands) else { return 0 };
         let heaviest = self.samples.iter().map(|sample| sample.weight).fold(1, u64::max);
+        let added_weight = self.fill_spare_time(spare_time, fastest, heaviest);
+        let commands = u64::from(commands);
+        (commands * fastest.weight).saturating_add(added_weight).min(commands * GROWTH_MAX * heaviest)
+    }
+
+    /// Returns how long a batch may block the source, or `None` if a single key must be measured first.
+    fn find_time_limit(&self, fastest: &BatchSample) -> Option<Duration> {
+        let has_measured_single_key = self.samples.iter().any(|sample| sample.keys == 1);
+        if has_measured_single_key {
+            // The fastest batch shows the fixed cost.
+            return Some(self.max_block_time.max(2 * fastest.blocked));
+        }
+        let may_fixed_cost_raise_limit = fastest.blocked > self.max_block_time / 2;
+        if may_fixed_cost_raise_limit { None } else { Some(self.max_block_time) }
+    }
+
+    /// Returns how much more weight fits into `spare_time`. `heaviest` is the greatest weight that was measured.
+    fn fill_spare_time(&self, spare_time: Duration, fastest: &BatchSample, heaviest: u64) -> u64 {
         // A batch is clearly heavier if it has at least half the weight of the heaviest, and 1.5 times that of the
         // fastest. Between batches of similar weight, the difference in time would be mostly noise.
         let heavy = self.samples.iter().filter(|sample| 2 * sample.weight >= heaviest.max(3 * fastest.weight));
@@ -127,10 +139,7 @@ impl BatchSizer {
         };
         // Fill the spare time at the best rate of the clearly heavier batches. If there is none, use the rate of the
         // fastest batch, which is cautious because it includes the fixed cost.
-        let added_weight =
-            heavy.map(extrapolate).max().unwrap_or_else(|| scale(fastest.weight, spare_time, fastest.blocked));
-        let commands = u64::from(commands);
-        (commands * fastest.weight).saturating_add(added_weight).min(commands * GROWTH_MAX * heaviest)
+        heavy.map(extrapolate).max().unwrap_or_else(|| scale(fastest.weight, spare_time, fastest.blocked))
     }
 }
 

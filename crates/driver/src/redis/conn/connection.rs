@@ -335,25 +335,27 @@ impl Connection {
         };
         let error = match result {
             None => ConnectionError::SteppedDown,
-            Some(result) => match result {
-                Ok(Ok(value)) => {
-                    self.waiting.fetch_sub(1, Ordering::AcqRel);
-                    self.has_replied.store(true, Ordering::Relaxed);
-                    self.budget.renew();
-                    self.min_rtt_ns.fetch_min(nanoseconds(started.elapsed()), Ordering::Relaxed);
-                    return Ok(value);
-                }
-                Ok(Err(error)) => self.explain_disconnect(&error).await,
-                Err(_) => {
-                    let timeout_ms = *self.timed_out_ms.get_or_init(|| time_limit.as_millis());
-                    ConnectionError::Timeout { address: self.address.clone(), timeout_ms }
-                }
-            },
+            Some(Ok(Ok(value))) => {
+                self.record_reply(started);
+                return Ok(value);
+            }
+            Some(Ok(Err(error))) => self.explain_disconnect(&error).await,
+            Some(Err(_elapsed)) => {
+                let timeout_ms = *self.timed_out_ms.get_or_init(|| time_limit.as_millis());
+                ConnectionError::Timeout { address: self.address.clone(), timeout_ms }
+            }
         };
         self.broken.store(true, Ordering::Release);
         // Stop the reader task, so that a late reply to the failed call is never read.
         self.reader.abort();
         Err(error)
+    }
+
+    fn record_reply(&self, sent_at: Instant) {
+        self.waiting.fetch_sub(1, Ordering::AcqRel);
+        self.has_replied.store(true, Ordering::Relaxed);
+        self.budget.renew();
+        self.min_rtt_ns.fetch_min(nanoseconds(sent_at.elapsed()), Ordering::Relaxed);
     }
 
     /// Returns the error for a connection that ended during a call. Without credentials, the handshake sends nothing,

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use slotkeeper_cluster_nodes::NodeEntry;
 use slotkeeper_core::domain::{Address, NodeId, Topology};
 use tokio::time::timeout;
 
@@ -30,17 +31,24 @@ pub(super) async fn find(
 ) -> BTreeMap<NodeId, Address> {
     let suspects = other_addresses(topology, survey).into_iter().filter(|(id, _)| !known.contains_key(id));
     let suspects: Vec<(NodeId, Address)> = suspects.take(SUSPECTS_MAX).collect();
-    let checks = known.into_iter().chain(suspects).map(|(id, address)| async move {
-        // Each `?` below ends the check of this address without a result: one of the two servers did not reply, or the
-        // recorded address has another node.
-        let original = &survey.report(&id).filter(|report| report.facts.id.as_ref() == Some(&id))?.facts;
-        let server = servers.client(&address).with_timeout(QUERY_TIMEOUT);
-        let other = timeout(QUERY_TIMEOUT, server.report(Depth::Status)).await.ok()?.ok()?.facts;
-        // A second interface of the same server has the same run ID.
-        let is_other_process = other.run_id != original.run_id && other.run_id.is_some() && original.run_id.is_some();
-        (other.id == original.id && is_other_process).then(|| (id.clone(), address.clone()))
-    });
+    let checks = known.into_iter().chain(suspects).map(|(id, address)| confirm_duplicate(servers, survey, id, address));
     join_all(checks).await.into_iter().flatten().collect()
+}
+
+/// Returns `id` and `address` if the server there is another process with that node ID. Nothing is confirmed if it or
+/// the original does not reply.
+async fn confirm_duplicate(
+    servers: &Servers,
+    survey: &Survey,
+    id: NodeId,
+    address: Address,
+) -> Option<(NodeId, Address)> {
+    let original = &survey.report(&id).filter(|report| report.facts.id.as_ref() == Some(&id))?.facts;
+    let server = servers.client(&address).with_timeout(QUERY_TIMEOUT);
+    let other = timeout(QUERY_TIMEOUT, server.report(Depth::Status)).await.ok()?.ok()?.facts;
+    // A second interface of the same server has the same run ID.
+    let is_other_process = other.run_id != original.run_id && other.run_id.is_some() && original.run_id.is_some();
+    (other.id == original.id && is_other_process).then(|| (id.clone(), address.clone()))
 }
 
 /// Returns the nodes that a primary with slots lists at an address that the node does not call its own. Other nodes are
@@ -51,14 +59,16 @@ fn other_addresses(topology: &Topology, survey: &Survey) -> BTreeMap<NodeId, Add
     let reports = owners.filter_map(|id| survey.report(id).filter(|report| has_expected_id(id, report)));
     // Each switch of the address closes the link, so the entry of a duplicate is disconnected most of the time.
     let entries = reports.flat_map(|report| report.entries()).filter(|entry| !entry.myself && entry.port > 0);
-    let others = entries.filter_map(|entry| {
-        let report = survey.report(&entry.id)?;
-        let me = report.own_entry()?;
-        let host = entry.host.as_ref()?;
-        // `me` is the node's own line in `CLUSTER NODES`, and `hosts` has its announced and its cluster bus addresses.
-        let is_own_host = me.host.as_ref() == Some(host) || report.facts.endpoints.as_ref()?.hosts.contains(host);
-        (!is_own_host || entry.port != me.port)
-            .then(|| (entry.id.clone(), Address { host: host.clone(), port: entry.port }))
-    });
-    others.collect()
+    entries.filter_map(|entry| Some((entry.id.clone(), find_foreign_address(survey, entry)?))).collect()
+}
+
+/// Returns the address in a peer's `entry` for a node, if that node has replied and does not call it its own.
+fn find_foreign_address(survey: &Survey, entry: &NodeEntry) -> Option<Address> {
+    let report = survey.report(&entry.id)?;
+    let me = report.own_entry()?;
+    let host = entry.host.as_ref()?;
+    // `hosts` has the node's announced and its cluster bus addresses.
+    let is_own_host = me.host.as_ref() == Some(host) || report.facts.endpoints.as_ref()?.hosts.contains(host);
+    let is_own_address = is_own_host && entry.port == me.port;
+    if is_own_address { None } else { Some(Address { host: host.clone(), port: entry.port }) }
 }

@@ -10,16 +10,11 @@
 //! Based on the behavior of Valkey 9.1 and Redis 8.8, and on `cluster_migrateslots.c` and `cluster_asm.c` for states
 //! that tests cannot observe.
 
+mod dialect;
+
 use slotkeeper_core::domain::{NodeId, SlotRange, SlotSet};
 
-/// An atomic migration protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Dialect {
-    /// `CLUSTER MIGRATESLOTS` in Valkey 9, sent to the source.
-    Valkey,
-    /// `CLUSTER MIGRATION IMPORT` in Redis 8.4, sent to the target.
-    Redis,
-}
+pub use self::dialect::Dialect;
 
 /// A migration task as reported by a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,33 +138,48 @@ impl MigrationRequest<'_> {
             return Ok(Next::Done);
         }
         let overlapping: Vec<&MigrationTask> = tasks.iter().filter(|task| overlap(&task.slots, self.slots)).collect();
-        let matching: Vec<&MigrationTask> =
-            overlapping.iter().copied().filter(|task| task.target == self.target.as_str()).collect();
-        if let Some(task) = matching.iter().find(|task| !self.dialect.has_ended(task)) {
-            // Redis retries a failed import every second, forever, so the driver must cancel it. Only failures that a
-            // poll observes count toward `failures_max`.
-            if task.state == "failed" && !is_task_conflict(&task.message) {
-                failures.count(task);
-                if failures.count >= self.failures_max {
-                    let reason = format!("the import failed {}: {}", times(failures.count), describe(task));
-                    return Ok(Next::Cancel(task.id.clone(), reason));
-                }
-            }
-            return Ok(Next::Wait(describe(task)));
+        let running = || overlapping.iter().filter(|task| !self.dialect.has_ended(task));
+        if let Some(task) = running().find(|task| self.is_for_target(task)) {
+            return Ok(self.wait_or_cancel(task, failures));
         }
-        // No task is running, but one node has seen a hand-over. Wait for the other before starting anything.
+        // One node has seen a hand-over. Wait for the other before starting anything.
         if !pending.unconfirmed.is_empty() {
             return Ok(Next::Settle);
         }
-        // Look for a task that exports to a former primary of the target shard. If the target's host dies, a Valkey
-        // source keeps the task until `repl-timeout` expires, and rejects new tasks for the same slots.
-        let mut active = overlapping.iter().filter(|task| !self.dialect.has_ended(task));
-        if active.any(|task| self.members.iter().any(|member| member.as_str() == task.target)) {
+        // This task sends to a former primary. If the target's host dies, a Valkey source keeps the task until
+        // `repl-timeout` expires, and rejects new tasks for the same slots.
+        if running().any(|task| self.is_for_target_shard(task)) {
             return Ok(Next::Redirect);
         }
-        // No task to the target is running, and some slots have not moved. Count the last task if it failed or has
-        // disappeared, and start another unless that reaches the limit.
-        let reason = match matching.first() {
+        let newest = overlapping.iter().copied().find(|task| self.is_for_target(task));
+        self.start_or_give_up(newest, failures)
+    }
+
+    fn is_for_target(&self, task: &MigrationTask) -> bool {
+        task.target == self.target.as_str()
+    }
+
+    fn is_for_target_shard(&self, task: &MigrationTask) -> bool {
+        self.members.iter().any(|member| member.as_str() == task.target)
+    }
+
+    /// Returns the next step while `task` runs. Redis retries a failed import every second, forever, so the driver must
+    /// cancel it. Only failures that a poll observes count toward `failures_max`.
+    fn wait_or_cancel(&self, task: &MigrationTask, failures: &mut Failures) -> Next {
+        if task.state == "failed" && !is_task_conflict(&task.message) {
+            failures.count(task);
+            if failures.count >= self.failures_max {
+                let reason = format!("the import failed {}: {}", times(failures.count), describe(task));
+                return Next::Cancel(task.id.clone(), reason);
+            }
+        }
+        Next::Wait(describe(task))
+    }
+
+    /// Returns the next step if no task is running, and some slots have not moved. Counts the `newest` task if it has
+    /// failed or disappeared, and starts another unless that reaches the limit.
+    fn start_or_give_up(&self, newest: Option<&MigrationTask>, failures: &mut Failures) -> Result<Next, String> {
+        let reason = match newest {
             // The newest task succeeded, yet the target does not own the remaining slots, for example because they were
             // moved back. A new task is needed.
             Some(newest) if self.dialect.has_succeeded(newest) => return Ok(Next::Start),
@@ -188,86 +198,6 @@ impl MigrationRequest<'_> {
             return Err(format!("atomic migration failed {}: {reason}", times(failures.count)));
         }
         Ok(Next::Start)
-    }
-}
-
-impl Dialect {
-    /// Returns whether the task is in a final state.
-    #[must_use]
-    pub fn has_ended(self, task: &MigrationTask) -> bool {
-        let final_states: &[&str] = match self {
-            Self::Valkey => &["success", "failed", "cancelled"],
-            Self::Redis => &["completed", "canceled"],
-        };
-        final_states.contains(&task.state.as_str())
-    }
-
-    /// Returns whether the task has moved its slots.
-    pub fn has_succeeded(self, task: &MigrationTask) -> bool {
-        task.state == if self == Self::Valkey { "success" } else { "completed" }
-    }
-
-    /// Returns the source's tasks that failed or were cancelled, each with those of `slots` for which no newer task
-    /// exists. `exports` must be ordered newest first.
-    ///
-    /// The caller passes slots that the target already owns, so the source's newest task for each should have
-    /// succeeded. If it has failed, the source gave up and accepted writes again before the target took the slots.
-    /// Those writes are lost.
-    #[must_use]
-    pub fn failed_hand_overs<'a>(
-        self,
-        exports: &'a [MigrationTask],
-        slots: &SlotSet,
-    ) -> Vec<(&'a MigrationTask, SlotSet)> {
-        // `open` has the slots that no newer task has covered. Each task takes its slots out of it.
-        let mut open = slots.clone();
-        let mut failed = Vec::new();
-        for task in exports {
-            let covered: SlotSet = task.slots.iter().filter(|slot| open.remove(*slot)).collect();
-            // On Redis, `failed` is not a final state, because the server retries the task.
-            let has_failed = task.state == "failed" || self.has_ended(task) && !self.has_succeeded(task);
-            if has_failed && !covered.is_empty() {
-                failed.push((task, covered));
-            }
-        }
-        failed
-    }
-
-    /// Returns whether the task prevents its server from starting another. `imports` is true for an import task. A
-    /// failed import keeps the server busy because the server retries it, whereas a failed export does not.
-    #[must_use]
-    pub fn keeps_busy(self, task: &MigrationTask, imports: bool) -> bool {
-        !self.has_ended(task) && (imports || task.state != "failed")
-    }
-
-    /// Returns whether a task may have paused writes for the hand-over, which makes cancelling unsafe. A Valkey source
-    /// would accept writes for slots that it may have lost. A Redis source would stay paused for ten seconds.
-    #[must_use]
-    pub fn hands_over(self, tasks: &[MigrationTask]) -> bool {
-        let states: &[&str] = match self {
-            Self::Valkey => &["failover-paused", "failover-granted"],
-            Self::Redis => &["streaming-buffer", "wait-stream-eof", "takeover"],
-        };
-        tasks.iter().any(|task| states.contains(&task.state.as_str()))
-    }
-
-    /// Returns whether `status` means that data is being transferred. A *status* is the text in [`Next::Wait`]: the
-    /// task's state, followed by its last error if it has one. A status with an error therefore never matches.
-    #[must_use]
-    pub fn sends(self, status: &str) -> bool {
-        let transferring: &[&str] = match self {
-            Self::Valkey => &["snapshotting"],
-            Self::Redis => &["accumulate-buffer", "streaming-buffer", "wait-stream-eof"],
-        };
-        transferring.contains(&status)
-    }
-
-    /// Returns whether a healthy task can keep this status for a long time, because it is transferring data or waiting
-    /// for another snapshot to finish.
-    #[must_use]
-    pub fn may_last(self, status: &str) -> bool {
-        let waiting_state = if self == Self::Valkey { WAITING_TO_SNAPSHOT } else { "init-rdbchannel" };
-        status == waiting_state || self.sends(status)
     }
 }
 
