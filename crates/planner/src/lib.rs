@@ -54,7 +54,7 @@ mod verify;
 pub use assemble::{AssemblyError, AssemblyInput, assemble};
 pub use error::{Adjustment, PlanError, Setting, SuggestedValue};
 pub use explain::{SlotHistory, explain_shard, explain_slot};
-pub use model::scope::find_resizes;
+pub use model::resizes::find_resizes;
 pub use placement::{PlacedShard, PlacementInput, Server, ShardRank, order_replica_moves, place};
 pub use repair::{repair, with_repairs};
 pub use revert::{revert, with_leading_waves, with_removals, with_trailing_waves};
@@ -150,8 +150,7 @@ pub fn plan_scoped(
     // slots to their previous owners.
     let exact = plan_with_history(input, Goal::EXACT_BALANCE, limits, history)?;
     let indexed = IndexedInput::new(input)?;
-    // Use that plan only if the request needs every one of its moves.
-    if scope::permits(&indexed, scope, &exact) {
+    if scope::needs_every_move(&indexed, scope, &exact) {
         return Ok(exact);
     }
     let targets = scope::choose_counts(&indexed, scope);

@@ -1,6 +1,6 @@
 //! Plans the move of named slots to a named shard.
 //!
-//! A shard's `bounds` are its minimum and maximum slot counts, `lb` and `ub`. They follow from its `min_slots`,
+//! A shard's `bounds` are its minimum and maximum slot counts, `min_count` and `max_count`. They follow from its `min_slots`,
 //! `max_slots`, weight and *pinned* slots, which may not move. A *lost* shard has been declared dead.
 
 use slotkeeper_core::domain::{Limits, PlanBody, SlotMove};
@@ -35,7 +35,7 @@ pub(crate) fn plan(input: &Input<'_>, named: &SlotMove, limits: &Limits) -> Resu
         if indexed.pinned.contains(slot) {
             return refuse(format!("slot {slot} is pinned to {}", source.id));
         }
-        let least = indexed.bounds[from].lb;
+        let least = indexed.bounds[from].min_count;
         if targets[from] <= least {
             return refuse(format!("{} would fall below its min_slots of {least}", source.id));
         }
@@ -44,11 +44,11 @@ pub(crate) fn plan(input: &Input<'_>, named: &SlotMove, limits: &Limits) -> Resu
     }
     let bounds = indexed.bounds[to];
     // A target that is already above its maximum is accepted only if it gains no slot.
-    if targets[to] > bounds.ub.max(indexed.counts[to]) {
+    if targets[to] > bounds.max_count.max(indexed.counts[to]) {
         return refuse(match bounds.weight {
             0 if indexed.draining(to) => "it is draining".to_owned(),
             0 => "it has the weight 0".to_owned(),
-            _ => format!("it would exceed its max_slots of {}", bounds.ub),
+            _ => format!("it would exceed its max_slots of {}", bounds.max_count),
         });
     }
     // There is no balance goal, so each shard's accepted range is exactly its resulting count.

@@ -41,7 +41,7 @@ pub(crate) struct Bound {
 impl Bound {
     /// Computes the bound. `loads` is indexed by slot, and the vectors in the other arguments by shard:
     ///
-    /// - `indexed` has each shard's slot count, and its allowed slot counts from `lb` to `ub`.
+    /// - `indexed` has each shard's slot count, and its allowed slot counts from `min_count` to `max_count`.
     /// - `ranking` has each shard's total `load` and its `movable` slots, which are those that the user has not pinned
     ///   to it. Its `slots` lists all slots. The lists of slots have the largest load first.
     /// - `bands` has each shard's band, from `lo` to `hi`.
@@ -53,7 +53,7 @@ impl Bound {
         let unassigned_load = ranking.load[indexed.shards.len()];
         let load = |slot: &u16| loads[usize::from(*slot)];
         let departures = |i: usize| Demand {
-            slots: indexed.counts[i].saturating_sub(indexed.bounds[i].ub),
+            slots: indexed.counts[i].saturating_sub(indexed.bounds[i].max_count),
             load: excess(i),
             load_max: ranking.load[i].saturating_sub(bands.lo[i]),
             candidates: ranking.movable[i].iter().map(load),
@@ -64,7 +64,7 @@ impl Bound {
                 usize::from(indexed.owners[slot]) != i && !indexed.pinned.contains(Slot::at(slot))
             };
             Demand {
-                slots: indexed.bounds[i].lb.saturating_sub(indexed.counts[i]),
+                slots: indexed.bounds[i].min_count.saturating_sub(indexed.counts[i]),
                 load: deficit(i),
                 load_max: bands.hi[i].saturating_sub(ranking.load[i]),
                 candidates: ranking.slots.iter().filter(can_arrive).map(load),

@@ -11,7 +11,6 @@
 
 use slotkeeper_core::domain::Slot;
 
-use super::assignment::Assignment;
 use super::bands::LoadBands;
 use crate::model::index::IndexedInput;
 use crate::ranges::runs::Transfers;
@@ -52,7 +51,7 @@ pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBand
 /// Returns the total load by which the shards lie above or below their bands under `owners`.
 fn sum_load_outside(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, owners: &[u16]) -> u64 {
     let mut outside = 0;
-    for (shard, load) in Assignment::loads(indexed, loads, owners).into_iter().enumerate() {
+    for (shard, load) in indexed.sum_loads(loads, owners).into_iter().enumerate() {
         outside += load.saturating_sub(bands.hi[shard]) + bands.lo[shard].saturating_sub(load);
     }
     outside

@@ -15,9 +15,8 @@ use std::cmp::Reverse;
 
 use slotkeeper_core::domain::{LoadMetric, Slot};
 
-use super::assignment::Assignment;
 use super::bands::LoadBands;
-use super::search::fixup;
+use super::search;
 use super::sweep::{MOVES_PER_RANGE, Sweep};
 use crate::model::index::IndexedInput;
 use crate::schedule;
@@ -76,7 +75,7 @@ pub(super) fn cost(indexed: &IndexedInput<'_>, after: &[u16]) -> LoadCost {
 /// load range than in `baseline`, and hot slots have the same owners.
 pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, baseline: &[u16]) -> Vec<u16> {
     // The sweep aims at the load that each shard has in the baseline.
-    let targets = Assignment::loads(indexed, loads, baseline);
+    let targets = indexed.sum_loads(loads, baseline);
     // A shard that the baseline leaves outside its band may stay that far outside, but no farther.
     let mut bands = bands.clone();
     for (shard, &target) in targets.iter().enumerate() {
@@ -132,12 +131,5 @@ fn complete(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, owners
     // Treat `owners` as the original table, so that the search can also move slots that a shard has just received. A
     // new shard has only such slots.
     let indexed = IndexedInput { owners: owners.to_vec(), counts, unassigned, ..indexed.clone() };
-    let mut assignment = Assignment::new(&indexed, loads, bands);
-    // Place the slots that still need a new owner, and move single slots greedily. Then swap slots where single moves
-    // do not suffice, and enforce `min_slots` and `max_slots`.
-    assignment.place_orphans();
-    assignment.level();
-    fixup::swaps(&mut assignment);
-    fixup::counts(&mut assignment);
-    assignment.is_feasible().then_some(assignment.owner)
+    search::complete(&indexed, loads, bands)
 }

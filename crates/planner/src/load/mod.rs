@@ -19,7 +19,6 @@
 //! A shard is identified by its index in `indexed.shards`. An assignment, such as `after`, has that index for each of
 //! the 16,384 slots, or `indexed.no_owner`. A *pinned* slot is one that the operator has forbidden to move.
 
-use assignment::Assignment;
 use bands::LoadBands;
 use bound::Bound;
 use ranking::Ranking;
@@ -90,18 +89,18 @@ fn plan_with(
         targets[usize::from(owner)] += 1;
     }
     // The scheduler is shared with the plans that balance slot counts, so it takes a range of slot counts per shard
-    // (`Bands`, unlike the `LoadBands` above). Here, any count within the shard's minimum `lb` and maximum `ub` is
+    // (`Bands`, unlike the `LoadBands` above). Here, any count within the shard's minimum `min_count` and maximum `max_count` is
     // acceptable. The scheduler derives a lower bound on the moves from those ranges. That bound says little, so the
     // one for the loads replaces it below.
-    let (lo, hi) = indexed.bounds.iter().map(|bounds| (bounds.lb, bounds.ub)).unzip();
+    let (lo, hi) = indexed.bounds.iter().map(|bounds| (bounds.min_count, bounds.max_count)).unzip();
     let desired = TargetCounts { bands: Bands { lo, hi }, targets, left_unassigned: 0 };
     let steps = order::steps(indexed, loads, &bands, &after, limits.slots_per_move);
     let mut body = schedule::body_from_steps(indexed, &desired, &after, &steps, limits);
     body.summary.lower_bound = bound.moves;
 
-    let loads_before = Assignment::loads(indexed, loads, &indexed.owners);
-    let loads_after = Assignment::loads(indexed, loads, &after);
-    let floor = bands.floor(indexed, loads, &ranking);
+    let loads_before = indexed.sum_loads(loads, &indexed.owners);
+    let loads_after = indexed.sum_loads(loads, &after);
+    let floor = bands.fair_shares.floor(indexed, loads, &ranking);
     let report =
         build_report(indexed, metric, [tolerance, floor], loads, &bands, &bound, [&loads_before, &loads_after]);
     if body.actions.is_empty() {
@@ -126,8 +125,8 @@ fn check_unweighted_shards(indexed: &IndexedInput<'_>) -> Result<(), PlanError> 
         }
         let pins = indexed.pinned.iter().filter(|slot| usize::from(indexed.owners[slot.index()]) == i).count();
         let pins = u32::try_from(pins).expect("a slot count is at most 16384");
-        if bounds.lb > pins {
-            return Err(PlanError::NoShareOfLoad { shard: shard.id.clone(), min: bounds.lb, pins });
+        if bounds.min_count > pins {
+            return Err(PlanError::NoShareOfLoad { shard: shard.id.clone(), min: bounds.min_count, pins });
         }
     }
     Ok(())
@@ -143,7 +142,7 @@ fn build_report(
     bound: &Bound,
     [before, after]: [&[u64]; 2],
 ) -> LoadReport {
-    let (reached, farthest) = bands.farthest(after);
+    let (reached, farthest) = bands.fair_shares.farthest(after);
     let hot = bands.hot.iter().map(|&(slot, shard)| HotSlot {
         slot: Slot::at(usize::from(slot)),
         load: loads[usize::from(slot)],
@@ -163,7 +162,7 @@ fn build_report(
         metric,
         total: loads.iter().sum(),
         requested: tolerance,
-        before: bands.farthest(before).0,
+        before: bands.fair_shares.farthest(before).0,
         reached,
         floor,
         unreached: None,

@@ -12,7 +12,6 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use super::assignment::Assignment;
 use super::bands::LoadBands;
 use crate::model::gain::Urgency;
 use crate::model::index::IndexedInput;
@@ -22,7 +21,7 @@ use crate::schedule::actions::{Step, pairs};
 /// the steps in execution order.
 ///
 /// Shards are identified by their index in `indexed`, the planner's input. `indexed.owners` and `after` have the shard
-/// of each slot before and after the plan, and `slot_loads` has each slot's load. Of `bands`, only `mid` is used, which
+/// of each slot before and after the plan, and `slot_loads` has each slot's load. Of `bands`, only `share` is used, which
 /// has each shard's share.
 pub(super) fn steps(
     indexed: &IndexedInput<'_>,
@@ -31,7 +30,7 @@ pub(super) fn steps(
     after: &[u16],
     slots_per_step: u32,
 ) -> Vec<Step> {
-    let mut shard_loads = Assignment::loads(indexed, slot_loads, &indexed.owners);
+    let mut shard_loads = indexed.sum_loads(slot_loads, &indexed.owners);
     let mut pairs = pairs(&indexed.owners, after, slots_per_step);
     let gain = |shard_loads: &[u64], step: &Step| Gain::of(indexed, slot_loads, bands, shard_loads, step);
     let mut queue = BinaryHeap::with_capacity(pairs.len());
@@ -77,7 +76,7 @@ struct Gain(Urgency, i128);
 impl Gain {
     fn of(indexed: &IndexedInput<'_>, slot_loads: &[u64], bands: &LoadBands, shard_loads: &[u64], step: &Step) -> Self {
         let moved = i128::from(moved_load(slot_loads, step));
-        let deviation = |shard: usize| i128::from(shard_loads[shard]) - i128::from(bands.mid[shard]);
+        let deviation = |shard: usize| i128::from(shard_loads[shard]) - i128::from(bands.share[shard]);
         let weight = |shard: usize| i128::from(indexed.bounds[shard].weight.max(1));
         // Let `d` be a shard's load minus its share. Moving load `a` raises the target's `d²` by `a·(2d + a)` and
         // lowers the source's by `a·(2d − a)`. The gain is per unit of load, so `cost` and `saved` omit the factor `a`.

@@ -22,10 +22,6 @@ impl SparseSet {
         &self.entries
     }
 
-    pub fn limit(&self) -> usize {
-        self.at.len()
-    }
-
     /// Inserts `entry` if `is_in` is set, otherwise removes it.
     pub fn set(&mut self, entry: u16, is_in: bool) {
         let at = self.at[usize::from(entry)];

@@ -18,7 +18,6 @@ use std::ops::Range;
 
 use slotkeeper_core::domain::owner_runs;
 
-use super::assignment::Assignment;
 use super::bands::LoadBands;
 use crate::model::index::IndexedInput;
 
@@ -28,7 +27,7 @@ pub(super) const MOVES_PER_RANGE: usize = 64;
 
 /// The working state of the sweeps. The vectors are indexed by shard, unless they say otherwise.
 pub(super) struct Sweep<'a> {
-    /// The planner's input. `bounds[shard]` has the shard's weight, and its minimum (`lb`) and maximum (`ub`) number of
+    /// The planner's input. `bounds[shard]` has the shard's weight, and its minimum (`min_count`) and maximum (`max_count`) number of
     /// slots.
     indexed: &'a IndexedInput<'a>,
     /// For each slot, its load.
@@ -60,7 +59,7 @@ impl<'a> Sweep<'a> {
         fixed: &'a [bool],
         owners: Vec<u16>,
     ) -> Self {
-        let load = Assignment::loads(indexed, loads, &owners);
+        let load = indexed.sum_loads(loads, &owners);
         let count = indexed.count_slots(&owners);
         let surplus = vec![0; count.len()];
         let demand = vec![0; count.len()];
@@ -181,7 +180,8 @@ impl<'a> Sweep<'a> {
             return true;
         }
         // The shard must keep its minimum load and its minimum number of slots.
-        let fits = self.load[shard] - load >= self.bands.lo[shard] && self.count[shard] > self.indexed.bounds[shard].lb;
+        let fits =
+            self.load[shard] - load >= self.bands.lo[shard] && self.count[shard] > self.indexed.bounds[shard].min_count;
         // Giving a slot of more than twice the surplus would leave the shard farther from its target than it is now.
         if self.load[shard] <= self.bands.hi[shard] && (!fits || load / 2 > self.surplus[shard]) {
             self.surplus[shard] = 0;
@@ -202,7 +202,7 @@ impl<'a> Sweep<'a> {
     /// Sets the load that the shard has yet to take, or 0 if it has reached `max_slots`.
     fn set_demand(&mut self, shard: usize, demand: u64) {
         self.receivers.remove(&(self.demand[shard], Reverse(shard)));
-        self.demand[shard] = if self.count[shard] < self.indexed.bounds[shard].ub { demand } else { 0 };
+        self.demand[shard] = if self.count[shard] < self.indexed.bounds[shard].max_count { demand } else { 0 };
         if self.demand[shard] > 0 {
             self.receivers.insert((demand, Reverse(shard)));
         }

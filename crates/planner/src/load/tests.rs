@@ -3,7 +3,6 @@
 use slotkeeper_core::domain::{NodeId, Shard, ShardId, Slot, SlotSet, Tolerance, Weight};
 use slotkeeper_test_support::cases;
 
-use super::assignment::Assignment;
 use super::bands::LoadBands;
 use super::bound::Bound;
 use super::ranking::Ranking;
@@ -57,17 +56,17 @@ impl SmallTable {
             let weight = 1 + rng.below(2);
             let (id, node) = (ShardId::new(&id).unwrap(), NodeId::new(&id).unwrap());
             table.shards.push(Shard::new(id, node, Weight::new(weight).unwrap()));
-            table.bounds.push(Bounds { weight, lb: 0, ub: slots });
+            table.bounds.push(Bounds { weight, min_count: 0, max_count: slots });
         }
         if rng.below(6) == 0 {
             let slot = rng.below(slots) as usize;
             if let Some(bounds) = table.bounds.get_mut(usize::from(table.owners[slot])) {
                 table.pinned.insert(Slot::at(slot));
-                bounds.lb = 1;
+                bounds.min_count = 1;
             }
         }
         if rng.below(6) == 0 {
-            table.bounds[0].ub = slots / 2 + 1;
+            table.bounds[0].max_count = slots / 2 + 1;
         }
         table
     }
@@ -79,10 +78,10 @@ impl SmallTable {
             let (id, node) = (ShardId::new(&id).unwrap(), NodeId::new(&id).unwrap());
             Shard::new(id, node, Weight::new(weight).unwrap())
         };
-        let ub = u32::try_from(owners.len()).unwrap();
+        let max_count = u32::try_from(owners.len()).unwrap();
         Self {
             shards: weights.iter().enumerate().map(shard).collect(),
-            bounds: weights.iter().map(|&weight| Bounds { weight, lb: 0, ub }).collect(),
+            bounds: weights.iter().map(|&weight| Bounds { weight, min_count: 0, max_count }).collect(),
             owners: owners.to_vec(),
             loads: loads.to_vec(),
             pinned: SlotSet::new(),
@@ -144,12 +143,12 @@ impl SmallTable {
 
     /// Whether the slot owners in `after` satisfy every shard's load limits, slot count limits and pins.
     fn is_feasible(&self, indexed: &IndexedInput<'_>, bands: &LoadBands, after: &[u16]) -> bool {
-        let loads = Assignment::loads(indexed, &self.loads, after);
+        let loads = indexed.sum_loads(&self.loads, after);
         let count = |shard: usize| u32::try_from(after.iter().filter(|&&o| usize::from(o) == shard).count()).unwrap();
         let all = |shard: usize| {
             let bounds = &self.bounds[shard];
             (bands.lo[shard]..=bands.hi[shard]).contains(&loads[shard])
-                && (bounds.lb..=bounds.ub).contains(&count(shard))
+                && (bounds.min_count..=bounds.max_count).contains(&count(shard))
         };
         (0..loads.len()).all(all) && self.pinned.iter().all(|slot| after[slot.index()] == self.owners[slot.index()])
     }
@@ -263,7 +262,7 @@ fn no_assignment_beats_the_tolerance_floor() {
         let indexed = table.indexed();
         let ranking = Ranking::new(&indexed, &table.loads);
         let bands = LoadBands::new(&indexed, &table.loads, &ranking, table.tolerance);
-        let floor = bands.floor(&indexed, &table.loads, &ranking);
+        let floor = bands.fair_shares.floor(&indexed, &table.loads, &ranking);
         let nearest = table.nearest();
         assert!(u128::from(floor.0) <= nearest, "{floor:?}, but {nearest} ppm: {:?} {:?}", table.loads, table.bounds);
         unbalanced += u32::from(nearest > 50_000);

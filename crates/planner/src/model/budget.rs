@@ -108,9 +108,9 @@ impl IndexedInput<'_> {
     /// Returns the gain from removing a slot from a shard that owns `count`, or `None` if it is at its minimum count.
     fn removal_gain(&self, shard: usize, count: u32) -> Option<MarginalGain> {
         // With d = count − share, the square falls by d² − (d − 1)² = 2d − 1. `deviation` returns d multiplied by
-        // `unit`, so the 1 becomes `unit` too. `lb` is the lower bound of the count.
+        // `unit`, so the 1 becomes `unit` too. `min_count` is the lower bound of the count.
         let num = 2 * self.shares.deviation(shard, count) - self.shares.unit;
-        (count > self.bounds[shard].lb).then(|| MarginalGain {
+        (count > self.bounds[shard].min_count).then(|| MarginalGain {
             urgency: self.urgency(shard),
             num,
             den: self.weight(shard),
@@ -119,10 +119,10 @@ impl IndexedInput<'_> {
 
     /// Returns the gain from adding a slot to a shard that owns `count`, or `None` if it is at its maximum count.
     fn addition_gain(&self, shard: usize, count: u32) -> Option<MarginalGain> {
-        // The square falls by d² − (d + 1)² = −2d − 1, again multiplied by `unit`. `ub` is the upper bound of the
+        // The square falls by d² − (d + 1)² = −2d − 1, again multiplied by `unit`. `max_count` is the upper bound of the
         // count.
         let num = -2 * self.shares.deviation(shard, count) - self.shares.unit;
-        (count < self.bounds[shard].ub).then(|| MarginalGain {
+        (count < self.bounds[shard].max_count).then(|| MarginalGain {
             urgency: Urgency::Balance,
             num,
             den: self.weight(shard),

@@ -1,7 +1,7 @@
 //! Checks that the shards' slot count limits can all be met, before any plan is made.
 //!
-//! Each shard has a lower bound `lb` and an upper bound `ub` on its slot count. `lb` is the larger of its `min_slots`
-//! and its number of *pinned* slots, which an operator has tied to the shard. `ub` comes from its `max_slots`. The
+//! Each shard has a lower bound `min_count` and an upper bound `max_count` on its slot count. `min_count` is the larger of its `min_slots`
+//! and its number of *pinned* slots, which an operator has tied to the shard. `max_count` comes from its `max_slots`. The
 //! lower bounds must fit into the 16,384 slots, and the upper bounds must cover them. The slices `shards`, `bounds` and
 //! `pins` (the numbers of pinned slots) have the same order.
 //!
@@ -22,7 +22,7 @@ impl Adjustment {
     pub(crate) fn lower_min_slots(shards: &[Shard], bounds: &[Bounds], pins: &[u32], excess: u32) -> Self {
         let reducible = |i: usize| match shards[i].min_slots {
             Some(min) if shards[i].state == ShardState::Active => {
-                u32::from(min).saturating_sub(pins[i]).min(bounds[i].lb)
+                u32::from(min).saturating_sub(pins[i]).min(bounds[i].min_count)
             }
             _ => 0,
         };
@@ -37,19 +37,19 @@ impl Adjustment {
                 changes.push(SuggestedValue {
                     shard: shards[i].id.clone(),
                     setting: Setting::MinSlots,
-                    to: bounds[i].lb - less,
+                    to: bounds[i].min_count - less,
                 });
             }
         }
         Self(changes)
     }
 
-    /// Suggests raising `max_slots` of the highest-weight active shard by `missing` slots. `ub` returns a shard's
+    /// Suggests raising `max_slots` of the highest-weight active shard by `missing` slots. `max_count` returns a shard's
     /// current maximum slot count.
-    pub(crate) fn raise_max_slots(shards: &[Shard], ub: impl Fn(usize) -> u32, missing: u32) -> Self {
+    pub(crate) fn raise_max_slots(shards: &[Shard], max_count: impl Fn(usize) -> u32, missing: u32) -> Self {
         let grows = |i: &usize| shards[*i].state == ShardState::Active && shards[*i].weight.get() > 0;
         let heaviest = (0..shards.len()).filter(grows).max_by_key(|&i| (shards[i].weight.get(), std::cmp::Reverse(i)));
-        heaviest.map_or_else(Self::default, |i| Self::one(&shards[i].id, Setting::MaxSlots, ub(i) + missing))
+        heaviest.map_or_else(Self::default, |i| Self::one(&shards[i].id, Setting::MaxSlots, max_count(i) + missing))
     }
 
     /// For a cluster in which every shard has weight 0 or is draining, so that `unplaced` slots have nowhere to go.
@@ -176,7 +176,7 @@ fn bounds_of(shard: &Shard, pins: u32) -> Result<Bounds, PlanError> {
         });
     }
     if shard.state == ShardState::Draining {
-        return Ok(Bounds { weight: 0, lb: pins, ub: pins });
+        return Ok(Bounds { weight: 0, min_count: pins, max_count: pins });
     }
     let min = shard.min_slots.map_or(0, u32::from);
     if let Some(max) = max.filter(|&max| min > max) {
@@ -184,42 +184,42 @@ fn bounds_of(shard: &Shard, pins: u32) -> Result<Bounds, PlanError> {
             .map(|(setting, to)| Adjustment::one(&shard.id, setting, to));
         return Err(PlanError::MinAboveMax { shard: shard.id.clone(), min, max, adjustments: adjustments.into() });
     }
-    let lb = pins.max(min);
-    let ub = if shard.weight.get() == 0 { lb } else { max.unwrap_or(total).min(total).max(lb) };
-    Ok(Bounds { weight: shard.weight.get(), lb, ub })
+    let min_count = pins.max(min);
+    let max_count = if shard.weight.get() == 0 { min_count } else { max.unwrap_or(total).min(total).max(min_count) };
+    Ok(Bounds { weight: shard.weight.get(), min_count, max_count })
 }
 
 /// Checks that the shards' minimums fit into `total` slots, and that their maximums cover them.
 fn check_feasible(shards: &[Shard], bounds: &[Bounds], pins: &[u32], total: u32) -> Result<(), PlanError> {
-    let required: u32 = bounds.iter().map(|b| b.lb).sum();
+    let required: u32 = bounds.iter().map(|b| b.min_count).sum();
     if required > total {
         let adjustment = Adjustment::lower_min_slots(shards, bounds, pins, required - total);
         // The error lists the shards that contribute most to the conflict first.
         let mut minimums = Vec::new();
         for (shard, bounds) in shards.iter().zip(bounds) {
-            if bounds.lb > 0 {
-                minimums.push((shard.id.clone(), bounds.lb));
+            if bounds.min_count > 0 {
+                minimums.push((shard.id.clone(), bounds.min_count));
             }
         }
-        minimums.sort_by_key(|(_, lb)| std::cmp::Reverse(*lb));
+        minimums.sort_by_key(|(_, min_count)| std::cmp::Reverse(*min_count));
         return Err(PlanError::TooManyRequired { required, total, bounds: minimums, adjustment });
     }
-    let capacity: u32 = bounds.iter().map(|b| b.ub).sum();
+    let capacity: u32 = bounds.iter().map(|b| b.max_count).sum();
     if capacity >= total {
         return Ok(());
     }
     if bounds.iter().all(|b| b.weight == 0) {
         let unplaced = total - required;
-        let adjustment = Adjustment::raise_weight(shards, |i| bounds[i].lb, unplaced);
+        let adjustment = Adjustment::raise_weight(shards, |i| bounds[i].min_count, unplaced);
         return Err(PlanError::NoActiveShard { shards: shards.len(), unplaced, adjustment });
     }
-    let adjustment = Adjustment::raise_max_slots(shards, |i| bounds[i].ub, total - capacity);
+    let adjustment = Adjustment::raise_max_slots(shards, |i| bounds[i].max_count, total - capacity);
     let mut maximums = Vec::new();
     for (shard, bounds) in shards.iter().zip(bounds) {
         if shard.state == ShardState::Active {
-            maximums.push((shard.id.clone(), bounds.ub));
+            maximums.push((shard.id.clone(), bounds.max_count));
         }
     }
-    maximums.sort_by_key(|(_, ub)| *ub);
+    maximums.sort_by_key(|(_, max_count)| *max_count);
     Err(PlanError::InsufficientCapacity { capacity, total, bounds: maximums, adjustment })
 }

@@ -8,7 +8,7 @@
 //! balance, and more with a tolerance. `choose` then picks the counts within the bands that take the fewest moves.
 //!
 //! `IndexedInput` describes the present cluster in vectors with one element per shard, such as `counts` for the slots
-//! that each owns. In `Bounds`, `lb` and `ub` are a shard's own minimum and maximum slot count.
+//! that each owns. In `Bounds`, `min_count` and `max_count` are a shard's own minimum and maximum slot count.
 
 use slotkeeper_core::domain::{Goal, Tolerance};
 
@@ -59,23 +59,23 @@ impl TargetCounts {
     fn drain(indexed: &IndexedInput<'_>) -> Result<Self, PlanError> {
         let total = indexed.total - indexed.unassigned;
         let mut bounds = drain_bounds(indexed, true);
-        if bounds.iter().map(|b| b.lb).sum::<u32>() > total {
+        if bounds.iter().map(|b| b.min_count).sum::<u32>() > total {
             bounds = drain_bounds(indexed, false);
         }
         // After each shard has got its minimum, `slots` remain. They must fit into `capacity`, the room up to the
         // maximums. An `Adjustment` tells the user which setting to raise if they do not.
-        let slots = total - bounds.iter().map(|b| b.lb).sum::<u32>();
-        let capacity: u32 = bounds.iter().map(|b| b.ub - b.lb).sum();
+        let slots = total - bounds.iter().map(|b| b.min_count).sum::<u32>();
+        let capacity: u32 = bounds.iter().map(|b| b.max_count - b.min_count).sum();
         if slots > capacity && bounds.iter().all(|b| b.weight == 0) {
             let adjustment = Adjustment::raise_weight(indexed.shards, |i| indexed.counts[i], slots);
             return Err(PlanError::NoActiveShard { shards: indexed.shards.len(), unplaced: slots, adjustment });
         }
         if slots > capacity {
-            let adjustment = Adjustment::raise_max_slots(indexed.shards, |i| bounds[i].ub, slots - capacity);
+            let adjustment = Adjustment::raise_max_slots(indexed.shards, |i| bounds[i].max_count, slots - capacity);
             let mut capacities = Vec::new();
             for (shard, bounds) in indexed.shards.iter().zip(&bounds) {
                 if bounds.weight > 0 {
-                    capacities.push((shard.id.clone(), bounds.ub - bounds.lb));
+                    capacities.push((shard.id.clone(), bounds.max_count - bounds.min_count));
                 }
             }
             capacities.sort_by_key(|(_, capacity)| *capacity);
@@ -109,10 +109,10 @@ fn drain_bounds(indexed: &IndexedInput<'_>, with_min_slots: bool) -> Vec<Bounds>
             // A draining shard already has weight 0, and bounds that leave it only the slots pinned to it.
             all.push(bounds);
         } else if bounds.weight == 0 {
-            all.push(Bounds { weight: 0, lb: count, ub: count });
+            all.push(Bounds { weight: 0, min_count: count, max_count: count });
         } else {
-            let lb = if with_min_slots { bounds.lb.max(count) } else { count };
-            all.push(Bounds { weight: bounds.weight, lb, ub: bounds.ub.max(count) });
+            let min_count = if with_min_slots { bounds.min_count.max(count) } else { count };
+            all.push(Bounds { weight: bounds.weight, min_count, max_count: bounds.max_count.max(count) });
         }
     }
     all

@@ -119,6 +119,17 @@ impl<'a> IndexedInput<'a> {
         counts
     }
 
+    /// Returns each shard's total load under `owners`.
+    pub fn sum_loads(&self, slot_loads: &[u64], owners: &[u16]) -> Vec<u64> {
+        // The extra entry collects the load of unassigned slots.
+        let mut shard_loads = vec![0_u64; self.shards.len() + 1];
+        for (&owner, load) in owners.iter().zip(slot_loads) {
+            shard_loads[usize::from(owner)] += load;
+        }
+        shard_loads.truncate(self.shards.len());
+        shard_loads
+    }
+
     pub fn draining(&self, shard: usize) -> bool {
         self.shards[shard].state == ShardState::Draining
     }

@@ -4,7 +4,7 @@
 //! 2. `quota` computes each shard's *share*, its ideal fractional slot count by weight.
 //! 3. `goal` turns the shares into *bands*, the ranges of counts that the goal accepts. `targets` picks counts within
 //!    them that need the fewest moves. `budget` does that if the moves are limited, and `scope` for a request without a
-//!    goal.
+//!    goal, of which `resizes` says what it asks of each shard.
 //!
 //! `gain` ranks moves by how much they improve the balance, for the order of the plan's actions.
 
@@ -14,5 +14,6 @@ pub(super) mod gain;
 pub(super) mod goal;
 pub(super) mod index;
 pub(super) mod quota;
+pub(super) mod resizes;
 pub(super) mod scope;
 pub(super) mod targets;

@@ -1,5 +1,5 @@
-//! Computes each shard's *share* `q`, its ideal fractional slot count, by water-filling: `q = clamp(λ·w, lb, ub)`. Here
-//! `w` is the shard's weight, and `lb` and `ub` are its minimum and maximum slot counts. The *level* λ (slots per unit
+//! Computes each shard's *share* `q`, its ideal fractional slot count, by water-filling: `q = clamp(λ·w, min_count, max_count)`. Here
+//! `w` is the shard's weight, and `min_count` and `max_count` are its minimum and maximum slot counts. The *level* λ (slots per unit
 //! of weight) is chosen so that the shares sum to the total. This minimizes Σq²/w within the bounds.
 //!
 //! For example, 100 slots and the weights 1, 1 and 2 give the shares 25, 25 and 50. If the third shard may have at most
@@ -12,12 +12,12 @@ use slotkeeper_core::domain::Quota;
 /// A shard's weight and slot count bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Bounds {
-    /// The shard's relative weight. A shard of weight 0 gets exactly `lb` slots.
+    /// The shard's relative weight. A shard of weight 0 gets exactly `min_count` slots.
     pub weight: u32,
     /// The minimum slot count.
-    pub lb: u32,
+    pub min_count: u32,
     /// The maximum slot count.
-    pub ub: u32,
+    pub max_count: u32,
 }
 
 /// Each shard's share (its ideal slot count), as fractions with a common denominator.
@@ -34,12 +34,12 @@ pub(crate) struct Shares {
 /// Divides `total` slots among the shards in proportion to weight, within each shard's `bounds`. Takes O(n log n) time
 /// for n shards.
 ///
-/// Requires `Σlb ≤ total ≤ Σub`, where a shard of weight 0 has `ub = lb`.
+/// Requires `Σlb ≤ total ≤ Σub`, where a shard of weight 0 has `max_count = min_count`.
 pub(crate) fn water_fill(bounds: &[Bounds], total: u32) -> Shares {
     let (level, unit) = plain_level(bounds, total).unwrap_or_else(|| sorted_level(bounds, total));
     let share = |b: &Bounds| match b.weight {
-        0 => i64::from(b.lb) * unit,
-        weight => (level * i64::from(weight)).clamp(i64::from(b.lb) * unit, i64::from(b.ub) * unit),
+        0 => i64::from(b.min_count) * unit,
+        weight => (level * i64::from(weight)).clamp(i64::from(b.min_count) * unit, i64::from(b.max_count) * unit),
     };
     let nums: Vec<i64> = bounds.iter().map(share).collect();
     assert_eq!(nums.iter().sum::<i64>(), i64::from(total) * unit, "shares must add up to the total");
@@ -51,11 +51,11 @@ pub(crate) fn water_fill(bounds: &[Bounds], total: u32) -> Shares {
 /// division would violate a shard's bounds.
 fn plain_level(bounds: &[Bounds], total: u32) -> Option<(i64, i64)> {
     let unit: i64 = bounds.iter().map(|b| i64::from(b.weight)).sum();
-    let unweighted: i64 = bounds.iter().filter(|b| b.weight == 0).map(|b| i64::from(b.lb)).sum();
+    let unweighted: i64 = bounds.iter().filter(|b| b.weight == 0).map(|b| i64::from(b.min_count)).sum();
     let level = i64::from(total) - unweighted;
     let fits = |b: &Bounds| {
         let share = level * i64::from(b.weight);
-        b.weight == 0 || (i64::from(b.lb) * unit <= share && share <= i64::from(b.ub) * unit)
+        b.weight == 0 || (i64::from(b.min_count) * unit <= share && share <= i64::from(b.max_count) * unit)
     };
     (unit > 0 && bounds.iter().all(fits)).then_some((level, unit))
 }
@@ -77,12 +77,12 @@ fn sorted_level(bounds: &[Bounds], total: u32) -> (i64, i64) {
     let mut points: Vec<Breakpoint> = Vec::with_capacity(2 * bounds.len());
     for b in bounds.iter().filter(|b| b.weight > 0) {
         let weight = u64::from(b.weight);
-        points.push(Breakpoint { at: b.lb.into(), weight, starts: true });
-        points.push(Breakpoint { at: b.ub.into(), weight, starts: false });
+        points.push(Breakpoint { at: b.min_count.into(), weight, starts: true });
+        points.push(Breakpoint { at: b.max_count.into(), weight, starts: false });
     }
     points.sort_unstable_by(|a, b| (a.at * b.weight).cmp(&(b.at * a.weight)));
     let total = i64::from(total);
-    let mut fixed: i64 = bounds.iter().map(|b| i64::from(b.lb)).sum();
+    let mut fixed: i64 = bounds.iter().map(|b| i64::from(b.min_count)).sum();
     let mut slope = 0_i64;
     let mut last = (0, 1);
     for point in &points {

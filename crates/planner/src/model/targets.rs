@@ -16,7 +16,7 @@ use super::quota::{Bounds, Shares};
 
 /// The band `lo..=hi` of each shard, by shard index.
 ///
-/// A band belongs to one plan. It lies within the shard's `Bounds`, `lb..=ub`, which hold for every plan and come from
+/// A band belongs to one plan. It lies within the shard's `Bounds`, `min_count..=max_count`, which hold for every plan and come from
 /// settings such as `min_slots` and `max_slots`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Bands {
@@ -44,10 +44,10 @@ impl Bands {
     }
 
     /// Returns bands that let each shard deviate from its share by `tolerance`, which is in parts per million. The
-    /// share rounded down or up is always allowed. The shard's own minimum and maximum, `lb` and `ub` in `bounds`,
+    /// share rounded down or up is always allowed. The shard's own minimum and maximum, `min_count` and `max_count` in `bounds`,
     /// narrow the band.
     ///
-    /// A shard of weight 0 gets no tolerance, because it is being emptied. Its share is exactly `lb`, the slots that it
+    /// A shard of weight 0 gets no tolerance, because it is being emptied. Its share is exactly `min_count`, the slots that it
     /// must keep.
     pub fn tolerant(shares: &Shares, bounds: &[Bounds], tolerance: Tolerance) -> Self {
         const MILLION: i128 = 1_000_000;
@@ -58,8 +58,8 @@ impl Bands {
         let band = |(i, b): (usize, &Bounds)| {
             let share = i128::from(shares.nums[i]);
             // Both limits are rounded towards the share. Adding `unit - 1` makes the first division round up.
-            let lo = slots((share * (MILLION - ppm) + unit - 1) / unit).min(shares.floor(i)).max(b.lb);
-            let hi = slots(share * (MILLION + ppm) / unit).max(shares.ceil(i)).min(b.ub);
+            let lo = slots((share * (MILLION - ppm) + unit - 1) / unit).min(shares.floor(i)).max(b.min_count);
+            let hi = slots(share * (MILLION + ppm) / unit).max(shares.ceil(i)).min(b.max_count);
             if b.weight == 0 { (shares.floor(i), shares.floor(i)) } else { (lo, hi) }
         };
         let (lo, hi) = bounds.iter().enumerate().map(band).unzip();
@@ -89,7 +89,7 @@ impl Bands {
     ///   `nearest` is the minimum.
     /// - They do not, and other shards must give slots too. No shard then takes more than its deficit, so `nearest` is
     ///   the maximum.
-    pub fn optimal_box(&self, counts: &[u32], unassigned: u32) -> Self {
+    pub fn narrow_to_fewest_moves(&self, counts: &[u32], unassigned: u32) -> Self {
         let nearest: Vec<u32> =
             counts.iter().zip(self.lo.iter().zip(&self.hi)).map(|(c, (lo, hi))| *c.clamp(lo, hi)).collect();
         let needed = self.lower_bound(counts, unassigned);
@@ -107,7 +107,7 @@ impl Bands {
 /// This is the largest remainder method with bounds:
 ///
 /// 1. Give each shard its share rounded down, plus an offset that is the same for all, called the *level*. Clamp the
-///    result to the narrowed bands of `Bands::optimal_box`.
+///    result to the narrowed bands of `Bands::narrow_to_fewest_moves`.
 /// 2. Find the highest level at which the sum is at most `total`. In the example at the top of this file, level 0 gives
 ///    5 + 4 + 4, which is too much, and level -1 gives 5 + 3 + 3.
 /// 3. Give the leftover slots to the shards whose shares have the largest fractional parts. Ties go by `place(shard)`,
@@ -120,7 +120,7 @@ pub(crate) fn choose(
     total: u32,
     place: impl Fn(usize) -> u32,
 ) -> Vec<u32> {
-    let narrowed = bands.optimal_box(counts, unassigned);
+    let narrowed = bands.narrow_to_fewest_moves(counts, unassigned);
     let counts_at = |level: i32| {
         let limits = shares.floors.iter().zip(narrowed.lo.iter().zip(&narrowed.hi));
         limits.map(move |(floor, (lo, hi))| floor.saturating_add_signed(level).max(*lo).min(*hi))

@@ -134,7 +134,8 @@ impl TransferBounds {
     /// Computes how many slots each shard may give or receive without exceeding the minimum number of moves.
     fn of(indexed: &IndexedInput<'_>, desired: &TargetCounts) -> Self {
         // `lo..=hi` are the slot counts that each shard can end with in a plan with the fewest moves.
-        let Bands { lo, hi } = desired.bands.optimal_box(&indexed.counts, indexed.unassigned - desired.left_unassigned);
+        let Bands { lo, hi } =
+            desired.bands.narrow_to_fewest_moves(&indexed.counts, indexed.unassigned - desired.left_unassigned);
         let mut give = Vec::new();
         let mut take = Vec::new();
         for (i, &count) in indexed.counts.iter().enumerate() {

@@ -31,14 +31,14 @@ fn small() -> impl Strategy<Value = Small> {
         let total = u32::try_from(owners.len()).unwrap();
         let mut counts = vec![0; limits.len()];
         owners.iter().filter(|&&owner| owner < limits.len()).for_each(|&owner| counts[owner] += 1);
-        let bound = |(weight, lb, capacity): &(u32, u32, u32)| Bounds {
+        let bound = |(weight, min_count, capacity): &(u32, u32, u32)| Bounds {
             weight: *weight,
-            lb: *lb,
-            ub: if *weight == 0 { *lb } else { (lb + capacity).min(total).max(*lb) },
+            min_count: *min_count,
+            max_count: if *weight == 0 { *min_count } else { (min_count + capacity).min(total).max(*min_count) },
         };
         let bounds: Vec<Bounds> = limits.iter().map(bound).collect();
         let sum = |of: fn(&Bounds) -> u32| bounds.iter().map(of).sum::<u32>();
-        (sum(|b| b.lb) <= total && total <= sum(|b| b.ub)).then_some(Small { total, counts, bounds })
+        (sum(|b| b.min_count) <= total && total <= sum(|b| b.max_count)).then_some(Small { total, counts, bounds })
     })
 }
 
@@ -76,7 +76,7 @@ proptest! {
     #[test]
     fn planner_and_verifier_compute_equal_shares(case in small()) {
         let shares = water_fill(&case.bounds, case.total);
-        let wanted = case.bounds.iter().map(|b| (b.weight, b.lb..=b.ub)).collect();
+        let wanted = case.bounds.iter().map(|b| (b.weight, b.min_count..=b.max_count)).collect();
         let other = crate::verify::share::solve(wanted, case.total).unwrap();
         for (i, share) in other.iter().enumerate() {
             prop_assert_eq!(shares.quota(i), share.quota());
@@ -95,7 +95,7 @@ proptest! {
         };
         let best = cost(&|i| shares.nums[i]);
         for counts in compositions(case.total, case.counts.len()) {
-            if counts.iter().zip(&case.bounds).all(|(t, b)| (b.lb..=b.ub).contains(t)) {
+            if counts.iter().zip(&case.bounds).all(|(t, b)| (b.min_count..=b.max_count).contains(t)) {
                 prop_assert!(best <= cost(&|i| i64::from(counts[i]) * shares.unit));
             }
         }

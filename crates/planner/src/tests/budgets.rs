@@ -110,24 +110,24 @@ proptest! {
     ) {
         let shards = shards(&[1, 1, 1, 1]);
         let mut indexed = indexed(&shards, &owners, SlotSet::new());
-        for (i, &(weight, lb, capacity, state)) in limits.iter().enumerate() {
-            // A `state` of 0 makes the shard lost, and 1 makes it draining with `lb` pinned slots.
+        for (i, &(weight, min_count, capacity, state)) in limits.iter().enumerate() {
+            // A `state` of 0 makes the shard lost, and 1 makes it draining with `min_count` pinned slots.
             indexed.lost[i] = state == 0;
-            let lb = if state == 0 { 0 } else if state == 1 { lb.min(indexed.counts[i]) } else { lb };
+            let min_count = if state == 0 { 0 } else if state == 1 { min_count.min(indexed.counts[i]) } else { min_count };
             let weight = if state <= 1 { 0 } else { weight };
             indexed.bounds[i] =
-                Bounds { weight, lb, ub: if weight == 0 { lb } else { (lb + capacity).min(indexed.total) } };
+                Bounds { weight, min_count, max_count: if weight == 0 { min_count } else { (min_count + capacity).min(indexed.total) } };
         }
         let sum = |of: fn(&Bounds) -> u32| indexed.bounds.iter().map(of).sum::<u32>();
-        prop_assume!(sum(|b| b.lb) <= indexed.total && indexed.total <= sum(|b| b.ub));
+        prop_assume!(sum(|b| b.min_count) <= indexed.total && indexed.total <= sum(|b| b.max_count));
         indexed.shares = water_fill(&indexed.bounds, indexed.total);
         // The imbalance is multiplied by 12, which every weight divides, to keep the arithmetic exact.
         let cost = |state: &[u32]| {
             let left = |lost: bool| {
                 let emptied = (0..4).filter(|&i| indexed.lost[i] == lost && indexed.bounds[i].weight == 0);
-                emptied.map(|i| state[i].saturating_sub(indexed.bounds[i].lb)).sum::<u32>()
+                emptied.map(|i| state[i].saturating_sub(indexed.bounds[i].min_count)).sum::<u32>()
             };
-            let others = (0..4).filter(|&i| indexed.bounds[i].weight > 0 || state[i] < indexed.bounds[i].lb);
+            let others = (0..4).filter(|&i| indexed.bounds[i].weight > 0 || state[i] < indexed.bounds[i].min_count);
             let square = |i: usize| {
                 indexed.shares.deviation(i, state[i]).pow(2) * 12 / i64::from(indexed.bounds[i].weight.max(1))
             };
@@ -135,7 +135,7 @@ proptest! {
         };
         let moves = |of: &[u32]| indexed.counts.iter().zip(of).map(|(c, t)| c.saturating_sub(*t)).sum::<u32>();
         let keeps = |state: &[u32]| state.iter().zip(&indexed.counts).zip(&indexed.bounds).all(|((t, c), b)| {
-            (b.lb.min(*c)..=b.ub.max(*c)).contains(t)
+            (b.min_count.min(*c)..=b.max_count.max(*c)).contains(t)
         });
         let all: Vec<Vec<u32>> = counts(indexed.total, 4).into_iter().filter(|state| keeps(state)).collect();
         let exact = TargetCounts::of(BALANCE, &indexed).unwrap();

@@ -26,7 +26,8 @@ fn balance(rng: &mut Rng, long_runs: bool) -> (usize, usize) {
         counts[usize::from(*owner)] += 1;
     }
     let unassigned = counts.pop().unwrap();
-    let bounds: Vec<Bounds> = (0..shards).map(|_| Bounds { weight: 1 + rng.below(3), lb: 0, ub: total }).collect();
+    let bounds: Vec<Bounds> =
+        (0..shards).map(|_| Bounds { weight: 1 + rng.below(3), min_count: 0, max_count: total }).collect();
     let exact = water_fill(&bounds, total);
     let targets = choose(&counts, &Bands::exact(&exact), &exact, unassigned, total, |_| 0);
     let mut give: Vec<u32> = counts.iter().zip(&targets).map(|(c, t)| c.saturating_sub(*t)).collect();

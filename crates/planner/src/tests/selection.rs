@@ -23,8 +23,12 @@ pub(super) fn indexed<'a>(shards: &'a [Shard], owners: &[u16], pinned: SlotSet) 
     let pins =
         |i: usize| (0..owners.len()).filter(|&s| usize::from(owners[s]) == i && pinned.contains(Slot::at(s))).count();
     let bound = |(i, shard): (usize, &Shard)| {
-        let lb = u32::try_from(pins(i)).unwrap();
-        Bounds { weight: shard.weight.get(), lb, ub: if shard.weight.get() == 0 { lb } else { total } }
+        let min_count = u32::try_from(pins(i)).unwrap();
+        Bounds {
+            weight: shard.weight.get(),
+            min_count,
+            max_count: if shard.weight.get() == 0 { min_count } else { total },
+        }
     };
     let bounds: Vec<Bounds> = shards.iter().enumerate().map(bound).collect();
     IndexedInput {

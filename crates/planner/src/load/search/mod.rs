@@ -1,8 +1,7 @@
-//! Searches heuristically for a slot assignment that brings every shard within its load limits in few moves.
+//! Searches heuristically for a slot assignment that brings every shard into its band in few moves.
 //!
 //! A slot's *load* is its number of keys, bytes or operations. A shard's *band* is the range of total load that it may
-//! have, such as `225..=275`. The search builds a first assignment greedily, repairs it by local search, and improves
-//! it by simulated annealing. The result ignores how many slot ranges it leaves, which later steps reduce.
+//! have, such as `225..=275`. The search ignores how many slot ranges it leaves, which later steps reduce.
 
 use super::assignment::Assignment;
 use super::bands::LoadBands;
@@ -10,44 +9,53 @@ use super::ranking::Ranking;
 use crate::model::index::IndexedInput;
 
 mod anneal;
-pub(super) mod fixup;
-mod merge_moves;
+mod force;
+mod greedy;
+mod merge;
+mod place;
+mod slot_counts;
+mod swap;
+mod undo;
 
-/// Returns the index of the new owner of every slot. `loads` is indexed by slot, and `ranking` lists the slots by
-/// descending load. The search stops improving when it needs only `bound` moves, because no plan can have fewer.
+/// Returns the index of the new owner of every slot. The search stops improving when it needs only `lower_bound` moves,
+/// because no plan can have fewer.
 ///
-/// The search does not fail if it cannot bring every shard into its band. It returns the assignment that it has
-/// reached, and the caller reports the remaining imbalance in the plan.
+/// If the search cannot bring every shard into its band, it returns the assignment that it has reached, and the caller
+/// reports the remaining imbalance in the plan.
 pub(crate) fn owners(
     indexed: &IndexedInput<'_>,
-    loads: &[u64],
+    slot_loads: &[u64],
     ranking: &Ranking,
     bands: &LoadBands,
-    bound: u32,
+    lower_bound: u32,
 ) -> Vec<u16> {
-    let mut assignment = Assignment::new(indexed, loads, bands);
-    // Place the slots that have the fewest possible owners first, while there is room for them. A *hot* slot has too
-    // much load for any shard, so `bands` has already chosen a shard for it and raised that shard's band.
-    assignment.place_hot();
-    // A *large* slot fits some shards but not others, such as a load of 300 if the bands end at 200 and 400.
-    assignment.place_large(ranking);
-    // An *orphan* must get a new owner: it is unassigned, or its shard is being emptied. These slots move in any case,
-    // so they fill the underloaded shards before any other slot is moved for that.
-    assignment.place_orphans();
-    // Move one slot at a time, as long as that brings a shard closer to its band.
-    assignment.level();
+    let mut assignment = Assignment::new(indexed, slot_loads, bands);
 
-    // Repair the shards that no single move helps. First exchange two slots, such as a load of 30 for one of 20.
-    fixup::swaps(&mut assignment);
-    // Then try longer chains: move a slot to a shard that has no room for it, and let that shard pass other slots on.
-    fixup::eject(&mut assignment);
-    // Enforce each shard's `min_slots` and `max_slots`.
-    fixup::counts(&mut assignment);
+    // Build a first assignment.
+    place::place_hot_slots(&mut assignment);
+    place::place_large_slots(&mut assignment, ranking);
+    place::place_orphans(&mut assignment);
+    greedy::balance(&mut assignment);
 
-    // Undo the moves that later ones have made unnecessary. Then search for fewer moves, and for moves that carry less
-    // load.
-    fixup::revert_redundant(&mut assignment);
-    anneal::improve(&mut assignment, ranking, bound);
-    fixup::minimize_moved_load(&mut assignment);
-    assignment.owner
+    // Repair the shards that no single move helps.
+    swap::balance(&mut assignment);
+    force::balance(&mut assignment);
+    slot_counts::enforce_bounds(&mut assignment);
+
+    // Look for fewer moves, and then for moves that carry less load.
+    undo::undo_needless_moves(&mut assignment);
+    anneal::improve(&mut assignment, ranking, lower_bound);
+    undo::substitute_smaller_slots(&mut assignment);
+    assignment.owners
+}
+
+/// A shorter search for a table that is almost balanced. Returns the new owners, or `None` if a shard remains outside
+/// its band or its slot count bounds.
+pub(super) fn complete(indexed: &IndexedInput<'_>, slot_loads: &[u64], bands: &LoadBands) -> Option<Vec<u16>> {
+    let mut assignment = Assignment::new(indexed, slot_loads, bands);
+    place::place_orphans(&mut assignment);
+    greedy::balance(&mut assignment);
+    swap::balance(&mut assignment);
+    slot_counts::enforce_bounds(&mut assignment);
+    assignment.is_feasible().then_some(assignment.owners)
 }
