@@ -59,11 +59,13 @@ pub use placement::{PlacedShard, PlacementInput, Server, ShardRank, order_replic
 pub use repair::{repair, with_repairs};
 pub use revert::{revert, with_leading_waves, with_removals, with_trailing_waves};
 pub use review::facts::{Facts, ReplicaReads};
+pub use review::full_shards::find_full_shards;
 pub use review::preflight::{obstacles, unacknowledged};
-pub use review::standing::{find_full_shards, standing_warnings};
+pub use review::standing::standing_warnings;
 pub use review::{ReviewInput, checks};
-pub use schedule::eta::{EtaInput, estimate_steps_ms, eta_seconds, expected_move_ms};
-pub use select::affinity::OwnerHistory;
+pub use schedule::eta::{EtaInput, eta_seconds, expected_move_ms};
+pub use schedule::step_time::estimate_steps_ms;
+pub use select::history::OwnerHistory;
 pub use switchover::{Refusal, Roles};
 pub use verify::{check, check_repair, check_revert, check_scoped, check_slot_move};
 

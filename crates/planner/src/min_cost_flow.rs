@@ -21,7 +21,7 @@ use std::collections::BinaryHeap;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ArcId(usize);
 
-/// A residual network. Edge `i ^ 1` is the reverse of edge `i`.
+/// A residual network.
 pub(super) struct Network {
     edges: Vec<Edge>,
     nodes: usize,
@@ -38,6 +38,14 @@ struct Edge {
 }
 
 const UNREACHABLE: i64 = i64::MAX;
+
+/// The level of a node that the breadth-first search has not reached, or that is a dead end.
+const NO_LEVEL: u32 = u32::MAX;
+
+/// Returns the index of the reverse edge. The two edges of an arc are stored next to each other.
+const fn reverse(edge: usize) -> usize {
+    edge ^ 1
+}
 
 impl Network {
     pub fn new(nodes: usize) -> Self {
@@ -56,7 +64,7 @@ impl Network {
     }
 
     pub fn flow(&self, arc: ArcId) -> u32 {
-        self.edges[arc.0 ^ 1].residual
+        self.edges[reverse(arc.0)].residual
     }
 
     /// Sends up to `demand` units at minimum cost and returns the amount sent.
@@ -69,7 +77,7 @@ impl Network {
             loop {
                 // `blocking_flow` uses up `levels`. The phase ends when no path of zero reduced cost reaches the sink.
                 let mut levels = self.levels(source, sink);
-                if levels[sink] == u32::MAX {
+                if levels[sink] == NO_LEVEL {
                     break;
                 }
                 sent += self.blocking_flow(source, sink, demand - sent, &mut levels);
@@ -78,11 +86,11 @@ impl Network {
         sent
     }
 
-    /// Fills `first` and `out` by a counting sort of the edges by their start. An edge starts where its reverse ends.
+    /// Fills `first` and `out` by a counting sort of the edges by their start.
     fn index_edges(&mut self) {
         let mut first = vec![0_u32; self.nodes + 1];
         for index in 0..self.edges.len() {
-            first[self.edges[index ^ 1].to as usize + 1] += 1;
+            first[self.start_of(index) + 1] += 1;
         }
         for node in 0..self.nodes {
             first[node + 1] += first[node];
@@ -90,12 +98,16 @@ impl Network {
         let mut next = first.clone();
         let mut out = vec![0; self.edges.len()];
         for index in 0..self.edges.len() {
-            let place = &mut next[self.edges[index ^ 1].to as usize];
+            let place = &mut next[self.start_of(index)];
             out[*place as usize] = u32::try_from(index).expect("edge index fits in u32");
             *place += 1;
         }
         self.first = first;
         self.out = out;
+    }
+
+    fn start_of(&self, edge: usize) -> usize {
+        self.edges[reverse(edge)].to as usize
     }
 
     fn arcs_out(&self, node: usize) -> impl Iterator<Item = usize> + '_ {
@@ -151,18 +163,18 @@ impl Network {
 
     /// Computes breadth-first levels over residual edges of zero reduced cost.
     ///
-    /// A node's level is its number of edges from the source, or `u32::MAX` if the search has not reached it.
+    /// A node's level is its number of edges from the source, or [`NO_LEVEL`] if the search has not reached it.
     fn levels(&self, source: usize, sink: usize) -> Vec<u32> {
-        let mut levels = vec![u32::MAX; self.nodes];
+        let mut levels = vec![NO_LEVEL; self.nodes];
         let mut reached = vec![source];
         levels[source] = 0;
         let mut next = 0;
-        while next < reached.len() && levels[sink] == u32::MAX {
+        while next < reached.len() && levels[sink] == NO_LEVEL {
             let node = reached[next];
             next += 1;
             for edge in self.arcs_out(node).map(|arc| &self.edges[arc]) {
                 let to = edge.to as usize;
-                if edge.residual > 0 && levels[to] == u32::MAX && self.reduced_cost(node, edge) == 0 {
+                if edge.residual > 0 && levels[to] == NO_LEVEL && self.reduced_cost(node, edge) == 0 {
                     levels[to] = levels[node] + 1;
                     reached.push(to);
                 }
@@ -181,15 +193,10 @@ impl Network {
         let mut sent: u32 = 0;
         while sent < demand {
             if at == sink {
-                let units = path.iter().map(|&arc| self.edges[arc].residual).min().unwrap_or(0).min(demand - sent);
-                sent += units;
-                for &arc in &path {
-                    self.edges[arc].residual -= units;
-                    self.edges[arc ^ 1].residual += units;
-                }
+                sent += self.augment(&path, demand - sent);
                 // Continue from the start of the first edge that is now full.
                 let full = path.iter().position(|&arc| self.edges[arc].residual == 0).unwrap_or(0);
-                at = self.edges[path[full] ^ 1].to as usize;
+                at = self.start_of(path[full]);
                 path.truncate(full);
                 continue;
             }
@@ -206,11 +213,21 @@ impl Network {
                 at = self.edges[arc].to as usize;
             } else {
                 // This node is a dead end. Exclude it, and step back.
-                levels[at] = u32::MAX;
+                levels[at] = NO_LEVEL;
                 let Some(arc) = path.pop() else { break };
-                at = self.edges[arc ^ 1].to as usize;
+                at = self.start_of(arc);
             }
         }
         sent
+    }
+
+    /// Sends as much as the edges of `path` can carry, up to `most`, and returns that amount.
+    fn augment(&mut self, path: &[usize], most: u32) -> u32 {
+        let units = path.iter().map(|&edge| self.edges[edge].residual).min().unwrap_or(0).min(most);
+        for &edge in path {
+            self.edges[edge].residual -= units;
+            self.edges[reverse(edge)].residual += units;
+        }
+        units
     }
 }

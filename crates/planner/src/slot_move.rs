@@ -1,6 +1,6 @@
 //! Plans the move of named slots to a named shard.
 //!
-//! A shard's `bounds` are its minimum and maximum slot counts, `min_count` and `max_count`. They follow from its `min_slots`,
+//! A shard's `bounds` are its minimum and maximum slot counts. They follow from its `min_slots`,
 //! `max_slots`, weight and *pinned* slots, which may not move. A *lost* shard has been declared dead.
 
 use slotkeeper_core::domain::{Limits, PlanBody, SlotMove};

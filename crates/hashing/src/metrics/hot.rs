@@ -61,7 +61,7 @@ pub fn simulate(members: &[ComparedNode], arity: u32, keys: &[Key], counts: &[u6
     let positions = u32::try_from(nodes).expect("the node count fits in u32");
     let tree = Tree::new(positions, arity).expect("node count and arity were validated");
     let requests = u64::from(positions) * REQUESTS_PER_NODE;
-    let mut simulation = Simulation { tree, nodes, requests: draw(counts, requests), keys };
+    let simulation = Simulation { tree, nodes, requests: draw(counts, requests), keys };
     // The busiest node's requests as a multiple of the even share, `requests / nodes`.
     let peak_load = |loads: Vec<u64>| {
         let heaviest = loads.into_iter().max().unwrap_or(0);
@@ -74,9 +74,10 @@ pub fn simulate(members: &[ComparedNode], arity: u32, keys: &[Key], counts: &[u6
         arity,
         requests,
         owner_alone: peak_load(simulation.owner_alone()),
-        nodes_climb: peak_load(simulation.nodes_climb()),
-        clients_climb_warm: peak_load(simulation.clients_climb(false)),
-        clients_climb_cold: peak_load(simulation.clients_climb(true)),
+        // A node that is already fetching the key does not forward another request, so it acts like a filled cache.
+        nodes_climb: peak_load(simulation.climb(Caches::Fill)),
+        clients_climb_warm: peak_load(simulation.climb(Caches::Fill)),
+        clients_climb_cold: peak_load(simulation.climb(Caches::StayEmpty)),
         bound: Millionths(bound(positions)),
     }
 }
@@ -98,6 +99,15 @@ fn draw(counts: &[u64], requests: u64) -> Vec<usize> {
     }
     let mut rng = SplitMix64::seeded(total);
     (0..requests).map(|_| rng.below(total)).map(|drawn| ends.partition_point(|&end| end <= drawn)).collect()
+}
+
+/// What happens to the nodes that a request passes on its way up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Caches {
+    /// They have the key for the next request.
+    Fill,
+    /// All requests arrive before any cache is filled, so only the owner has the key.
+    StayEmpty,
 }
 
 /// The input of a simulation. Nodes are numbered from 0, and keys are indexes into `keys`.
@@ -125,40 +135,21 @@ impl Simulation<'_> {
         loads
     }
 
-    /// Returns the requests per node if a node that lacks the key fetches it once from its parent in the tree. The
-    /// response fills each cache on the path.
-    fn nodes_climb(&mut self) -> Vec<u64> {
+    /// Returns the requests per node if each request climbs from a leaf until a node has the key.
+    fn climb(&self, caches: Caches) -> Vec<u64> {
         let mut loads = vec![0; self.nodes];
         let mut cached = self.only_owners();
-        self.for_each_request(|simulation, key, leaf| {
-            for node in simulation.path(key, leaf) {
-                loads[node] += 1;
-                // A node that has the key, or is already fetching it, does not forward.
-                if cached[key][node] {
-                    break;
-                }
-                cached[key][node] = true;
-            }
-        });
-        loads
-    }
-
-    /// Returns the requests per node if each client walks from a leaf toward the root until it finds the key. With
-    /// `cold`, all requests arrive before any cache is filled, so only the owner has the key.
-    fn clients_climb(&mut self, cold: bool) -> Vec<u64> {
-        let mut loads = vec![0; self.nodes];
-        let mut cached = self.only_owners();
-        self.for_each_request(|simulation, key, leaf| {
-            for node in simulation.path(key, leaf) {
+        let mut rng = SplitMix64::seeded(self.requests.len().try_into().expect("the request count fits in u64"));
+        for &key in &self.requests {
+            let number = u32::try_from(rng.below(self.tree.leaves().into())).expect("a leaf index fits in u32");
+            for node in self.path(key, self.tree.leaf(number)) {
                 loads[node] += 1;
                 if cached[key][node] {
                     break;
                 }
-                if !cold {
-                    cached[key][node] = true;
-                }
+                cached[key][node] = caches == Caches::Fill;
             }
-        });
+        }
         loads
     }
 
@@ -173,14 +164,5 @@ impl Simulation<'_> {
         let mut path: Vec<usize> = self.tree.path(leaf).map(|position| self.node(key, position)).collect();
         path.dedup();
         path
-    }
-
-    /// Calls `visit` for each request with its key and a random leaf.
-    fn for_each_request(&self, mut visit: impl FnMut(&Self, usize, u32)) {
-        let mut rng = SplitMix64::seeded(self.requests.len().try_into().expect("the request count fits in u64"));
-        for &key in &self.requests {
-            let number = u32::try_from(rng.below(self.tree.leaves().into())).expect("a leaf index fits in u32");
-            visit(self, key, self.tree.leaf(number));
-        }
     }
 }

@@ -39,12 +39,7 @@ pub(crate) struct Bound {
 }
 
 impl Bound {
-    /// Computes the bound. `loads` is indexed by slot, and the vectors in the other arguments by shard:
-    ///
-    /// - `indexed` has each shard's slot count, and its allowed slot counts from `min_count` to `max_count`.
-    /// - `ranking` has each shard's total `load` and its `movable` slots, which are those that the user has not pinned
-    ///   to it. Its `slots` lists all slots. The lists of slots have the largest load first.
-    /// - `bands` has each shard's band, from `lo` to `hi`.
+    /// Computes the bound. `loads` has the load of each slot.
     pub fn of(indexed: &IndexedInput<'_>, loads: &[u64], ranking: &Ranking, bands: &LoadBands) -> Self {
         let shards = 0..indexed.shards.len();
         let excess = |i: usize| ranking.load[i].saturating_sub(bands.hi[i]);

@@ -22,9 +22,9 @@
 use bands::LoadBands;
 use bound::Bound;
 use ranking::Ranking;
-use slotkeeper_core::domain::{HotSlot, Limits, LoadMetric, LoadReport, PlanBody, ShardLoad, Slot, Tolerance};
+use report::LoadGoal;
+use slotkeeper_core::domain::{Limits, LoadMetric, PlanBody, Tolerance};
 
-use super::explain::no_load_message;
 use super::model::goal::TargetCounts;
 use super::model::index::IndexedInput;
 use super::model::targets::Bands;
@@ -37,6 +37,7 @@ mod compact;
 mod contiguous;
 mod order;
 mod ranking;
+mod report;
 mod search;
 mod sets;
 mod sweep;
@@ -76,7 +77,6 @@ fn plan_with(
 ) -> Result<PlanBody, PlanError> {
     let loads = indexed.slot_metric(metric)?;
     check_unweighted_shards(indexed)?;
-    // `ranking` sorts the slots by load.
     let ranking = Ranking::new(indexed, loads);
     let bands = LoadBands::new(indexed, loads, &ranking, tolerance);
     let bound = Bound::of(indexed, loads, &ranking, &bands);
@@ -84,33 +84,15 @@ fn plan_with(
     let baseline = compact::owners(indexed, loads, &bands, after);
     let after = reduce_ranges(indexed, loads, &bands, &baseline);
 
-    let mut targets = vec![0_u32; indexed.shards.len()];
-    for &owner in after.iter().filter(|&&owner| owner != indexed.no_owner) {
-        targets[usize::from(owner)] += 1;
-    }
-    // The scheduler is shared with the plans that balance slot counts, so it takes a range of slot counts per shard
-    // (`Bands`, unlike the `LoadBands` above). Here, any count within the shard's minimum `min_count` and maximum `max_count` is
-    // acceptable. The scheduler derives a lower bound on the moves from those ranges. That bound says little, so the
-    // one for the loads replaces it below.
-    let (lo, hi) = indexed.bounds.iter().map(|bounds| (bounds.min_count, bounds.max_count)).unzip();
-    let desired = TargetCounts { bands: Bands { lo, hi }, targets, left_unassigned: 0 };
+    let desired = describe_counts(indexed, &after);
     let steps = order::steps(indexed, loads, &bands, &after, limits.slots_per_move);
     let mut body = schedule::body_from_steps(indexed, &desired, &after, &steps, limits);
+    // The scheduler derives its lower bound from the slot counts, which says little here.
     body.summary.lower_bound = bound.moves;
 
-    let loads_before = indexed.sum_loads(loads, &indexed.owners);
-    let loads_after = indexed.sum_loads(loads, &after);
-    let floor = bands.fair_shares.floor(indexed, loads, &ranking);
-    let report =
-        build_report(indexed, metric, [tolerance, floor], loads, &bands, &bound, [&loads_before, &loads_after]);
+    let report = report::build_report(indexed, LoadGoal { metric, tolerance }, loads, &ranking, &bands, &bound, &after);
     if body.actions.is_empty() {
-        body.no_plan_reason = Some(match &report.unreached {
-            _ if report.total == 0 => format!("{}: there is nothing to balance", no_load_message(&report)),
-            Some(reason) => format!("no move improves the balance of {}: {reason}", metric.as_str()),
-            None => {
-                format!("every shard's {} are already within {} % of its share", metric.unit(), tolerance.percent())
-            }
-        });
+        body.no_plan_reason = Some(report::empty_reason(&report));
     }
     body.figures.load = Some(report);
     Ok(body)
@@ -132,81 +114,12 @@ fn check_unweighted_shards(indexed: &IndexedInput<'_>) -> Result<(), PlanError> 
     Ok(())
 }
 
-/// Reports the loads before and after the plan. `floor` is a lower bound on the tolerance that any plan can reach.
-fn build_report(
-    indexed: &IndexedInput<'_>,
-    metric: LoadMetric,
-    [tolerance, floor]: [Tolerance; 2],
-    loads: &[u64],
-    bands: &LoadBands,
-    bound: &Bound,
-    [before, after]: [&[u64]; 2],
-) -> LoadReport {
-    let (reached, farthest) = bands.fair_shares.farthest(after);
-    let hot = bands.hot.iter().map(|&(slot, shard)| HotSlot {
-        slot: Slot::at(usize::from(slot)),
-        load: loads[usize::from(slot)],
-        shard: indexed.shards[usize::from(shard)].id.clone(),
-    });
-    let shard = |i: usize| ShardLoad {
-        shard: indexed.shards[i].id.clone(),
-        before: before[i],
-        after: after[i],
-        lo: bands.lo[i],
-        hi: bands.hi[i],
-        // This shard's terms in the lower bounds on the slots that shards must give up, and must receive.
-        shed: bound.shed[i],
-        fill: bound.fill[i],
-    };
-    let mut report = LoadReport {
-        metric,
-        total: loads.iter().sum(),
-        requested: tolerance,
-        before: bands.fair_shares.farthest(before).0,
-        reached,
-        floor,
-        unreached: None,
-        hot: hot.collect(),
-        shards: (0..indexed.shards.len()).map(shard).collect(),
-    };
-    // `reached` is the largest deviation of any shard from its fair share by weight. It can exceed the tolerance even
-    // if all shards are within their allowed ranges, because pinned and hot slots shift those ranges.
-    if reached > tolerance {
-        report.unreached = Some(unreached_reason(indexed, &report, farthest));
-    }
-    report
-}
-
-/// Tells the user why the plan misses its tolerance. `farthest` is the index of the least balanced shard.
-fn unreached_reason(indexed: &IndexedInput<'_>, report: &LoadReport, farthest: usize) -> String {
-    let metric = report.metric.unit();
-    let tolerance = report.requested.percent();
-    let floor = report.floor.percent();
-    if let Some(hot) = report.hot.first() {
-        let more = match report.hot.len() {
-            1 => String::new(),
-            count => format!(" ({count} slots exceed a band)"),
-        };
-        return format!(
-            "slot {} alone has {} of {} {metric}, which exceeds every shard's band at {tolerance} % tolerance{more}; no \
-             assignment can reach a tolerance below {floor} %; read the slot's keys from replicas or split its \
-             hottest key",
-            hot.slot, hot.load, report.total
-        );
-    }
-    let shard = &indexed.shards[farthest].id;
-    let reached = report.reached.percent();
-    if report.floor > report.requested {
-        return format!(
-            "no assignment can reach a tolerance below {floor} % because individual slots or pinned loads are too \
-             large; read the hottest slots' keys from replicas or split them; the least balanced shard, {shard}, ends \
-             {reached} % from its share"
-        );
-    }
-    format!(
-        "the planner found no assignment within {tolerance} %: the slots are too few or too unequal, or min_slots and \
-         max_slots are too restrictive; the least balanced shard, {shard}, ends {reached} % from its share"
-    )
+/// Returns the slot counts under `owners` for the scheduler. A load goal accepts any count within a shard's bounds.
+fn describe_counts(indexed: &IndexedInput<'_>, owners: &[u16]) -> TargetCounts {
+    let mut targets = indexed.count_slots(owners);
+    targets.truncate(indexed.shards.len());
+    let (lo, hi) = indexed.bounds.iter().map(|bounds| (bounds.min_count, bounds.max_count)).unzip();
+    TargetCounts { bands: Bands { lo, hi }, targets, left_unassigned: 0 }
 }
 
 #[cfg(test)]

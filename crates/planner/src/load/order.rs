@@ -21,8 +21,8 @@ use crate::schedule::actions::{Step, pairs};
 /// the steps in execution order.
 ///
 /// Shards are identified by their index in `indexed`, the planner's input. `indexed.owners` and `after` have the shard
-/// of each slot before and after the plan, and `slot_loads` has each slot's load. Of `bands`, only `share` is used, which
-/// has each shard's share.
+/// of each slot before and after the plan, and `slot_loads` has each slot's load. Of `bands`, only `share` is used,
+/// which has each shard's share.
 pub(super) fn steps(
     indexed: &IndexedInput<'_>,
     slot_loads: &[u64],

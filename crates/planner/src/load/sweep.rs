@@ -25,10 +25,17 @@ use crate::model::index::IndexedInput;
 /// range. The value equals the default number of slots per action.
 pub(super) const MOVES_PER_RANGE: usize = 64;
 
+/// The shards to which a sweep offers a slot.
+#[derive(Clone, Copy)]
+enum Receivers {
+    /// Only the owners of the adjacent slots, whose ranges then grow.
+    Adjacent,
+    /// Failing those, also the shard that is farthest below its target, which then gets a new range.
+    AdjacentOrNeediest,
+}
+
 /// The working state of the sweeps. The vectors are indexed by shard, unless they say otherwise.
 pub(super) struct Sweep<'a> {
-    /// The planner's input. `bounds[shard]` has the shard's weight, and its minimum (`min_count`) and maximum (`max_count`) number of
-    /// slots.
     indexed: &'a IndexedInput<'a>,
     /// For each slot, its load.
     loads: &'a [u64],
@@ -76,20 +83,19 @@ impl<'a> Sweep<'a> {
                 self.surplus[shard] = self.load[shard].saturating_sub(target);
                 self.set_demand(shard, target.saturating_sub(self.load[shard]));
             }
-            // First only extend existing ranges, and then also start new ones.
-            self.sweep(false);
-            self.sweep(true);
+            self.sweep(Receivers::Adjacent);
+            self.sweep(Receivers::AdjacentOrNeediest);
         }
     }
 
     /// Counts the shards whose load is below their minimum or above their maximum.
     pub fn unbalanced(&self) -> usize {
-        (0..self.load.len()).filter(|&i| !(self.bands.lo[i]..=self.bands.hi[i]).contains(&self.load[i])).count()
+        (0..self.load.len()).filter(|&shard| self.is_overloaded(shard) || self.is_underloaded(shard)).count()
     }
 
     /// Offers the slots of overloaded shards to underloaded ones. Starts with the shortest slot ranges, which reduces
-    /// existing fragmentation. Unless `may_split` is set, a shard takes only slots next to those that it already owns.
-    fn sweep(&mut self, may_split: bool) {
+    /// existing fragmentation.
+    fn sweep(&mut self, allowed: Receivers) {
         let mut runs: Vec<_> = owner_runs(&self.owners).collect();
         runs.sort_by_key(|(_, run)| run.len());
         for (owner, run) in runs {
@@ -97,14 +103,14 @@ impl<'a> Sweep<'a> {
             if !self.is_donor(from) {
                 continue;
             }
-            let start = self.start(from, &run);
+            let start = self.choose_start(from, &run);
             // Give slots away from `start` to the right, and then from `start` to the left.
             for slot in (start..run.end).chain((run.start..start).rev()) {
                 if !self.is_donor(from) {
                     break;
                 }
                 if !self.fixed[slot] {
-                    self.offer(slot, from, may_split);
+                    self.offer(slot, from, allowed);
                 }
             }
         }
@@ -115,7 +121,7 @@ impl<'a> Sweep<'a> {
     ///
     /// `sweep` goes right from the result, and then left. `run.start` therefore means "from the left end", and
     /// `run.end` means "from the right end, backwards".
-    fn start(&self, from: usize, run: &Range<usize>) -> usize {
+    fn choose_start(&self, from: usize, run: &Range<usize>) -> usize {
         // Penalize a starting slot that would add a range to the table. If the adjacent shard also gives slots away,
         // the penalty is halved, because one new range can hold slots from both shards.
         let penalty = |neighbor: usize| match self.owner(neighbor) {
@@ -149,54 +155,72 @@ impl<'a> Sweep<'a> {
         best.1
     }
 
-    /// Tries to give the slot to the owner of an adjacent slot. Failing that, and if `may_split` is set, tries the
-    /// shard that is furthest below its target load.
-    fn offer(&mut self, slot: usize, from: usize, may_split: bool) {
+    /// Gives the slot to the first of the `allowed` shards that wants it, if `from` can spare it.
+    fn offer(&mut self, slot: usize, from: usize, allowed: Receivers) {
         let load = self.loads[slot];
-        let neediest = if may_split { self.receivers.last().map(|&(_, Reverse(shard))| shard) } else { None };
+        let neediest = match allowed {
+            Receivers::Adjacent => None,
+            Receivers::AdjacentOrNeediest => self.receivers.last().map(|&(_, Reverse(shard))| shard),
+        };
         for to in [self.owner(slot.wrapping_sub(1)), self.owner(slot + 1), neediest].into_iter().flatten() {
-            // The order of these conditions matters, because the checks have side effects. `check_donor` can clear the
-            // donor's surplus, and `check_receiver` the receiver's demand. Neither may happen over a move that the
-            // conditions before it rule out.
-            if self.demand[to] > 0 && self.check_donor(from, load) && self.check_receiver(to, load) {
-                if let Some(total) = self.load.get_mut(from) {
-                    *total -= load;
-                }
-                self.load[to] += load;
-                self.count[from] -= 1;
-                self.count[to] += 1;
-                self.surplus[from] = self.surplus[from].saturating_sub(load);
-                self.set_demand(to, self.demand[to].saturating_sub(load));
-                self.owners[slot] = u16::try_from(to).expect("a shard index fits in u16");
-                return;
+            if self.demand[to] == 0 {
+                continue;
             }
+            // A shard that refuses a slot stops there, unless it is still outside its band. Skipping the slot and going
+            // on would add two ranges.
+            if !self.must_empty(from) && !self.wants_to_give(from, load) {
+                if !self.is_overloaded(from) {
+                    self.surplus[from] = 0;
+                }
+                continue;
+            }
+            if !self.wants_to_take(to, load) {
+                if !self.is_underloaded(to) {
+                    self.set_demand(to, 0);
+                }
+                continue;
+            }
+            self.transfer(slot, from, to);
+            return;
         }
     }
 
-    /// Whether `shard` can give away a slot with this `load`. If it cannot, and it is no longer above its maximum load,
-    /// clears its surplus so that it stops giving. Skipping the slot and continuing would add two slot ranges.
-    fn check_donor(&mut self, shard: usize, load: u64) -> bool {
-        if self.must_empty(shard) {
-            return true;
-        }
-        // The shard must keep its minimum load and its minimum number of slots.
-        let fits =
+    /// Whether the donor can spare a slot with this `load`. Unless it is overloaded, it also refuses a slot of more
+    /// than twice its surplus, which would leave it farther from its target than it is now.
+    fn wants_to_give(&self, shard: usize, load: u64) -> bool {
+        let keeps_minimums =
             self.load[shard] - load >= self.bands.lo[shard] && self.count[shard] > self.indexed.bounds[shard].min_count;
-        // Giving a slot of more than twice the surplus would leave the shard farther from its target than it is now.
-        if self.load[shard] <= self.bands.hi[shard] && (!fits || load / 2 > self.surplus[shard]) {
-            self.surplus[shard] = 0;
-        }
-        fits && self.surplus[shard] > 0
+        let overshoots = load / 2 > self.surplus[shard];
+        self.surplus[shard] > 0 && keeps_minimums && (self.is_overloaded(shard) || !overshoots)
     }
 
-    /// Whether `shard` can take a slot with this `load`. If it cannot, and it has reached its minimum load, clears its
-    /// demand so that it stops taking slots.
-    fn check_receiver(&mut self, shard: usize, load: u64) -> bool {
-        let fits = self.load[shard] + load <= self.bands.hi[shard];
-        if self.load[shard] >= self.bands.lo[shard] && (!fits || load / 2 > self.demand[shard]) {
-            self.set_demand(shard, 0);
+    /// Whether the receiver has room for a slot with this `load`. Unless it is underloaded, it also refuses a slot of
+    /// more than twice its demand.
+    fn wants_to_take(&self, shard: usize, load: u64) -> bool {
+        let has_room = self.load[shard] + load <= self.bands.hi[shard];
+        let overshoots = load / 2 > self.demand[shard];
+        has_room && (self.is_underloaded(shard) || !overshoots)
+    }
+
+    fn transfer(&mut self, slot: usize, from: usize, to: usize) {
+        let load = self.loads[slot];
+        if let Some(total) = self.load.get_mut(from) {
+            *total -= load;
         }
-        fits && self.demand[shard] > 0
+        self.load[to] += load;
+        self.count[from] -= 1;
+        self.count[to] += 1;
+        self.surplus[from] = self.surplus[from].saturating_sub(load);
+        self.set_demand(to, self.demand[to].saturating_sub(load));
+        self.owners[slot] = u16::try_from(to).expect("a shard index fits in u16");
+    }
+
+    fn is_overloaded(&self, shard: usize) -> bool {
+        self.load[shard] > self.bands.hi[shard]
+    }
+
+    fn is_underloaded(&self, shard: usize) -> bool {
+        self.load[shard] < self.bands.lo[shard]
     }
 
     /// Sets the load that the shard has yet to take, or 0 if it has reached `max_slots`.

@@ -100,7 +100,7 @@ impl SmallTable {
             owners: self.owners.clone(),
             no_owner: u16::try_from(self.shards.len()).unwrap(),
             counts,
-            first: vec![0; self.shards.len()],
+            first_slots: vec![0; self.shards.len()],
             unassigned,
             total,
             pinned: self.pinned.clone(),

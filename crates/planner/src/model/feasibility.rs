@@ -1,156 +1,14 @@
-//! Checks that the shards' slot count limits can all be met, before any plan is made.
+//! Derives each shard's minimum and maximum slot count from its settings, and checks that all of them can be met.
 //!
-//! Each shard has a lower bound `min_count` and an upper bound `max_count` on its slot count. `min_count` is the larger of its `min_slots`
-//! and its number of *pinned* slots, which an operator has tied to the shard. `max_count` comes from its `max_slots`. The
-//! lower bounds must fit into the 16,384 slots, and the upper bounds must cover them. The slices `shards`, `bounds` and
-//! `pins` (the numbers of pinned slots) have the same order.
-//!
-//! If the limits conflict, the error suggests an *adjustment*: a minimal set of changes to shard settings. For example,
-//! a shard with `min_slots` 9000 and `max_slots` 8000 can raise the one or lower the other. But if another shard has
-//! `min_slots` 9000 too, the minimums still exceed 16,384 afterwards. [`complete_adjustments`] therefore keeps applying
-//! fixes until no conflict is left, and then drops or shrinks those that are not needed.
+//! The minimum is the larger of the shard's `min_slots` and its number of pinned slots. The minimums must fit into the
+//! 16,384 slots, and the maximums must cover them. Otherwise the error suggests an [`Adjustment`] of the settings. The
+//! slices `shards`, `bounds` and `pins` have the same order.
 
-use slotkeeper_core::domain::{SLOT_COUNT, Shard, ShardState, Weight};
+use slotkeeper_core::domain::{SLOT_COUNT, Shard, ShardState};
 
 use super::quota::Bounds;
 use crate::PlanError;
 use crate::error::{Adjustment, Setting, SuggestedValue};
-
-impl Adjustment {
-    /// Suggests lowering the shards' `min_slots` by `excess` in total, starting with the shard that allows the largest
-    /// reduction. No slot has to be unpinned, because there cannot be more pinned slots than slots in the table.
-    pub(crate) fn lower_min_slots(shards: &[Shard], bounds: &[Bounds], pins: &[u32], excess: u32) -> Self {
-        let reducible = |i: usize| match shards[i].min_slots {
-            Some(min) if shards[i].state == ShardState::Active => {
-                u32::from(min).saturating_sub(pins[i]).min(bounds[i].min_count)
-            }
-            _ => 0,
-        };
-        let mut order: Vec<usize> = (0..shards.len()).filter(|&i| reducible(i) > 0).collect();
-        order.sort_by_key(|&i| (std::cmp::Reverse(reducible(i)), i));
-        let mut left = excess;
-        let mut changes = Vec::new();
-        for i in order {
-            let less = reducible(i).min(left);
-            if less > 0 {
-                left -= less;
-                changes.push(SuggestedValue {
-                    shard: shards[i].id.clone(),
-                    setting: Setting::MinSlots,
-                    to: bounds[i].min_count - less,
-                });
-            }
-        }
-        Self(changes)
-    }
-
-    /// Suggests raising `max_slots` of the highest-weight active shard by `missing` slots. `max_count` returns a shard's
-    /// current maximum slot count.
-    pub(crate) fn raise_max_slots(shards: &[Shard], max_count: impl Fn(usize) -> u32, missing: u32) -> Self {
-        let grows = |i: &usize| shards[*i].state == ShardState::Active && shards[*i].weight.get() > 0;
-        let heaviest = (0..shards.len()).filter(grows).max_by_key(|&i| (shards[i].weight.get(), std::cmp::Reverse(i)));
-        heaviest.map_or_else(Self::default, |i| Self::one(&shards[i].id, Setting::MaxSlots, max_count(i) + missing))
-    }
-
-    /// For a cluster in which every shard has weight 0 or is draining, so that `unplaced` slots have nowhere to go.
-    /// Suggests a weight of 1 for the active shard with the highest `max_slots`, and a higher `max_slots` if it could
-    /// not take them all. `owned` returns the number of slots that a shard must keep anyway.
-    pub(crate) fn raise_weight(shards: &[Shard], owned: impl Fn(usize) -> u32, unplaced: u32) -> Self {
-        let active = (0..shards.len()).filter(|&i| shards[i].state == ShardState::Active);
-        let largest = active.max_by_key(|&i| (shards[i].max_slots.unwrap_or(u16::MAX), std::cmp::Reverse(i)));
-        let Some(i) = largest else { return Self::default() };
-        let mut adjustment = Self::one(&shards[i].id, Setting::Weight, 1);
-        let needed = owned(i) + unplaced;
-        if shards[i].max_slots.is_some_and(|max| u32::from(max) < needed) {
-            adjustment.0.push(SuggestedValue { shard: shards[i].id.clone(), setting: Setting::MaxSlots, to: needed });
-        }
-        adjustment
-    }
-}
-
-/// If `error` reports conflicting settings on one shard, it offers alternative fixes. This extends each of them until
-/// the settings of all shards can be met, and keeps only those with the fewest changes. Any other error is returned as
-/// it is.
-pub(crate) fn complete_adjustments(mut error: PlanError, shards: &[Shard], pins: &[u32]) -> PlanError {
-    if let PlanError::MinAboveMax { adjustments, .. } | PlanError::PinsAboveMax { adjustments, .. } = &mut error {
-        let mut candidates: Vec<Adjustment> =
-            adjustments.drain(..).filter_map(|adjustment| complete(adjustment, shards, pins)).collect();
-        let fewest = candidates.iter().map(|adjustment| adjustment.0.len()).min();
-        candidates.retain(|adjustment| Some(adjustment.0.len()) == fewest);
-        candidates.dedup();
-        *adjustments = candidates;
-    }
-    error
-}
-
-/// Adds the fix for each further conflict to `adjustment`. Returns `None` if a conflict has no fix.
-fn complete(mut adjustment: Adjustment, shards: &[Shard], pins: &[u32]) -> Option<Adjustment> {
-    // Each iteration resolves one conflict. A shard can have two: its pins and its `min_slots` can each exceed its
-    // `max_slots`. The 8 is a margin for conflicts of the totals. The limit only ensures that the loop ends.
-    for _ in 0..2 * shards.len() + 8 {
-        let Err(next) = check_changes(&adjustment.0, shards, pins) else {
-            return Some(minimize(adjustment, shards, pins));
-        };
-        for change in next.adjustment()?.0 {
-            // A later value for the same setting replaces the earlier one.
-            adjustment.0.retain(|made| (&made.shard, made.setting) != (&change.shard, change.setting));
-            adjustment.0.push(change);
-        }
-    }
-    None
-}
-
-/// Checks whether all slot count limits could be met after applying `changes` to the shard settings.
-fn check_changes(changes: &[SuggestedValue], shards: &[Shard], pins: &[u32]) -> Result<(), PlanError> {
-    let mut shards = shards.to_vec();
-    let mut pins = pins.to_vec();
-    for SuggestedValue { shard, setting, to } in changes {
-        let i = shards.iter().position(|known| known.id == *shard).expect("adjustments refer to existing shards");
-        let slots = u16::try_from(*to).ok();
-        match setting {
-            Setting::MinSlots => shards[i].min_slots = slots,
-            Setting::MaxSlots => shards[i].max_slots = slots,
-            Setting::Weight => shards[i].weight = Weight::new(*to).unwrap_or(shards[i].weight),
-            Setting::Pins => pins[i] = *to,
-        }
-    }
-    feasible_bounds(&shards, &pins).map(drop)
-}
-
-/// Removes unnecessary setting changes from `adjustment`. For each remaining change, a binary search finds the
-/// sufficient value that is closest to the current setting.
-fn minimize(mut adjustment: Adjustment, shards: &[Shard], pins: &[u32]) -> Adjustment {
-    let mut at = 0;
-    while at < adjustment.0.len() {
-        let change = adjustment.0.remove(at);
-        if check_changes(&adjustment.0, shards, pins).is_ok() {
-            continue;
-        }
-        let i = shards.iter().position(|known| known.id == change.shard).expect("adjustments refer to existing shards");
-        let before = match change.setting {
-            Setting::MinSlots => shards[i].min_slots.map(u32::from),
-            Setting::MaxSlots => shards[i].max_slots.map(u32::from),
-            // A suggested weight is always 1, so there is nothing to search for.
-            Setting::Weight => None,
-            Setting::Pins => Some(pins[i]),
-        };
-        let mut insufficient = before.unwrap_or(change.to);
-        let mut enough = change.to;
-        while insufficient.abs_diff(enough) > 1 {
-            let to = insufficient.midpoint(enough);
-            adjustment.0.insert(at, SuggestedValue { to, ..change.clone() });
-            if check_changes(&adjustment.0, shards, pins).is_ok() {
-                enough = to;
-            } else {
-                insufficient = to;
-            }
-            adjustment.0.remove(at);
-        }
-        adjustment.0.insert(at, SuggestedValue { to: enough, ..change });
-        at += 1;
-    }
-    adjustment
-}
 
 /// Returns each shard's minimum and maximum slot count, given its number of pinned slots in `pins`. Fails on the first
 /// setting that cannot be met.
@@ -222,4 +80,56 @@ fn check_feasible(shards: &[Shard], bounds: &[Bounds], pins: &[u32], total: u32)
     }
     maximums.sort_by_key(|(_, max_count)| *max_count);
     Err(PlanError::InsufficientCapacity { capacity, total, bounds: maximums, adjustment })
+}
+
+impl Adjustment {
+    /// Suggests lowering the shards' `min_slots` by `excess` in total, starting with the shard that allows the largest
+    /// reduction. No slot has to be unpinned, because there cannot be more pinned slots than slots in the table.
+    pub(crate) fn lower_min_slots(shards: &[Shard], bounds: &[Bounds], pins: &[u32], excess: u32) -> Self {
+        let reducible = |i: usize| match shards[i].min_slots {
+            Some(min) if shards[i].state == ShardState::Active => {
+                u32::from(min).saturating_sub(pins[i]).min(bounds[i].min_count)
+            }
+            _ => 0,
+        };
+        let mut order: Vec<usize> = (0..shards.len()).filter(|&i| reducible(i) > 0).collect();
+        order.sort_by_key(|&i| (std::cmp::Reverse(reducible(i)), i));
+        let mut left = excess;
+        let mut changes = Vec::new();
+        for i in order {
+            let less = reducible(i).min(left);
+            if less > 0 {
+                left -= less;
+                changes.push(SuggestedValue {
+                    shard: shards[i].id.clone(),
+                    setting: Setting::MinSlots,
+                    to: bounds[i].min_count - less,
+                });
+            }
+        }
+        Self(changes)
+    }
+
+    /// Suggests raising `max_slots` of the highest-weight active shard by `missing` slots. `max_count` returns a
+    /// shard's current maximum slot count.
+    pub(crate) fn raise_max_slots(shards: &[Shard], max_count: impl Fn(usize) -> u32, missing: u32) -> Self {
+        let grows = |i: &usize| shards[*i].state == ShardState::Active && shards[*i].weight.get() > 0;
+        let heaviest = (0..shards.len()).filter(grows).max_by_key(|&i| (shards[i].weight.get(), std::cmp::Reverse(i)));
+        heaviest.map_or_else(Self::default, |i| Self::one(&shards[i].id, Setting::MaxSlots, max_count(i) + missing))
+    }
+
+    /// For a cluster in which every shard has weight 0 or is draining, so that `unplaced` slots have nowhere to go.
+    /// Suggests a weight of 1 for the active shard with the highest `max_slots`, and a higher `max_slots` if it could
+    /// not take them all. `owned` returns the number of slots that a shard must keep anyway.
+    pub(crate) fn raise_weight(shards: &[Shard], owned: impl Fn(usize) -> u32, unplaced: u32) -> Self {
+        let active = (0..shards.len()).filter(|&i| shards[i].state == ShardState::Active);
+        let largest = active.max_by_key(|&i| (shards[i].max_slots.unwrap_or(u16::MAX), std::cmp::Reverse(i)));
+        let Some(i) = largest else { return Self::default() };
+        let mut adjustment = Self::one(&shards[i].id, Setting::Weight, 1);
+        let needed = owned(i) + unplaced;
+        if shards[i].max_slots.is_some_and(|max| u32::from(max) < needed) {
+            adjustment.0.push(SuggestedValue { shard: shards[i].id.clone(), setting: Setting::MaxSlots, to: needed });
+        }
+        adjustment
+    }
 }

@@ -6,9 +6,6 @@
 //! A shard's *share* is its ideal, fractional slot count: 5461.33 for each of three shards of equal weight. The goal
 //! gives every shard a *band*, the range of slot counts that it accepts around the share: 5461 to 5462 for exact
 //! balance, and more with a tolerance. `choose` then picks the counts within the bands that take the fewest moves.
-//!
-//! `IndexedInput` describes the present cluster in vectors with one element per shard, such as `counts` for the slots
-//! that each owns. In `Bounds`, `min_count` and `max_count` are a shard's own minimum and maximum slot count.
 
 use slotkeeper_core::domain::{Goal, Tolerance};
 
@@ -47,9 +44,9 @@ impl TargetCounts {
             Tolerance(0) => Bands::exact(&indexed.shares),
             tolerance => Bands::tolerant(&indexed.shares, &indexed.bounds, tolerance),
         };
-        // `first` has each shard's lowest slot. It breaks ties when the shares are rounded.
-        let targets =
-            choose(&indexed.counts, &bands, &indexed.shares, indexed.unassigned, indexed.total, |i| indexed.first[i]);
+        let targets = choose(&indexed.counts, &bands, &indexed.shares, indexed.unassigned, indexed.total, |i| {
+            indexed.first_slots[i]
+        });
         Self { bands, targets, left_unassigned: 0 }
     }
 
@@ -58,33 +55,15 @@ impl TargetCounts {
     /// satisfy all of them.
     fn drain(indexed: &IndexedInput<'_>) -> Result<Self, PlanError> {
         let total = indexed.total - indexed.unassigned;
-        let mut bounds = drain_bounds(indexed, true);
-        if bounds.iter().map(|b| b.min_count).sum::<u32>() > total {
-            bounds = drain_bounds(indexed, false);
+        let mut bounds = drain_bounds(indexed, MinSlots::Required);
+        if sum_minimums(&bounds) > total {
+            bounds = drain_bounds(indexed, MinSlots::Ignored);
         }
-        // After each shard has got its minimum, `slots` remain. They must fit into `capacity`, the room up to the
-        // maximums. An `Adjustment` tells the user which setting to raise if they do not.
-        let slots = total - bounds.iter().map(|b| b.min_count).sum::<u32>();
-        let capacity: u32 = bounds.iter().map(|b| b.max_count - b.min_count).sum();
-        if slots > capacity && bounds.iter().all(|b| b.weight == 0) {
-            let adjustment = Adjustment::raise_weight(indexed.shards, |i| indexed.counts[i], slots);
-            return Err(PlanError::NoActiveShard { shards: indexed.shards.len(), unplaced: slots, adjustment });
-        }
-        if slots > capacity {
-            let adjustment = Adjustment::raise_max_slots(indexed.shards, |i| bounds[i].max_count, slots - capacity);
-            let mut capacities = Vec::new();
-            for (shard, bounds) in indexed.shards.iter().zip(&bounds) {
-                if bounds.weight > 0 {
-                    capacities.push((shard.id.clone(), bounds.max_count - bounds.min_count));
-                }
-            }
-            capacities.sort_by_key(|(_, capacity)| *capacity);
-            return Err(PlanError::InsufficientDrainCapacity { slots, capacity, bounds: capacities, adjustment });
-        }
+        check_drain_capacity(indexed, &bounds, total)?;
         // Divide the slots in proportion to the weights, within the bounds.
         let shares = water_fill(&bounds, total);
         let bands = Bands::exact(&shares);
-        let targets = choose(&indexed.counts, &bands, &shares, 0, total, |i| indexed.first[i]);
+        let targets = choose(&indexed.counts, &bands, &shares, 0, total, |i| indexed.first_slots[i]);
         Ok(Self { bands, targets, left_unassigned: indexed.unassigned })
     }
 
@@ -100,9 +79,16 @@ impl TargetCounts {
     }
 }
 
+/// Whether a drain must bring the shards up to their `min_slots`.
+#[derive(Clone, Copy)]
+enum MinSlots {
+    Required,
+    Ignored,
+}
+
 /// Returns slot count bounds under which only draining shards give slots: no other shard may fall below its current
-/// count. With `with_min_slots`, a shard must also reach its configured minimum.
-fn drain_bounds(indexed: &IndexedInput<'_>, with_min_slots: bool) -> Vec<Bounds> {
+/// count.
+fn drain_bounds(indexed: &IndexedInput<'_>, min_slots: MinSlots) -> Vec<Bounds> {
     let mut all = Vec::with_capacity(indexed.bounds.len());
     for (shard, (&bounds, &count)) in indexed.bounds.iter().zip(&indexed.counts).enumerate() {
         if indexed.draining(shard) {
@@ -111,9 +97,39 @@ fn drain_bounds(indexed: &IndexedInput<'_>, with_min_slots: bool) -> Vec<Bounds>
         } else if bounds.weight == 0 {
             all.push(Bounds { weight: 0, min_count: count, max_count: count });
         } else {
-            let min_count = if with_min_slots { bounds.min_count.max(count) } else { count };
+            let min_count = match min_slots {
+                MinSlots::Required => bounds.min_count.max(count),
+                MinSlots::Ignored => count,
+            };
             all.push(Bounds { weight: bounds.weight, min_count, max_count: bounds.max_count.max(count) });
         }
     }
     all
+}
+
+fn sum_minimums(bounds: &[Bounds]) -> u32 {
+    bounds.iter().map(|b| b.min_count).sum()
+}
+
+/// Fails if the shards cannot hold `total` slots within `bounds`. The error suggests which setting to raise.
+fn check_drain_capacity(indexed: &IndexedInput<'_>, bounds: &[Bounds], total: u32) -> Result<(), PlanError> {
+    // The slots that remain after each shard has got its minimum, and the room for them.
+    let slots = total - sum_minimums(bounds);
+    let capacity: u32 = bounds.iter().map(|b| b.max_count - b.min_count).sum();
+    if slots <= capacity {
+        return Ok(());
+    }
+    if bounds.iter().all(|b| b.weight == 0) {
+        let adjustment = Adjustment::raise_weight(indexed.shards, |i| indexed.counts[i], slots);
+        return Err(PlanError::NoActiveShard { shards: indexed.shards.len(), unplaced: slots, adjustment });
+    }
+    let adjustment = Adjustment::raise_max_slots(indexed.shards, |i| bounds[i].max_count, slots - capacity);
+    let mut capacities = Vec::new();
+    for (shard, bounds) in indexed.shards.iter().zip(bounds) {
+        if bounds.weight > 0 {
+            capacities.push((shard.id.clone(), bounds.max_count - bounds.min_count));
+        }
+    }
+    capacities.sort_by_key(|(_, capacity)| *capacity);
+    Err(PlanError::InsufficientDrainCapacity { slots, capacity, bounds: capacities, adjustment })
 }

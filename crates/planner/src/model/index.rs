@@ -8,7 +8,8 @@ use slotkeeper_core::domain::{
     LoadMetric, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotSet, Statistics, UNASSIGNED, owner_runs,
 };
 
-use super::feasibility::{complete_adjustments, feasible_bounds};
+use super::adjustments::complete_adjustments;
+use super::feasibility::feasible_bounds;
 use super::quota::{Bounds, Shares, water_fill};
 use crate::{Input, PlanError};
 
@@ -25,7 +26,7 @@ pub(crate) struct IndexedInput<'a> {
     /// Each shard's current slot count.
     pub counts: Vec<u32>,
     /// Each shard's first slot, or [`SLOT_COUNT`] if it has none.
-    pub first: Vec<u32>,
+    pub first_slots: Vec<u32>,
     /// The number of unassigned slots.
     pub unassigned: u32,
     /// The number of slots in the table.
@@ -78,7 +79,7 @@ impl<'a> IndexedInput<'a> {
             owners,
             no_owner,
             counts,
-            first,
+            first_slots: first,
             unassigned,
             total,
             pinned,

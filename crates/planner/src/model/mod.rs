@@ -8,6 +8,7 @@
 //!
 //! `gain` ranks moves by how much they improve the balance, for the order of the plan's actions.
 
+mod adjustments;
 mod budget;
 mod feasibility;
 pub(super) mod gain;

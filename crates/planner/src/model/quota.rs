@@ -1,6 +1,6 @@
-//! Computes each shard's *share* `q`, its ideal fractional slot count, by water-filling: `q = clamp(λ·w, min_count, max_count)`. Here
-//! `w` is the shard's weight, and `min_count` and `max_count` are its minimum and maximum slot counts. The *level* λ (slots per unit
-//! of weight) is chosen so that the shares sum to the total. This minimizes Σq²/w within the bounds.
+//! Computes each shard's *share*, its ideal fractional slot count, by water-filling. A share is `level · weight`,
+//! clamped to the shard's minimum and maximum slot count. The *level* is chosen so that the shares sum to the total.
+//! This minimizes Σ share²/weight within the bounds.
 //!
 //! For example, 100 slots and the weights 1, 1 and 2 give the shares 25, 25 and 50. If the third shard may have at most
 //! 40 slots, the level rises from 25 to 30, and the shares are 30, 30 and 40.
@@ -34,9 +34,9 @@ pub(crate) struct Shares {
 /// Divides `total` slots among the shards in proportion to weight, within each shard's `bounds`. Takes O(n log n) time
 /// for n shards.
 ///
-/// Requires `Σlb ≤ total ≤ Σub`, where a shard of weight 0 has `max_count = min_count`.
+/// Requires `Σ min_count ≤ total ≤ Σ max_count`, where the two are equal for a shard of weight 0.
 pub(crate) fn water_fill(bounds: &[Bounds], total: u32) -> Shares {
-    let (level, unit) = plain_level(bounds, total).unwrap_or_else(|| sorted_level(bounds, total));
+    let (level, unit) = proportional_level(bounds, total).unwrap_or_else(|| level_with_bounds(bounds, total));
     let share = |b: &Bounds| match b.weight {
         0 => i64::from(b.min_count) * unit,
         weight => (level * i64::from(weight)).clamp(i64::from(b.min_count) * unit, i64::from(b.max_count) * unit),
@@ -49,7 +49,7 @@ pub(crate) fn water_fill(bounds: &[Bounds], total: u32) -> Shares {
 
 /// Fast path: returns the slots per unit of weight as `(numerator, denominator)`, or `None` if a purely proportional
 /// division would violate a shard's bounds.
-fn plain_level(bounds: &[Bounds], total: u32) -> Option<(i64, i64)> {
+fn proportional_level(bounds: &[Bounds], total: u32) -> Option<(i64, i64)> {
     let unit: i64 = bounds.iter().map(|b| i64::from(b.weight)).sum();
     let unweighted: i64 = bounds.iter().filter(|b| b.weight == 0).map(|b| i64::from(b.min_count)).sum();
     let level = i64::from(total) - unweighted;
@@ -73,7 +73,7 @@ struct Breakpoint {
 /// The sum of the shares rises with the level, and is linear between two breakpoints: `fixed + slope · level`. Here
 /// `fixed` counts the slots of the shards at a bound, and `slope` is the total weight of the others. The function
 /// visits the breakpoints in ascending order until the sum reaches `total`, and then solves for the level.
-fn sorted_level(bounds: &[Bounds], total: u32) -> (i64, i64) {
+fn level_with_bounds(bounds: &[Bounds], total: u32) -> (i64, i64) {
     let mut points: Vec<Breakpoint> = Vec::with_capacity(2 * bounds.len());
     for b in bounds.iter().filter(|b| b.weight > 0) {
         let weight = u64::from(b.weight);

@@ -16,7 +16,7 @@ use super::quota::{Bounds, Shares};
 
 /// The band `lo..=hi` of each shard, by shard index.
 ///
-/// A band belongs to one plan. It lies within the shard's `Bounds`, `min_count..=max_count`, which hold for every plan and come from
+/// A band belongs to one plan. It lies within the shard's `Bounds`, which hold for every plan and come from
 /// settings such as `min_slots` and `max_slots`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Bands {
@@ -44,11 +44,10 @@ impl Bands {
     }
 
     /// Returns bands that let each shard deviate from its share by `tolerance`, which is in parts per million. The
-    /// share rounded down or up is always allowed. The shard's own minimum and maximum, `min_count` and `max_count` in `bounds`,
-    /// narrow the band.
+    /// share rounded down or up is always allowed. The shard's own `bounds` narrow the band.
     ///
-    /// A shard of weight 0 gets no tolerance, because it is being emptied. Its share is exactly `min_count`, the slots that it
-    /// must keep.
+    /// A shard of weight 0 gets no tolerance, because it is being emptied. Its share is exactly `min_count`, the slots
+    /// that it must keep.
     pub fn tolerant(shares: &Shares, bounds: &[Bounds], tolerance: Tolerance) -> Self {
         const MILLION: i128 = 1_000_000;
         let ppm = i128::from(tolerance.0).min(MILLION);

@@ -158,15 +158,16 @@ pub(super) fn find_exchange(
     offered: &[Position],
     wanted: &[Position],
 ) -> Option<(Cost, Position, Position)> {
-    let size = model.input.shard_size;
     let mut best: Option<(Cost, Position, Position)> = None;
     for &first in offered {
-        let own = model.rate(&layout[first.shard], size);
+        let own = model.rate_with_best_primary(&layout[first.shard]);
         for &second in wanted {
             // Try the exchange, and undo it.
-            let before = own + model.rate(&layout[second.shard], size);
+            let before = own + model.rate_with_best_primary(&layout[second.shard]);
             exchange(layout, first, second);
-            let change = model.rate(&layout[first.shard], size) + model.rate(&layout[second.shard], size) - before;
+            let change = model.rate_with_best_primary(&layout[first.shard])
+                + model.rate_with_best_primary(&layout[second.shard])
+                - before;
             exchange(layout, first, second);
             if best.is_none_or(|(lowest, ..)| change < lowest) {
                 best = Some((change, first, second));

@@ -197,15 +197,22 @@ impl<'a> Model<'a> {
         }
     }
 
-    /// Returns the cost of a complete shard, whose primary is the best of its first `candidates` servers.
-    ///
-    /// Pass 1 once the primary is chosen and comes first. Pass the shard size while any server could still become it.
-    pub fn rate(&self, shard: &PlacedShard, candidates: usize) -> Cost {
+    /// Returns the cost of a complete shard whose first server is its primary.
+    pub fn rate(&self, shard: &PlacedShard) -> Cost {
+        self.rate_with_primary_among(shard, &shard.servers[..1])
+    }
+
+    /// Returns the cost of a complete shard in which any server can still become the primary.
+    pub fn rate_with_best_primary(&self, shard: &PlacedShard) -> Cost {
+        self.rate_with_primary_among(shard, &shard.servers[..self.input.shard_size])
+    }
+
+    fn rate_with_primary_among(&self, shard: &PlacedShard, candidates: &[usize]) -> Cost {
         Cost {
             shards_on_one_host: self.hosts.is_single(&shard.servers).into(),
             shards_in_one_zone: self.zones.is_single(&shard.servers).into(),
             arrivals: (shard.servers.len() - self.count_members(shard)).cast_signed(),
-            promotions: shard.servers[..candidates].iter().all(|&server| self.needs_promotion(shard, server)).into(),
+            promotions: candidates.iter().all(|&server| self.needs_promotion(shard, server)).into(),
         }
     }
 }

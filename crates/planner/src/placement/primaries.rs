@@ -26,38 +26,41 @@ const FIRST_SHARD: usize = 2;
 /// Moves the primary of each shard to the front. Exchanges servers between shards only if promotions do not suffice.
 pub(super) fn choose(model: &Model<'_>, layout: &mut [PlacedShard]) {
     spread_evenly(model, layout);
-    // `limited` has the domains to which the limit applies: the zones if they can meet it, and otherwise the hosts. It
-    // is `None` if neither can, or if the cluster has no elections. `domains.of[server]` is the index of a server's
-    // domain, and `domains.count` returns how many of the given servers each domain has.
     let Some(domains) = &model.limited else { return };
     // Each exchange lets one more primary leave a crowded domain, so one round per shard is enough.
     for _ in 0..layout.len() {
         limit_primaries(model, domains, layout);
-        let counts = domains.count(layout.iter().map(|shard| shard.servers[0]));
-        // A shard whose primary is still in a crowded domain has no server in a domain with room, and must get one.
-        // `offered` has the servers that such shards can give away. `wanted` has those that they could get in return.
-        // For example, a shard with both servers in the crowded zone A trades one for a replica in zone B, which the
-        // next round makes its primary.
+        let primaries = domains.count(layout.iter().map(|shard| shard.servers[0]));
+        let is_crowded = |server: usize| primaries[domains.of[server]] > model.primaries_max;
+        let has_room = |server: usize| primaries[domains.of[server]] < model.primaries_max;
+        // A shard whose primary is still in a crowded domain has no server in a domain with room. It trades one of its
+        // servers for such a server, which the next round makes its primary.
         let mut offered = Vec::new();
-        let mut wanted = Vec::new();
         for (shard, placed) in layout.iter().enumerate() {
-            if counts[domains.of[placed.servers[0]]] > model.primaries_max {
+            if is_crowded(placed.servers[0]) {
                 offered.extend(list_offers(model, layout, shard));
             }
-            for (index, &server) in placed.servers.iter().enumerate().skip(1) {
-                if counts[domains.of[server]] < model.primaries_max {
-                    // `can_leave` is false for a member that has to stay, such as the only one that has the shard's
-                    // keys. This replica then becomes the primary of its own shard, and the server at index 0 leaves
-                    // instead.
-                    let index = if can_leave(model, placed, server) { index } else { 0 };
-                    wanted.push(Position { shard, index });
-                }
-            }
         }
-        // Nothing is offered once no domain is crowded.
+        let wanted = list_wanted(model, layout, has_room);
         let Some((_, first, second)) = find_exchange(model, layout, &offered, &wanted) else { return };
         exchange(layout, first, second);
     }
+}
+
+/// Returns the replicas whose domain `has_room` for another primary.
+///
+/// If such a replica has to stay in its shard, its primary is listed instead. The replica then becomes the primary.
+fn list_wanted(model: &Model<'_>, layout: &[PlacedShard], has_room: impl Fn(usize) -> bool) -> Vec<Position> {
+    let mut wanted = Vec::new();
+    for (shard, placed) in layout.iter().enumerate() {
+        for (index, &server) in placed.servers.iter().enumerate().skip(1) {
+            if has_room(server) {
+                let index = if can_leave(model, placed, server) { index } else { 0 };
+                wanted.push(Position { shard, index });
+            }
+        }
+    }
+    wanted
 }
 
 /// Keeps the present primaries, and gives each other shard one in the zone and on the host with the fewest.

@@ -36,8 +36,7 @@ pub(super) fn improve(model: &Model<'_>, layout: Vec<PlacedShard>) -> Vec<Placed
         model,
         shards_on_one_host_min: count_unavoidable(model, &model.hosts),
         shards_in_one_zone_min: count_unavoidable(model, &model.zones),
-        // `rate` returns the cost of one shard. The 1 says that only its first server can be the primary.
-        best_cost: layout.iter().fold(Cost::default(), |sum, shard| sum + model.rate(shard, 1)),
+        best_cost: layout.iter().fold(Cost::default(), |sum, shard| sum + model.rate(shard)),
         best: layout,
         layout: Vec::new(),
         is_used: vec![false; servers],
@@ -100,7 +99,7 @@ impl Search<'_> {
     fn choose_server(&mut self, shard: usize, cost: Cost) {
         self.steps += 1;
         // Give up if the steps are used up, or if no completion of this layout is valid and cheaper than the best one.
-        if self.steps >= STEPS_MAX || self.bound(shard, cost).is_none_or(|bound| bound >= self.best_cost) {
+        if self.steps >= STEPS_MAX || self.lower_bound(shard, cost).is_none_or(|bound| bound >= self.best_cost) {
             return;
         }
         // If all shards are complete, the check above has shown that this layout is the best so far.
@@ -110,7 +109,7 @@ impl Search<'_> {
             return;
         };
         if placed.servers.len() == self.model.input.shard_size {
-            self.choose_server(shard + 1, cost + self.model.rate(placed, 1));
+            self.choose_server(shard + 1, cost + self.model.rate(placed));
             return;
         }
         for server in self.list_candidates(shard) {
@@ -151,27 +150,16 @@ impl Search<'_> {
 
     /// Returns a lower bound on the cost of any completion of the layout. `cost` is that of the shards before `first`.
     /// Returns `None` if an existing shard can no longer keep its primary, or any server that has its keys.
-    fn bound(&self, first: usize, mut cost: Cost) -> Option<Cost> {
+    fn lower_bound(&self, first: usize, mut cost: Cost) -> Option<Cost> {
         let model = self.model;
         let size = model.input.shard_size;
         let mut new_servers = (0..self.is_used.len()).filter(|&server| !self.is_used[server] && model.is_new(server));
         for shard in &self.layout[first..] {
-            let vacancies = size - shard.servers.len();
             let primary = shard.existing.and_then(|existing| model.find_primary(existing));
-            // The most of the shard's present members that it can keep. All of its other servers are arrivals.
-            // The bound is optimistic: it lets each shard count on all of its members that are still unused.
-            let mut staying = 0;
-            if let Some(existing) = shard.existing {
-                let unused = model.members[existing].iter().filter(|&&server| !self.is_used[server]).count();
-                staying = model.count_members(shard) + unused.min(vacancies);
-                let loses_primary = match primary {
-                    Some(primary) if !shard.servers.contains(&primary) => self.is_used[primary] || vacancies == 0,
-                    _ => false,
-                };
-                if staying == 0 || loses_primary {
-                    return None;
-                }
-            }
+            let staying = match shard.existing {
+                Some(existing) => self.count_staying(shard, existing, primary)?,
+                None => 0,
+            };
             cost.arrivals += (size - staying).cast_signed();
             let needs_promotion = match (shard.servers.first(), shard.existing) {
                 (Some(&chosen), _) => model.needs_promotion(shard, chosen),
@@ -184,5 +172,15 @@ impl Search<'_> {
         cost.shards_on_one_host = cost.shards_on_one_host.max(self.shards_on_one_host_min);
         cost.shards_in_one_zone = cost.shards_in_one_zone.max(self.shards_in_one_zone_min);
         Some(cost)
+    }
+
+    /// Returns the most members that `shard`, which continues the shard `existing`, can still keep. This is optimistic,
+    /// because it counts on all members that are still unused. Returns `None` if it can keep none, or not its primary.
+    fn count_staying(&self, shard: &PlacedShard, existing: usize, primary: Option<usize>) -> Option<usize> {
+        let vacancies = self.model.input.shard_size - shard.servers.len();
+        let unused = self.model.members[existing].iter().filter(|&&server| !self.is_used[server]).count();
+        let staying = self.model.count_members(shard) + unused.min(vacancies);
+        let can_keep = |server: usize| shard.servers.contains(&server) || (!self.is_used[server] && vacancies > 0);
+        (staying > 0 && primary.is_none_or(can_keep)).then_some(staying)
     }
 }

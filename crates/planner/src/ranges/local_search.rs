@@ -13,7 +13,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 
-use super::runs::{OwnerRun, Segment, Transfers};
+use super::runs::{OwnerRun, Segment, Side, Transfers};
 
 /// The maximum number of exchanges to evaluate, which takes about 1 ms. For tables of 60 slot ranges, doubling this
 /// limit would save less than 0.5 ranges on average.
@@ -32,11 +32,11 @@ struct Section {
     len: u32,
 }
 
-/// The slots at the start of a `Section`, or at its end if `at_right` is set. They may cover the entire section.
+/// The slots at one end of a `Section`. They may cover the entire section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SubRange {
     section: usize,
-    at_right: bool,
+    side: Side,
 }
 
 /// A swap of the new owners of `len` slots at `a` and `len` slots at `b` in `Search::tables[table]`. `a` precedes `b`
@@ -55,7 +55,7 @@ pub(crate) fn fewest_ranges(before: &[Segment], transfers: &Transfers, layouts: 
     let mut search =
         Search { transfers, tables: Vec::new(), visited: BTreeSet::new(), queue: BinaryHeap::new(), evaluations: 0 };
     let mut layouts: Vec<Vec<Section>> = layouts.iter().map(|after| sections(before, after)).collect();
-    layouts.sort_by_key(|table| ranges(table));
+    layouts.sort_by_key(|table| count_ranges(table));
     let mut best = layouts[0].clone();
     // Lower bound: one range per non-empty shard.
     let fewest = i32::try_from(best.iter().map(|section| section.after).collect::<BTreeSet<_>>().len())
@@ -64,12 +64,12 @@ pub(crate) fn fewest_ranges(before: &[Segment], transfers: &Transfers, layouts: 
         search.expand(table);
     }
     while search.evaluations < EVALUATIONS_MAX
-        && ranges(&best) > fewest
+        && count_ranges(&best) > fewest
         && let Some(Reverse((count, exchange))) = search.queue.pop()
     {
         let table = apply_exchange(&search.tables[exchange.table], exchange);
-        assert_eq!(count, ranges(&table), "the predicted range count must match the result");
-        if count < ranges(&best) {
+        assert_eq!(count, count_ranges(&table), "the predicted range count must match the result");
+        if count < count_ranges(&best) {
             best.clone_from(&table);
         }
         search.expand(table);
@@ -110,7 +110,7 @@ fn merged(sections: impl Iterator<Item = Section>) -> Vec<Section> {
     merged
 }
 
-fn ranges(table: &[Section]) -> i32 {
+fn count_ranges(table: &[Section]) -> i32 {
     i32::try_from(table.chunk_by(|a, b| a.after == b.after).count()).expect("there are at most 16384 ranges")
 }
 
@@ -131,17 +131,16 @@ impl Search<'_> {
         if !self.visited.insert(table.clone()) {
             return;
         }
-        let count = ranges(&table);
+        let count = count_ranges(&table);
         for (first, of_a) in table.iter().enumerate() {
             for (second, of_b) in table.iter().enumerate().skip(first + 1) {
-                if of_a.after == of_b.after || !self.may_assign(of_a, of_b.after) || !self.may_assign(of_b, of_a.after)
-                {
+                if !self.may_exchange(of_a, of_b) {
                     continue;
                 }
                 // Swap all of the shorter section with the start or the end of the longer one.
                 let len = of_a.len.min(of_b.len);
-                for a in sub_ranges(first, len < of_a.len) {
-                    for b in sub_ranges(second, len < of_b.len) {
+                for a in sub_ranges(first, of_a, len) {
+                    for b in sub_ranges(second, of_b, len) {
                         let exchange = Exchange { table: self.tables.len(), a, b, len };
                         let gain = gain(&table, exchange);
                         if gain >= -LOSS_MAX {
@@ -155,6 +154,10 @@ impl Search<'_> {
         self.tables.push(table);
     }
 
+    fn may_exchange(&self, a: &Section, b: &Section) -> bool {
+        a.after != b.after && self.may_assign(a, b.after) && self.may_assign(b, a.after)
+    }
+
     /// Returns whether `owner` may get slots of `section`: it already has them, or they go from a donor to a receiver.
     fn may_assign(&self, section: &Section, owner: u16) -> bool {
         let gives = self.transfers.give[usize::from(section.before)] > 0 && !section.fixed;
@@ -162,17 +165,18 @@ impl Search<'_> {
     }
 }
 
-/// Yields the section's prefix, and also its suffix if `is_partial` is set.
-fn sub_ranges(section: usize, is_partial: bool) -> impl Iterator<Item = SubRange> {
-    std::iter::once(false).chain(is_partial.then_some(true)).map(move |at_right| SubRange { section, at_right })
+/// Yields the first `len` slots of the `section` at `index`, and also its last ones unless those are the same.
+fn sub_ranges(index: usize, section: &Section, len: u32) -> impl Iterator<Item = SubRange> + use<> {
+    let right = (len < section.len).then_some(Side::Right);
+    std::iter::once(Side::Left).chain(right).map(move |side| SubRange { section: index, side })
 }
 
 /// Returns how many slot ranges the exchange removes from `table`. The result is negative if it adds ranges.
 fn gain(table: &[Section], Exchange { a, b, len, .. }: Exchange) -> i32 {
     let (a_left, a_right) = find_neighbours(table, a, len);
     let (b_left, b_right) = find_neighbours(table, b, len);
-    let a_reaches_end = a.at_right || len == table[a.section].len;
-    let are_adjacent = a.section + 1 == b.section && a_reaches_end && !b.at_right;
+    let a_reaches_end = a.side == Side::Right || len == table[a.section].len;
+    let are_adjacent = a.section + 1 == b.section && a_reaches_end && b.side == Side::Left;
     // Only the boundaries at the ends of the two groups can change. Count them for the given owners of the groups.
     let count_boundaries = |of_a: u16, of_b: u16| {
         let between = if are_adjacent { 1 } else { count_boundary(a_right, of_a) + count_boundary(b_left, of_b) };
@@ -190,7 +194,10 @@ fn find_neighbours(table: &[Section], sub_range: SubRange, len: u32) -> (Option<
     let rest = (len < section.len).then_some(section.after);
     let left = sub_range.section.checked_sub(1).map(|left| table[left].after);
     let right = table.get(sub_range.section + 1).map(|right| right.after);
-    if sub_range.at_right { (rest, right) } else { (left, rest.or(right)) }
+    match sub_range.side {
+        Side::Left => (left, rest.or(right)),
+        Side::Right => (rest, right),
+    }
 }
 
 /// Returns 1 if a range of `owner` ends at this `neighbour`, and otherwise 0.
@@ -208,7 +215,10 @@ fn apply_exchange(table: &[Section], Exchange { a, b, len, .. }: Exchange) -> Ve
         };
         let given = Section { after: owner, len, ..*section };
         let rest = Section { len: section.len - len, ..*section };
-        if sub_range.at_right { [rest, given] } else { [given, rest] }
+        match sub_range.side {
+            Side::Left => [given, rest],
+            Side::Right => [rest, given],
+        }
     };
     merged(table.iter().enumerate().flat_map(cut))
 }

@@ -54,7 +54,7 @@ pub(crate) fn segments(owners: &[u16], pinned: impl Fn(usize) -> bool) -> Vec<Se
 }
 
 /// One end of a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Side {
     Left,
     Right,

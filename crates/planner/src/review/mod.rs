@@ -28,8 +28,10 @@
 //! *Drift* is a difference between what the nodes report and the recorded topology.
 
 pub(super) mod facts;
+pub(super) mod full_shards;
 pub(super) mod preflight;
 mod result;
+mod shard_risks;
 pub(super) mod standing;
 mod statistics;
 
@@ -42,7 +44,8 @@ use slotkeeper_core::domain::{
 
 use self::facts::Facts;
 use super::Input;
-use crate::schedule::eta::{EtaInput, check_crowded_slots, check_distance};
+use crate::schedule::crowded_slots::check_crowded_slots;
+use crate::schedule::eta::{EtaInput, check_distance};
 
 /// A plan and the context needed to review it.
 #[derive(Clone, Copy, Debug)]

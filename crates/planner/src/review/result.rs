@@ -1,7 +1,7 @@
 //! Judges a plan by the cluster that it leaves behind.
 //!
 //! A *standing risk* follows from which nodes form a shard: for example, the shard has no replica, or all of its nodes
-//! are in one zone (see `standing`). The review of a plan should show only the risks that the plan introduces. This
+//! are in one zone (see `shard_risks`). The review of a plan should show only the risks that the plan introduces. This
 //! module therefore derives the *layout* (the nodes of each shard) before and after the plan, applies the same rules to
 //! both, and reports the difference. A *copy* is a node that has a shard's keys.
 //!
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use slotkeeper_core::domain::{ActionKind, DriverKind, Finding, Node, NodeId, NodeState, ShardId};
 
 use super::ReviewInput;
-use super::standing::{RiskRules, ShardLayout, ShardRisk};
+use super::shard_risks::{RiskRules, ShardLayout, ShardRisk};
 use crate::failure_domain::{Concentration, find_concentrations};
 
 /// The shards that own slots.

@@ -25,8 +25,11 @@ use super::ranges;
 use super::ranges::runs::Transfers;
 
 pub(super) mod actions;
+pub(super) mod crowded_slots;
 pub(super) mod eta;
 mod migration_time;
+mod move_facts;
+pub(super) mod step_time;
 pub(super) mod waves;
 
 /// Returns the new owner of every slot, such that each shard reaches its count in `desired` and the table has few

@@ -5,6 +5,10 @@
 //! and each colour is a wave. A shard with a limit of `a` concurrent actions is split into `a` vertices. By König's
 //! edge colouring theorem, the number of colours needed equals the maximum degree. Conflicts are resolved by swapping
 //! colours along an alternating path (Kempe chain).
+//!
+//! For example, with one action per shard at a time, A→X and B→Y get wave 0, and B→Z gets wave 1. C→Y gets wave 1 as
+//! well. If A→Z comes next, only wave 1 is free at A and only wave 0 at Z. Swapping the waves along Z–B–Y–C frees
+//! wave 1 at Z.
 
 /// The indexes of an action's source and target shards. `from` is `None` if the slots have no current owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,12 +20,12 @@ pub(crate) struct Edge {
 /// Assigns each action in `edges` to a wave. Returns each action's zero-based wave and the number of waves. Each action
 /// takes the first wave with room for it, so earlier actions tend to run earlier.
 pub(crate) fn colour(edges: &[Edge], shards: usize, per_source: u32, per_target: u32) -> (Vec<u32>, u32) {
-    let rounds = bound(edges, shards, per_source, per_target);
-    let mut colouring = Colouring::new(edges, shards, per_source, per_target, rounds);
+    let waves = bound(edges, shards, per_source, per_target);
+    let mut colouring = Colouring::new(edges, shards, per_source, per_target, waves);
     for edge in 0..edges.len() {
         colouring.colour(edge);
     }
-    (colouring.colours, rounds)
+    (colouring.colours, waves)
 }
 
 /// Returns the minimum number of waves: the highest `⌈outgoing / per_source⌉` or `⌈incoming / per_target⌉` of any
@@ -35,8 +39,8 @@ pub(crate) fn bound(edges: &[Edge], shards: usize, per_source: u32, per_target: 
             out[usize::from(from)] += 1;
         }
     }
-    let rounds = |degrees: &[u32], limit: u32| degrees.iter().max().map_or(0, |most| most.div_ceil(limit));
-    rounds(&out, per_source).max(rounds(&into, per_target))
+    let waves = |degrees: &[u32], limit: u32| degrees.iter().max().map_or(0, |most| most.div_ceil(limit));
+    waves(&out, per_source).max(waves(&into, per_target))
 }
 
 const UNCOLOURED: u32 = u32::MAX;
@@ -55,7 +59,7 @@ struct Colouring {
 }
 
 impl Colouring {
-    fn new(edges: &[Edge], shards: usize, per_source: u32, per_target: u32, rounds: u32) -> Self {
+    fn new(edges: &[Edge], shards: usize, per_source: u32, per_target: u32, waves: u32) -> Self {
         let mut sources = SplitVertices::new(shards, per_source);
         let mut targets = SplitVertices::new(shards, per_target);
         let mut count = 0;
@@ -66,13 +70,13 @@ impl Colouring {
                 [edge.from.map_or(target, |from| sources.next(from, &mut count)), target]
             })
             .collect();
-        let words = (rounds as usize).div_ceil(64);
+        let words = (waves as usize).div_ceil(64);
         let mut all = vec![u64::MAX; words];
         // At first, each vertex has all colours free. The last word has bits only for colours that exist.
-        if !rounds.is_multiple_of(64)
+        if !waves.is_multiple_of(64)
             && let Some(last) = all.last_mut()
         {
-            *last = (1 << (rounds % 64)) - 1;
+            *last = (1 << (waves % 64)) - 1;
         }
         let colours = vec![UNCOLOURED; edges.len()];
         let free = all.repeat(count as usize);
@@ -93,33 +97,50 @@ impl Colouring {
         let [source, target] = self.ends[edge];
         let colour = self.first_common(source, target).unwrap_or_else(|| {
             // No colour is free at both ends. Take one that is free at the source, and free it at the target too.
-            let at_source = self.first_common(source, source).expect("an uncoloured edge's ends have a free colour");
-            let at_target = self.first_common(target, target).expect("an uncoloured edge's ends have a free colour");
+            let at_source = self.first_free(source);
+            let at_target = self.first_free(target);
             self.flip(target, at_source, at_target);
             at_source
         });
-        self.set(edge, colour);
+        self.paint(edge, colour);
+    }
+
+    fn first_free(&self, vertex: u32) -> u32 {
+        self.first_common(vertex, vertex).expect("an uncoloured edge's ends have a free colour")
     }
 
     /// Returns the first colour that is free at both vertices.
     fn first_common(&self, a: u32, b: u32) -> Option<u32> {
         let words = |vertex: u32| &self.free[vertex as usize * self.words..][..self.words];
-        let found = words(a).iter().zip(words(b)).map(|(a, b)| a & b).enumerate().find(|(_, both)| *both != 0)?;
-        Some(u32::try_from(found.0).expect("the colour count fits in u32") * 64 + found.1.trailing_zeros())
+        let (word, bits) =
+            words(a).iter().zip(words(b)).map(|(a, b)| a & b).enumerate().find(|(_, both)| *both != 0)?;
+        Some(u32::try_from(word).expect("the colour count fits in u32") * 64 + bits.trailing_zeros())
     }
 
-    fn toggle(&mut self, vertex: u32, colour: u32) {
-        self.free[vertex as usize * self.words + colour as usize / 64] ^= 1 << (colour % 64);
-    }
-
-    /// Gives `edge` the `colour`, and toggles whether that colour is free at its ends.
-    fn set(&mut self, edge: usize, colour: u32) {
-        let [source, target] = self.ends[edge];
+    /// Gives the uncoloured `edge` a `colour` that is free at its ends.
+    fn paint(&mut self, edge: usize, colour: u32) {
         self.colours[edge] = colour;
+        self.toggle_at_ends(edge, colour);
+    }
+
+    /// Makes `edge` uncoloured, and returns the colour that it had.
+    fn erase(&mut self, edge: usize) -> u32 {
+        let colour = std::mem::replace(&mut self.colours[edge], UNCOLOURED);
+        self.toggle_at_ends(edge, colour);
+        colour
+    }
+
+    /// Toggles whether `colour` is free at the ends of `edge`.
+    fn toggle_at_ends(&mut self, edge: usize, colour: u32) {
+        let [source, target] = self.ends[edge];
         self.toggle(target, colour);
         if source != target {
             self.toggle(source, colour);
         }
+    }
+
+    fn toggle(&mut self, vertex: u32, colour: u32) {
+        self.free[vertex as usize * self.words + colour as usize / 64] ^= 1 << (colour % 64);
     }
 
     /// Frees the colour `wanted` at `vertex` by swapping `wanted` and `other` along the path of edges that alternate
@@ -142,13 +163,9 @@ impl Colouring {
             at = if at == source { target } else { source };
             colour = if colour == wanted { other } else { wanted };
         }
-        // `set` toggles the bits of a colour, so setting the old colour again releases it.
-        let old: Vec<u32> = path.iter().map(|&edge| self.colours[edge]).collect();
+        let old: Vec<u32> = path.iter().map(|&edge| self.erase(edge)).collect();
         for (&edge, &colour) in path.iter().zip(&old) {
-            self.set(edge, colour);
-        }
-        for (&edge, &colour) in path.iter().zip(&old) {
-            self.set(edge, if colour == wanted { other } else { wanted });
+            self.paint(edge, if colour == wanted { other } else { wanted });
         }
     }
 }
@@ -160,18 +177,18 @@ struct SplitVertices {
     /// How many actions each shard has so far.
     assigned: Vec<u32>,
     /// The vertices of each shard.
-    of: Vec<Vec<u32>>,
+    vertices: Vec<Vec<u32>>,
 }
 
 impl SplitVertices {
     fn new(shards: usize, limit: u32) -> Self {
-        Self { limit, assigned: vec![0; shards], of: vec![Vec::new(); shards] }
+        Self { limit, assigned: vec![0; shards], vertices: vec![Vec::new(); shards] }
     }
 
     /// Returns the vertex for the shard's next action. `count` is the number of all vertices so far.
     fn next(&mut self, shard: u16, count: &mut u32) -> u32 {
         let assigned = &mut self.assigned[usize::from(shard)];
-        let vertices = &mut self.of[usize::from(shard)];
+        let vertices = &mut self.vertices[usize::from(shard)];
         let turn = (*assigned % self.limit) as usize;
         *assigned += 1;
         if turn == vertices.len() {

@@ -15,6 +15,7 @@ use crate::model::index::IndexedInput;
 use crate::schedule;
 
 pub(super) mod affinity;
+pub(super) mod history;
 
 /// Returns the number of each slot's new owner, indexed by slot.
 ///

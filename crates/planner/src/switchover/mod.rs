@@ -1,31 +1,20 @@
-//! Plans switchovers, and decides whether nodes may be stopped or are back in service.
+//! Plans *switchovers*, which promote a synchronized replica in place of a running primary and move no slots.
 //!
-//! A *switchover* promotes a synchronized replica in place of a running primary, and moves no slots. The controller
-//! asks [`Roles`] for such promotions in three cases: to spread the primaries over zones and hosts, to switch named
-//! shards over, and to *evacuate* nodes before a *maintenance*, during which they may be stopped. In each case, this
-//! module lists the nodes that could be the primary of each shard, and `spread` chooses among them.
-//!
-//! Only shards that own slots count. A shard without slots has no data to protect, and cannot hold an election.
-//!
-//! A node is *reserved* while it is in a maintenance. A *draining* node is being taken out of the cluster, and a *lost*
-//! one has been declared dead. A *diagnosis* is what the controller has found wrong with a node, and *drift* is a
-//! difference between what the nodes report and the recorded topology. The functions named `find_…_problem` return a
-//! reason in words, or `None` if they find none. Without facts, they assume that the servers are healthy.
+//! [`Roles`] lists the nodes that could be the primary of each shard, and `spread` chooses among them. Only shards that
+//! own slots count. A shard without slots has no data to protect, and cannot hold an election.
 
+mod health;
+mod maintenance;
 mod spread;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{
-    ActionKind, Condition, Drift, Finding, FindingCode, Node, NodeFacts, NodeId, NodeState, Operation, ShardId,
-    Topology, TopologyShard,
-};
+use slotkeeper_core::domain::{ActionKind, Finding, Node, NodeId, NodeState, ShardId, Topology, TopologyShard};
 
 use crate::Facts;
 use crate::failure_domain::find_concentrations;
-use crate::review::preflight::LAG_MAX_BYTES;
 
 /// The nodes of a cluster and what is known about them.
 #[derive(Clone, Copy, Debug)]
@@ -86,53 +75,6 @@ impl<'a> Roles<'a> {
         self.promote("cannot switch over", options)
     }
 
-    /// Returns the promotions after which `nodes` may be stopped. They must be among [`Self::reserved`].
-    ///
-    /// # Errors
-    /// Fails unless a majority of the primaries is up, the nodes agree with the topology, and every shard keeps a
-    /// synchronized copy outside all maintenance.
-    pub fn evacuate(&self, nodes: &BTreeSet<NodeId>) -> Result<Vec<ActionKind>, Refusal> {
-        self.check_majority()?;
-        let options = |shard: &'a TopologyShard| {
-            let primary = &shard.primary;
-            if let Some(problem) = self.find_primary_problem(primary) {
-                return Err(format!("its primary {problem}"));
-            }
-            if nodes.contains(&primary.id) {
-                self.find_successors(shard)
-            } else if !self.reserved.contains(&primary.id) {
-                Ok(vec![primary])
-            } else if members(shard).any(|node| nodes.contains(&node.id)) {
-                Err(format!("its primary {primary} is in another maintenance"))
-            } else {
-                // Another maintenance has reserved this primary, and switches it over itself before it is granted.
-                // Only check that it still has a successor.
-                self.find_successors(shard).map(|_| vec![primary])
-            }
-        };
-        let promotions = self.promote("would have no synchronized copy outside maintenance", options)?;
-        self.check_agreement()?;
-        self.shards().try_for_each(|shard| self.check_writable(shard, nodes))?;
-        Ok(promotions)
-    }
-
-    /// Returns why `node` is not back in service, as a sentence about it.
-    #[must_use]
-    pub fn find_unready(&self, node: &Node) -> Option<String> {
-        let is_primary = self.topology.shards.iter().any(|shard| shard.primary.id == node.id);
-        let problem = if is_primary { self.find_outage(node) } else { self.find_sync_problem(node) };
-        if problem.is_some() {
-            return problem;
-        }
-        // The node itself is fine, but its peers may not have recognized it again yet.
-        let is_disputed = |drift: &&Drift| {
-            use FindingCode::{MarkedFailed, MissingNode, OtherNode, StaleAddress};
-            drift.node.as_ref() == Some(&node.id)
-                && matches!(drift.code(), MarkedFailed | MissingNode | OtherNode | StaleAddress)
-        };
-        self.facts?.drift.iter().find(is_disputed).map(ToString::to_string)
-    }
-
     /// Warns if one zone or host has so many primaries that the others could not elect their replicas. That is not
     /// reported if no layout on the same zones or hosts avoids it, as with two zones, or four primaries in three.
     #[must_use]
@@ -163,126 +105,6 @@ impl<'a> Roles<'a> {
         };
         let choices = self.shards().map(|shard| Ok((shard, options(shard).map_err(|why| refuse(shard, why))?)));
         Ok(spread::promote(&choices.collect::<Result<Vec<_>, _>>()?))
-    }
-
-    /// Returns the replicas that can take over, or why there are none. A draining replica is the last resort.
-    fn find_successors(&self, shard: &'a TopologyShard) -> Result<Vec<&'a Node>, String> {
-        let mut ready = Vec::new();
-        let mut problems = Vec::new();
-        for replica in &shard.replicas {
-            match self.find_replica_problem(shard, replica) {
-                None => ready.push(replica),
-                Some(problem) => problems.push(problem),
-            }
-        }
-        if ready.iter().any(|node| node.state == NodeState::Active) {
-            ready.retain(|node| node.state == NodeState::Active);
-        }
-        match (ready.is_empty(), problems.is_empty()) {
-            (false, _) => Ok(ready),
-            (true, true) => Err("it has no replica".to_owned()),
-            (true, false) => Err(problems.join("; ")),
-        }
-    }
-
-    /// Returns why the replica `node` cannot take over from the primary of `shard`.
-    fn find_replica_problem(&self, shard: &TopologyShard, node: &Node) -> Option<String> {
-        if self.reserved.contains(&node.id) {
-            return Some(format!("{node} is in maintenance"));
-        }
-        if node.state == NodeState::Lost {
-            return Some(format!("{node} is marked as lost"));
-        }
-        if let Some(problem) = self.find_sync_problem(node) {
-            return Some(problem);
-        }
-        // A replica ignores its `maxmemory` until it is promoted, so it may hold more data than it could keep
-        // afterwards.
-        let shortage = self.facts_of(node)?.find_memory_shortage(self.facts_of(&shard.primary)?)?;
-        Some(shortage.to_string())
-    }
-
-    /// Returns why the replica `node` is not known to be in sync with its primary.
-    fn find_sync_problem(&self, node: &Node) -> Option<String> {
-        let facts = self.facts?.nodes.get(&node.id);
-        if let Some(diagnosis) = facts.and_then(|facts| facts.diagnosis.as_ref()) {
-            return Some(format!("{node} is not synchronized ({diagnosis})"));
-        }
-        match facts.and_then(|facts| facts.replica()?.lag_bytes) {
-            None => Some(format!("the replication lag of {node} is unknown")),
-            Some(lag_bytes) => (lag_bytes > LAG_MAX_BYTES).then(|| format!("{node} lags behind its primary")),
-        }
-    }
-
-    /// Returns why `node` does not run the controller's commands, or that another server answers at its address.
-    fn find_outage(&self, node: &Node) -> Option<String> {
-        let Some(facts) = self.facts?.nodes.get(&node.id) else { return Some(format!("{node} was not queried")) };
-        let is_other_server = facts.diagnosis.as_ref().filter(|known| known.condition == Condition::WrongIdentity);
-        facts.outage().or(is_other_server).map(|diagnosis| format!("{node} is unavailable ({diagnosis})"))
-    }
-
-    fn find_primary_problem(&self, node: &Node) -> Option<String> {
-        let is_replica = self.facts_of(node).is_some_and(NodeFacts::is_replica);
-        self.find_outage(node).or_else(|| is_replica.then(|| format!("{node} has become a replica")))
-    }
-
-    fn facts_of(&self, node: &Node) -> Option<&'a NodeFacts> {
-        self.facts?.nodes.get(&node.id)
-    }
-
-    /// Refuses unless more than half of the primaries are up, which Redis Cluster needs to elect a replica.
-    fn check_majority(&self) -> Result<(), Refusal> {
-        let total = self.shards().count();
-        let down: Vec<&TopologyShard> =
-            self.shards().filter(|shard| self.find_outage(&shard.primary).is_some()).collect();
-        if 2 * down.len() < total {
-            return Ok(());
-        }
-        // No primary is down only if the cluster has no shard with slots.
-        let Some(first) = down.first() else { return Ok(()) };
-        let up = total - down.len();
-        let outage = self.find_outage(&first.primary).unwrap_or_default();
-        let reason = format!("only {up} of {total} primaries are up, which is no majority: {outage}");
-        Err(Refusal { shard: Some(first.id.clone()), reason })
-    }
-
-    /// Refuses while the slots may not be where the topology has them.
-    fn check_agreement(&self) -> Result<(), Refusal> {
-        let Some(facts) = self.facts else { return Ok(()) };
-        if let Some(drift) = facts.drift.iter().find(|drift| drift.blocks(Operation::Maintenance(self.topology))) {
-            return Err(Refusal { shard: drift.shard.clone(), reason: drift.to_string() });
-        }
-        if let Some(evidence) = facts.other_migrations.first() {
-            return Err(Refusal { shard: None, reason: evidence.clone() });
-        }
-        // A switchover or a restart can delete keys in slots that a node does not own, so those must have been counted.
-        for shard in &self.topology.shards {
-            if let Some(finding) = self.facts_of(&shard.primary).and_then(NodeFacts::find_uncounted_keys) {
-                return Err(Refusal { shard: None, reason: finding.to_string() });
-            }
-        }
-        Ok(())
-    }
-
-    /// Refuses if stopping `nodes` would leave fewer replicas than `min-replicas-to-write` requires.
-    fn check_writable(&self, shard: &'a TopologyShard, nodes: &BTreeSet<NodeId>) -> Result<(), Refusal> {
-        let is_up = |node: &&Node| {
-            !self.reserved.contains(&node.id) && (node.id == shard.primary.id || self.find_sync_problem(node).is_none())
-        };
-        let staying: Vec<&Node> = members(shard).filter(is_up).collect();
-        // Any of the staying nodes may become the primary, so the strictest setting counts. The others are its
-        // replicas.
-        let required = staying.iter().filter_map(|node| Some(self.facts_of(node)?.min_replicas)).max().unwrap_or(0);
-        let replicas = staying.len().saturating_sub(1) as u64;
-        // A shard that has none of `nodes` is not affected by this maintenance.
-        if replicas >= required || members(shard).all(|node| !nodes.contains(&node.id)) {
-            return Ok(());
-        }
-        let reason = format!(
-            "the shard of {} would reject writes: min-replicas-to-write is {required}, and {replicas} would be left",
-            shard.primary
-        );
-        Err(Refusal { shard: Some(shard.id.clone()), reason })
     }
 }
 

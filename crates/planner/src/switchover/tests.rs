@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    ClusterId, Host, KeyLayout, ReplicaFacts, ReplicationRole, ShardState, Slot, SlotRange, SlotTable, Weight,
+    ClusterId, Condition, Host, KeyLayout, NodeFacts, ReplicaFacts, ReplicationRole, ShardState, Slot, SlotRange,
+    SlotTable, Weight,
 };
 
 use super::*;

@@ -113,10 +113,14 @@ proptest! {
         for (i, &(weight, min_count, capacity, state)) in limits.iter().enumerate() {
             // A `state` of 0 makes the shard lost, and 1 makes it draining with `min_count` pinned slots.
             indexed.lost[i] = state == 0;
-            let min_count = if state == 0 { 0 } else if state == 1 { min_count.min(indexed.counts[i]) } else { min_count };
+            let min_count = match state {
+                0 => 0,
+                1 => min_count.min(indexed.counts[i]),
+                _ => min_count,
+            };
             let weight = if state <= 1 { 0 } else { weight };
-            indexed.bounds[i] =
-                Bounds { weight, min_count, max_count: if weight == 0 { min_count } else { (min_count + capacity).min(indexed.total) } };
+            let max_count = if weight == 0 { min_count } else { (min_count + capacity).min(indexed.total) };
+            indexed.bounds[i] = Bounds { weight, min_count, max_count };
         }
         let sum = |of: fn(&Bounds) -> u32| indexed.bounds.iter().map(of).sum::<u32>();
         prop_assume!(sum(|b| b.min_count) <= indexed.total && indexed.total <= sum(|b| b.max_count));

@@ -63,16 +63,18 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, shares: &[Share], max_mo
             violations.add(format_args!("{id} changes from {from} to {to} slots, outside its bounds {least}..={most}"));
         }
         let lost = input.lost.contains(id);
-        if to < from {
+        let is_donor = to < from;
+        let is_receiver = to > from;
+        if is_donor {
             given.push(removal_gain(share, to + 1, lost));
         }
-        if to <= from && to > least {
+        if !is_receiver && to > least {
             not_given.push(removal_gain(share, to, lost));
         }
-        if to > from {
+        if is_receiver {
             taken.push(addition_gain(share, to - 1));
         }
-        if to >= from && to < most {
+        if !is_donor && to < most {
             not_taken.push(addition_gain(share, to));
         }
     }

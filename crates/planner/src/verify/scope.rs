@@ -14,7 +14,7 @@
 //!   slots.
 //! - An *inheriting* shard is any other new or heavier shard. It is the first to take released slots, up to its share.
 //!
-//! Among the counts that satisfy the scope, the plan must be the best by the costs of [`Outcome::rate`]. Ties go to the
+//! Among the counts that satisfy the scope, the plan must be the best by the [`Costs`]. Ties go to the
 //! lowest Σt²/w over slot counts `t` and weights `w`, which is lowest if the counts are proportional to the weights.
 //!
 //! The verifier need not search all counts. Each criterion is a sum of convex functions of the slot counts, so a result
@@ -27,69 +27,6 @@ use slotkeeper_core::domain::{Resize, Resizes};
 
 use super::share::Share;
 use super::{Input, Replay, Violations};
-
-/// One shard with its slot counts before and after the plan. `resize` is `None` if the scope does not name it.
-struct Outcome<'a> {
-    share: &'a Share,
-    resize: Option<Resize>,
-    before: u32,
-    after: u32,
-}
-
-impl Outcome<'_> {
-    /// Returns whether the shard may end with `count` slots, by the scope and by its minimum and maximum slot count.
-    fn accepts(&self, count: u32) -> bool {
-        let satisfies_scope = match self.resize {
-            Some(Resize::Growing) => count >= self.share.floor(),
-            Some(Resize::Shrinking) => count <= self.share.ceil(),
-            _ => true,
-        };
-        satisfies_scope && self.share.bounds.contains(&count)
-    }
-
-    /// Returns the costs of ending with `count` slots, the most important first. Each is summed over all shards:
-    ///
-    /// 1. The slots that the shard receives. Their sum is the number of moves.
-    /// 2. The same, but free for a replacing shard, so that released slots go there.
-    /// 3. The slots that an inheriting shard lacks to its share, so that it is served before the others.
-    /// 4. The distance from the share.
-    fn rate(&self, count: u32) -> [i64; 4] {
-        let received = count.saturating_sub(self.before);
-        let missing = self.share.floor().saturating_sub(count);
-        let bypassing = if self.resize == Some(Resize::Replacing) { 0 } else { received };
-        let withheld = if self.resize == Some(Resize::Inheriting) { missing } else { 0 };
-        [received, bypassing, withheld, missing + count.saturating_sub(self.share.ceil())].map(i64::from)
-    }
-
-    /// Returns the cost of ending with one slot more than `count`, if both counts are acceptable.
-    fn rate_step(&self, count: u32) -> Option<Step> {
-        if !self.accepts(count) || !self.accepts(count + 1) {
-            return None;
-        }
-        let from = self.rate(count);
-        let to = self.rate(count + 1);
-        Some(Step {
-            costs: std::array::from_fn(|index| to[index] - from[index]),
-            squares: i128::from(count + 1).pow(2) - i128::from(count).pow(2),
-            weight: self.share.weight.max(1),
-        })
-    }
-}
-
-/// What one more slot adds to the costs of [`Outcome::rate`], and to the last criterion, Σt²/w.
-struct Step {
-    costs: [i64; 4],
-    /// The step adds `squares / weight` to Σt²/w.
-    squares: i128,
-    weight: i128,
-}
-
-impl Step {
-    /// Compares the costs, and then the fractions `squares / weight` by cross-multiplication.
-    fn compare(&self, other: &Self) -> Ordering {
-        (self.costs, self.squares * other.weight).cmp(&(other.costs, other.squares * self.weight))
-    }
-}
 
 /// Checks the final slot counts. The caller checks separately that the plan reaches them with the fewest moves.
 /// `replay` has the counts that result from applying the plan's actions to the slot table.
@@ -116,7 +53,13 @@ pub(super) fn check(
     if is_rounded_to_balance(&outcomes, replay) {
         return;
     }
-    // Find the best shift of one slot. `last_steps` has what each shard would save by giving up a slot, and
+    check_no_shift_improves(input, &outcomes, violations);
+}
+
+/// Looks for a shift of one slot from one shard to another that would lower the costs.
+fn check_no_shift_improves(input: &Input<'_>, outcomes: &[Outcome<'_>], violations: &mut Violations) {
+    let id = |shard: usize| &input.shards[shard].id;
+    // `last_steps` has what each shard would save by giving up a slot, and
     // `next_steps` what it would cost to take one more. The plan is not optimal if a saving exceeds a cost.
     let mut last_steps = Vec::new();
     let mut next_steps = Vec::new();
@@ -134,12 +77,97 @@ pub(super) fn check(
         && let Some((more, spent)) = next_steps.into_iter().min_by(|(_, a), (_, b)| a.compare(b))
         && spent.compare(&saved).is_lt()
     {
-        let benefit = if spent.costs[0] < saved.costs[0] { "move fewer slots" } else { "distribute its slots better" };
+        let benefit =
+            if spent.costs.moves < saved.costs.moves { "move fewer slots" } else { "distribute its slots better" };
         violations.add(format_args!(
             "with one slot less on {} and one more on {}, the plan would {benefit}",
             id(less),
             id(more)
         ));
+    }
+}
+
+/// One shard with its slot counts before and after the plan. `resize` is `None` if the scope does not name it.
+struct Outcome<'a> {
+    share: &'a Share,
+    resize: Option<Resize>,
+    before: u32,
+    after: u32,
+}
+
+impl Outcome<'_> {
+    /// Returns whether the shard may end with `count` slots, by the scope and by its minimum and maximum slot count.
+    fn accepts(&self, count: u32) -> bool {
+        let satisfies_scope = match self.resize {
+            Some(Resize::Growing) => count >= self.share.floor(),
+            Some(Resize::Shrinking) => count <= self.share.ceil(),
+            _ => true,
+        };
+        satisfies_scope && self.share.bounds.contains(&count)
+    }
+
+    /// Returns the costs of ending with `count` slots.
+    fn rate(&self, count: u32) -> Costs {
+        let received = i64::from(count.saturating_sub(self.before));
+        let below_share = i64::from(self.share.floor().saturating_sub(count));
+        let above_share = i64::from(count.saturating_sub(self.share.ceil()));
+        Costs {
+            moves: received,
+            moves_past_replacing: if self.resize == Some(Resize::Replacing) { 0 } else { received },
+            withheld_from_inheriting: if self.resize == Some(Resize::Inheriting) { below_share } else { 0 },
+            distance_from_share: below_share + above_share,
+        }
+    }
+
+    /// Returns the cost of ending with one slot more than `count`, if both counts are acceptable.
+    fn rate_step(&self, count: u32) -> Option<Step> {
+        if !self.accepts(count) || !self.accepts(count + 1) {
+            return None;
+        }
+        let from = self.rate(count);
+        let to = self.rate(count + 1);
+        Some(Step {
+            costs: to.minus(from),
+            squares: i128::from(count + 1).pow(2) - i128::from(count).pow(2),
+            weight: self.share.weight.max(1),
+        })
+    }
+}
+
+/// What a plan minimizes, the most important first. Each field counts slots, and is summed over all shards.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Costs {
+    moves: i64,
+    /// The slots that go to other shards than the replacing ones.
+    moves_past_replacing: i64,
+    /// The slots that inheriting shards lack to their shares.
+    withheld_from_inheriting: i64,
+    distance_from_share: i64,
+}
+
+impl Costs {
+    const fn minus(self, other: Self) -> Self {
+        Self {
+            moves: self.moves - other.moves,
+            moves_past_replacing: self.moves_past_replacing - other.moves_past_replacing,
+            withheld_from_inheriting: self.withheld_from_inheriting - other.withheld_from_inheriting,
+            distance_from_share: self.distance_from_share - other.distance_from_share,
+        }
+    }
+}
+
+/// What one more slot adds to the [`Costs`], and to the last criterion, Σt²/w.
+struct Step {
+    costs: Costs,
+    /// The step adds `squares / weight` to Σt²/w.
+    squares: i128,
+    weight: i128,
+}
+
+impl Step {
+    /// Compares the costs, and then the fractions `squares / weight` by cross-multiplication.
+    fn compare(&self, other: &Self) -> Ordering {
+        (self.costs, self.squares * other.weight).cmp(&(other.costs, other.squares * self.weight))
     }
 }
 

@@ -14,7 +14,12 @@
 //! That yields the fewest slots that must leave the shards (`shed`), and the fewest that must arrive (`fill`). Every
 //! move is both a departure and an arrival, so the larger number is the bound.
 
-use super::{Bands, LoadInput, ShardLoads};
+use std::ops::{Range, RangeInclusive};
+
+use slotkeeper_core::domain::{SLOT_COUNT, ShardState};
+
+use super::bands::Bands;
+use super::problem::LoadInput;
 
 /// The lower bound on `moves`, with each shard's part of the bound on outgoing moves (`shed`) and on incoming moves
 /// (`fill`).
@@ -37,17 +42,18 @@ pub(super) fn bound(problem: &LoadInput<'_>, bands: &Bands) -> Bound {
 impl ShardLoads<'_> {
     /// Returns how many slots must leave each shard. Together they must fill the deficits that unassigned slots cannot.
     fn shed(&self) -> Vec<u32> {
-        // `leaving[i]` has the slots of shard `i` that are not pinned to it, largest load first.
-        let leaving = self.leaving();
+        let movable = self.list_movable();
         let total_deficit: u64 = self.shards().map(|i| self.deficit(i)).sum();
         let demand = |i: usize| Demand {
-            // `count[i]` is the number of slots that the shard has, and `counts(i)` its allowed `(min, max)`.
-            moves_min: self.count[i].saturating_sub(self.counts(i).1),
+            moves_min: self.count[i].saturating_sub(*self.allowed_counts(i).end()),
             load_min: self.excess(i),
             load_max: self.spare_load(i),
-            parts: leaving[i].iter().map(|&slot| self.problem.loads[slot]).filter(|load| *load > 0).collect(),
+            slot_loads: movable[i].iter().map(|&slot| self.problem.loads[slot]).filter(|load| *load > 0).collect(),
         };
-        fewest(&self.shards().map(demand).collect::<Vec<_>>(), total_deficit.saturating_sub(self.unassigned_load))
+        count_fewest_moves(
+            &self.shards().map(demand).collect::<Vec<_>>(),
+            total_deficit.saturating_sub(self.unassigned_load),
+        )
     }
 
     /// Returns how many slots must arrive at each shard. Together they must take all excess and unassigned load.
@@ -55,10 +61,11 @@ impl ShardLoads<'_> {
         let total_excess: u64 = self.shards().map(|i| self.excess(i)).sum();
         let demand = |i: usize| {
             // The slots that the shard lacks to reach its minimum slot count.
-            let moves_min = self.counts(i).0.saturating_sub(self.count[i]);
+            let moves_min = self.allowed_counts(i).start().saturating_sub(self.count[i]);
             let load_min = self.deficit(i);
             let load_max = self.capacity(i);
-            // Stop collecting once the shard has enough load and enough moves, because `fewest` would ignore the rest.
+            // Stop collecting once the shard has enough load and enough moves, because `count_fewest_moves` would
+            // ignore the rest.
             let mut sum = 0;
             let mut count = 0;
             let wanted = |load: &u64| {
@@ -74,26 +81,26 @@ impl ShardLoads<'_> {
                 moves_min,
                 load_min,
                 load_max,
-                parts: others.map(|&slot| self.problem.loads[slot]).take_while(wanted).collect(),
+                slot_loads: others.map(|&slot| self.problem.loads[slot]).take_while(wanted).collect(),
             }
         };
-        fewest(&self.shards().map(demand).collect::<Vec<_>>(), total_excess + self.unassigned_load)
+        count_fewest_moves(&self.shards().map(demand).collect::<Vec<_>>(), total_excess + self.unassigned_load)
     }
 }
 
-/// What one shard must give or take: a load of at least `load_min`, in at least `moves_min` moves. `parts` lists the
-/// load that each possible move transfers, largest first. A load of at most `load_max` counts toward the total that all
-/// shards must transfer together.
+/// What one shard must give or take: a load of at least `load_min`, in at least `moves_min` moves. `slot_loads` lists
+/// the load that each possible move transfers, largest first. A load of at most `load_max` counts toward the total that
+/// all shards must transfer together.
 struct Demand {
     moves_min: u32,
     load_min: u64,
     load_max: u64,
-    parts: Vec<u64>,
+    slot_loads: Vec<u64>,
 }
 
 /// Returns the number of moves per shard with the smallest total. First meets each shard's own demand, then adds the
 /// moves that transfer the most load until the total load reaches `need`.
-fn fewest(demands: &[Demand], need: u64) -> Vec<u32> {
+fn count_fewest_moves(demands: &[Demand], need: u64) -> Vec<u32> {
     let mut counts = Vec::with_capacity(demands.len());
     let mut covered = 0_u64;
     // `(load, shard)` for each further move that could add to `covered`.
@@ -101,7 +108,7 @@ fn fewest(demands: &[Demand], need: u64) -> Vec<u32> {
     for (shard, demand) in demands.iter().enumerate() {
         let mut sum = 0_u64;
         let mut count = 0_u32;
-        let mut rest = demand.parts.iter();
+        let mut rest = demand.slot_loads.iter();
         while (sum < demand.load_min || count < demand.moves_min)
             && let Some(part) = rest.next()
         {
@@ -129,4 +136,88 @@ fn fewest(demands: &[Demand], need: u64) -> Vec<u32> {
         counts[shard] += 1;
     }
     counts
+}
+
+/// Each shard's load, slot count and number of pinned slots before the plan.
+struct ShardLoads<'a> {
+    problem: &'a LoadInput<'a>,
+    bands: &'a Bands,
+    owner: Vec<Option<usize>>,
+    load: Vec<u64>,
+    count: Vec<u32>,
+    pinned: Vec<u32>,
+    unassigned_slots: u32,
+    unassigned_load: u64,
+}
+
+impl<'a> ShardLoads<'a> {
+    fn new(problem: &'a LoadInput<'a>, bands: &'a Bands) -> Self {
+        let shards = problem.weights.len();
+        let owner: Vec<Option<usize>> = (0..SLOT_COUNT).map(|slot| problem.owner(slot)).collect();
+        let mut load = vec![0; shards];
+        let mut count = vec![0; shards];
+        let mut unassigned_slots = 0;
+        let mut unassigned_load = 0;
+        for slot in 0..SLOT_COUNT {
+            if let Some(owner) = owner[slot] {
+                load[owner] += problem.loads[slot];
+                count[owner] += 1;
+            } else {
+                unassigned_slots += 1;
+                unassigned_load += problem.loads[slot];
+            }
+        }
+        Self { problem, bands, owner, load, count, pinned: problem.count_pins(), unassigned_slots, unassigned_load }
+    }
+
+    fn shards(&self) -> Range<usize> {
+        0..self.load.len()
+    }
+
+    /// Returns how much load the shard can take without rising above its band.
+    fn capacity(&self, shard: usize) -> u64 {
+        self.bands.hi[shard].saturating_sub(self.load[shard])
+    }
+
+    /// Returns how much load the shard can give without falling below its band.
+    fn spare_load(&self, shard: usize) -> u64 {
+        self.load[shard].saturating_sub(self.bands.lo[shard])
+    }
+
+    /// Returns how much load the shard must give to get down into its band.
+    fn excess(&self, shard: usize) -> u64 {
+        self.load[shard].saturating_sub(self.bands.hi[shard])
+    }
+
+    /// Returns how much load the shard must take to get up into its band.
+    fn deficit(&self, shard: usize) -> u64 {
+        self.bands.lo[shard].saturating_sub(self.load[shard])
+    }
+
+    fn is_draining(&self, shard: usize) -> bool {
+        self.problem.input.shards[shard].state == ShardState::Draining
+    }
+
+    /// Returns the shard's minimum and maximum slot count.
+    fn allowed_counts(&self, shard: usize) -> RangeInclusive<u32> {
+        let shards = self.problem.input.shards;
+        let pins = self.pinned[shard];
+        let least = shards[shard].min_slots.map_or(0, u32::from).max(pins);
+        match (self.is_draining(shard), self.problem.weights[shard]) {
+            (true, _) => pins..=pins,
+            (false, 0) => least..=least,
+            (false, _) => least..=shards[shard].max_slots.map_or(16384, u32::from),
+        }
+    }
+
+    /// Returns each shard's movable slots by descending load.
+    fn list_movable(&self) -> Vec<Vec<usize>> {
+        let mut movable = vec![Vec::new(); self.load.len()];
+        for &slot in &self.problem.hottest {
+            if let Some(owner) = self.owner[slot] {
+                movable[owner].push(slot);
+            }
+        }
+        movable
+    }
 }
