@@ -11,7 +11,7 @@ use super::build;
 use super::error::HashingError;
 use super::event::describe;
 use super::key::Key;
-use super::metrics::{hot, measure, misses, takeover};
+use super::metrics::{hot, measure, misses, replicas, takeover, views};
 use super::placement::{ComparedNode, KeyMapping};
 use super::recommendation::{advice, imbalance_note};
 use super::sample::KeySample;
@@ -45,7 +45,7 @@ fn compute_metrics(
     let key_counts = measure::tally(&new_owners, None, scenario.node_count);
     let requests = measure::tally(&new_owners, Some(&sample.counts), scenario.node_count);
     // Replica placement and lookup time are measured on only 2000 of the keys.
-    let subset = sample.subsample(measure::COPY_KEYS);
+    let subset = sample.subsample(replicas::COPY_KEYS);
     // The length of one time step in the curve of cache misses.
     let step_ms = misses::step_ms(scenario, sample, least);
     Ok(FamilyMetrics {
@@ -55,11 +55,11 @@ fn compute_metrics(
         balance: measure::balance(&scenario.after, &key_counts),
         heaviest_requests: measure::heaviest(&scenario.after, &requests),
         // What happens if clients have different node lists.
-        views: measure::views(scenario, &*after),
+        views: views::views(scenario, &*after),
         // How the other nodes absorb the keys of a removed node.
         takeover: takeover::takeover(scenario, &*before),
         // How well each key's replicas are spread over nodes and zones.
-        copies: measure::copies(scenario, &*before, &*after, &subset),
+        copies: replicas::copies(scenario, &*before, &*after, &subset),
         lookup_ps: lookup_ps(&*before, &subset, clock),
         memory_bytes: after.memory_bytes(),
         metadata_bytes: list_bytes(&scenario.after) + after.metadata_bytes(),

@@ -4,8 +4,8 @@
 use slotkeeper_core::domain::{ShardId, Slot, SlotRange, SlotTable};
 
 use super::*;
-use crate::metrics::measure::views;
 use crate::metrics::takeover::takeover;
+use crate::metrics::views::views;
 use crate::recommendation::imbalance_note;
 use crate::{Millionths, Options, Scenario, Takeover, numbered};
 

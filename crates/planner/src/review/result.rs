@@ -18,16 +18,14 @@
 //! A *concentration* is a zone or host with so many primaries that the others are no majority, such as 2 of 3. It is
 //! *avoidable* if an even spread over the same zones or hosts would have none.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{ActionKind, DriverKind, Finding, Node, NodeId, NodeState, ShardId};
+use slotkeeper_core::domain::{DriverKind, Finding, Node, NodeId};
 
 use super::ReviewInput;
+use super::layout::{Layout, describe_start, predict_result};
 use super::shard_risks::{RiskRules, ShardLayout, ShardRisk};
 use crate::failure_domain::{Concentration, find_concentrations};
-
-/// The shards that own slots.
-type Layout<'a> = BTreeMap<&'a ShardId, ShardLayout<'a>>;
 
 /// Returns the standing risks that the cluster has only after the plan.
 pub(super) fn find_new_risks(review: &ReviewInput<'_>) -> Vec<Finding> {
@@ -153,76 +151,4 @@ impl<'a> Comparison<'a> {
     fn find_node(&self, id: &NodeId) -> Option<&'a Node> {
         self.review.nodes.get(id).copied()
     }
-}
-
-/// Returns the layout before the plan. The planner's input already has the nodes that the request adds.
-fn describe_start<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
-    let mut changed = BTreeSet::new();
-    let mut joining = BTreeSet::new();
-    for action in &review.body.actions {
-        changed.extend(action.kind.nodes());
-        if let ActionKind::Join { node, .. } = &action.kind {
-            joining.insert(node);
-        }
-    }
-    let has_copy = |id: &&NodeId| match (find_state(review, id), review.facts) {
-        (NodeState::Lost, _) => false,
-        // Without facts, every node that is not declared dead counts.
-        (_, None) => true,
-        // The node is draining, which means that it is marked for removal, but no action of this plan names it. An
-        // earlier request has therefore drained it. Counting it here would blame this plan for its loss.
-        (NodeState::Draining, _) if !changed.contains(id) => false,
-        (_, Some(facts)) => {
-            // A node that has yet to join has no keys, unless it was in the cluster before under another ID.
-            let is_down = facts.nodes.get(*id).is_some_and(|node| node.outage().is_some());
-            !is_down && (!joining.contains(id) || facts.returning.contains(*id))
-        }
-    };
-    let owners = review.body.shards.iter().filter(|change| change.before > 0);
-    let mut layout = list_shards(review, &owners.map(|change| &change.id).collect());
-    for shard in layout.values_mut() {
-        shard.copies.retain(has_copy);
-    }
-    layout
-}
-
-/// Returns the layout after all actions. A drained node does not count as a copy, because it may be stopped.
-fn predict_result<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
-    let mut promoted = BTreeMap::new();
-    let mut leaving = BTreeSet::new();
-    let mut arriving = BTreeMap::<&ShardId, Vec<&NodeId>>::new();
-    for action in &review.body.actions {
-        match &action.kind {
-            ActionKind::Promote { shard, to, .. } => _ = promoted.insert(shard, to),
-            ActionKind::Remove { node } => _ = leaving.insert(node),
-            ActionKind::SetReplicaOf { node, shard } => {
-                leaving.insert(node);
-                arriving.entry(shard).or_default().push(node);
-            }
-            _ => {}
-        }
-    }
-    let owners = review.body.shards.iter().filter(|change| change.after > 0);
-    let mut layout = list_shards(review, &owners.map(|change| &change.id).collect());
-    for (id, shard) in &mut layout {
-        shard.primary = promoted.remove(id).unwrap_or(shard.primary);
-        shard.copies.retain(|node| !leaving.contains(node));
-        shard.copies.extend(arriving.remove(id).unwrap_or_default());
-        shard.copies.retain(|node| find_state(review, node) == NodeState::Active);
-    }
-    layout
-}
-
-/// Returns the shards in `ids` with all of their nodes as copies. The callers then remove those that are none.
-fn list_shards<'a>(review: &ReviewInput<'a>, ids: &BTreeSet<&ShardId>) -> Layout<'a> {
-    let mut layout = Layout::new();
-    for shard in review.input.shards.iter().filter(|shard| ids.contains(&shard.id)) {
-        let name = review.name(shard.id.as_str(), Some(&shard.primary));
-        layout.insert(&shard.id, ShardLayout { name, primary: &shard.primary, copies: shard.nodes().collect() });
-    }
-    layout
-}
-
-fn find_state(review: &ReviewInput<'_>, id: &NodeId) -> NodeState {
-    review.nodes.get(id).map_or(NodeState::Active, |node| node.state)
 }

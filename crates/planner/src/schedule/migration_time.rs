@@ -148,49 +148,61 @@ fn wait_for_capacity(ends: &mut EndTimes, limit: u32) -> u64 {
 
 /// Adds up the batches of each slot, the hand-over of each turn, and the fixed cost of the action.
 fn estimate_classic(action: &Move<'_>, pace: Pace, max_block_us: u64) -> Cost {
-    let Move { round_trip_us, peer_round_trip_us, .. } = *action;
-    // How long one `MIGRATE` may block the source. One peer round trip of that is spent waiting, which leaves
-    // `batch_work_us` for the keys.
-    let block_us =
-        (max_block_us * u64::from(pace.block_percent()) / 100).max(BATCH_PEER_ROUND_TRIPS * peer_round_trip_us);
-    let batch_work_us = block_us.saturating_sub(peer_round_trip_us);
+    let round_trip_us = action.round_trip_us;
     // Every node takes part in a hand-over, so `turn_width` grows with the cluster as well as with the pace.
     let turns = count_turns(&action.slots, pace.turn_width(action.nodes));
-    // The time for which one hand-over reads views: `nodes / 4` views of `nodes` lines each. A target's hand-overs run
-    // one at a time, so it counts in `target_us`.
+    // One hand-over reads `nodes / 4` views of `nodes` lines each.
     let views_us = (action.nodes as u64).pow(2) / 4 * VIEW_LINE_US;
-    let mut cost = Cost { alone_us: 0, target_us: turns * views_us };
+    let mut batches_us = 0_u64;
+    let mut target_us = turns * views_us;
     for slot in action.slots.iter().filter(|slot| slot.keys > 0) {
-        let keys = slot.keys.min(SIZE_MAX);
-        let bytes = slot.bytes.min(SIZE_MAX);
-        let work_us = keys * CLASSIC_KEY_US + bytes / CLASSIC_BYTES_PER_US;
-        // A batch has as many keys as the servers can process in the time for which it may block the source.
-        // `pace.width()` is the factor by which the pace enlarges the normal sizes.
-        let batch_keys = (batch_work_us.saturating_mul(keys) / work_us.max(1)).clamp(1, BATCH_KEYS_MAX * pace.width());
-        let batches = keys.div_ceil(batch_keys);
-        // The controller sends the `MIGRATE`, the source contacts the target, and both process the batch's keys.
-        let batch_us = round_trip_us + peer_round_trip_us + (work_us + keys * LISTING_KEY_US) / batches;
-        cost.alone_us = cost.alone_us.saturating_add(batches.saturating_mul(batch_us));
+        let size = SlotSize { keys: slot.keys.min(SIZE_MAX), bytes: slot.bytes.min(SIZE_MAX) };
+        let batches = split_into_batches(action, size, pace, max_block_us);
+        batches_us = batches_us.saturating_add(batches.count.saturating_mul(batches.each_us));
         if action.target_has_replicas {
-            // The window is free again once a batch has been sent and confirmed. All moves to the target share it.
-            let cycle_us = batch_us + round_trip_us * CONFIRMATION_ROUND_TRIP_PERCENT / 100;
-            // Each cycle lets one window through. The window limits both keys and bytes, and the stricter limit
-            // decides.
-            let by_keys_us = cycle_us.saturating_mul(keys) / pace.window_keys();
-            let by_bytes_us = cycle_us.saturating_mul(bytes) / pace.window_bytes();
-            // A key that is larger than the window still takes only one cycle.
-            let window_us = by_keys_us.max(by_bytes_us).min(cycle_us.saturating_mul(batches));
-            cost.target_us = cost.target_us.saturating_add(window_us);
+            target_us = target_us.saturating_add(estimate_window_us(action, size, batches, pace));
         }
     }
     let hand_overs_us = turns * (HAND_OVER_ROUND_TRIPS * round_trip_us + HAND_OVER_US + views_us);
     // Each hand-over but the first and the last overlaps with the batches of the next turn. It cannot save more time
-    // than those batches take, which is `alone_us / turns` on average. `alone_us` has only the batches so far.
-    let overlapped_us = turns.saturating_sub(2) * (OVERLAPPED_ROUND_TRIPS * round_trip_us).min(cost.alone_us / turns);
+    // than those batches take.
+    let overlapped_us = turns.saturating_sub(2) * (OVERLAPPED_ROUND_TRIPS * round_trip_us).min(batches_us / turns);
     // The action reads the views once more, in addition to its hand-overs.
     let fixed_us = ACTION_ROUND_TRIPS * round_trip_us + views_us + hand_overs_us - overlapped_us;
-    cost.alone_us = cost.alone_us.saturating_add(fixed_us);
-    cost
+    Cost { alone_us: batches_us.saturating_add(fixed_us), target_us }
+}
+
+/// The `MIGRATE` commands that move one slot.
+#[derive(Clone, Copy)]
+struct Batches {
+    count: u64,
+    each_us: u64,
+}
+
+/// A batch has as many keys as the servers can process in the time for which it may block the source.
+fn split_into_batches(action: &Move<'_>, size: SlotSize, pace: Pace, max_block_us: u64) -> Batches {
+    let Move { round_trip_us, peer_round_trip_us, .. } = *action;
+    let block_us =
+        (max_block_us * u64::from(pace.block_percent()) / 100).max(BATCH_PEER_ROUND_TRIPS * peer_round_trip_us);
+    // One peer round trip of that time is spent waiting.
+    let batch_work_us = block_us.saturating_sub(peer_round_trip_us);
+    let slot_work_us = size.keys * CLASSIC_KEY_US + size.bytes / CLASSIC_BYTES_PER_US;
+    let keys_max = BATCH_KEYS_MAX * pace.width();
+    let batch_keys = (batch_work_us.saturating_mul(size.keys) / slot_work_us.max(1)).clamp(1, keys_max);
+    let count = size.keys.div_ceil(batch_keys);
+    // The controller sends the `MIGRATE`, the source contacts the target, and both process the batch's keys.
+    let each_us = round_trip_us + peer_round_trip_us + (slot_work_us + size.keys * LISTING_KEY_US) / count;
+    Batches { count, each_us }
+}
+
+/// Returns how long one slot occupies the window of a target with replicas.
+fn estimate_window_us(action: &Move<'_>, size: SlotSize, batches: Batches, pace: Pace) -> u64 {
+    // Each cycle of sending and confirming lets one window through. The window limits both keys and bytes.
+    let cycle_us = batches.each_us + action.round_trip_us * CONFIRMATION_ROUND_TRIP_PERCENT / 100;
+    let by_keys_us = cycle_us.saturating_mul(size.keys) / pace.window_keys();
+    let by_bytes_us = cycle_us.saturating_mul(size.bytes) / pace.window_bytes();
+    // A key that is larger than the window still takes only one cycle.
+    by_keys_us.max(by_bytes_us).min(cycle_us.saturating_mul(batches.count))
 }
 
 /// Counts the turns in which `slots` move. `width` is the factor by which the pace enlarges a turn.

@@ -10,39 +10,25 @@
 //! 1. `check_common` *replays* the actions on a copy of the slot table, computes each shard's *share* (its ideal,
 //!    fractional slot count), and compares the plan's summary, estimates and waves with the results.
 //! 2. The rules for the kind of plan give each shard's *band*, the range of slot counts that it may end with.
-//! 3. `check_certificate` checks the plan's proof that no plan reaches those bands with fewer moves.
-//!
-//! The plan's *certificate* is that proof. It has the bands, and the total number of slots above them (the *surplus*)
-//! and below them (the *deficit*). For example, an empty fourth shard joins three full ones, and the goal is exact
-//! balance. Every band is then `4096..=4096`, the surplus and the deficit are both 4096, and the plan must move exactly
-//! 4096 slots.
-//!
-//! `Expected` is the result of step 2. Besides the bands, it has two flags:
-//!
-//! - `assigns`: the plan must give every unassigned slot an owner.
-//! - `fixed_slots`: the plan must move particular slots, as a revert or a balance by load does. The fewest moves then
-//!   do not follow from the slot counts.
-//!
-//! `Expected::counts` takes the plan's own final counts as the bands. It is for plans whose result is verified in
-//! another way.
+//! 3. `certificate` checks the plan's proof that no plan reaches those bands with fewer moves.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use bands::Expected;
 use replay::Replay;
 use share::Share;
 use slotkeeper_core::domain::{
-    ActionKind, Goal, Limits, NodeId, NodeRepair, PlanBody, Resizes, Shard, ShardId, ShardState, Slot, SlotMove,
-    SlotRange, UNASSIGNED,
+    ActionKind, Goal, Limits, PlanBody, Resizes, ShardId, ShardState, Slot, SlotMove, SlotRange,
 };
 
 use super::Input;
 
 mod bands;
 mod budget;
+mod certificate;
 mod estimates;
 mod load;
+mod repair;
 mod replay;
 mod scope;
 pub(super) mod share;
@@ -76,7 +62,7 @@ pub fn check(input: &Input<'_>, goal: Goal, limits: &Limits, body: &PlanBody) ->
         if let Goal::BalanceLoad { metric, tolerance } = goal {
             load::check(metric, tolerance, input, &replay, body, &mut violations);
         }
-        check_certificate(input, &replay, &expected, body, &mut violations);
+        certificate::check(input, &replay, &expected, body, &mut violations);
     }
     violations.into_result()
 }
@@ -98,7 +84,7 @@ pub fn check_scoped(input: &Input<'_>, scope: &Resizes, limits: &Limits, body: &
         } else {
             Expected::of(Goal::EXACT_BALANCE, input, &replay, &shares, &mut violations)
         };
-        check_certificate(input, &replay, &expected, body, &mut violations);
+        certificate::check(input, &replay, &expected, body, &mut violations);
     }
     violations.into_result()
 }
@@ -123,7 +109,7 @@ pub fn check_slot_move(
         if let Some(slot) = Slot::all().find(|slot| after.owner(*slot) != replay.after.owner(*slot)) {
             violations.add(format_args!("slot {slot} ends with another owner than requested"));
         }
-        check_certificate(input, &replay, &Expected::counts(&replay), body, &mut violations);
+        certificate::check(input, &replay, &Expected::counts(&replay), body, &mut violations);
     }
     violations.into_result()
 }
@@ -161,7 +147,7 @@ pub fn check_revert(
         // A revert has no choice of slots, so its lower bound on moves equals the number of slots that it moves back.
         let expected = Expected { fixed_slots: true, ..Expected::counts(&replay) };
         violations.compare("summary: lower_bound", body.summary.lower_bound, replay.moved);
-        check_certificate(input, &replay, &expected, body, &mut violations);
+        certificate::check(input, &replay, &expected, body, &mut violations);
     }
     violations.into_result()
 }
@@ -173,62 +159,11 @@ pub fn check_revert(
 /// Returns one message per violation.
 pub fn check_repair(input: &Input<'_>, limits: &Limits, body: &PlanBody) -> Result<(), Vec<String>> {
     let mut violations = Violations::default();
-    let mut repaired = BTreeSet::new();
-    for action in &body.actions {
-        match &action.kind {
-            ActionKind::RepairSlot { slot, owner } => {
-                if input.table.owner(*slot).is_some_and(|recorded| recorded != owner) {
-                    violations.add(format_args!("{}: slot {slot} is not owned by {owner}", action.id));
-                } else if !repaired.insert(*slot) {
-                    violations.add(format_args!("slot {slot} is repaired twice"));
-                }
-            }
-            ActionKind::RepairNode { node, repair } => {
-                if !may_repair_node(input, node, *repair) {
-                    violations.add(format_args!("{}: cannot {} node {node} in its role", action.id, repair.as_str()));
-                }
-            }
-            ActionKind::Promote { shard, from, to } => {
-                if !may_promote(input, shard, from, to) {
-                    violations.add(format_args!("{}: {to} is not a replica of {from} in shard {shard}", action.id));
-                }
-            }
-            ActionKind::Remove { node } => {
-                if !may_remove(input, node) {
-                    violations.add(format_args!("{}: node {node} is unknown or serves slots", action.id));
-                }
-            }
-            _ => violations.add(format_args!("{} is not a repair", action.id)),
-        }
-    }
+    repair::check_actions(input, body, &mut violations);
     if let Some((replay, _)) = check_common(input, limits, body, &mut violations) {
-        check_certificate(input, &replay, &Expected::counts(&replay), body, &mut violations);
+        certificate::check(input, &replay, &Expected::counts(&replay), body, &mut violations);
     }
     violations.into_result()
-}
-
-fn may_repair_node(input: &Input<'_>, node: &NodeId, repair: NodeRepair) -> bool {
-    match repair {
-        NodeRepair::Meet | NodeRepair::CollectKeys | NodeRepair::DiscardKeys => find_shard_of(input, node).is_some(),
-        NodeRepair::Reattach => input.shards.iter().any(|shard| shard.replicas.contains(node)),
-        // Only a node that is not part of the cluster may be forgotten.
-        NodeRepair::Forget => find_shard_of(input, node).is_none(),
-    }
-}
-
-fn may_promote(input: &Input<'_>, id: &ShardId, from: &NodeId, to: &NodeId) -> bool {
-    let Some(shard) = input.shards.iter().find(|shard| shard.id == *id) else { return false };
-    shard.primary == *from && shard.replicas.contains(to)
-}
-
-/// Returns whether `node` is a replica, or the primary of a shard without slots.
-fn may_remove(input: &Input<'_>, node: &NodeId) -> bool {
-    let Some(shard) = find_shard_of(input, node) else { return false };
-    shard.primary != *node || input.table.count_of(&shard.id) == 0
-}
-
-fn find_shard_of<'a>(input: &Input<'a>, node: &NodeId) -> Option<&'a Shard> {
-    input.shards.iter().find(|shard| shard.nodes().any(|id| id == node))
 }
 
 /// Runs the goal-independent checks. Returns `None` if the input is too inconsistent to continue.
@@ -304,52 +239,6 @@ fn check_only_draining_give(input: &Input<'_>, replay: &Replay, violations: &mut
             violations.add(format_args!("{} is not draining but gives {} slots", shard.id, replay.gave[i]));
         }
     }
-}
-
-/// Verifies the plan's proof of minimality: each shard's allowed slot counts, the lower bound on moves that follows
-/// from them, and that the plan moves exactly that many slots.
-fn check_certificate(
-    input: &Input<'_>,
-    replay: &Replay,
-    expected: &Expected,
-    body: &PlanBody,
-    violations: &mut Violations,
-) {
-    let claimed = &body.certificate;
-    let unassigned = input.table.owners().iter().filter(|owner| **owner == UNASSIGNED).count();
-    violations.compare("certificate: unassigned", claimed.unassigned as usize, unassigned);
-    let mut surplus = 0;
-    let mut deficit = 0;
-    for (i, band) in expected.bands.iter().enumerate() {
-        surplus += replay.count_before[i].saturating_sub(*band.end());
-        deficit += band.start().saturating_sub(replay.count_before[i]);
-        let after = replay.count_after[i];
-        if !band.contains(&after) {
-            let lo = band.start();
-            let hi = band.end();
-            let id = &input.shards[i].id;
-            violations.add(format_args!("{id} ends with {after} slots, outside its band {lo}..={hi}"));
-        }
-    }
-    violations.compare("certificate: surplus", claimed.surplus, surplus);
-    violations.compare("certificate: deficit", claimed.deficit, deficit);
-    let expected_bands =
-        expected.bands.iter().zip(input.shards).map(|(band, shard)| (&shard.id, *band.start(), *band.end()));
-    let claimed_bands = claimed.bands.iter().map(|band| (&band.shard, band.lo, band.hi));
-    if !expected_bands.eq(claimed_bands) {
-        violations.add("certificate: the bands do not match the goal; expected one per shard, sorted by id");
-    }
-    let unassigned = u32::try_from(unassigned).expect("at most 16384 slots are unassigned");
-    if !expected.fixed_slots {
-        // Every slot above a band must move. Every slot missing from one must too, unless an unassigned slot fills it.
-        let bound = surplus.max(deficit.saturating_sub(unassigned));
-        violations.compare("summary: lower_bound", body.summary.lower_bound, bound);
-        if replay.moved != bound {
-            violations.add(format_args!("{} slots move, but the minimum is {bound}", replay.moved));
-        }
-    }
-    let expected_assigned = if expected.assigns { unassigned } else { 0 };
-    violations.compare("newly assigned slots", replay.assigned, expected_assigned);
 }
 
 /// Violation messages in the order of detection.
