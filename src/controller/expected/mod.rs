@@ -9,7 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{Action, ActionKind, Drift, Finding, FindingCode, NodeId, Remedy, Rollout, RolloutState, ShardId, Slot, WrongRole};
+use slotkeeper_core::domain::{
+    Action, ActionKind, Drift, Finding, FindingCode, NodeId, Remedy, Rollout, RolloutState, ShardId, Slot, WrongRole,
+};
 use slotkeeper_driver::drift::ExpectedChanges;
 
 use super::Cluster;

@@ -20,7 +20,7 @@ use tracing::{info, warn};
 use super::observed::Observed;
 use super::relocation;
 use super::status::PollChange;
-use crate::controller::expected::{expected_changes_between, remove_planned_drift, is_progressing};
+use crate::controller::expected::{expected_changes_between, is_progressing, remove_planned_drift};
 use crate::controller::healing::checkup::Checkup;
 use crate::controller::{Caller, ControlError, Failover, Observer, Op, ReplicaMigration};
 use crate::raft::off_thread;

@@ -74,7 +74,7 @@ pub async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<RolloutV
                 }
             }
             Err(error) if is_transient(&error) && last_response.elapsed() < RETRY_TIMEOUT => {
-                display.report_outage(&error)
+                display.report_outage(&error);
             }
             Err(error) => return Err(CliError::from(error)),
         }

@@ -44,8 +44,7 @@ impl SlotAssignment<'_> {
             // can leave a slot `IMPORTING` from the target, and this call then finishes the check. That does not apply
             // if the target sends clients away with `ASK`, because closing the slot could then turn them away.
             let is_left_behind = |flag| flag == Flag::Importing(target.id.clone()) && !target.redirects(**slot);
-            let can_open = state.flag.is_none_or(is_left_behind);
-            can_open && !state.is_owner()
+            !state.is_owner() && state.flag.is_none_or(is_left_behind)
         };
         let unchecked: Vec<Slot> = slots.iter().filter(needs_check).copied().collect();
         if !server.hides_unowned_keys() || unchecked.is_empty() {
