@@ -138,16 +138,16 @@ impl Simulation<'_> {
     /// Returns the requests per node if each request climbs from a leaf until a node has the key.
     fn climb(&self, caches: Caches) -> Vec<u64> {
         let mut loads = vec![0; self.nodes];
-        let mut cached = self.only_owners();
+        let mut has_key = self.only_owners();
         let mut rng = SplitMix64::seeded(self.requests.len().try_into().expect("the request count fits in u64"));
         for &key in &self.requests {
             let number = u32::try_from(rng.below(self.tree.leaves().into())).expect("a leaf index fits in u32");
             for node in self.path(key, self.tree.leaf(number)) {
                 loads[node] += 1;
-                if cached[key][node] {
+                if has_key[key][node] {
                     break;
                 }
-                cached[key][node] = caches == Caches::Fill;
+                has_key[key][node] = caches == Caches::Fill;
             }
         }
         loads

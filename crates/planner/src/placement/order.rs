@@ -51,7 +51,7 @@ pub fn order_replica_moves(
     into_waves(in_sync, |shard| has_primaries[shard], numbered.collect())
 }
 
-/// Like [`order_replica_moves`], but by shard index. `in_sync` is each shard's shard_indexes of in-sync replicas.
+/// Like [`order_replica_moves`], but by shard index. `in_sync` is each shard's number of in-sync replicas.
 fn into_waves(
     mut in_sync: Vec<usize>,
     has_active_primary: impl Fn(usize) -> bool,
@@ -66,7 +66,7 @@ fn into_waves(
     waves
 }
 
-/// Splits the remaining replica moves into `(next wave, later moves)`. Updates `in_sync`, each shard's shard_indexes of
+/// Splits the remaining replica moves into `(next wave, later moves)`. Updates `in_sync`, each shard's number of
 /// in-sync replicas, to what it is after that wave.
 fn split(in_sync: &mut [usize], has_active_primary: impl Fn(usize) -> bool, left: Vec<Move>) -> (Vec<Move>, Vec<Move>) {
     let is_safe = choose_safe_moves(in_sync, &left);

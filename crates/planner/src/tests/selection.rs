@@ -37,7 +37,7 @@ pub(super) fn indexed<'a>(shards: &'a [Shard], owners: &[u16], pinned: SlotSet) 
         owners: owners.to_vec(),
         no_owner: u16::try_from(shards.len()).unwrap(),
         counts,
-        first: vec![0; shards.len()],
+        first_slots: vec![0; shards.len()],
         unassigned,
         total,
         pinned,

@@ -166,7 +166,7 @@ async fn replica_that_leaves_a_draining_shard_is_a_fault_only_if_it_was_the_last
     let target = fixture.cluster.servers[TARGET].id();
     let mut replicas = Vec::new();
     for server in &fixture.cluster.servers {
-        let source_port = format!("master_port:{}\r", fixture.cluster.servers[SOURCE].address().port);
+        let source_port = format!("master_port:{}\r", fixture.cluster.servers[SOURCE].address().port());
         if server.query(&["INFO", "replication"]).text().contains(&source_port) {
             replicas.push(server);
         }

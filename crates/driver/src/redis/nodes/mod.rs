@@ -246,7 +246,7 @@ impl NodeAdmin for Servers {
             for action in actions {
                 match action {
                     ActionKind::Join { node, .. } => {
-                        joins.push(candidate::check(self, topology, planned, survey, node))
+                        joins.push(candidate::check(self, topology, planned, survey, node));
                     }
                     ActionKind::Remove { node } => {
                         let result = if changes_roles_or_slots {
