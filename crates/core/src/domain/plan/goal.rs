@@ -42,6 +42,7 @@ impl Tolerance {
         if !digits(integer, 3) || !digits(decimals, 4) {
             return Err(invalid());
         }
+        // With four decimals, the digits are the parts per million: `2.5` becomes `2` and `5000`.
         let ppm = format!("{integer}{decimals:0<4}").parse::<u32>().map_err(|_| invalid())?;
         if ppm > 1_000_000 { Err(invalid()) } else { Ok(Self(ppm)) }
     }

@@ -1,10 +1,12 @@
 //! The types of a *plan*: an immutable list of actions that takes a cluster to a requested state.
 //!
-//! `body` has the plan itself, `goal` what it is meant to achieve, `effects` what it does, and `limits` how fast it may
-//! run. `review`, `check`, `metrics` and `rollback` inform its reviewers, who approve it by its `digest`. `state` and
-//! `outcome` say how far the plan and its request have come.
+//! - The plan itself is in `body`. Its parts are in `goal`, `action`, `certificate`, `shard_change` and `limits`.
+//! - `effects`, `review`, `check`, `metrics` and `rollback` inform its reviewers, who approve it by its `digest`.
+//! - `state` and `outcome` say how far the plan and its request have come.
 
+mod action;
 mod body;
+mod certificate;
 mod check;
 mod digest;
 mod effects;
@@ -14,12 +16,12 @@ mod metrics;
 mod outcome;
 mod review;
 mod rollback;
+mod shard_change;
 mod state;
 
-pub use body::{
-    Action, ActionKind, Band, Base, Certificate, NodeRepair, Plan, PlanBody, PlanNode, Quota, ShardBounds, ShardChange,
-    ShardMemory, Summary,
-};
+pub use action::{Action, ActionKind, NodeRepair};
+pub use body::{Base, Plan, PlanBody, PlanNode, Summary};
+pub use certificate::{Band, Certificate};
 pub use check::{Ack, Check, CheckLevel};
 pub use effects::PairMove;
 pub use goal::{Goal, Intent, LoadMetric, Resize, Resizes, SlotMove, Tolerance};
@@ -27,4 +29,5 @@ pub use limits::{Limits, Pace};
 pub use metrics::{HotSlot, LoadReport, PlanMetrics, ShardLoad};
 pub use outcome::{RequestStatus, Shortfall, ShortfallCode, Wait, WaitKind};
 pub use rollback::Rollback;
+pub use shard_change::{Quota, ShardBounds, ShardChange, ShardMemory};
 pub use state::{PlanState, PlanVerb};

@@ -1,8 +1,69 @@
 //! The state machine of a rollout. Every allowed change is a row of [`RolloutState::TRANSITIONS`].
 
-use strum::VariantArray as _;
+use serde::{Deserialize, Serialize};
+use strum::{IntoStaticStr, VariantArray};
 
-use super::{RolloutState, RolloutVerb};
+/// The lifecycle state of a rollout.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, IntoStaticStr, VariantArray,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum RolloutState {
+    /// Actions are being started.
+    Running,
+    /// An operator has paused the rollout, and the actions in flight have not stopped yet.
+    Pausing,
+    /// No data moves until an operator resumes the rollout.
+    Paused,
+    /// The rollout cannot continue until the obstacle in `Rollout::cause` is gone. After a loss of keys, an operator
+    /// must decide.
+    Blocked,
+    /// Waiting for in-flight actions before stopping.
+    Aborting,
+    /// Completed actions are being reverted.
+    RollingBack,
+    /// All actions completed and were verified.
+    Succeeded,
+    /// Every action is done and verified, but keys were lost.
+    CompletedWithDataLoss,
+    /// Every action is done and verified, but a loss of keys cannot be excluded.
+    CompletedWithPossibleLoss,
+    /// Stopped early. Completed moves were kept.
+    Aborted,
+    /// All completed actions were reverted.
+    RolledBack,
+}
+
+/// An event that changes the state of a rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RolloutVerb {
+    /// An operator paused the rollout.
+    Pause,
+    /// An operator resumed the rollout, or its cause is gone. Failed actions are retried.
+    Resume,
+    /// The executor cannot make progress.
+    Block,
+    /// An operator requested an abort.
+    Abort,
+    /// An operator requested a rollback.
+    RollBack,
+    /// All actions completed and were verified.
+    Succeed,
+    /// The driver found evidence of lost keys.
+    ReportDataLoss,
+    /// Every action is done and verified, but keys were lost.
+    CompleteWithDataLoss,
+    /// Every action is done and verified, but keys may have been lost.
+    CompleteWithPossibleLoss,
+    /// The last action in flight ended after a pause.
+    EndPause,
+    /// The last action in flight ended after an abort.
+    EndAbort,
+    /// The last action was undone.
+    EndRollBack,
+}
 
 impl RolloutState {
     /// All states.
