@@ -1,37 +1,43 @@
 //! The plan document, which shows a plan to its reviewers: what was asked for, the actions, the checks and the
 //! approvals.
 //!
-//! Within one `format_version`, fields may be added but not renamed.
+//! The document is separate from the stored [`Plan`], so that either can change without the other. Each submodule has
+//! one section with its conversion. Within one `format_version`, fields may be added but not renamed.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.
 
+mod actions;
 mod diff;
 mod diff_fields;
+mod intent;
+mod limits;
 mod metrics;
-mod parts;
 mod rebalance;
-mod render;
+mod shards;
+mod status;
+mod summary;
 #[cfg(test)]
 mod tests;
 
+pub use actions::{ActionKindView, ActionName, ActionView, MoveView};
 pub use diff::{FieldDiff, PlanDiff, ShardCount};
+pub use intent::{IntentView, ShardWeight, SlotMoveView};
+pub use limits::LimitsView;
 pub use metrics::{HotSlotView, LoadView, ShardLoadView};
-pub use parts::{
-    ActionKindView, ActionName, ActionView, ApprovalView, BandView, BaseView, CertificateView, DeviationView,
-    EndedView, FreshnessView, IntentView, LimitsView, MoveView, ShardChangeView, ShardMemoryView, ShardWeight,
-    SlotMoveView, SummaryView,
-};
 pub use rebalance::{RebalanceBy, RebalanceView};
 use serde::{Deserialize, Serialize};
+pub use shards::{ShardChangeView, ShardMemoryView};
+pub use status::{ApprovalView, EndedView, FreshnessView, PlanStatus};
+pub use summary::{BandView, CertificateView, DeviationView, SummaryView};
 
 use super::Revision;
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::timestamp::Timestamp;
 use crate::domain::{
-    Ack, ApprovalRules, CheckLevel, Digest, DriverKind, Plan, PlanId, PlanState, Principal, Rollback, RolloutState,
-    ShardChange,
+    Ack, ApprovalRules, CheckLevel, ClusterId, Digest, DriverKind, Fingerprint, Plan, PlanId, PlanState, Principal,
+    Rollback, RolloutState,
 };
 use crate::wire::FindingView;
 
@@ -188,89 +194,28 @@ pub struct PlanView {
     pub revision: Option<Revision>,
 }
 
-/// The mutable state that accompanies an immutable plan.
-#[derive(Clone, Debug)]
-pub struct PlanStatus {
-    /// Lifecycle state.
-    pub state: PlanState,
-    /// Plan digest.
-    pub digest: Digest,
-    /// Whether the plan is still valid.
-    pub freshness: FreshnessView,
-    /// Approvals received.
-    pub approvals: Vec<ApprovalView>,
-    /// Warnings acknowledged.
-    pub acks: Vec<Ack>,
-    /// Details of the rejection or withdrawal, if any.
-    pub ended: Option<EndedView>,
-    /// Changes to nodes and shards that the plan includes.
-    pub changes: Vec<String>,
-    /// Changes that were undone when the plan ended.
-    pub discarded: Vec<String>,
-    /// The plan that replaced this one.
-    pub superseded_by: Option<PlanId>,
-    /// Rollout state, once started.
-    pub rollout_state: Option<RolloutState>,
-    /// Revision of the plan's record.
-    pub revision: Option<u64>,
-}
-
-impl PlanStatus {
-    /// Returns the status of a newly computed plan: proposed, not stale and without approvals.
-    #[must_use]
-    pub fn proposed(plan: &Plan) -> Self {
-        let freshness = FreshnessView { fresh: true, epoch: plan.base.version.epoch.0, changes: Vec::new() };
-        Self {
-            state: PlanState::Proposed,
-            digest: Digest::of_plan(plan),
-            freshness,
-            approvals: Vec::new(),
-            acks: Vec::new(),
-            ended: None,
-            changes: Vec::new(),
-            discarded: Vec::new(),
-            superseded_by: None,
-            rollout_state: None,
-            revision: None,
-        }
-    }
+/// The cluster state that a plan was computed from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BaseView {
+    /// Cluster ID.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub cluster_id: ClusterId,
+    /// Cluster generation at planning time.
+    pub generation: u64,
+    /// Cluster epoch at planning time.
+    pub epoch: u64,
+    /// SHA-256 of the planner's inputs. The plan becomes stale if they change before it starts.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub fingerprint: Fingerprint,
 }
 
 impl PlanView {
-    /// Returns the rules for the plan's approvers.
-    #[must_use]
-    pub const fn approval_rules(&self) -> ApprovalRules<'_> {
-        let Self { author_may_approve, tokens_may_approve, .. } = *self;
-        ApprovalRules { author: &self.author, author_may_approve, tokens_may_approve }
-    }
-
-    /// Returns whether the plan was made without a controller.
-    #[must_use]
-    pub fn is_offline(&self) -> bool {
-        self.author == Principal::system("offline")
-    }
-
-    /// Whether `check` needs an acknowledgement that no approver has given yet.
-    #[must_use]
-    pub fn awaits_ack(&self, check: &FindingView) -> bool {
-        check.needs_ack && !self.acks.contains(&check.code.into())
-    }
-
-    /// Whether a failed check prevents the approval and the start.
-    #[must_use]
-    pub fn has_failures(&self) -> bool {
-        self.checks.iter().any(|check| check.level == CheckLevel::Fail)
-    }
-
-    /// Builds the plan document.
+    /// Builds the plan document. What neither argument has is left empty for the caller: the URLs, the title, the
+    /// request and its progress.
     #[must_use]
     pub fn new(plan: &Plan, status: PlanStatus) -> Self {
         let base = &plan.base;
-        let shard = |change: &ShardChange| {
-            let nodes = plan.nodes.get(&change.id).into_iter().flatten();
-            let (nodes, addresses) = nodes.map(|node| (node.id.clone(), node.address.clone())).unzip();
-            ShardChangeView { nodes, addresses, ..ShardChangeView::from(change) }
-        };
         Self {
             format_version: FORMAT_VERSION.to_owned(),
             id: plan.id.clone(),
@@ -303,7 +248,7 @@ impl PlanView {
             freshness: status.freshness,
             summary: SummaryView::from(&plan.body),
             certificate: CertificateView::from(&plan.body.certificate),
-            shards: plan.body.shards.iter().map(shard).collect(),
+            shards: plan.body.shards.iter().map(|change| ShardChangeView::with_nodes(change, plan)).collect(),
             moves: plan.body.moves().into_iter().map(MoveView::from).collect(),
             actions: plan.body.actions.iter().map(ActionView::from).collect(),
             waves: plan.body.waves.iter().map(|wave| wave.iter().copied().map(ActionName).collect()).collect(),
@@ -327,5 +272,30 @@ impl PlanView {
             rollout_state: status.rollout_state,
             revision: status.revision.map(Revision),
         }
+    }
+
+    /// Returns the rules for the plan's approvers.
+    #[must_use]
+    pub const fn approval_rules(&self) -> ApprovalRules<'_> {
+        let Self { author_may_approve, tokens_may_approve, .. } = *self;
+        ApprovalRules { author: &self.author, author_may_approve, tokens_may_approve }
+    }
+
+    /// Returns whether the plan was made without a controller.
+    #[must_use]
+    pub fn is_offline(&self) -> bool {
+        self.author == Principal::system("offline")
+    }
+
+    /// Whether `check` needs an acknowledgement that no approver has given yet.
+    #[must_use]
+    pub fn awaits_ack(&self, check: &FindingView) -> bool {
+        check.needs_ack && !self.acks.contains(&check.code.into())
+    }
+
+    /// Whether a failed check prevents the approval and the start.
+    #[must_use]
+    pub fn has_failures(&self) -> bool {
+        self.checks.iter().any(|check| check.level == CheckLevel::Fail)
     }
 }
