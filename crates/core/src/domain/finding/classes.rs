@@ -1,18 +1,10 @@
-//! Classifies each [`Finding`], which is a fact that slotkeeper reports about a plan or a cluster.
+//! The table that gives each [`Finding`] its code, which users see, and its severity, which says whether a plan may
+//! start. Several variants can share a code.
 //!
-//! One table gives each variant its *code*, the stable name that users see, and its *severity*, which says whether a
-//! plan may start. Several variants can share a code.
-//!
-//! Some findings let a plan start only after a reviewer has *acknowledged* (accepted) them. A second table lists the
-//! [`Risk`]s that such an acknowledgement covers. For example, a reviewer accepts that shard A has no replica. If shard
-//! B loses its replica before the start, that is a new risk with the same code, and the start is refused.
-//!
-//! The meaning of each variant is documented at [`Finding`]. To add one, give it a row in `classify`. If it has the
-//! severity `Ack` and depends on the state of the servers, also give it a row in `risks`.
+//! A variant that has the severity `Ack` and depends on the state of the servers also needs a row in `covered_risks`.
 
-use super::{Absence, Finding, FindingCode as Code, Risk};
-use crate::domain::ValueHandling;
-use crate::domain::{CheckLevel, Exposure};
+use super::{Absence, Finding, FindingCode as Code};
+use crate::domain::{CheckLevel, Exposure, ValueHandling};
 
 /// What a finding means for a plan, from the least to the most serious.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,12 +36,12 @@ impl Finding {
     #[expect(clippy::too_many_lines, reason = "a table with one row per code and severity")]
     fn classify(&self) -> (Code, Severity) {
         use Severity::{Ack, Fail, Note, Warn};
-        let ack_if = |needs_ack: bool| if needs_ack { Ack } else { Warn };
+        let ack_or_warn = |needs_ack: bool| if needs_ack { Ack } else { Warn };
         match self {
             // A finding that was deserialized. Its variant is lost, but its code and level were stored with it.
             Self::Recorded(check) => match check.level {
                 CheckLevel::Ok => (check.name, Note),
-                CheckLevel::Warn => (check.name, ack_if(check.needs_ack)),
+                CheckLevel::Warn => (check.name, ack_or_warn(check.needs_ack)),
                 CheckLevel::Fail => (check.name, Fail),
             },
 
@@ -95,15 +87,18 @@ impl Finding {
             Self::UnknownOwner(_) => (Code::UnknownOwner, Ack),
             Self::LostNodesRunning(_) => (Code::LostNodeRunning, Fail),
             Self::Exposed { exposure, needs_ack, .. } => match exposure {
-                Exposure::NoReplica => (Code::SingleNodeShard, ack_if(*needs_ack)),
-                Exposure::OneZone => (Code::ZoneSingle, ack_if(*needs_ack)),
+                Exposure::NoReplica => (Code::SingleNodeShard, ack_or_warn(*needs_ack)),
+                Exposure::OneZone => (Code::ZoneSingle, ack_or_warn(*needs_ack)),
             },
-            Self::OnOneHost { needs_ack, .. } => (Code::HostSingle, ack_if(*needs_ack)),
+            Self::OnOneHost { needs_ack, .. } => (Code::HostSingle, ack_or_warn(*needs_ack)),
             Self::AllReplicasReplaced(_) => (Code::TemporarilyUnreplicated, Warn),
             Self::NoReplica { .. } | Self::NoReachableReplica { .. } | Self::NoPersistence { .. } => {
                 (Code::LessDurable, Ack)
             }
-            Self::SlotLossBug { returning, .. } => (Code::SlotLossBug, ack_if(!returning.is_empty())),
+            Self::SlotLossBug { returning, .. } => {
+                let plan_can_trigger_bug = !returning.is_empty();
+                (Code::SlotLossBug, ack_or_warn(plan_can_trigger_bug))
+            }
 
             // Whether the servers are ready for the plan.
             Self::AllReachable => (Code::Reachable, Note),
@@ -130,7 +125,8 @@ impl Finding {
             Self::OlderTarget { .. } => (Code::Versions, Warn),
             Self::UnsupportedVersions { .. } | Self::UnreadableKeys { .. } => (Code::Versions, Fail),
             Self::UnloadableCopy { .. } => (Code::DataFormat, Warn),
-            Self::Method { is_verified, .. } => (Code::MigrationMethod, if *is_verified { Note } else { Warn }),
+            Self::Method { is_verified: true, .. } => (Code::MigrationMethod, Note),
+            Self::Method { is_verified: false, .. } => (Code::MigrationMethod, Warn),
             Self::NoMethod(_) => (Code::MigrationMethod, Fail),
             Self::NoWayBack(_) => (Code::NoRollback, Warn),
 
@@ -157,7 +153,7 @@ impl Finding {
             Self::ReplicaUnready { .. } => (Code::ReplicaNotInSync, Fail),
             Self::StaleReplica { .. } | Self::DetachedReplica { .. } => (Code::StaleReplica, Ack),
             Self::Takeover { .. } => (Code::Takeover, Ack),
-            Self::Lockout { is_planned, .. } => (Code::Lockout, ack_if(*is_planned)),
+            Self::Lockout { is_planned, .. } => (Code::Lockout, ack_or_warn(*is_planned)),
             Self::OrphanedPrimaries(_) => (Code::ReplicaMigration, Warn),
             Self::EmptiedNodesFollow { .. } => (Code::ReplicaMigration, Note),
 
@@ -168,7 +164,8 @@ impl Finding {
                 (Code::StrayKeys, Fail)
             }
             Self::DiscardedKeys { .. } | Self::KeysLostOnPromotion { .. } => (Code::DiscardKeys, Ack),
-            Self::NewIdentities { are_empty, .. } => (Code::NewIdentity, if *are_empty { Note } else { Ack }),
+            Self::NewIdentities { are_empty: true, .. } => (Code::NewIdentity, Note),
+            Self::NewIdentities { are_empty: false, .. } => (Code::NewIdentity, Ack),
             Self::ReplicaAhead { .. } | Self::UnreadReplica { .. } => (Code::ReplicaAhead, Ack),
 
             // Warnings about the cluster as it is.
@@ -194,7 +191,8 @@ impl Finding {
             Self::Absent { absence: Absence::NoReply(_) | Absence::NoAddress, .. } | Self::LostOwner { .. } => {
                 (Code::Unreachable, Fail)
             }
-            Self::Absent { .. } | Self::Duplicate { .. } => (Code::OtherNode, Fail),
+            Self::Absent { absence: Absence::Outside | Absence::OtherId { .. } | Absence::NoId, .. }
+            | Self::Duplicate { .. } => (Code::OtherNode, Fail),
             Self::Departed { .. } | Self::UnknownToPeers { .. } => (Code::MissingNode, Fail),
             Self::Unhealthy { .. } | Self::OwnerFlaggedFailed { .. } | Self::OwnerUnknownToReplica { .. } => {
                 (Code::UnhealthyNode, Fail)
@@ -204,54 +202,6 @@ impl Finding {
             Self::Handshake { .. } | Self::UnknownNode { .. } => (Code::UnknownNode, Fail),
             Self::Failover { .. } => (Code::Failover, Fail),
             Self::WrongRole { .. } => (Code::ReplicaElsewhere, Fail),
-        }
-    }
-
-    /// Returns what an acknowledgement of this finding covers. It is empty if the finding needs no acknowledgement, or
-    /// if it follows from the plan alone and thus cannot change between the review and the start.
-    #[must_use]
-    pub fn risks(&self) -> Vec<Risk> {
-        match self {
-            Self::Recorded(check) => check.risks.iter().cloned().collect(),
-            Self::NoReplica { target, .. } => vec![Risk::NoReplica(target.id.clone())],
-            Self::NoReachableReplica { replicas, .. } => {
-                replicas.iter().cloned().map(Risk::UnreachableReplica).collect()
-            }
-            Self::NoPersistence { target, .. } => vec![Risk::NoPersistence(target.id.clone())],
-            Self::SlotLossBug { nodes, returning } if !returning.is_empty() => {
-                nodes.iter().map(|node| Risk::SlotLossBug(node.id.clone())).collect()
-            }
-            Self::MissingModule { node, module, .. } => vec![Risk::MissingModule(node.id.clone(), module.clone())],
-            Self::UnknownKeySizes { sources, .. } | Self::BigKeys { sources, .. } => {
-                sources.iter().cloned().map(Risk::BigKeys).collect()
-            }
-            Self::Eviction { shard, .. } => vec![Risk::Eviction(shard.clone())],
-            Self::ReturningKeysEvict(shards) => shards.iter().map(|shard| Risk::Eviction(shard.id.clone())).collect(),
-            Self::StaleReplica { replica, .. } => vec![Risk::StaleReplica(replica.id.clone())],
-            Self::DetachedReplica { replica, .. } => vec![Risk::DetachedReplica(replica.id.clone())],
-            Self::Takeover { successors, .. } => {
-                successors.iter().map(|node| Risk::Takeover(node.id.clone())).collect()
-            }
-            Self::Lockout { replica, is_planned: true, .. } => vec![Risk::Lockout(replica.id.clone())],
-            Self::StrayKeysOnSources(shards) => {
-                shards.iter().map(|(shard, _)| Risk::StrayKeys(shard.id.clone())).collect()
-            }
-            Self::CollectedKeys(holders) => {
-                holders.iter().map(|(node, _)| Risk::CollectedKeys(node.id.clone())).collect()
-            }
-            Self::DiscardedKeys { holders, .. } => holders
-                .iter()
-                .map(|(node, keys, slots)| Risk::DiscardedKeys(node.id.clone(), slots.clone(), *keys))
-                .collect(),
-            // The plan takes back servers that have lost their node IDs. Empty ones need no acknowledgement, but get a
-            // risk all the same, because the driver reads from these risks which servers it is taking back.
-            Self::NewIdentities { servers, .. } => {
-                servers.iter().map(|(node, _)| Risk::NewIdentity(node.id.clone())).collect()
-            }
-            Self::ReplicaAhead { replica, .. } | Self::UnreadReplica { replica, .. } => {
-                vec![Risk::ReplicaAhead(replica.id.clone())]
-            }
-            _ => Vec::new(),
         }
     }
 }

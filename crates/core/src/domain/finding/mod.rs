@@ -1,35 +1,31 @@
 //! Findings: the facts that slotkeeper reports about a plan or a cluster.
 //!
-//! The planner produces findings when it reviews a plan, and the driver when it compares the servers with the recorded
-//! topology. Findings of the second kind are called *drift*. A [`Finding`] holds only data, and the submodules
-//! interpret it:
+//! [`Finding`] is a catalog in independent groups, so read only the group that you need. The last two groups are
+//! *drift*: differences between the servers and the recorded topology. The variants hold only data. The tables in
+//! `classes`, `sentences`, `subjects`, `remedies` and `covered_risks` interpret them.
 //!
-//! - `classes` gives it a code and a severity, and names the risks that a reviewer can *acknowledge* (accept).
-//! - `sentences` gives it the text that people read.
-//! - `subjects` names the nodes that it is about, and what resolves it.
-//! - `summary` combines findings into the *checks* that a reviewer sees with a plan.
-//! - `blocking` decides which drift prevents which operation.
-//!
-//! A *source* is a shard or primary that gives up slots, and a *target* is one that receives them. A slot is *open*
-//! while a node has marked it `MIGRATING` or `IMPORTING`. A node is *lost* once an operator has declared it dead.
-//! *Stray keys* are keys in slots that their node does not own, so clients cannot read them.
+//! Slots move from a *source* to a *target*, and are *open* while they are marked `MIGRATING` or `IMPORTING`. A node is
+//! *lost* once an operator has declared it dead. *Stray keys* are keys in slots that their node does not own.
 
 mod blocking;
 mod classes;
 mod code;
+mod covered_risks;
+mod details;
 mod drift;
+mod lists;
+mod remedies;
 mod risk;
 mod sentences;
 mod subjects;
 mod summary;
-
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::blocking::{Operation, PlanEffects};
 pub use self::classes::Severity;
 pub use self::code::FindingCode;
+pub use self::details::{Absence, MemoryUsage, MissedWrites, Name, Named, Outage, Unready, WrongRole};
 pub use self::drift::Drift;
 pub use self::risk::Risk;
 use crate::domain::{
@@ -37,28 +33,10 @@ use crate::domain::{
     Principal, ServerVersion, ShardId, Slot, SlotRange, Window,
 };
 
-/// How a sentence names a node or a shard: by an address, unless it has a name that people chose.
-pub type Name = String;
-
-/// A node or a shard that an acknowledgement refers to.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Named<Id> {
-    /// What the acknowledgement records.
-    pub id: Id,
-    /// What the reviewer reads.
-    pub name: Name,
-}
-
-impl<Id> fmt::Display for Named<Id> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.name)
-    }
-}
-
 /// One fact about a plan or a cluster that an operator should know.
 ///
-/// A field of type `String` has evidence from a server or a lower layer, such as an error message. A finding is
-/// serialized as its [`Check`], so a member can read the findings of any release.
+/// A finding is serialized as a [`Check`], which has its code and its text but not its variant. A controller can
+/// therefore read the findings of any release, as [`Self::Recorded`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Check", into = "Check")]
 pub enum Finding {
@@ -902,89 +880,4 @@ pub enum Finding {
         /// The difference.
         role: WrongRole,
     },
-}
-
-/// How much memory a primary uses, or would use after a plan.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemoryUsage {
-    /// The primary.
-    pub node: Name,
-    /// The estimated use.
-    pub bytes: u64,
-    /// `maxmemory`, or the host's memory if that is not set.
-    pub capacity_bytes: u64,
-    /// Whether the capacity is the host's memory.
-    pub is_host_memory: bool,
-}
-
-/// Why a replica cannot be promoted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unready {
-    /// It does not run the controller's commands.
-    Unavailable(Diagnosis),
-    /// It replicates no server.
-    NoReplica,
-    /// Its replication link is down.
-    Unlinked,
-}
-
-/// What a replica has missed of the writes of its lost primary, from the least to the most.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MissedWrites {
-    /// The writes of this many seconds.
-    Seconds(u64),
-    /// The replica cannot tell when it was last in sync.
-    Unknown,
-    /// The replica is empty.
-    All,
-}
-
-/// What happened when a node was asked for its view of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Absence {
-    /// The query failed with this error.
-    NoReply(String),
-    /// Another server has taken the node's address, so there was nothing to query.
-    NoAddress,
-    /// The server has the node's ID, but belongs to no cluster or to another.
-    Outside,
-    /// The server has another ID.
-    OtherId {
-        /// The ID that the server reports.
-        reported: NodeId,
-        /// The ID in the topology.
-        expected: NodeId,
-    },
-    /// The server reports no ID.
-    NoId,
-}
-
-/// What the absence of a primary means for clients.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outage {
-    /// The primary's shard.
-    pub shard: ShardId,
-    /// The number of slots that no node serves.
-    pub slots: usize,
-    /// Whether a replica of the shard is reachable.
-    pub has_replica: bool,
-    /// Whether other primaries reply with `CLUSTERDOWN`.
-    pub stops_cluster: bool,
-}
-
-/// How the role of a node differs from the topology.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WrongRole {
-    /// The recorded primary is a replica.
-    Demoted,
-    /// A recorded replica is a primary.
-    Promoted,
-    /// The node is a replica, but its peers take it for a primary.
-    TakenForPrimary,
-    /// The node replicates this node of another shard.
-    FollowsOtherShard(Name),
-    /// The node replicates this node of its shard, which is not the primary.
-    FollowsReplica(Name),
-    /// The node tries to reach this primary at an old address.
-    FollowsOldAddress(Name),
 }

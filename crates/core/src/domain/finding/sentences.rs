@@ -1,23 +1,19 @@
-//! The text that people read for each [`Finding`], in the CLI, the API and the web console. A finding is one fact about
-//! a plan or a cluster, such as that a target lacks memory or that a slot has two owners.
+//! The text that people read for each [`Finding`], in the CLI, the API and the web console.
 //!
-//! The `Display` implementation is one table with an arm per variant, in the order and the groups of the enum, where
-//! each variant is explained. No other code words a finding, so a finding reads the same everywhere. Long lists are cut
-//! off, as in "a, b, c and 4 more". The helpers for that follow the table.
+//! This is one table with an independent arm per variant, in the order of the enum, where each variant is explained.
 
 use std::fmt::{self, Display, Formatter};
 
+use super::lists::{
+    FINDINGS_MAX, count_slots, join, list, list_peers, list_ranges, list_with_details, name_slots, summarize,
+};
 use super::{Absence, Finding, MemoryUsage, MissedWrites, Name, Outage, Unready, WrongRole};
 use crate::domain::{
-    Diagnosis, Exposure, MIGRATE_BYTES_PER_MS, MigrationMethod, Pace, ServerVersion, SlotRange, ValueHandling,
-    format_size, inflect, plural,
+    Diagnosis, Exposure, MIGRATE_BYTES_PER_MS, MigrationMethod, Pace, ServerVersion, ValueHandling, format_size,
+    inflect, plural,
 };
 
-// A text lists at most this many names, peers, slot ranges and findings.
-const NAMES_MAX: usize = 5;
-const PEERS_MAX: usize = 3;
-const RANGES_MAX: usize = 4;
-const FINDINGS_MAX: usize = 3;
+const MIB: u64 = 1 << 20;
 
 /// The verifier is separate code that checks each plan and its lower bound on the number of moves.
 const VERIFIED: &str = "the independent verifier agrees";
@@ -110,7 +106,7 @@ impl Display for Finding {
                 "if a target fails over at this pace, it can lose up to {} keys or {} MiB that its replicas have not \
                  confirmed, instead of {} keys",
                 pace.window_keys(),
-                pace.window_bytes() >> 20,
+                pace.window_bytes() / MIB,
                 Pace::Normal.window_keys()
             ),
             Self::NoOpenSlots => f.write_str("no slot is open"),
@@ -404,7 +400,8 @@ impl Display for Finding {
             Self::BigKeys { keys, node_timeout_ms, .. } => {
                 let sizes =
                     keys.iter().map(|key| format!("slot {}: \"{}\" {}", key.slot, key.name, format_size(key.bytes)));
-                let block_ms = keys.first().map_or(0, |key| key.bytes / MIGRATE_BYTES_PER_MS);
+                let largest = keys.first();
+                let block_ms = largest.map_or(0, |key| key.bytes / MIGRATE_BYTES_PER_MS);
                 write!(f, "{}; migrating such a key blocks both nodes for up to {block_ms} ms", list(sizes))?;
                 if let Some(timeout_ms) = node_timeout_ms {
                     write!(f, " (cluster-node-timeout: {timeout_ms} ms)")?;
@@ -438,12 +435,12 @@ impl Display for Finding {
             Self::ReplicaSynchronizing(node) => write!(f, "{node} is still synchronizing"),
             Self::ReplicaUnlinked(node) => write!(f, "{node} has no link to its primary"),
             Self::ReplicaBehind { node, lag_bytes } => {
-                write!(f, "{node} is {} MiB behind its primary", lag_bytes >> 20)
+                write!(f, "{node} is {} MiB behind its primary", lag_bytes / MIB)
             }
             Self::ReplicaUnready { replica, primary, reason } => {
                 write!(f, "{replica} cannot take over from {primary} because it ")?;
                 match reason {
-                    Unready::Unavailable(outage) => write!(f, "is unavailable ({outage})"),
+                    Unready::Unavailable(diagnosis) => write!(f, "is unavailable ({diagnosis})"),
                     Unready::NoReplica => f.write_str("is not a replica"),
                     Unready::Unlinked => f.write_str("has no replication link"),
                 }
@@ -460,7 +457,7 @@ impl Display for Finding {
             Self::DetachedReplica { replica, primary, keys } => write!(
                 f,
                 "{replica} takes over from {primary} with {} of unknown age, and all other keys of the shard are lost",
-                count_keys(*keys)
+                describe_key_count(*keys)
             ),
             Self::Takeover { successors, minority } => {
                 match minority {
@@ -527,19 +524,19 @@ impl Display for Finding {
                 f,
                 "clients cannot read {}; the plan moves such keys to the owners of their slots, which brings back any \
                  that clients have deleted there",
-                list(holders.iter().map(|(node, keys)| describe_keys(*keys, node)))
+                list(holders.iter().map(|(node, keys)| describe_keys_on(*keys, node)))
             ),
             Self::DiscardedKeys { holders, moves_slots } => write!(
                 f,
                 "the plan deletes {}, which clients cannot read and which may be the only copies{}",
-                list(holders.iter().map(|(node, keys, _)| describe_keys(*keys, node))),
+                list(holders.iter().map(|(node, keys, _)| describe_keys_on(*keys, node))),
                 only_if(*moves_slots, "; a node keeps those in the slots that it receives")
             ),
             Self::KeysLostOnPromotion { replicas, can_repair } => write!(
                 f,
                 "Valkey deletes the stray keys of a replica that takes over: {}; clients cannot read them, but they may \
                  be the only copies, so {}",
-                list(replicas.iter().map(|(node, keys)| describe_keys(*keys, node))),
+                list(replicas.iter().map(|(node, keys)| describe_keys_on(*keys, node))),
                 if *can_repair {
                     "run a repair first to keep them"
                 } else {
@@ -549,12 +546,12 @@ impl Display for Finding {
             Self::NewIdentities { servers, are_empty } => write!(
                 f,
                 "the plan takes in {} as a node that has lost its ID or its peers{}",
-                list(servers.iter().map(|(node, keys)| format!("{node} ({})", count_keys(*keys)))),
+                list(servers.iter().map(|(node, keys)| format!("{node} ({})", describe_key_count(*keys)))),
                 only_if(!are_empty, "; make sure that the server and its keys belong to this cluster")
             ),
             Self::ReplicaAhead { replica, keys, primary, primary_keys } => {
-                let fewer = primary_keys.map_or_else(|| count_keys(None), |keys| keys.to_string());
-                write!(f, "{replica} has {} but its primary {primary} has {fewer}", count_keys(*keys))
+                let primary_count = primary_keys.map_or_else(|| describe_key_count(None), |keys| keys.to_string());
+                write!(f, "{replica} has {} but its primary {primary} has {primary_count}", describe_key_count(*keys))
             }
             Self::UnreadReplica { replica, empty_primary } => {
                 write!(f, "{replica} cannot be read and its primary {empty_primary} is empty")
@@ -587,7 +584,7 @@ impl Display for Finding {
 
             // Drift (differences between the servers and the recorded topology) of slots.
             Self::Uncovered { slots, owner } => {
-                write!(f, "{}: not owned by any node; {}", name_slots(slots), name_owner(owner.as_ref()))
+                write!(f, "{}: not owned by any node; {}", name_slots(slots), describe_recorded_owner(owner.as_ref()))
             }
             Self::TwoOwners { slots, claimants, owner } => {
                 write!(
@@ -595,11 +592,12 @@ impl Display for Finding {
                     "{}: claimed by {}; {}",
                     name_slots(slots),
                     claimants.join(" and "),
-                    name_owner(owner.as_ref())
+                    describe_recorded_owner(owner.as_ref())
                 )
             }
             Self::ForeignClaim { slots, claimants, owner } => {
-                write!(f, "{}: owned by {}; {}", name_slots(slots), claimants.join(" and "), name_owner(owner.as_ref()))
+                let recorded_owner = describe_recorded_owner(owner.as_ref());
+                write!(f, "{}: owned by {}; {recorded_owner}", name_slots(slots), claimants.join(" and "))
             }
             Self::SecondPrimary { slots, claimants, owner } => {
                 write!(
@@ -653,7 +651,7 @@ impl Display for Finding {
             Self::Duplicate { id, node, duplicate } => {
                 write!(f, "{node} and {duplicate} are both running as node {id}")
             }
-            Self::Unhealthy { node, detail } => f.write_str(&attribute(node, detail)),
+            Self::Unhealthy { node, detail } => f.write_str(&prefix_with_node(node, detail)),
             Self::OwnerFlaggedFailed { replica, owner } => {
                 write!(f, "{replica} still flags {owner} as failed: its clients receive CLUSTERDOWN")
             }
@@ -713,7 +711,7 @@ impl Display for Outage {
 
 fn describe_absence(node: &str, absence: &Absence) -> String {
     match absence {
-        Absence::NoReply(error) => attribute(node, error),
+        Absence::NoReply(error) => prefix_with_node(node, error),
         Absence::NoAddress => format!("{node} stands for a node whose address another server has taken"),
         Absence::Outside => format!("{node} does not know this cluster"),
         Absence::OtherId { reported, expected } => format!("{node} reports node ID {reported}, expected {expected}"),
@@ -731,68 +729,21 @@ fn describe_treatment(nodes: &[(Name, Diagnosis)]) -> String {
     }
 }
 
-fn count_keys(keys: Option<u64>) -> String {
+fn describe_key_count(keys: Option<u64>) -> String {
     keys.map_or_else(|| "an unknown number of keys".to_owned(), |keys| plural(keys, "key"))
 }
 
-fn describe_keys(keys: u64, node: impl Display) -> String {
+fn describe_keys_on(keys: u64, node: impl Display) -> String {
     format!("{} on {node}", plural(keys, "key"))
 }
 
 /// Puts the node's name in front of `evidence`, unless that begins with it.
-fn attribute(node: &str, evidence: &str) -> String {
+fn prefix_with_node(node: &str, evidence: &str) -> String {
     if evidence.starts_with(node) { evidence.to_owned() } else { format!("{node}: {evidence}") }
 }
 
-fn name_owner(owner: Option<&Name>) -> String {
+fn describe_recorded_owner(owner: Option<&Name>) -> String {
     owner.map_or_else(|| "recorded owner: none".to_owned(), |shard| format!("recorded owner: shard {shard}"))
-}
-
-/// Formats slots as `slot 5` or `7 slots (5-9,11,13)`.
-fn name_slots(slots: &[SlotRange]) -> String {
-    match count_slots(slots) {
-        1 => format!("slot {}", list_ranges(slots)),
-        count => format!("{count} slots ({})", list_ranges(slots)),
-    }
-}
-
-fn count_slots(slots: &[SlotRange]) -> usize {
-    slots.iter().map(|range| range.count()).sum()
-}
-
-fn list_ranges(slots: &[SlotRange]) -> String {
-    join(slots.iter().take(RANGES_MAX), ",") + only_if(slots.len() > RANGES_MAX, ",…")
-}
-
-fn list(names: impl IntoIterator<Item: Display>) -> String {
-    join_first(names, NAMES_MAX, ", ", " ")
-}
-
-fn list_peers(peers: &[Name]) -> String {
-    join_first(peers, PEERS_MAX, ", ", " ")
-}
-
-fn list_with_details(nodes: &[(Name, impl Display)]) -> String {
-    list(nodes.iter().map(|(node, detail)| format!("{node} ({detail})")))
-}
-
-/// Joins the sentences of the first few findings, and counts the rest.
-pub(super) fn summarize(findings: &[Finding]) -> String {
-    join_first(findings, FINDINGS_MAX, "; ", "; ")
-}
-
-/// Joins the first `max` items. If there are more, appends `before_rest` and their number, as in "and 4 more".
-fn join_first(items: impl IntoIterator<Item: Display>, max: usize, separator: &str, before_rest: &str) -> String {
-    let mut items = items.into_iter();
-    let shown = join(items.by_ref().take(max), separator);
-    match items.count() {
-        0 => shown,
-        rest => format!("{shown}{before_rest}and {rest} more"),
-    }
-}
-
-fn join(items: impl IntoIterator<Item: Display>, separator: &str) -> String {
-    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(separator)
 }
 
 const fn only_if(condition: bool, text: &str) -> &str {

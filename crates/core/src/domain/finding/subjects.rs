@@ -1,12 +1,10 @@
-//! Two tables about each [`Finding`], which is a fact that slotkeeper reports about a plan or a cluster.
+//! The nodes that each [`Finding`] is about, so that clients of the API need not parse the finding's sentence.
 //!
-//! [`Finding::nodes`] names the nodes that it concerns, and [`Finding::remedy`] what an operator can do about it. The
-//! API returns both as fields, so that clients need not parse the finding's sentence.
+//! The rows are grouped by how a variant stores its nodes.
 
 use std::fmt::Display;
 
 use super::{Finding, Name, Named};
-use crate::domain::{Condition, Remedy};
 
 impl Finding {
     /// Returns the affected nodes, each by its ID, by its address or by the ID of the shard whose primary it is.
@@ -14,6 +12,7 @@ impl Finding {
     #[expect(clippy::too_many_lines, reason = "a table with one row per variant")]
     pub fn nodes(&self) -> Vec<Name> {
         match self {
+            // The name of one node.
             Self::RejectsWrites { node, .. }
             | Self::CommandsDenied { node, .. }
             | Self::UnknownFacts { node, .. }
@@ -53,6 +52,8 @@ impl Finding {
             | Self::Restarted(node)
             | Self::GivenUp(node)
             | Self::Failover { to: node, .. } => vec![node.clone()],
+
+            // The names of several nodes or shards.
             Self::Emptied(nodes)
             | Self::OnlyPinsRemain(nodes)
             | Self::FilledReplicas(nodes)
@@ -80,6 +81,8 @@ impl Finding {
             | Self::ForeignClaim { claimants: nodes, .. }
             | Self::SecondPrimary { claimants: nodes, .. }
             | Self::ClusterDown { primaries: nodes, .. } => nodes.clone(),
+
+            // One node with its ID.
             Self::NoPersistence { target: node, .. }
             | Self::MissingModule { node, .. }
             | Self::StaleReplica { replica: node, .. }
@@ -87,68 +90,38 @@ impl Finding {
             | Self::Lockout { replica: node, .. }
             | Self::ReplicaAhead { replica: node, .. }
             | Self::UnreadReplica { replica: node, .. } => vec![node.id.to_string()],
-            Self::NoReplica { target, .. } => vec![target.name.clone()],
             Self::UnknownNode { id, .. } => vec![id.to_string()],
-            Self::LittleMemory { usage, .. } | Self::Eviction { usage, .. } | Self::OutOfMemory(usage) => {
-                vec![usage.node.clone()]
-            }
+
+            // Several nodes with their IDs.
             Self::SlotLossBug { nodes, .. } | Self::Takeover { successors: nodes, .. } => list_ids(nodes),
-            Self::ReturningKeysEvict(shards) => shards.iter().map(ToString::to_string).collect(),
-            Self::StrayKeysOnSources(shards) => list_names(shards),
             Self::CollectedKeys(holders) => list_ids(holders.iter().map(|(node, _)| node)),
             Self::DiscardedKeys { holders, .. } => list_ids(holders.iter().map(|(node, ..)| node)),
             Self::NewIdentities { servers, .. } => list_ids(servers.iter().map(|(node, _)| node)),
+
+            // Pairs of a name and a detail.
+            Self::StrayKeysOnSources(shards) => list_names(shards),
             Self::UnavailableReplicas(nodes) | Self::UnavailablePrimaries { nodes, .. } => list_names(nodes),
             Self::ShortNodeTimeouts(nodes) | Self::KeysLostOnPromotion { replicas: nodes, .. } => list_names(nodes),
             Self::UnsupportedVersions { nodes, .. } => list_names(nodes),
             Self::UnexplainedMemory(nodes) => list_names(nodes),
+
+            // Shards.
+            Self::NoReplica { target, .. } => vec![target.name.clone()],
+            Self::ReturningKeysEvict(shards) => shards.iter().map(ToString::to_string).collect(),
             Self::UnknownKeySizes { sources, .. } | Self::BigKeys { sources, .. } => {
                 sources.iter().map(ToString::to_string).collect()
             }
+
+            // Nodes within other fields or findings.
+            Self::LittleMemory { usage, .. }
+            | Self::Eviction { usage, .. }
+            | Self::OutOfMemory(usage)
+            | Self::NearlyFull { usage, .. } => vec![usage.node.clone()],
             Self::ReplicaReads { sources, emptied, .. } => sources.iter().chain(emptied).cloned().collect(),
             Self::BlockingDrift(drift) => drift.iter().flat_map(Self::nodes).collect(),
             Self::Fault(finding) => finding.nodes(),
-            Self::NearlyFull { usage, .. } => vec![usage.node.clone()],
             Self::Recorded(check) => check.nodes.clone(),
             _ => Vec::new(),
-        }
-    }
-
-    /// Returns what resolves the finding. Returns `None` for *drift*, which is a difference between the servers and the
-    /// topology. Its remedy depends on the rest of the cluster, and is in [`Drift`](super::Drift).
-    #[must_use]
-    pub fn remedy(&self) -> Option<Remedy> {
-        match self {
-            Self::Recorded(check) => check.remedy.as_deref().cloned(),
-            Self::ShareMissed { .. } => Some(Remedy::Rebalance),
-            Self::PrimariesConcentrated { can_spread: true, .. } => Some(Remedy::BalancePrimaries),
-            Self::NearlyFull { can_rebalance: true, .. } => Some(Remedy::RebalanceMemory),
-            Self::NearlyFull { can_rebalance: false, .. } => Some(Remedy::Treat(Condition::OutOfMemory)),
-            Self::UnknownOwner(_) => Some(Remedy::Cover),
-            Self::UnknownReplica { .. } => Some(Remedy::TakeBackReplica),
-            Self::StrayKeysOnSources(_) | Self::KeysLostOnPromotion { can_repair: true, .. } => {
-                Some(Remedy::CollectKeys)
-            }
-            // These two remedies need an address, so there is none if the finding names the node in another way.
-            Self::StrayKeysOnReplica(node) => node.parse().ok().map(Remedy::Import),
-            Self::StaleReplica { primary, .. } => primary.parse().ok().map(Remedy::RestartPrimary),
-            Self::BlockingDrift(_) => Some(Remedy::CheckNodes),
-            Self::UnavailableReplicas(nodes) | Self::UnavailablePrimaries { nodes, .. } => {
-                let (_, diagnosis) = nodes.first()?;
-                diagnosis.condition.remedy()
-            }
-            Self::RejectsWrites { .. } => Some(Remedy::Treat(Condition::RefusingWrites)),
-            Self::ReplicaUnlinked(_) => Some(Remedy::Treat(Condition::ReplicationDown)),
-            Self::ReplicaSynchronizing(_) => Some(Remedy::AwaitSync),
-            Self::OtherMigration(_) => Some(Remedy::AwaitOtherTool),
-            Self::HeldByOther(_) => Some(Remedy::AwaitHolder),
-            Self::CommandsDenied { .. } => Some(Remedy::GrantPermissions(Vec::new())),
-            Self::UnreadableKeys { .. } => Some(Remedy::UpgradeTarget),
-            Self::BigKeys { .. } => Some(Remedy::ShrinkKey),
-            Self::LittleMemory { .. } | Self::Eviction { .. } | Self::OutOfMemory(_) | Self::ReturningKeysEvict(_) => {
-                Some(Remedy::FreeMemory)
-            }
-            _ => None,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! adjacent findings of the same kind. For example, two `NoReplica` findings become "one failure can lose all keys that
 //! have moved: FIRST; SECOND".
 
-use super::sentences::summarize;
+use super::lists::summarize;
 use super::{Finding, Severity};
 use crate::domain::{Check, CheckLevel};
 
