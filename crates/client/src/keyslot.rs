@@ -1,15 +1,13 @@
-//! A faster equivalent of [`Slot::of_key`] for request routing.
+//! Maps a key to its slot. This is a faster equivalent of [`Slot::of_key`], for request routing.
 //!
-//! Computes CRC16/XMODEM in blocks of 16, 8 and 4 bytes, with the "slicing-by-N" table method of Kounavis and Berry
-//! (2005). Short keys are scanned for the `{` of a hash tag 8 bytes at a time, because the overhead of calling `memchr`
-//! would exceed the cost of the scan.
+//! The slot is the key's checksum modulo 16384. If the key has a *hash tag*, such as `7` in `user:{7}:name`, only the
+//! tag is hashed. Most of this file serves to find out quickly that a key has none.
 
 use slotkeeper_core::domain::Slot;
 
-/// Only the lookup tables of the `crc` crate are used. Table `k` has the checksum of each byte followed by `k` zeros.
-static TABLES: crc::Crc<u16, crc::Table<16>> = crc::Crc::<u16, crc::Table<16>>::new(&crc::CRC_16_XMODEM);
+use crate::crc16::crc16;
 
-/// Keys of at most this many bytes are scanned for `{` inline instead of with `memchr`.
+/// Keys of at most this many bytes are scanned for `{` inline, because calling `memchr` would cost more than the scan.
 const SHORT_BYTES: usize = 32;
 
 /// Returns the Redis Cluster hash slot of `key`. A cache cluster can be configured to ignore hash tags, and only
@@ -24,7 +22,7 @@ const SHORT_BYTES: usize = 32;
 #[must_use]
 pub fn slot_of_key(key: &[u8]) -> Slot {
     let has_brace = if key.len() <= SHORT_BYTES { short_has_brace(key) } else { memchr::memchr(b'{', key).is_some() };
-    slot_of_whole_key(if has_brace { tag(key) } else { key })
+    slot_of_whole_key(if has_brace { tag_or_key(key) } else { key })
 }
 
 /// Returns the checksum of all of `key` modulo 16384, without looking for a hash tag.
@@ -35,7 +33,7 @@ pub(crate) fn slot_of_whole_key(key: &[u8]) -> Slot {
 
 /// Returns the hash tag of `key`, or the whole key if it has no valid tag. `key` must contain `{`.
 #[cold]
-fn tag(key: &[u8]) -> &[u8] {
+fn tag_or_key(key: &[u8]) -> &[u8] {
     let open = memchr::memchr(b'{', key).expect("the caller checked that the key contains an opening brace");
     let rest = &key[open + 1..];
     match memchr::memchr(b'}', rest) {
@@ -44,7 +42,7 @@ fn tag(key: &[u8]) -> &[u8] {
     }
 }
 
-/// Returns whether `key` contains `{`. Checks 8 bytes at a time; the last 8 bytes may overlap the previous chunk.
+/// Returns whether `key` contains `{`. Checks 8 bytes at a time: for 20 bytes, 0..8, 8..16 and 12..20.
 #[inline]
 fn short_has_brace(key: &[u8]) -> bool {
     let Some(last) = key.last_chunk::<8>() else { return key.contains(&b'{') };
@@ -52,38 +50,22 @@ fn short_has_brace(key: &[u8]) -> bool {
     chunks.iter().fold(word_has_brace(*last), |seen, &chunk| seen | word_has_brace(chunk))
 }
 
-/// Returns whether any byte is `{`. XOR turns each `{` into a zero byte. The last line is the standard bit trick for
-/// detecting a zero byte in a word (Mycroft, 1987).
+/// Returns whether any of the 8 bytes is `{`.
 #[inline]
 const fn word_has_brace(bytes: [u8; 8]) -> bool {
-    const ONES: u64 = u64::MAX / 255;
-    let differences = u64::from_le_bytes(bytes) ^ (ONES * b'{' as u64);
-    differences.wrapping_sub(ONES) & !differences & (ONES * 0x80) != 0
+    const BRACES: u64 = u64::from_le_bytes([b'{'; 8]);
+    // XOR turns each `{`, and nothing else, into a zero byte.
+    has_zero_byte(u64::from_le_bytes(bytes) ^ BRACES)
 }
 
-/// Consumes `bytes` in the largest blocks that fit, and the last three or fewer one at a time.
+/// Subtracts 1 from each byte. Only 0x00, which becomes 0xff, gains a high bit that it did not have (Mycroft, 1987). A
+/// borrow can disturb the other bytes, but only if there is a zero byte.
 #[inline]
-fn crc16(bytes: &[u8]) -> u16 {
-    let (blocks, rest) = bytes.as_chunks::<16>();
-    let crc = blocks.iter().fold(0, step);
-    let (blocks, rest) = rest.as_chunks::<8>();
-    let crc = blocks.iter().fold(crc, step);
-    let (blocks, rest) = rest.as_chunks::<4>();
-    let crc = blocks.iter().fold(crc, step);
-    rest.iter().fold(crc, |crc, &byte| TABLES.table()[0][usize::from((crc >> 8) as u8 ^ byte)] ^ (crc << 8))
-}
-
-/// Adds `N` bytes to the checksum. A byte that has `k` bytes after it in the block is looked up in table `k`.
-#[inline]
-fn step<const N: usize>(crc: u16, block: &[u8; N]) -> u16 {
-    let tables = TABLES.table();
-    // The checksum so far is folded into the first two bytes of the block.
-    let [high, low] = crc.to_be_bytes();
-    let mut next = tables[N - 1][usize::from(block[0] ^ high)] ^ tables[N - 2][usize::from(block[1] ^ low)];
-    for (i, &byte) in block.iter().enumerate().skip(2) {
-        next ^= tables[N - 1 - i][usize::from(byte)];
-    }
-    next
+const fn has_zero_byte(word: u64) -> bool {
+    const ONES: u64 = u64::from_le_bytes([0x01; 8]);
+    const HIGH_BITS: u64 = u64::from_le_bytes([0x80; 8]);
+    let gained_bits = word.wrapping_sub(ONES) & !word;
+    gained_bits & HIGH_BITS != 0
 }
 
 #[cfg(test)]

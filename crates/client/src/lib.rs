@@ -38,6 +38,7 @@
 
 mod backoff;
 mod cache;
+mod crc16;
 mod error;
 mod hot_copies;
 mod http;

@@ -86,11 +86,13 @@ impl Routes {
     /// misses on the new owner can fetch the value from this node.
     #[must_use]
     pub fn previous_node(&self, slot: Slot) -> Option<&Arc<Node>> {
-        // The moving ranges are sorted. `Serving::To` means that the target already owns the range, and `Serving::From`
-        // that the data is still being copied.
-        let moving = &self.topology.moving;
-        let index = moving.partition_point(|moving| moving.range.last() < slot);
-        let moving = moving.get(index).filter(|moving| moving.range.contains(slot) && moving.serving == Serving::To)?;
+        // The moving ranges are sorted and disjoint.
+        let moves = &self.topology.moving;
+        let moving = moves.get(moves.partition_point(|moving| moving.range.last() < slot))?;
+        let has_new_owner = moving.range.contains(slot) && moving.serving == Serving::To;
+        if !has_new_owner {
+            return None;
+        }
         self.primaries.get(usize::from(self.topology.table.index_of(&moving.from)?))
     }
 }

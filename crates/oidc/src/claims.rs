@@ -35,8 +35,9 @@ impl Claims {
         let document =
             self.0.iter().find(|document| document.contains_key("email") && document.contains_key("email_verified"))?;
         let email = document["email"].as_str()?;
-        let is_plain = email.len() <= EMAIL_MAX_BYTES && is_email(email);
-        (document["email_verified"] == true && is_plain).then_some(email)
+        let is_verified = document["email_verified"] == true;
+        let is_well_formed = email.len() <= EMAIL_MAX_BYTES && is_email(email);
+        (is_verified && is_well_formed).then_some(email)
     }
 
     /// Returns the names in the claim at `path`, which can be one string or a list.
@@ -62,9 +63,18 @@ impl Claims {
 
 /// Follows a path whose keys are separated by dots. A key can itself contain dots, as a URL or a client ID does.
 fn find_nested<'a>(object: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
-    // If the whole path is not a key, try each dot in turn as the end of the first key.
-    let descend = |(dot, _): (usize, _)| find_nested(object.get(&path[..dot])?.as_object()?, &path[dot + 1..]);
-    object.get(path).or_else(|| path.match_indices('.').find_map(descend))
+    if let Some(value) = object.get(path) {
+        return Some(value);
+    }
+    // For `a.b.c`, look for `b.c` in `a`, and then for `c` in `a.b`.
+    for (dot, _) in path.match_indices('.') {
+        let (key, rest) = (&path[..dot], &path[dot + 1..]);
+        let Some(inner) = object.get(key).and_then(Value::as_object) else { continue };
+        if let Some(value) = find_nested(inner, rest) {
+            return Some(value);
+        }
+    }
+    None
 }
 
 /// Returns whether `text` has the form `user@domain`. A second `@` would make its domain ambiguous.

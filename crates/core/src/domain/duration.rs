@@ -13,22 +13,30 @@ const TEXT_MAX_BYTES: usize = 24;
 /// # Errors
 /// Returns [`Invalid`] for any other syntax and for durations above 100 years.
 pub fn parse_duration(text: &str) -> Result<Duration, Invalid> {
-    // humantime accepts more than this syntax, so check the text first. It must begin with a number that has no sign
-    // and no leading zero.
-    let integer = text.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
-    // Uppercase units are excluded because humantime reads `5M` as five months.
-    let is_well_formed = text.len() <= TEXT_MAX_BYTES
-        && is_plain_number(integer)
-        && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'z' | b'.'));
-    let unit = if text.bytes().any(|byte| byte.is_ascii_lowercase()) { "" } else { "s" };
-    let parsed = is_well_formed.then(|| humantime::parse_duration(&format!("{text}{unit}")));
-    let expected = match parsed {
-        Some(Ok(duration)) if duration <= DURATION_MAX => return Ok(duration),
-        Some(Ok(_)) => "of at most 36500d",
-        _ => "such as 500ms, 5s, 2m, 12h or 30d",
+    let invalid = |expected: &str| {
+        let excerpt: String = text.chars().take(40).collect();
+        Invalid::new("duration", format!("expected a duration {expected}, got {excerpt:?}"))
     };
-    let excerpt: String = text.chars().take(40).collect();
-    Err(Invalid::new("duration", format!("expected a duration {expected}, got {excerpt:?}")))
+    let duration = parse_unbounded(text).ok_or_else(|| invalid("such as 500ms, 5s, 2m, 12h or 30d"))?;
+    if duration > DURATION_MAX {
+        return Err(invalid("of at most 36500d"));
+    }
+    Ok(duration)
+}
+
+/// Parses with `humantime`, after rejecting what that accepts beyond our syntax.
+fn parse_unbounded(text: &str) -> Option<Duration> {
+    let first_number = text.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
+    if text.len() > TEXT_MAX_BYTES || !is_plain_number(first_number) {
+        return None;
+    }
+    // Uppercase units are excluded because humantime reads `5M` as five months.
+    if !text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'z' | b'.')) {
+        return None;
+    }
+    let has_unit = text.bytes().any(|byte| byte.is_ascii_lowercase());
+    let default_unit = if has_unit { "" } else { "s" };
+    humantime::parse_duration(&format!("{text}{default_unit}")).ok()
 }
 
 /// Formats milliseconds in the largest unit that divides them exactly, such as `90s` or `30d`.

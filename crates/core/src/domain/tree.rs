@@ -4,7 +4,8 @@
 //! position maps to a slot and thus to a node. The root, position 0, is the key's own slot. A read starts at a random
 //! leaf and moves to the parent on a miss. All clients derive the same tree from that slot.
 //!
-//! Positions are numbered level by level, as in a binary heap: the parent of `p` is `(p - 1) / arity`.
+//! Positions are numbered level by level, so the parent of `p` is `(p - 1) / arity`. With 21 positions and an arity
+//! of 4, the root has the children 1 to 4, and the leaves are 5 to 20. A read that starts at 10 tries 10, 2 and 0.
 
 use super::{Invalid, Slot};
 
@@ -54,7 +55,7 @@ impl Tree {
         self.first_leaf() + number
     }
 
-    /// Every position but the root has a parent, so this many positions have children. The leaves follow them.
+    /// The leaves follow the parents, of which there is one for each `arity` positions below the root.
     const fn first_leaf(self) -> u32 {
         (self.positions - 1).div_ceil(self.arity)
     }
@@ -72,8 +73,8 @@ impl Tree {
             return root;
         }
         let seed = u64::from(root.get()) << 32 | u64::from(position);
-        let mixed = (seed ^ seed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let hash = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        Slot::at(usize::try_from(hash >> 50).expect("a 14-bit value fits in usize"))
+        let mixed = (seed ^ (seed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let hash = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        Slot::at(usize::try_from(hash >> (u64::BITS - 14)).expect("a 14-bit value fits in usize"))
     }
 }

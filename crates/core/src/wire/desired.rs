@@ -75,8 +75,9 @@ impl DesiredState {
     /// Returns [`FieldError`] for a field of `desired` that is empty, too long or in conflict with another.
     pub fn validate(&self) -> Result<(), FieldError> {
         let fail = |field: &str, reason: String| Err(FieldError::new(format!("desired.{field}"), reason));
-        let listing = if self.nodes.is_empty() { "shards" } else { "nodes" };
-        if !self.shards.is_empty() && (!self.nodes.is_empty() || self.replicas.is_some()) {
+        let list_field = if self.nodes.is_empty() { "shards" } else { "nodes" };
+        let controller_forms_shards = !self.nodes.is_empty() || self.replicas.is_some();
+        if !self.shards.is_empty() && controller_forms_shards {
             return fail("shards", "cannot be combined with nodes or replicas".to_owned());
         }
         if self.shards.iter().any(|shard| shard.nodes.is_empty()) {
@@ -84,25 +85,25 @@ impl DesiredState {
         }
         let count = self.listed().count();
         if count > DESIRED_NODES_MAX {
-            return fail(listing, format!("has {count} addresses, but the limit is {DESIRED_NODES_MAX}"));
+            return fail(list_field, format!("has {count} addresses, but the limit is {DESIRED_NODES_MAX}"));
         }
-        let size = usize::from(self.replicas.unwrap_or(0)) + 1;
-        if !self.nodes.len().is_multiple_of(size) {
-            return fail("replicas", format!("{count} nodes cannot form shards of {size} nodes each"));
+        let shard_size = usize::from(self.replicas.unwrap_or(0)) + 1;
+        if !self.nodes.len().is_multiple_of(shard_size) {
+            return fail("replicas", format!("{count} nodes cannot form shards of {shard_size} nodes each"));
         }
         if self.prune && count == 0 {
             return fail("prune", "needs shards or nodes".to_owned());
         }
         let mut listed = BTreeSet::new();
         if let Some(address) = self.listed().find(|address| !listed.insert(*address)) {
-            return fail(listing, format!("{address} is listed twice"));
+            return fail(list_field, format!("{address} is listed twice"));
         }
-        let mut placed = BTreeSet::new();
+        let mut in_zones = BTreeSet::new();
         for address in self.zones.values().flatten() {
             if !listed.contains(address) {
                 return fail("zones", format!("{address} is not one of the listed nodes"));
             }
-            if !placed.insert(address) {
+            if !in_zones.insert(address) {
                 return fail("zones", format!("{address} is listed twice"));
             }
         }

@@ -106,9 +106,13 @@ impl ShardStatusView {
     /// Combines the statuses of a shard's nodes.
     #[must_use]
     pub fn new(primary: &NodeStatus, replicas: &[NodeStatus]) -> Self {
-        // Conditions sort by urgency, so `min` is the most urgent. A primary has a `diagnosis` only if it is unhealthy,
-        // and its own condition is then shown instead.
-        let of_replicas = replicas.iter().map(NodeStatus::condition).min().filter(|_| primary.diagnosis.is_none());
-        Self { condition: of_replicas.unwrap_or_else(|| primary.condition()), load: primary.shard_load(replicas) }
+        let is_primary_healthy = primary.diagnosis.is_none();
+        let condition = if is_primary_healthy {
+            // Conditions sort by urgency, so `min` is the most urgent.
+            replicas.iter().map(NodeStatus::condition).min().unwrap_or(Condition::Healthy)
+        } else {
+            primary.condition()
+        };
+        Self { condition, load: primary.shard_load(replicas) }
     }
 }

@@ -76,17 +76,7 @@ impl RemedyView {
             path: format!("{base}/plans/{plan}/rollout/abort"),
             body: Some(json!({})),
         });
-        let mut choices: Vec<RemedyChoice> = Vec::new();
-        for (kind, request) in steps.iter().filter_map(|step| build_request(step, &base)) {
-            // Consecutive steps of one kind, such as the removals of three nodes, all belong to one choice. A step of
-            // another kind is an alternative, and begins a new choice.
-            if let Some(choice) = choices.last_mut().filter(|choice| choice.kind == kind) {
-                choice.requests.push(request);
-            } else {
-                let requests = abort.iter().cloned().chain([request]).collect();
-                choices.push(RemedyChoice { kind: kind.to_owned(), requests });
-            }
-        }
+        let choices = build_choices(&steps, &base, abort.as_ref());
         Self { kind: classify(remedy).to_owned(), hint: data.to_string(), choices, data: Some(data) }
     }
 
@@ -95,6 +85,21 @@ impl RemedyView {
         let kind = classify(remedy).to_owned();
         Self { kind, hint: remedy.to_string(), choices: Vec::new(), data: Some(remedy.clone()) }
     }
+}
+
+/// Groups the requests of `steps` into alternatives, each of which begins with `abort`.
+fn build_choices(steps: &[RemedyStep], base: &str, abort: Option<&RemedyRequest>) -> Vec<RemedyChoice> {
+    let mut choices: Vec<RemedyChoice> = Vec::new();
+    for (kind, request) in steps.iter().filter_map(|step| build_request(step, base)) {
+        // Consecutive steps of one kind, such as the removals of three nodes, all belong to one choice.
+        if let Some(choice) = choices.last_mut().filter(|choice| choice.kind == kind) {
+            choice.requests.push(request);
+        } else {
+            let requests = abort.into_iter().cloned().chain([request]).collect();
+            choices.push(RemedyChoice { kind: kind.to_owned(), requests });
+        }
+    }
+    choices
 }
 
 /// Returns the stable `kind` of a finding's remedy. The variants of `Remedy` say what each means.

@@ -42,7 +42,8 @@ impl StatisticsFile {
     /// # Errors
     /// Returns an error with the line and column of the invalid input.
     pub fn read(text: &[u8]) -> serde_json::Result<Self> {
-        if text.iter().find(|b| !b.is_ascii_whitespace()) != Some(&b'[') {
+        let is_bare_array = text.trim_ascii_start().starts_with(b"[");
+        if !is_bare_array {
             return serde_json::from_slice(text);
         }
         let mut deserializer = serde_json::Deserializer::from_slice(text);

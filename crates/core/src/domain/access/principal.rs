@@ -52,10 +52,15 @@ fn is_allowed_in_name(character: char) -> bool {
     if character.is_alphanumeric() || character.is_ascii_graphic() || " ’·・".contains(character) {
         return true;
     }
-    // Also keep combining marks, such as accents. The standard library has no test for them, but `escape_debug` escapes
-    // such a mark if it stands alone, and leaves it unchanged after a letter. It escapes an invisible character in both
-    // places.
-    character.escape_debug().len() > 1 && format!("a{character}").escape_debug().count() == 2
+    is_combining_mark(character)
+}
+
+/// The standard library has no test for combining marks, such as accents. But `escape_debug` escapes such a mark only
+/// if it stands alone, whereas it escapes an invisible character after a letter too.
+fn is_combining_mark(character: char) -> bool {
+    let is_escaped_alone = character.escape_debug().len() > 1;
+    let is_kept_after_letter = format!("a{character}").escape_debug().count() == 2;
+    is_escaped_alone && is_kept_after_letter
 }
 
 /// Escapes everything but visible ASCII, so that two different addresses or subjects never look the same.

@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::Invalid;
+use crate::domain::{Invalid, is_plain_number};
 
 /// A counter that increases by one with each committed change that is visible to clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -52,9 +52,13 @@ impl fmt::Display for Version {
 impl FromStr for Version {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        let number = |part: &str| crate::domain::is_plain_number(part).then(|| part.parse().ok()).flatten();
-        text.split_once('.')
-            .and_then(|(g, e)| Some(Self { generation: Generation(number(g)?), epoch: Epoch(number(e)?) }))
-            .ok_or_else(|| Invalid::new("version", format!("{text:?} is not GENERATION.EPOCH")))
+        let invalid = || Invalid::new("version", format!("{text:?} is not GENERATION.EPOCH"));
+        let (generation, epoch) = text.split_once('.').ok_or_else(invalid)?;
+        if !is_plain_number(generation) || !is_plain_number(epoch) {
+            return Err(invalid());
+        }
+        let generation = Generation(generation.parse().map_err(|_| invalid())?);
+        let epoch = Epoch(epoch.parse().map_err(|_| invalid())?);
+        Ok(Self { generation, epoch })
     }
 }

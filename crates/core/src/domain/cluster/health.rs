@@ -146,9 +146,9 @@ impl HealthPolicy {
             return Err(Invalid::new("health.http_path", "expected / followed by up to 255 visible ASCII characters"));
         }
         // The leader can flush a node only if the probe says which protocol it speaks.
-        if self.flush_on_return
-            && matches!(self.probe, ProbeKind::Tcp | ProbeKind::Http | ProbeKind::Https | ProbeKind::Auto)
-        {
+        let probe_lacks_protocol =
+            matches!(self.probe, ProbeKind::Tcp | ProbeKind::Http | ProbeKind::Https | ProbeKind::Auto);
+        if self.flush_on_return && probe_lacks_protocol {
             return Err(Invalid::new("health.flush_on_return", "requires the redis or memcached probe"));
         }
         Ok(())

@@ -46,7 +46,7 @@ impl fmt::Display for Remedy {
 #[derive(Default)]
 struct Writer<'a> {
     /// The plan of the active rollout, if there is one.
-    plan: Option<&'a PlanId>,
+    active_plan: Option<&'a PlanId>,
     is_aborting: bool,
 }
 
@@ -54,12 +54,13 @@ impl Writer<'_> {
     #[expect(clippy::too_many_lines, reason = "a table with one sentence for each remedy")]
     fn describe(&self, remedy: &Remedy) -> Sentence {
         match remedy {
+            // Remedies for findings.
             Remedy::Wait(Until::Gossip) => say("wait twice the cluster-node-timeout; ")
                 .and("if this lasts, check that the nodes can reach each other's cluster bus ports"),
             Remedy::Wait(Until::Recorded) => say("no action needed: the leader records the failover"),
             Remedy::Repair => self.after_rollout(Step::Repair),
             Remedy::Cover => say("if a server outside the cluster has the keys of these slots, ")
-                .and(self.take_back(&[]))
+                .and(self.add_server_back(&[]))
                 .and("; if not, ")
                 .and(self.after_rollout(Step::Repair)),
             Remedy::CollectKeys => self
@@ -68,7 +69,7 @@ impl Writer<'_> {
                 .and("they may be the only copies, but if you want to delete them, ")
                 .and(self.after_rollout(Step::DiscardStrayKeys)),
             Remedy::Forget => say("start the node; if it is running with a new node ID, ")
-                .and(self.take_back(&[]))
+                .and(self.add_server_back(&[]))
                 .and("; if it is permanently lost, ")
                 .and(self.after_rollout(Step::Repair)),
             Remedy::GiveUp { nodes, may_have_moved, may_have_successor } => {
@@ -79,9 +80,9 @@ impl Writer<'_> {
                 say("start an empty server, and ").and(Step::AddReplicas { primaries: primaries.clone() })
             }
             Remedy::GiveUpLeftBehind(nodes) => say("start the unreachable nodes; if they are permanently lost, ")
-                .and(self.take_back(nodes))
+                .and(self.add_server_back(nodes))
                 .and(" with the same new addresses"),
-            Remedy::TakeBackReplica => say("if the nodes have forgotten that replica, ").and(self.take_back(&[])),
+            Remedy::TakeBackReplica => say("if the nodes have forgotten that replica, ").and(self.add_server_back(&[])),
             Remedy::Import(seed) => {
                 self.after_rollout(Step::Import { seed: seed.clone() }).and(", which records the cluster as it is")
             }
@@ -105,18 +106,20 @@ impl Writer<'_> {
                 .and("if this lasts, check the controller's network access to it"),
             Remedy::ReachCluster => say("no node can be reached at its recorded address, ")
                 .and("so check the network access from the controller and start the nodes")
-                .and(self.describe_move()),
+                .and(self.describe_new_addresses()),
             Remedy::FollowMove { from, to } => say("the node is connected to its peers at another address, ")
                 .and("which the leader records once it can reach the node there; if this persists, check ")
                 .and_for_group("allow_networks in [redis] and ")
                 .and("the controller's access to the node, or, if it moved, ")
                 .and(Step::SetAddress { node: from.clone(), to: to.clone() }),
 
+            // Remedies that refer to a check of the cluster.
             Remedy::Check => say(Step::Check),
             Remedy::CheckForDetails => say(Step::Check).and(" for details"),
             Remedy::CheckNodes => say(Step::Check).and(", which shows how to fix the nodes"),
             Remedy::FixFindings => say(Step::Check).and(" and fix what it reports"),
 
+            // Fixes, after which a waiting action continues.
             Remedy::StartOrFailOver => {
                 say("start the node and make it reachable from the controller, or let its replica take over")
             }
@@ -169,6 +172,7 @@ impl Writer<'_> {
             Remedy::AwaitSave => say("no action needed: wait for the save to end"),
             Remedy::AwaitOtherTool => say("let the tool that is migrating the slot finish"),
 
+            // Decisions, without which a waiting action cannot continue.
             Remedy::AbortAndCheck => self.abort_then(Step::Check),
             Remedy::AbortAndRepair => self.abort_then(Step::Repair),
             Remedy::AbortAndRemove(node) => self.abort_then(Step::Remove { node: node.clone() }),
@@ -208,11 +212,12 @@ impl Writer<'_> {
                 say(Step::ShowRollout).and(format!(" to see what blocks the action that moves slot {slot}"))
             }
 
+            // Remedies for a rollout as a whole.
             Remedy::Resume => say(Step::RESUME),
             Remedy::RetryOrAbort => say(Step::RESUME).and(" to retry, or ").and(self.abort()).and(" to stop here"),
             Remedy::AbortAndReplan => self.abort().and(", and plan again"),
             Remedy::AbortAndRepeat => self.abort().and(", and then repeat the request"),
-            Remedy::AbortAndProposeRest => self.abort_then(Step::ProposeRest { plan: self.plan.cloned() }),
+            Remedy::AbortAndProposeRest => self.abort_then(Step::ProposeRest { plan: self.active_plan.cloned() }),
             Remedy::AwaitHolder => say("wait until it has finished, or stop it"),
             Remedy::AwaitRecovery { limit, is_unreachable } => self.describe_backoff(*limit, *is_unreachable),
             Remedy::AwaitRecoveryBriefly { wait_max_secs } => {
@@ -234,11 +239,12 @@ impl Writer<'_> {
                 .and(self.abort()),
             Remedy::ReviewLoss { ack, in_flight } => self.describe_loss(ack, in_flight.as_deref()),
 
+            // Combinations.
             Remedy::All(remedies) => join(remedies.iter().map(|remedy| self.describe(remedy)), "; "),
             Remedy::Or(fix, decision) => self.describe(fix).and("; or ").and(self.describe(decision)),
             Remedy::Then(remedy, continuation) => self.describe(remedy).and(describe_continuation(*continuation)),
             Remedy::During { remedy, plan, is_aborting } => {
-                Writer { plan: Some(plan), is_aborting: *is_aborting }.describe(remedy)
+                Writer { active_plan: Some(plan), is_aborting: *is_aborting }.describe(remedy)
             }
             Remedy::Newer(text) => say(text.as_str()),
         }
@@ -250,13 +256,14 @@ impl Writer<'_> {
         let (subject, pronoun) = if nodes.len() == 1 { ("node", "it is") } else { ("nodes", "they are") };
         let mut sentence = say(format!("start the unreachable {subject}; "));
         if may_have_successor {
-            sentence = sentence.and("if a server is running with a new node ID, ").and(self.take_back(nodes)).and("; ");
+            sentence =
+                sentence.and("if a server is running with a new node ID, ").and(self.add_server_back(nodes)).and("; ");
         }
         sentence = sentence
             .and(format!("if {pronoun} permanently lost, "))
             .and(self.after_rollout(Step::GiveUp { lost: nodes.to_vec() }))
             .and(", which gives up the keys that no other node has");
-        if may_have_moved { sentence.and(self.describe_move()) } else { sentence }
+        if may_have_moved { sentence.and(self.describe_new_addresses()) } else { sentence }
     }
 
     /// Unlike other advice, this does not mention an active rollout. Both plans that it names interrupt a rollout, even
@@ -270,8 +277,8 @@ impl Writer<'_> {
     }
 
     /// Continues a sentence for the case that the unreachable nodes are running at new addresses.
-    fn describe_move(&self) -> Sentence {
-        say("; if nodes have moved, ").and(self.take_back(&[])).and(" with each new address")
+    fn describe_new_addresses(&self) -> Sentence {
+        say("; if nodes have moved, ").and(self.add_server_back(&[])).and(" with each new address")
     }
 
     fn describe_backoff(&self, limit: LimitKind, is_unreachable: bool) -> Sentence {
@@ -300,18 +307,21 @@ impl Writer<'_> {
     }
 
     /// Advises a repair that adds a running server which the topology lacks, and that gives up the `lost` nodes.
-    fn take_back(&self, lost: &[Address]) -> Sentence {
+    fn add_server_back(&self, lost: &[Address]) -> Sentence {
         self.after_rollout(Step::TakeBack { lost: lost.to_vec() })
     }
 
     /// Says how to end the rollout that stands in the way of `steps`. The operator follows only one alternative of a
     /// remedy, so each alternative says this.
     fn after_rollout(&self, steps: impl Into<Sentence>) -> Sentence {
-        match self.plan {
-            None => say(steps),
-            Some(_) if self.is_aborting => self.abort_then(steps),
-            Some(_) => say("wait for the rollout, or ").and(self.abort_then(steps)),
+        let has_active_rollout = self.active_plan.is_some();
+        if !has_active_rollout {
+            return say(steps);
         }
+        if self.is_aborting {
+            return self.abort_then(steps);
+        }
+        say("wait for the rollout, or ").and(self.abort_then(steps))
     }
 
     fn abort_then(&self, steps: impl Into<Sentence>) -> Sentence {

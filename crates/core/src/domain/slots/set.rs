@@ -44,8 +44,7 @@ impl SlotSet {
 
     /// Adds a slot. Returns `false` if it was already present.
     pub fn insert(&mut self, slot: Slot) -> bool {
-        let word = slot.index() / 64;
-        let bit = 1_u64 << (slot.index() % 64);
+        let (word, bit) = locate(slot);
         let words = self.words.get_or_insert_with(|| Box::new([0; WORDS]));
         let absent = words[word] & bit == 0;
         words[word] |= bit;
@@ -61,8 +60,7 @@ impl SlotSet {
 
     /// Removes a slot. Returns `false` if it was absent.
     pub fn remove(&mut self, slot: Slot) -> bool {
-        let word = slot.index() / 64;
-        let bit = 1_u64 << (slot.index() % 64);
+        let (word, bit) = locate(slot);
         let Some(words) = &mut self.words else { return false };
         let present = words[word] & bit != 0;
         words[word] &= !bit;
@@ -72,7 +70,8 @@ impl SlotSet {
     /// Whether the slot is in the set.
     #[must_use]
     pub fn contains(&self, slot: Slot) -> bool {
-        self.words.as_ref().is_some_and(|words| words[slot.index() / 64] >> (slot.index() % 64) & 1 == 1)
+        let (word, bit) = locate(slot);
+        self.words.as_ref().is_some_and(|words| words[word] & bit != 0)
     }
 
     /// Whether a slot of `range` is in the set.
@@ -101,13 +100,8 @@ impl SlotSet {
 
     /// The slots, ascending.
     pub fn iter(&self) -> impl Iterator<Item = Slot> + '_ {
-        // Each step clears the lowest set bit of a word, and `trailing_zeros` is the position of that bit.
-        let bits = |word: u64| std::iter::successors(Some(word), |left| Some(left & left.wrapping_sub(1)));
-        (0..WORDS).zip(self.words()).flat_map(move |(index, &word)| {
-            bits(word)
-                .take_while(|left| *left != 0)
-                .map(move |left| Slot::at(index * 64 + left.trailing_zeros() as usize))
-        })
+        let words = self.words().iter().enumerate();
+        words.flat_map(|(index, &word)| set_bits(word).map(move |bit| Slot::at(index * 64 + bit)))
     }
 
     /// Returns the bitmap, or an empty slice if it is not allocated.
@@ -120,6 +114,24 @@ impl SlotSet {
     pub fn ranges(&self) -> Vec<SlotRange> {
         if self.words.is_none() { Vec::new() } else { ranges_of(self.iter()) }
     }
+}
+
+/// Returns the index of the word that has `slot`, and the mask of its bit. Slot 130 is bit 2 of word 2.
+const fn locate(slot: Slot) -> (usize, u64) {
+    (slot.index() / 64, 1 << (slot.index() % 64))
+}
+
+/// Returns the positions of the set bits, lowest first. `0b1010` gives 1 and 3.
+fn set_bits(mut word: u64) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        if word == 0 {
+            return None;
+        }
+        let lowest = word.trailing_zeros() as usize;
+        // Clear that bit.
+        word &= word - 1;
+        Some(lowest)
+    })
 }
 
 /// Merges `slots`, which must be in ascending order, into as few ranges as possible.

@@ -24,7 +24,7 @@ struct Column {
     metric: LoadMetric,
     total: u64,
     /// The value of each slot, indexed by its number.
-    of: Vec<u64>,
+    values: Vec<u64>,
 }
 
 impl Statistics {
@@ -44,7 +44,7 @@ impl Statistics {
         if let Some(duplicate) = (1..metrics.len()).find(|&i| metrics[..i].contains(&metrics[i])) {
             return Err(Invalid::new("columns", format!("{} is listed twice", metrics[duplicate].as_str())));
         }
-        let column = |&metric: &LoadMetric| Column { metric, total: 0, of: vec![0; SLOT_COUNT] };
+        let column = |&metric: &LoadMetric| Column { metric, total: 0, values: vec![0; SLOT_COUNT] };
         Ok(Self { taken_at, listed: SlotSet::new(), columns: metrics.iter().map(column).collect() })
     }
 
@@ -74,7 +74,7 @@ impl Statistics {
                 Invalid::new(column.metric.unit(), format!("adds up to more than {TOTAL_MAX} with slot {slot}"))
             })?;
             column.total = total;
-            column.of[slot.index()] = value;
+            column.values[slot.index()] = value;
         }
         Ok(())
     }
@@ -82,7 +82,7 @@ impl Statistics {
     /// Returns the column for `metric`, if present, indexed by slot. Unrecorded slots are 0.
     #[must_use]
     pub fn of(&self, metric: LoadMetric) -> Option<&[u64]> {
-        self.columns.iter().find(|column| column.metric == metric).map(|column| column.of.as_slice())
+        self.columns.iter().find(|column| column.metric == metric).map(|column| column.values.as_slice())
     }
 
     /// Returns the metrics that this sample contains, in the order passed to `new`.
