@@ -1,22 +1,26 @@
 //! Derives the limits on connections from the open file limit of the process, once at the start of a controller.
 //!
 //! Many applications can wait for changes of the slot table, each with a connection of its own. Without limits, they
-//! could use up the file descriptors that Raft, its store and the connections to the managed servers need. The
-//! descriptors are therefore divided like this:
+//! could use up the file descriptors that Raft, its store and the connections to the managed servers need.
 //!
-//! 1. A reserve is set aside for the controller's own use, and the rest are for connections to the API.
-//! 2. Five sixths of those are for *clients*, which wait for a new slot table. `--max-clients` can set another number.
-//! 3. Half of the remainder is for other long-lived requests, so that short requests always find room.
+//! For example, an open file limit of 4096 is divided like this:
 //!
-//! For example, a limit of 4096 gives a reserve of 512 and 3584 connections. Of those, 2986 are for clients and 299 for
-//! other long-lived requests.
+//! ```text
+//! 4096 descriptors
+//!   512 reserved for the store, peers and data nodes (an eighth)
+//!     128 unauthenticated_peers (a quarter of the reserve)
+//!   3584 connections to the API
+//!     2986 clients (five sixths, or --max-clients)
+//!     299 watchers (half of the rest)
+//!     299 left, so that short requests always find room
+//! ```
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
 
 use super::validation::ConfigError;
 
-/// The fewest descriptors that are kept for the store, peers and data nodes. By default, an eighth of all are kept.
+/// The fewest descriptors that are kept for the store, peers and data nodes.
 const RESERVED_MIN: usize = 512;
 /// Allow this many connections even if fewer than [`RESERVED_MIN`] descriptors then remain, up to half of all.
 const CONNECTIONS_MIN: usize = 64;
@@ -41,50 +45,61 @@ pub struct Capacity {
 }
 
 impl Capacity {
-    /// Raises the open file limit to the hard limit, and divides it.
+    /// Raises the open file limit to the hard limit, and divides it. `max_clients` is `--max-clients`.
     ///
     /// # Errors
     /// Fails if `max_clients` does not fit.
     pub fn claim(max_clients: Option<u32>) -> Result<Self, ConfigError> {
-        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-        let wanted = maximum.unwrap_or(MACOS_OPEN_FILES_MAX);
-        if current.is_some_and(|current| current < wanted)
-            && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
-        {
-            warn!(%error, "failed to raise the open file limit");
-        }
+        raise_open_file_limit();
         let open_files = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
         let max_clients = max_clients.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
         Self::divide(open_files.unwrap_or(usize::MAX), max_clients)
     }
 
-    /// Divides `open_files` descriptors as the module's documentation describes. `max_clients` is `--max-clients`.
     fn divide(open_files: usize, max_clients: Option<usize>) -> Result<Self, ConfigError> {
-        let usable = open_files.min(OPEN_FILES_MAX);
-        let reserved = RESERVED_MIN.max(usable / 8);
-        let connections_min = CONNECTIONS_MIN.min(usable / 2);
-        let mut connections = usable.saturating_sub(reserved).max(connections_min);
-        let mut clients = connections * 5 / 6;
-        if let Some(wanted) = max_clients {
-            // More clients than by default are allowed, as long as the smallest reserve remains.
-            if wanted > clients {
-                let spare = SPARE_CONNECTIONS.min(wanted.div_ceil(5));
-                let needed = wanted.saturating_add(spare + RESERVED_MIN);
-                if needed > open_files {
-                    return Err(ConfigError::Inconsistent(format!(
-                        "--max-clients {wanted} needs an open file limit of at least {needed}, but the limit is \
-                         {open_files}"
-                    )));
-                }
-                connections = connections.max(wanted + spare);
-            }
-            clients = wanted;
-        }
+        let default_connections = count_default_connections(open_files);
+        let default_clients = default_connections * 5 / 6;
+        let clients = max_clients.unwrap_or(default_clients);
+        let connections = if clients > default_clients {
+            default_connections.max(count_needed_connections(clients, open_files)?)
+        } else {
+            default_connections
+        };
         let watchers = (connections - clients) / 2;
-        // Anyone who reaches the peer port can open these, so they get only a quarter of the reserve.
-        let unauthenticated_peers = (open_files.saturating_sub(connections) / 4).clamp(8, 4096);
+        let reserved = open_files.saturating_sub(connections);
+        // Anyone who reaches the peer port can open these, so they get only a part of the reserve.
+        let unauthenticated_peers = (reserved / 4).clamp(8, 4096);
         Ok(Self { connections, clients, watchers, unauthenticated_peers })
     }
+}
+
+fn raise_open_file_limit() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.unwrap_or(MACOS_OPEN_FILES_MAX);
+    if current.is_some_and(|current| current < wanted)
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
+    {
+        warn!(%error, "failed to raise the open file limit");
+    }
+}
+
+fn count_default_connections(open_files: usize) -> usize {
+    let usable = open_files.min(OPEN_FILES_MAX);
+    let reserved = RESERVED_MIN.max(usable / 8);
+    let connections_min = CONNECTIONS_MIN.min(usable / 2);
+    usable.saturating_sub(reserved).max(connections_min)
+}
+
+/// Returns the connections that `--max-clients` needs. Fails if they would not leave the smallest reserve.
+fn count_needed_connections(clients: usize, open_files: usize) -> Result<usize, ConfigError> {
+    let spare = SPARE_CONNECTIONS.min(clients.div_ceil(5));
+    let needed_files = clients.saturating_add(spare + RESERVED_MIN);
+    if needed_files > open_files {
+        return Err(ConfigError::Inconsistent(format!(
+            "--max-clients {clients} needs an open file limit of at least {needed_files}, but the limit is {open_files}"
+        )));
+    }
+    Ok(clients + spare)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@
 //! | `join`, `bootstrap`, `token_file` | Enter an existing group, or give a new one its first admin token |
 //! | `runtimes`, `listeners`, `descriptors`, `telemetry` | Set up its threads, ports, connection limits and log |
 //! | `reload` | Applies new Redis passwords and certificates while it runs |
+//! | `lockout` | Checks that those would not cut a rollout off from its nodes |
 //! | `redis_servers`, `sample`, `dev_welcome` | Provide the Redis servers, the sample cluster and the banner of `dev` |
 //! | `local` | Runs a temporary controller inside a command such as `apply --seed` |
 //! | `recovery` | Creates a new group from a snapshot, or from the data of a stopped member |
@@ -26,6 +27,7 @@ mod group_options;
 mod join;
 mod listeners;
 mod local;
+mod lockout;
 mod member;
 mod oidc;
 mod options;

@@ -44,21 +44,30 @@ pub(super) fn resolve(matches: &ArgMatches) -> Result<(ServeArgs, Table), Config
     let mut file = ConfigFile::default();
     if let Some(path) = matches.get_one::<PathBuf>("config") {
         file = read(path)?;
-        let malformed = |reason| ConfigError::Malformed { path: path.display().to_string(), reason };
-        for (key, value) in &file.options {
-            let arg = keys(&parser).find(|arg| arg.get_id() == key.as_str());
-            let arg = arg.ok_or_else(|| malformed(format!("unknown key `{key}`; see `slotkeeper serve --help`")))?;
-            // A value in the file must be valid even if a flag overrides it.
-            let from_file = to_flags(&parser, arg, value).map_err(|reason| malformed(format!("`{key}`: {reason}")))?;
-            if explicit_values(matches, arg).is_empty() {
-                flags.extend(from_file);
-            }
-        }
+        let from_file = list_file_flags(&parser, &file.options, matches)
+            .map_err(|reason| ConfigError::Malformed { path: path.display().to_string(), reason })?;
+        flags.extend(from_file);
     }
     let inconsistent = |error| ConfigError::Inconsistent(summarize(&error));
     let merged = parser.clone().try_get_matches_from(flags).map_err(inconsistent)?;
     let args = ServeArgs::from_arg_matches(&merged).map_err(inconsistent)?;
     Ok((ServeArgs { redis: file.redis, oidc: file.oidc, ..args }, list_set_options(&parser, &merged)))
+}
+
+/// Converts the file's `options` to flags, except those that the user has also set in `matches`.
+fn list_file_flags(parser: &Command, options: &Table, matches: &ArgMatches) -> Result<Vec<OsString>, String> {
+    let mut flags = Vec::new();
+    for (key, value) in options {
+        let arg = keys(parser).find(|arg| arg.get_id() == key.as_str());
+        let arg = arg.ok_or_else(|| format!("unknown key `{key}`; see `slotkeeper serve --help`"))?;
+        // A value in the file must be valid even if a flag overrides it.
+        let from_file = to_flags(parser, arg, value).map_err(|reason| format!("`{key}`: {reason}"))?;
+        let is_overridden = !explicit_values(matches, arg).is_empty();
+        if !is_overridden {
+            flags.extend(from_file);
+        }
+    }
+    Ok(flags)
 }
 
 /// Returns the options that the user has set, as the keys of a configuration file.

@@ -51,10 +51,30 @@ impl FeatureLevels {
 
     /// Returns `(level of the member, version in use)` if `member` is known to be too old for the replicated state. The
     /// version in use is the highest among the commands that have been applied.
-    pub(crate) fn find_shortfall(&self, member: MemberId) -> Option<(u16, u16)> {
+    pub(crate) fn find_too_low_level(&self, member: MemberId) -> Option<(u16, u16)> {
         let in_use = self.state.read(|state, _| state.version.0);
         let level = *self.peers.lock().get(&member)?;
         (level < in_use).then_some((level, in_use))
+    }
+
+    /// Returns the highest command version that all voters and learners support, but at least the one that the
+    /// state already uses. A member cannot catch up without that version, so the group gains nothing by avoiding it.
+    ///
+    /// For example, with members at levels 3, 3 and 2, the result is 2 until the last member is upgraded.
+    ///
+    /// A member that has not responded yet could run the old release, so it counts as the version in use. In a new
+    /// group it counts as this member's level instead, so that the group starts at the level of its own release.
+    pub(crate) fn group_level(&self, core: &Core) -> u16 {
+        let in_use = self.state.read(|state, _| state.version.0);
+        let unknown_level = if self.is_new_group(core) { self.own } else { in_use };
+        let metrics = core.metrics();
+        let metrics = metrics.borrow_watched();
+        let peers = self.peers.lock();
+        let own_id = metrics.id;
+        let members = metrics.membership_config.membership().nodes().map(|(id, _)| *id);
+        let levels =
+            members.map(|id| if id == own_id { self.own } else { peers.get(&id).copied().unwrap_or(unknown_level) });
+        levels.min().unwrap_or(self.own).max(in_use)
     }
 
     /// Returns whether this leader knows that its Raft group is new: no user has created an API token or registered a
@@ -68,25 +88,6 @@ impl FeatureLevels {
             metrics.last_applied.is_some_and(|id| **id.committed_leader_id() == metrics.current_term)
         };
         has_caught_up && !self.state.read(|state, _| state.is_bootstrapped())
-    }
-
-    /// Returns the highest command version that all voters and learners support, but at least the one that the
-    /// state already uses. A member cannot catch up without that version, so the group gains nothing by avoiding it.
-    ///
-    /// For example, with members at levels 3, 3 and 2, the result is 2 until the last member is upgraded.
-    ///
-    /// A member that has not responded yet could run the old release, so it counts as the version in use. In a new
-    /// group it counts as this member's level instead, so that the group starts at the level of its own release.
-    pub(crate) fn group_level(&self, core: &Core) -> u16 {
-        let in_use = self.state.read(|state, _| state.version.0);
-        let assumed = if self.is_new_group(core) { self.own } else { in_use };
-        let metrics = core.metrics();
-        let metrics = metrics.borrow_watched();
-        let peers = self.peers.lock();
-        let own_id = metrics.id;
-        let members = metrics.membership_config.membership().nodes().map(|(id, _)| *id);
-        let levels = members.map(|id| if id == own_id { self.own } else { peers.get(&id).copied().unwrap_or(assumed) });
-        levels.min().unwrap_or(self.own).max(in_use)
     }
 }
 

@@ -1,28 +1,93 @@
 //! Detects replaced, copied and rolled-back data directories.
 //!
 //! Raft is unsafe if a member forgets its votes or its log, or if it runs twice. Every message between members
-//! therefore describes the sender's *store*, which is the contents of its data directory:
+//! therefore describes the sender's *store*, which is the contents of its data directory. `peer::auth` compares that
+//! [`PeerClaim`] with the [`PeerRecord`] of what the peer reported before.
 //!
-//! - The *incarnation* is a random ID that the store gets when it is created. An emptied directory gets another one.
-//! - The [`BootHistory`] has a random ID for each start of the process, which is called a *boot*. A copy of a store
-//!   lacks the boots that the original added later.
-//! - The [`LogWatermark`] says how much of the log is durable. A rolled-back store starts with less than it once
-//!   reported.
+//! Suppose that the record says: store `s`, last started as boot `b`, with a log that is durable up to index 40.
 //!
-//! Each member keeps a [`PeerRecord`] of what each peer last reported. `peer::auth` calls [`compare_identity`] for each
-//! message, and acts on the result. See `docs/decisions/0003-member-identity.md`.
+//! | Store | Boots, newest first | Log at start | Result |
+//! |---|---|---|---|
+//! | `s` | `b, a` | | `Same` |
+//! | `s` | `c, b, a` | 40 | `Later`: the peer has restarted |
+//! | `t` | `x` | | `OtherStore`: the directory was emptied |
+//! | `s` | `x, a` | | `StaleStore`: a copy from before boot `b` |
+//! | `s` | `x, b, a` | 25 | `StaleStore`: a copy made during boot `b` |
+//!
+//! See `docs/decisions/0003-member-identity.md`.
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::MemberId;
 
 /// Number of recent boot IDs sent to peers. A peer that missed this many restarts of a member cannot tell the member's
 /// store from a copy.
-const RECENT_MAX: usize = 64;
+const RECENT_BOOTS_MAX: usize = 64;
 /// The boot count and the boot ID that stand for a banned store in the text form of a [`PeerRecord`].
 const BANNED_COUNT: u64 = u64::MAX;
 const BANNED_ID: &str = "barred";
 
-/// How many times a process has started on this store, and the random IDs of the most recent starts, newest first.
+/// What a peer says about its store in the headers of one message.
+pub(crate) struct PeerClaim<'a> {
+    /// See [`StoreIdentity::incarnation`].
+    pub(crate) incarnation: &'a str,
+    pub(crate) boots: Option<BootHistory>,
+    pub(crate) watermark: Option<LogWatermark>,
+}
+
+/// Result of comparing a peer's claim with its record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum IdentityMatch {
+    /// The peer is the same process as in the record.
+    Same,
+    /// The peer has no record yet, or it restarted with the recorded store. Contains the updated record.
+    Later(PeerRecord),
+    /// The peer uses a different store: its incarnation ID does not match the record.
+    OtherStore,
+    /// The incarnation ID matches, but the store was rolled back, copied or banned.
+    StaleStore,
+}
+
+/// Compares the claim of a peer with its record, if there is one.
+pub(crate) fn compare_identity(known: Option<&PeerRecord>, claim: &PeerClaim<'_>) -> IdentityMatch {
+    let Some(known) = known else { return IdentityMatch::Later(claim.to_record(0)) };
+    if known.incarnation != claim.incarnation {
+        return IdentityMatch::OtherStore;
+    }
+    match (&known.standing, &claim.boots) {
+        (Standing::Banned, _) => IdentityMatch::StaleStore,
+        // The boot history is optional. Without it, only the incarnation can be compared.
+        (_, None) => IdentityMatch::Same,
+        (Standing::NoBootKnown, Some(_)) => IdentityMatch::Later(claim.to_record(0)),
+        (Standing::Booted(known_boot), Some(boots)) => {
+            let is_same_process = boots.newest() == Some(known_boot.id.as_str());
+            let has_lost_entries = claim.watermark.is_some_and(|watermark| watermark.at_start < known_boot.durable);
+            if is_same_process {
+                IdentityMatch::Same
+            } else if boots.continues(known_boot) && !has_lost_entries {
+                IdentityMatch::Later(claim.to_record(known_boot.durable))
+            } else {
+                IdentityMatch::StaleStore
+            }
+        }
+    }
+}
+
+impl PeerClaim<'_> {
+    /// Returns the record of this claim. `known_durable` is the durable index in the peer's previous record, or 0.
+    fn to_record(&self, known_durable: u64) -> PeerRecord {
+        let mut record = PeerRecord { incarnation: self.incarnation.to_owned(), standing: Standing::NoBootKnown };
+        if let Some(boots) = &self.boots
+            && let Some(id) = boots.newest()
+        {
+            let durable = known_durable.max(self.watermark.map_or(0, |watermark| watermark.durable));
+            record.standing = Standing::Booted(KnownBoot { count: boots.count, id: id.to_owned(), durable });
+        }
+        record
+    }
+}
+
+/// The *boots* of a store, which are the starts of a process on it: their number, and the random IDs of the most recent
+/// ones, newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BootHistory {
     count: u64,
@@ -32,7 +97,7 @@ pub(crate) struct BootHistory {
 impl BootHistory {
     /// Returns this history with `boot` as its newest entry.
     pub(crate) fn with_boot(&self, boot: String) -> Self {
-        let recent = std::iter::once(boot).chain(self.recent.iter().cloned()).take(RECENT_MAX).collect();
+        let recent = std::iter::once(boot).chain(self.recent.iter().cloned()).take(RECENT_BOOTS_MAX).collect();
         Self { count: self.count + 1, recent }
     }
 
@@ -44,7 +109,7 @@ impl BootHistory {
     pub(crate) fn parse(header: &str) -> Option<Self> {
         let (count, recent) = header.split_once(':')?;
         let recent: Vec<String> = recent.split(',').map(str::to_owned).collect();
-        if recent.len() > RECENT_MAX || recent.iter().any(String::is_empty) {
+        if recent.len() > RECENT_BOOTS_MAX || recent.iter().any(String::is_empty) {
             return None;
         }
         Some(Self { count: count.parse().ok()?, recent })
@@ -61,7 +126,7 @@ impl BootHistory {
     /// Whether this can be the history of the store that once started as `earlier`.
     fn continues(&self, earlier: &KnownBoot) -> bool {
         // After this many further boots, the original store no longer lists `earlier` either. It must be accepted.
-        let is_forgotten = self.count >= earlier.count.saturating_add(RECENT_MAX as u64);
+        let is_forgotten = self.count >= earlier.count.saturating_add(RECENT_BOOTS_MAX as u64);
         self.contains(&earlier.id) || is_forgotten
     }
 }
@@ -160,67 +225,6 @@ impl From<PeerRecord> for String {
             Standing::Banned => format!("{incarnation}/{BANNED_COUNT}/{BANNED_ID}"),
         }
     }
-}
-
-/// What a peer says about its store in the headers of one message.
-pub(crate) struct PeerClaim<'a> {
-    pub(crate) incarnation: &'a str,
-    pub(crate) boots: Option<BootHistory>,
-    pub(crate) watermark: Option<LogWatermark>,
-}
-
-impl PeerClaim<'_> {
-    /// Returns the record of this claim. `known_durable` is the durable index in the peer's previous record, or 0.
-    fn to_record(&self, known_durable: u64) -> PeerRecord {
-        let mut record = PeerRecord { incarnation: self.incarnation.to_owned(), standing: Standing::NoBootKnown };
-        if let Some(boots) = &self.boots
-            && let Some(id) = boots.newest()
-        {
-            let durable = known_durable.max(self.watermark.map_or(0, |watermark| watermark.durable));
-            record.standing = Standing::Booted(KnownBoot { count: boots.count, id: id.to_owned(), durable });
-        }
-        record
-    }
-}
-
-/// Result of comparing a peer's claim with its record.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum IdentityMatch {
-    /// The peer is the same process as in the record.
-    Same,
-    /// The peer has no record yet, or it restarted with the recorded store. Contains the updated record.
-    Later(PeerRecord),
-    /// The peer uses a different store: its incarnation ID does not match the record.
-    OtherStore,
-    /// The incarnation ID matches, but the store was rolled back, copied or banned.
-    StaleStore,
-}
-
-/// Compares the claim of a peer with its record, if there is one.
-pub(crate) fn compare_identity(known: Option<&PeerRecord>, claim: &PeerClaim<'_>) -> IdentityMatch {
-    let Some(known) = known else { return IdentityMatch::Later(claim.to_record(0)) };
-    if known.incarnation != claim.incarnation {
-        return IdentityMatch::OtherStore;
-    }
-    let (known_boot, boots) = match (&known.standing, &claim.boots) {
-        (Standing::Banned, _) => return IdentityMatch::StaleStore,
-        // The boot history is optional. Without it, only the incarnation can be compared.
-        (_, None) => return IdentityMatch::Same,
-        (Standing::NoBootKnown, Some(_)) => return IdentityMatch::Later(claim.to_record(0)),
-        (Standing::Booted(known_boot), Some(boots)) => (known_boot, boots),
-    };
-    if boots.newest() == Some(known_boot.id.as_str()) {
-        return IdentityMatch::Same;
-    }
-    if !boots.continues(known_boot) {
-        return IdentityMatch::StaleStore;
-    }
-    // A copy that was made during the known boot has the right history. It can still be recognized if its log lacks
-    // entries that the peer has reported as durable.
-    if claim.watermark.is_some_and(|watermark| watermark.at_start < known_boot.durable) {
-        return IdentityMatch::StaleStore;
-    }
-    IdentityMatch::Later(claim.to_record(known_boot.durable))
 }
 
 /// The member and group that own a store.

@@ -39,7 +39,7 @@ pub(crate) struct AppliedState {
     /// This is the standard library's lock, because a panic poisons it. Nobody can then read a state that has violated
     /// an invariant.
     inner: RwLock<Inner>,
-    applied: watch::Sender<u64>,
+    applied_index: watch::Sender<u64>,
     /// The cached result of `state_hash`: the applied log index and the hash of the state at that index.
     hash: Mutex<Option<(u64, String)>>,
 }
@@ -56,7 +56,7 @@ impl AppliedState {
         let (meta, state) = snapshot.cloned().unwrap_or_default();
         let applied = meta.last_log_id.map_or(0, |id| id.index);
         let inner = Inner { state, last: meta.last_log_id, membership: meta.last_membership };
-        Self { inner: RwLock::new(inner), applied: watch::Sender::new(applied), hash: Mutex::new(None) }
+        Self { inner: RwLock::new(inner), applied_index: watch::Sender::new(applied), hash: Mutex::new(None) }
     }
 
     /// Calls `read` with the state and its applied index.
@@ -86,12 +86,12 @@ impl AppliedState {
 
     /// Index of the last applied entry.
     pub(crate) fn index(&self) -> u64 {
-        *self.applied.borrow()
+        *self.applied_index.borrow()
     }
 
     /// Watches the applied index.
     pub(crate) fn applied(&self) -> watch::Receiver<u64> {
-        self.applied.subscribe()
+        self.applied_index.subscribe()
     }
 
     fn inner(&self) -> RwLockReadGuard<'_, Inner> {
@@ -109,12 +109,7 @@ impl AppliedState {
         if let EntryPayload::Normal(request) = &entry.payload
             && self.is_slow_to_apply(request)
         {
-            // Apply a slow command to a copy of the state, so that it blocks neither heartbeats nor readers. Replacing
-            // the state afterwards loses no update, because this task is the only writer.
-            let (meta, mut state) = self.snapshot();
-            let applied = run_blocking(|| state.apply(request.command()));
-            self.replace(&SnapshotMeta { last_log_id: Some(entry.log_id), ..meta }, state);
-            return Some(applied);
+            return Some(self.apply_to_copy(entry.log_id, request));
         }
         let mut inner = self.inner.write().expect("state lock poisoned by an invariant violation");
         let applied = match &entry.payload {
@@ -127,7 +122,16 @@ impl AppliedState {
         };
         inner.last = Some(entry.log_id);
         drop(inner);
-        self.applied.send_replace(entry.log_id.index);
+        self.applied_index.send_replace(entry.log_id.index);
+        applied
+    }
+
+    /// Applies a slow command to a copy of the state, so that it blocks neither heartbeats nor readers. Replacing the
+    /// state afterwards loses no update, because this task is the only writer.
+    fn apply_to_copy(&self, log_id: LogId, request: &SharedCommand) -> Applied {
+        let (meta, mut state) = self.snapshot();
+        let applied = run_blocking(|| state.apply(request.command()));
+        self.replace(&SnapshotMeta { last_log_id: Some(log_id), ..meta }, state);
         applied
     }
 
@@ -135,7 +139,7 @@ impl AppliedState {
         let mut inner = self.inner.write().expect("state lock poisoned by an invariant violation");
         *inner = Inner { state, last: meta.last_log_id, membership: meta.last_membership.clone() };
         drop(inner);
-        self.applied.send_replace(meta.last_log_id.map_or(0, |id| id.index));
+        self.applied_index.send_replace(meta.last_log_id.map_or(0, |id| id.index));
     }
 }
 
@@ -248,7 +252,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         {
             let mut current = self.current.lock();
             // A newer snapshot from the leader may have been installed meanwhile.
-            if current.as_ref().is_none_or(|(inner, _)| inner.last_log_id <= meta.last_log_id) {
+            if current.as_ref().is_none_or(|(latest, _)| latest.last_log_id <= meta.last_log_id) {
                 *current = Some((meta.clone(), state.clone()));
             }
         }

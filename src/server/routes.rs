@@ -47,9 +47,11 @@ impl ApiRoute {
         if self.path.contains("{cluster}") {
             return self.find_cluster(path).is_some_and(|name| scope.allows(&name));
         }
-        // Allow `/v1/clusters` here: a new cluster's name is in the body, so the state machine checks it against the
-        // scope. All other routes without a cluster, such as those for members and tokens, need a role on all clusters.
-        matches!(self.access, RouteAccess::Needs(Read | ReadTopology)) || self.path == "/v1/clusters"
+        let is_read = matches!(self.access, RouteAccess::Needs(Read | ReadTopology));
+        // A new cluster's name is in the body, so the state machine checks it against the scope.
+        let is_checked_later = self.path == "/v1/clusters";
+        // All other routes without a cluster, such as those for members and tokens, need a role on all clusters.
+        is_read || is_checked_later
     }
 
     /// Returns the cluster that `path` names. The path must match this route.

@@ -23,6 +23,9 @@ use crate::server::middleware::auth::{self, Admission};
 use crate::server::middleware::refusals::Requester;
 use crate::server::middleware::telemetry::RequestTelemetry;
 use crate::server::middleware::validate;
+use crate::server::routes::ApiRoute;
+
+type ResponseFuture = BoxFuture<'static, Result<Response, Infallible>>;
 
 /// A route wrapped in the middleware.
 #[derive(Clone)]
@@ -35,9 +38,35 @@ pub struct RouteService {
 enum Dispatch {
     /// The response is already available, so the handler is not called. Examples are errors and redirects.
     Ready(Response),
+    /// The route's handler alone. This case exists so that a read does not pay for a second box.
     Handler(<Route as Service<Request>>::Future),
-    /// A handler that needs an asynchronous step before or after it.
-    Deferred(BoxFuture<'static, Result<Response, Infallible>>),
+    /// The handler with another step before or after it.
+    Wrapped(ResponseFuture),
+}
+
+impl Service<Request> for RouteService {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        // An axum route is always ready.
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request) -> Self::Future {
+        let telemetry = RequestTelemetry::begin(&request);
+        match catch_unwind(AssertUnwindSafe(|| self.admit(request))) {
+            Ok(Dispatch::Ready(response)) => {
+                // Only a debug event follows, so reads of the topology do not pay for a span at other levels.
+                let _span = enabled!(Level::DEBUG).then(|| telemetry.span().entered());
+                ready(telemetry.finish(&self.app, Ok(response)))
+            }
+            Ok(Dispatch::Handler(handler)) => Box::pin(run_handler(Arc::clone(&self.app), telemetry, handler)),
+            Ok(Dispatch::Wrapped(wrapped)) => Box::pin(run_handler(Arc::clone(&self.app), telemetry, wrapped)),
+            Err(panic) => ready(telemetry.finish(&self.app, Err(panic))),
+        }
+    }
 }
 
 impl RouteService {
@@ -55,7 +84,7 @@ impl RouteService {
         }
         match auth::authorize(&self.app, &mut request) {
             Err(_) if auth::has_unknown_token(&self.app, &request) => {
-                Dispatch::Deferred(Box::pin(self.clone().admit_after_catch_up(request)))
+                Dispatch::Wrapped(Box::pin(self.clone().admit_after_catch_up(request)))
             }
             admission => self.dispatch(admission, request),
         }
@@ -70,32 +99,18 @@ impl RouteService {
         match self.dispatch(admission, request) {
             Dispatch::Ready(response) => Ok(response),
             Dispatch::Handler(handler) => handler.await,
-            Dispatch::Deferred(deferred) => deferred.await,
+            Dispatch::Wrapped(wrapped) => wrapped.await,
         }
     }
 
-    /// Acts on the result of the authorization. Some reads of the topology are answered from memory here, without their
-    /// handler. Refusals are logged.
+    /// Acts on the result of the authorization.
     fn dispatch(&mut self, admission: Result<Admission, ApiError>, request: Request) -> Dispatch {
         match admission {
-            Ok(Admission::Granted(route)) => match route.and_then(|route| api::fast_path(&self.app, route, &request)) {
-                Some(response) => Dispatch::Ready(response),
-                None if request.method().is_safe() => Dispatch::Handler(self.route.call(request)),
-                // The handler of a write can refuse it too, for example if authors approve their own plan.
-                None => {
-                    let requester = Requester::of(&request);
-                    let app = Arc::clone(&self.app);
-                    let observe = move |response: &Response| app.refusals.observe(&requester, response);
-                    Dispatch::Deferred(Box::pin(self.route.call(request).inspect_ok(observe)))
-                }
-            },
+            Ok(Admission::Granted(route)) => self.serve(route, request),
             Ok(Admission::Unlisted(path)) => {
-                // The request has no entry in `ROUTES`, so no permission was checked. `reject_unlisted` ensures that
-                // the client receives an error even if the router has a handler for the request.
-                let handler = self.route.call(request);
-                Dispatch::Deferred(Box::pin(
-                    handler.map_ok(move |response| auth::reject_unlisted(response, path.as_str())),
-                ))
+                // No permission was checked, so the client must get an error even if the router has a handler.
+                let reject = move |response: Response| auth::reject_unlisted(response, path.as_str());
+                Dispatch::Wrapped(Box::pin(self.route.call(request).map_ok(reject)))
             }
             Err(error) => {
                 let response = error.into_response();
@@ -103,6 +118,22 @@ impl RouteService {
                 Dispatch::Ready(response)
             }
         }
+    }
+
+    /// Answers an authorized request. Some reads of the topology are answered from memory, without their handler.
+    fn serve(&mut self, route: Option<&ApiRoute>, request: Request) -> Dispatch {
+        if let Some(response) = route.and_then(|route| api::fast_path(&self.app, route, &request)) {
+            return Dispatch::Ready(response);
+        }
+        let is_read = request.method().is_safe();
+        if is_read {
+            return Dispatch::Handler(self.route.call(request));
+        }
+        // The handler of a write can refuse it too, for example if authors approve their own plan.
+        let requester = Requester::of(&request);
+        let app = Arc::clone(&self.app);
+        let log_refusal = move |response: &Response| app.refusals.observe(&requester, response);
+        Dispatch::Wrapped(Box::pin(self.route.call(request).inspect_ok(log_refusal)))
     }
 }
 
@@ -118,31 +149,6 @@ async fn run_handler(
     Ok(span.in_scope(|| telemetry.finish(&app, result)))
 }
 
-fn ready(response: Response) -> BoxFuture<'static, Result<Response, Infallible>> {
+fn ready(response: Response) -> ResponseFuture {
     Box::pin(std::future::ready(Ok(response)))
-}
-
-impl Service<Request> for RouteService {
-    type Response = Response;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        // An axum route is always ready.
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request) -> Self::Future {
-        let telemetry = RequestTelemetry::begin(&request);
-        match catch_unwind(AssertUnwindSafe(|| self.admit(request))) {
-            Ok(Dispatch::Ready(response)) => {
-                // Only a debug event follows, so reads of the topology do not pay for a span at other levels.
-                let _span = enabled!(Level::DEBUG).then(|| telemetry.span().entered());
-                ready(telemetry.finish(&self.app, Ok(response)))
-            }
-            Ok(Dispatch::Handler(handler)) => Box::pin(run_handler(Arc::clone(&self.app), telemetry, handler)),
-            Ok(Dispatch::Deferred(deferred)) => Box::pin(run_handler(Arc::clone(&self.app), telemetry, deferred)),
-            Err(panic) => ready(telemetry.finish(&self.app, Err(panic))),
-        }
-    }
 }

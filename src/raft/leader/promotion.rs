@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) async fn check_learner(core: &Core, peers: &PeerClient, learner: &MemberStatus) -> Result<(), String> {
     // `level` is the newest version of the log commands that the learner understands. `needed` is the highest version
     // among the commands that the group has applied.
-    if let Some((level, needed)) = peers.levels.find_shortfall(learner.id) {
+    if let Some((level, needed)) = peers.levels.find_too_low_level(learner.id) {
         return Err(format!("it supports commands up to version {level}, but the group uses {needed}; upgrade it"));
     }
     let target = core.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);

@@ -73,44 +73,47 @@ impl WriteBody for ImportPayload {
             }
             Some("application/json") => {
                 let Body(request) = Body::<AdoptRequest>::read(media, bytes)?;
-                request.validate()?;
-                let AdoptRequest {
-                    nodes_text,
-                    default_host,
-                    seed,
-                    other_seeds,
-                    keep_failed,
-                    infer_replicas,
-                    zones,
-                    zone_pattern,
-                    weights,
-                    replace,
-                    dry_run,
-                    reason,
-                } = request;
-                let source = match seed {
-                    Some(seed) => Source::Seed(seed),
-                    None => Source::from_text(nodes_text.unwrap_or_default().into_bytes(), default_host)?,
-                };
-                let zones = Zones { named: zones, pattern: zone_pattern };
-                Ok(Self {
-                    source,
-                    options: ImportOptions {
-                        zones,
-                        weights,
-                        replace,
-                        dry_run,
-                        other_seeds,
-                        keep_failed,
-                        infer_replicas,
-                        // The handler sets this.
-                        has_history: false,
-                    },
-                    reason,
-                })
+                Self::from_json(request)
             }
             other => Err(unsupported(other.unwrap_or("(none)"))),
         }
+    }
+}
+
+impl ImportPayload {
+    fn from_json(request: AdoptRequest) -> Result<Self, ApiError> {
+        request.validate()?;
+        let AdoptRequest {
+            nodes_text,
+            default_host,
+            seed,
+            other_seeds,
+            keep_failed,
+            infer_replicas,
+            zones,
+            zone_pattern,
+            weights,
+            replace,
+            dry_run,
+            reason,
+        } = request;
+        let source = match seed {
+            Some(seed) => Source::Seed(seed),
+            None => Source::from_text(nodes_text.unwrap_or_default().into_bytes(), default_host)?,
+        };
+        let zones = Zones { named: zones, pattern: zone_pattern };
+        // `adopt_cluster` overrides `has_history`.
+        let options = ImportOptions {
+            zones,
+            weights,
+            replace,
+            dry_run,
+            other_seeds,
+            keep_failed,
+            infer_replicas,
+            has_history: false,
+        };
+        Ok(Self { source, options, reason })
     }
 }
 

@@ -49,12 +49,12 @@ pub async fn show_drift(
         }
         drift.push(view);
     }
+    let (nodes_queried, nodes_reachable) = report.nodes;
     Ok(Json(DriftView {
         generation: report.version.generation.0,
         epoch: report.version.epoch.0,
-        // The report has both counts as one pair.
-        nodes_queried: report.nodes.0 as u64,
-        nodes_reachable: report.nodes.1 as u64,
+        nodes_queried: nodes_queried as u64,
+        nodes_reachable: nodes_reachable as u64,
         drift,
         warnings: report.warnings.iter().map(|check| findings.view_check(check)).collect(),
     }))

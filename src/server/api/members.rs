@@ -83,9 +83,10 @@ async fn list_silent_members(app: &App) -> Vec<String> {
         return warnings;
     }
     let members = timeout(LEADER_TIMEOUT, app.controller.member_admin().list()).await.unwrap_or_default();
-    // `matched` is the last log index that the leader has replicated to a member. If no member has one, the list has
-    // not come from the leader, and every member would wrongly look silent.
-    if members.iter().all(|member| member.matched.is_none()) {
+    // `matched` is the last log index that the leader has replicated to a member. In a list from another member,
+    // every member would wrongly look silent.
+    let is_from_leader = members.iter().any(|member| member.matched.is_some());
+    if !is_from_leader {
         return warnings;
     }
     // An invited member has a join token but has not joined yet, so the leader does not contact it.

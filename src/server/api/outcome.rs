@@ -70,8 +70,12 @@ impl App {
             let current = (record.sequence, status);
             let has_changed = previous.is_some_and(|previous| previous != current);
             previous = Some(current);
-            let needs_person = has_changed && status != RequestStatus::InProgress;
-            if status.is_final() || needs_person || applied.changed().await.is_err() {
+            let newly_needs_person = has_changed && status != RequestStatus::InProgress;
+            if status.is_final() || newly_needs_person {
+                return Ok(());
+            }
+            let has_raft_stopped = applied.changed().await.is_err();
+            if has_raft_stopped {
                 return Ok(());
             }
             tokio::time::sleep(CHECK_INTERVAL).await;

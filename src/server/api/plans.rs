@@ -52,7 +52,7 @@ pub struct PairPath {
 
 /// The controller reports the field `weight` if all shards would end up with the weight 0, but a request has no such
 /// field. This names instead the first field of `request` that is set and can change the weights or the shards.
-fn map_field_name(error: ControlError, request: &PlanRequest) -> ControlError {
+fn rename_weight_field(error: ControlError, request: &PlanRequest) -> ControlError {
     match error {
         ControlError::Rejected(Rejection::Invalid { field, reason }) if field == "weight" => {
             let field = if request.desired.is_some() {
@@ -102,7 +102,7 @@ impl App {
             }
             return ApiError::new(StatusCode::NOT_FOUND, "not-found", detail).field(field);
         }
-        self.cluster_error(name, map_field_name(error, body))
+        self.cluster_error(name, rename_weight_field(error, body))
     }
 
     /// Responds with 201 if a new plan was stored, and with 200 otherwise.
@@ -124,8 +124,9 @@ impl App {
             rejoining: result.rejoining,
         };
         // There is a receipt only if something was committed, unlike in a dry run or for a plan that already exists.
+        let is_committed = result.receipt.is_some();
         match result.plan {
-            Some(record) if result.receipt.is_some() => {
+            Some(record) if is_committed => {
                 let location = views::plan_path(&result.cluster.name, &record.plan.id);
                 ([(LOCATION, location)], with_etag(StatusCode::CREATED, record.revision, body)).into_response()
             }

@@ -87,6 +87,7 @@ pub async fn serve_with_tls(
 ) {
     let graceful = GracefulShutdown::new();
     let (stop, stopping) = watch::channel(false);
+    let uses_tls = tls.is_some();
     let handshaker = tls.map(|tls| Arc::new(Handshaker::new(tls)));
     let mut limiter = ConnectionLimiter::new(limits.connections_max, limits.unauthenticated_max);
     let mut shutdown = pin!(shutdown);
@@ -95,26 +96,33 @@ pub async fn serve_with_tls(
             accepted = listener.accept() => accepted,
             () = &mut shutdown => break,
         };
-        match accepted {
-            Ok((stream, remote)) => match limiter.reserve().await {
-                Some(permit) => {
-                    let router = router.clone();
-                    let stopping = stopping.clone();
-                    let watcher = graceful.watcher();
-                    let task =
-                        ConnectionTask { remote, router, limits, stopping, watcher, authenticated: Arc::default() };
-                    limiter.spawn(permit, Arc::clone(&task.authenticated), task.run(stream, handshaker.clone()));
-                }
-                None if handshaker.is_none() => drop(tokio::spawn(reject_connection(stream))),
-                // Close without a 503. Sending one needs a TLS handshake, which would keep the excess connection open.
-                None => tracing::debug!(%remote, "connection limit reached; closed a new TLS connection"),
-            },
+        let (stream, remote) = match accepted {
+            Ok(connection) => connection,
             Err(error) => {
                 // The usual cause is file descriptor exhaustion, so wait for connections to close.
                 tracing::warn!(%error, "failed to accept connection");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
             }
-        }
+        };
+        let Some(permit) = limiter.reserve().await else {
+            if uses_tls {
+                // Close without a 503. Sending one needs a TLS handshake, which would keep the excess connection open.
+                tracing::debug!(%remote, "connection limit reached; closed a new TLS connection");
+            } else {
+                tokio::spawn(reject_connection(stream));
+            }
+            continue;
+        };
+        let task = ConnectionTask {
+            remote,
+            router: router.clone(),
+            limits,
+            stopping: stopping.clone(),
+            watcher: graceful.watcher(),
+            authenticated: Arc::default(),
+        };
+        limiter.spawn(permit, Arc::clone(&task.authenticated), task.run(stream, handshaker.clone()));
     }
     drop(listener);
     stop.send_replace(true);
@@ -146,16 +154,7 @@ struct ConnectionTask {
 
 impl ConnectionTask {
     async fn run(self, stream: TcpStream, handshaker: Option<Arc<Handshaker>>) {
-        // Nagle's algorithm would delay small responses.
-        if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "failed to set TCP_NODELAY");
-        }
-        // Disconnect a client that stops reading responses. It would otherwise count toward the connection limit
-        // forever.
-        #[cfg(target_os = "linux")]
-        if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS) {
-            tracing::debug!(%error, "failed to set TCP_USER_TIMEOUT");
-        }
+        set_socket_options(&stream);
         let Some(handshaker) = handshaker else { return self.serve_http(stream, || false).await };
         let tls = Arc::clone(&handshaker.tls);
         // This counts the reloads of the certificates. It is read before the handshake, so that none is missed.
@@ -167,7 +166,8 @@ impl ConnectionTask {
         self.authenticated.store(tls.is_mutual(), Ordering::Relaxed);
         // After the TLS certificates are reloaded, close connections from other members so that they must pass a new
         // handshake. These connections are never idle, so a member whose CA was removed would otherwise stay connected.
-        self.serve_http(stream, move || tls.is_mutual() && tls.reloads() != reloads).await;
+        let needs_new_handshake = move || tls.is_mutual() && tls.reloads() != reloads;
+        self.serve_http(stream, needs_new_handshake).await;
     }
 
     /// Serves requests until the client disconnects, or until after a request for which `should_close` returns true.
@@ -199,6 +199,18 @@ impl ConnectionTask {
         if let Err(error) = watcher.watch(connection).await {
             tracing::debug!(%remote, %error, "connection closed with an error");
         }
+    }
+}
+
+fn set_socket_options(stream: &TcpStream) {
+    // Nagle's algorithm would delay small responses.
+    if let Err(error) = stream.set_nodelay(true) {
+        tracing::debug!(%error, "failed to set TCP_NODELAY");
+    }
+    // Disconnect a client that stops reading responses. It would otherwise count toward the connection limit forever.
+    #[cfg(target_os = "linux")]
+    if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(stream, TCP_USER_TIMEOUT_MS) {
+        tracing::debug!(%error, "failed to set TCP_USER_TIMEOUT");
     }
 }
 

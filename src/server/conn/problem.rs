@@ -43,17 +43,17 @@ fn replace_hyper_error(response: &[u8]) -> Option<Vec<u8>> {
     let status: StatusCode = first.split(' ').nth(1)?.parse().ok().filter(StatusCode::is_client_error)?;
     // Keep the status line and all headers except `Content-Length`.
     let mut kept = format!("{first}\r\n");
-    let mut is_empty = false;
+    let mut has_empty_body = false;
     for line in lines {
         let (name, value) = line.split_once(':')?;
         match name.to_ascii_lowercase().as_str() {
-            "content-length" => is_empty = value.trim() == "0",
+            "content-length" => has_empty_body = value.trim() == "0",
             // The router has produced this response, for example for a `HEAD` request.
             name if name == REQUEST_ID.as_str() => return None,
             _ => kept.extend([line, "\r\n"]),
         }
     }
-    is_empty.then(|| with_problem(kept.as_bytes(), ApiError::from_status(status)))
+    has_empty_body.then(|| with_problem(kept.as_bytes(), ApiError::from_status(status)))
 }
 
 /// Wraps a connection's stream, and adds a JSON body to the empty error responses that hyper writes.
@@ -104,8 +104,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ProblemStream<S> {
     ) -> Poll<io::Result<usize>> {
         // An error of hyper has no body, so the first slice has all of it.
         let first = slices.iter().find(|slice| !slice.is_empty());
+        let is_replacing = !self.replacement.is_empty();
         if let Some(first) = first
-            && (!self.replacement.is_empty() || replace_hyper_error(first).is_some())
+            && (is_replacing || replace_hyper_error(first).is_some())
         {
             return self.poll_write(cx, first);
         }

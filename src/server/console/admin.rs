@@ -11,7 +11,7 @@ use slotkeeper_core::domain::parse_duration;
 use slotkeeper_core::wire::{self, MemberView, Timestamp, TokenCreated, TokenView};
 use slotkeeper_render::html::{Admin, Confirm, RenderedPage};
 
-use super::{PageRequest, Reply, Result, encode, invalid, not_found};
+use super::{PageRequest, Reply, Rest, Result, encode, invalid, not_found};
 
 const PATH: &str = "/ui/admin";
 
@@ -72,16 +72,24 @@ pub async fn confirm(request: &mut PageRequest<'_>, collection: &str, id: &str, 
         }
     }
     let subject = if collection == "tokens" {
-        let tokens: Vec<TokenView> = request.rest.list("/v1/tokens").await?;
-        let token = tokens.iter().find(|token| token.id.as_str() == id).ok_or_else(not_found)?;
-        let kind = if token.is_session { "session" } else { "token" };
-        format!("The {kind} {id} of {} ({})", token.principal, token.grants)
+        describe_token(&request.rest, id).await?
     } else {
-        let members: wire::Page<MemberView> = request.rest.get("/v1/members").await?;
-        let member = members.items.iter().find(|member| member.id.to_string() == id).ok_or_else(not_found)?;
-        format!("Member {id} at {}", member.peer_address)
+        describe_member(&request.rest, id).await?
     };
     let form = &request.form;
     let page = Confirm { form, action, subject, effect, destructive, acks: Vec::new(), cause: None, back: PATH };
     Ok(Reply::Page(RenderedPage::new(action, &page)))
+}
+
+async fn describe_token(rest: &Rest, id: &str) -> Result<String> {
+    let tokens: Vec<TokenView> = rest.list("/v1/tokens").await?;
+    let token = tokens.iter().find(|token| token.id.as_str() == id).ok_or_else(not_found)?;
+    let kind = if token.is_session { "session" } else { "token" };
+    Ok(format!("The {kind} {id} of {} ({})", token.principal, token.grants))
+}
+
+async fn describe_member(rest: &Rest, id: &str) -> Result<String> {
+    let members: wire::Page<MemberView> = rest.get("/v1/members").await?;
+    let member = members.items.iter().find(|member| member.id.to_string() == id).ok_or_else(not_found)?;
+    Ok(format!("Member {id} at {}", member.peer_address))
 }

@@ -15,29 +15,29 @@ const BATCHES_MAX: usize = 10;
 pub async fn show(request: &PageRequest<'_>) -> Result<Reply> {
     let PageRequest { console, rest, form, .. } = request;
     let end = console.app.controller.storage().last_audit_seq() + 1;
-    // `before` is the lowest record number that has been searched so far.
-    let mut before = request.parse::<u64>("before", "a record number")?.unwrap_or(end).min(end);
+    // The search has covered the records with this number and above.
+    let mut searched_from = request.parse::<u64>("before", "a record number")?.unwrap_or(end).min(end);
     // Old records are deleted, so the log need not start at 1.
     let oldest: wire::Page<AuditView> = rest.read("/v1/audit?limit=1").await?;
     let oldest = oldest.items.first().map_or(1, |record| record.seq);
     let mut records = Vec::new();
     for _ in 0..BATCHES_MAX {
         // One match more than the page shows tells where the next page begins.
-        if before <= oldest || records.len() > RECORDS_SHOWN {
+        if searched_from <= oldest || records.len() > RECORDS_SHOWN {
             break;
         }
-        // The API returns the records with numbers above `after`. This is the batch that ends just below `before`. At
-        // the start of the log it reaches further, so the records that were already searched are filtered out.
-        let after = before.saturating_sub(BATCH + 1);
+        // The API returns the records with numbers above `after`. With `searched_from` at 2501, the batch has the
+        // records 1501 to 2500. With 501, it has 1 to 1000, so those that were already searched are filtered out.
+        let after = searched_from.saturating_sub(BATCH + 1);
         let batch: wire::Page<AuditView> = rest.read(&format!("/v1/audit?after={after}&limit={BATCH}")).await?;
-        records
-            .extend(batch.items.into_iter().rev().filter(|record| record.seq < before && passes_filters(form, record)));
-        before = after + 1;
+        let unsearched = batch.items.into_iter().rev().filter(|record| record.seq < searched_from);
+        records.extend(unsearched.filter(|record| passes_filters(form, record)));
+        searched_from = after + 1;
     }
     // The link to older records continues with the first match that is not shown, or else where the search stopped.
     let older = match records.get(RECORDS_SHOWN) {
         Some(first_hidden) => Some(first_hidden.seq + 1),
-        None if before > oldest => Some(before),
+        None if searched_from > oldest => Some(searched_from),
         None => None,
     };
     records.truncate(RECORDS_SHOWN);
@@ -46,14 +46,16 @@ pub async fn show(request: &PageRequest<'_>) -> Result<Reply> {
 
 /// Returns whether `record` passes the filters on the cluster, the actor and the plan. An empty filter passes all.
 fn passes_filters(form: &Form, record: &AuditView) -> bool {
-    let passes = |filter, value| form.text(filter).is_none_or(|wanted| Some(wanted) == value);
-    // The plan filter also searches `events`. In the record of a node change, `subject` is the node, and the plan ID
-    // appears only in `events`.
-    // `{:?}` puts the ID in quotes, so that it matches only a whole JSON string.
-    let in_events = || record.events.to_string().contains(&format!("{:?}", form.get("plan").trim()));
-    passes("cluster", record.cluster.as_ref().map(ClusterName::as_str))
+    let cluster = record.cluster.as_ref().map(ClusterName::as_str);
+    form.text("cluster").is_none_or(|wanted| Some(wanted) == cluster)
         && form.text("actor").is_none_or(|wanted| is_named(&record.by, wanted))
-        && (passes("plan", record.subject.as_deref()) || in_events())
+        && form.text("plan").is_none_or(|wanted| mentions_plan(record, wanted))
+}
+
+/// In the record of a node change, `subject` is the node, and the plan's ID appears only in `events`.
+fn mentions_plan(record: &AuditView, plan: &str) -> bool {
+    // `{:?}` puts the ID in quotes, so that it matches only a whole JSON string.
+    record.subject.as_deref() == Some(plan) || record.events.to_string().contains(&format!("{plan:?}"))
 }
 
 /// Returns whether `wanted` is the name of `principal`, or the email address or subject of a person. The tokens that a

@@ -24,10 +24,9 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 /// then, so the user has probably just arrived, and should not first see an outdated result.
 const WAIT_AGE: Duration = Duration::from_secs(8);
 /// How long a page request waits for the running check.
-const WAIT: Duration = Duration::from_secs(1);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A cluster's latest drift check result and when it was obtained. The check's task holds the sender, so an open
-/// channel means that a check is still running.
+/// A cluster's latest drift check result and when it was obtained.
 type Entry = watch::Receiver<Option<(Instant, ClusterCheck)>>;
 
 #[derive(Default)]
@@ -35,7 +34,7 @@ pub struct HealthCache {
     entries: Mutex<HashMap<ClusterId, Entry>>,
     /// Limits the console to one drift check at a time. The server allows only a few concurrent node queries, and the
     /// console must leave room for API clients.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    check_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl HealthCache {
@@ -52,7 +51,7 @@ impl HealthCache {
         }
         let mut entry = self.entry(rest, cluster);
         if recent(&entry, WAIT_AGE).is_none() {
-            let _ = tokio::time::timeout(WAIT, entry.changed()).await;
+            let _ = tokio::time::timeout(WAIT_TIMEOUT, entry.changed()).await;
         }
         recent(&entry, MAX_AGE).unwrap_or_else(|| ClusterCheck::Unknown("the nodes are still being checked".to_owned()))
     }
@@ -64,8 +63,7 @@ impl HealthCache {
 
     /// Returns the cluster's entry. Starts a new check unless one is running or the result is fresh.
     fn entry(&self, rest: &Rest, cluster: &ClusterView) -> Entry {
-        // `has_changed` fails only once the sender is dropped, so `is_ok` means that a check is still running.
-        let is_usable = |entry: &Entry, age| entry.has_changed().is_ok() || recent(entry, age).is_some();
+        let is_usable = |entry: &Entry, age| is_check_running(entry) || recent(entry, age).is_some();
         let mut entries = self.entries.lock();
         entries.retain(|_, entry| is_usable(entry, MAX_AGE));
         let previous = entries.get(&cluster.id);
@@ -76,10 +74,10 @@ impl HealthCache {
         let (sender, entry) = watch::channel(previous.and_then(|entry| entry.borrow().clone()));
         entries.insert(cluster.id.clone(), entry.clone());
         let rest = rest.clone();
-        let turn = Arc::clone(&self.turn);
+        let check_lock = Arc::clone(&self.check_lock);
         let path = format!("/v1/clusters/{}/drift", cluster.name);
         tokio::spawn(async move {
-            let _turn = turn.lock().await;
+            let _guard = check_lock.lock().await;
             let health = match rest.get::<DriftView>(&path).await {
                 Ok(view) => ClusterCheck::Checked(view.into()),
                 Err(problem) => ClusterCheck::Unknown(problem.detail),
@@ -88,6 +86,11 @@ impl HealthCache {
         });
         entry
     }
+}
+
+/// The check's task holds the sender, and `has_changed` fails only once that is dropped.
+fn is_check_running(entry: &Entry) -> bool {
+    entry.has_changed().is_ok()
 }
 
 /// Returns the entry's result if it is younger than `max_age`.

@@ -1,7 +1,5 @@
 //! The console's pages for one plan, under `/ui/clusters/{cluster}/plans/{id}`.
 //!
-//! A plan is a list of actions that people review before it starts, and its *rollout* is its execution. The pages are:
-//!
 //! | Subpage | What it shows |
 //! |---|---|
 //! | none | The review, with the buttons that approve or refresh the plan |
@@ -72,30 +70,34 @@ async fn moved_slots(
     table: &SlotTable,
 ) -> Result<SlotSet> {
     let is_complete = rollout.progress.actions_done == rollout.progress.actions_total;
-    let mut slots = Vec::new();
-    if rollout.state.is_final() && !is_complete {
-        // The rollout ended early, and later plans may have changed the slot table since. Use its completed actions to
-        // find the slots that it moved.
+    let has_ended_early = rollout.state.is_final() && !is_complete;
+    if has_ended_early {
+        // Later plans may have changed the slot table since, so only the actions tell what this one has moved.
         let actions: Vec<RolloutAction> = rest.list(&format!("/v1{path}/actions")).await?;
-        // A move that was stopped has moved only some of its slots.
-        for stopped in &actions {
-            slots.extend(stopped.moved.iter().flat_map(|range| range.slots()));
-        }
-        for done in actions.iter().filter(|action| action.state == ActionStatus::Done) {
-            if let ActionKindView::MoveSlots { ranges, .. } | ActionKindView::AssignSlots { ranges, .. } =
-                &done.action.kind
-            {
-                slots.extend(ranges.iter().flat_map(|range| range.slots()));
-            }
-        }
-    } else {
-        // All planned slots have moved if every action is done. Until then, the slot table shows which ones have.
-        for entry in &plan.moves {
-            let planned = entry.ranges.iter().flat_map(|range| range.slots());
-            slots.extend(planned.filter(|slot| is_complete || table.owner(*slot) == Some(&entry.to)));
-        }
+        return Ok(collect_moved_slots(&actions));
+    }
+    // All planned slots have moved if every action is done. Until then, the slot table shows which ones have.
+    let mut slots = Vec::new();
+    for entry in &plan.moves {
+        let planned = entry.ranges.iter().flat_map(|range| range.slots());
+        slots.extend(planned.filter(|slot| is_complete || table.owner(*slot) == Some(&entry.to)));
     }
     Ok(slots.into_iter().collect())
+}
+
+fn collect_moved_slots(actions: &[RolloutAction]) -> SlotSet {
+    let mut slots = Vec::new();
+    // A move that was stopped has moved only some of its slots.
+    for stopped in actions {
+        slots.extend(stopped.moved.iter().flat_map(|range| range.slots()));
+    }
+    for done in actions.iter().filter(|action| action.state == ActionStatus::Done) {
+        if let ActionKindView::MoveSlots { ranges, .. } | ActionKindView::AssignSlots { ranges, .. } = &done.action.kind
+        {
+            slots.extend(ranges.iter().flat_map(|range| range.slots()));
+        }
+    }
+    slots.into_iter().collect()
 }
 
 /// Sends the API request for the submitted operation `op`, such as `approve` or `pause`. Returns the path of the page
@@ -120,25 +122,29 @@ async fn submit(request: &PageRequest<'_>, cluster: &str, id: &str, op: &str) ->
     };
     body["reason"] = form.text("reason").into();
     let response: Value = request.rest.post(&format!("/v1/clusters/{cluster}/plans/{id}/{endpoint}"), body).await?;
-    if endpoint != "refresh" {
-        // A plan that waits for its turn has no rollout yet.
-        return Ok(if response["rollout"].is_object() { format!("{id}/rollout") } else { id.to_owned() });
-    }
-    // If the refresh of a plan that has not started finds nothing left to do, the controller withdraws that plan. Go
-    // back to its page, which shows that.
-    if op == "refresh" && response["plan"].is_null() {
-        return Ok(id.to_owned());
-    }
-    // After a refresh, show the diff from the old plan. When continuing an aborted plan, show the new plan instead,
-    // because the diff would list only the moves that are already done.
-    let Some(new) = response["plan"]["id"].as_str() else {
-        let detail = response["no_plan_reason"].as_str().unwrap_or_default().to_owned();
-        let title = "No new plan is needed".to_owned();
+    choose_next_page(op, id, &response)
+}
+
+/// Returns the page to show after the API has answered `op` on the plan `id` with `response`.
+fn choose_next_page(op: &str, id: &str, response: &Value) -> Result<String> {
+    let new_plan = response["plan"]["id"].as_str();
+    match (op, new_plan) {
+        ("refresh", Some(new)) => Ok(format!("{id}/diff/{new}")),
+        // Nothing is left to do, so the controller has withdrawn the plan. Its page shows that.
+        ("refresh", None) if response["plan"].is_null() => Ok(id.to_owned()),
+        // A diff from the aborted plan would list only the moves that are already done.
+        ("continue", Some(new)) => Ok(new.to_owned()),
         // An aborted plan has nothing left to do. That is not a failure, but the form's error is the way to show a
         // message.
-        return Err(Box::new(Problem { status: 200, title, detail, ..Problem::default() }));
-    };
-    Ok(if op == "continue" { new.to_owned() } else { format!("{id}/diff/{new}") })
+        ("refresh" | "continue", None) => {
+            let detail = response["no_plan_reason"].as_str().unwrap_or_default().to_owned();
+            let title = "No new plan is needed".to_owned();
+            Err(Box::new(Problem { status: 200, title, detail, ..Problem::default() }))
+        }
+        _ if response["rollout"].is_object() => Ok(format!("{id}/rollout")),
+        // The plan has not started, for example because another rollout is running.
+        _ => Ok(id.to_owned()),
+    }
 }
 
 /// Builds the page that explains the operation `op`, and asks the user to confirm it.
@@ -161,28 +167,15 @@ fn confirm(
             "The rollout ends once no action is in flight. Moved slots stay with their new owners. If a partly \
              migrated slot must return, its keys read as missing meanwhile. Continuing requires a new plan.",
         ),
-        "rollback" => (
-            "Roll back",
-            match rollback {
-                Rollback::Full | Rollback::StaleCache => {
-                    "Moved slots return to their previous owners, and the plan's changes are undone."
-                }
-                Rollback::Partial => {
-                    "Moved slots return to their previous owners. Assignments, repairs and removals are final."
-                }
-                Rollback::Ineffective => {
-                    "No completed action is undone, because assignments, repairs and removals are final."
-                }
-                Rollback::Refused => "The rollback is refused if the slots still cannot move back.",
-            },
-        ),
+        "rollback" => ("Roll back", describe_rollback(rollback)),
         _ => return Err(not_found()),
     };
     let mut acks = Vec::new();
-    // In a cache, the previous owners still have the values that they had before the move. Clients normally add a
-    // number to each key that changes with the slot's owner, and so never find those values again. The policy
-    // `plain_keys` turns that off, so a rollback would expose them.
-    if op == "rollback" && !reviewer.cluster.driver.capabilities().moves_data && reviewer.cluster.policy.plain_keys {
+    // In a cache, the previous owners still have their old values. Without an ownership number in the keys, clients
+    // would find those values again.
+    let may_serve_stale_values =
+        !reviewer.cluster.driver.capabilities().moves_data && reviewer.cluster.policy.plain_keys;
+    if op == "rollback" && may_serve_stale_values {
         acks.push((FindingCode::StaleCache.into(), "I acknowledge that the previous owners may serve stale values"));
     }
     // A rollout that has reported lost keys goes on, in either direction, only once the user has acknowledged that.
@@ -198,6 +191,19 @@ fn confirm(
         action,
         &Confirm { form: reviewer.form, action, subject, effect, destructive, acks, cause, back },
     ))
+}
+
+const fn describe_rollback(rollback: Rollback) -> &'static str {
+    match rollback {
+        Rollback::Full | Rollback::StaleCache => {
+            "Moved slots return to their previous owners, and the plan's changes are undone."
+        }
+        Rollback::Partial => {
+            "Moved slots return to their previous owners. Assignments, repairs and removals are final."
+        }
+        Rollback::Ineffective => "No completed action is undone, because assignments, repairs and removals are final.",
+        Rollback::Refused => "The rollback is refused if the slots still cannot move back.",
+    }
 }
 
 pub async fn diff(request: &PageRequest<'_>, cluster: &str, first: &str, second: &str) -> Result<Reply> {

@@ -24,25 +24,27 @@ pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
         return Err(ApiError::invalid("body", "must be a JSON object"));
     }
     let mut deserializer = serde_json::Deserializer::from_str(text);
-    serde_path_to_error::deserialize(&mut deserializer).map_err(|error| {
-        let path = error.path().to_string();
-        // The JSON syntax was checked above, so this error must come from a field's name or value.
-        let message = error.into_inner().to_string();
-        let reason = match without_position(&message) {
-            // serde reports this for an array that is longer than the tuple which it fills.
-            "trailing characters" | "trailing comma" => "has too many elements",
-            reason => reason,
-        };
-        // If the message already starts with the field name, strip it so that the name does not appear twice.
-        let prefix = format!("{}: ", path.rsplit('.').next().unwrap_or_default());
-        let reason = reason.strip_prefix(&prefix).unwrap_or(reason);
-        ApiError::invalid(field(&path, &message), &describe_integer_type(reason))
-    })
+    serde_path_to_error::deserialize(&mut deserializer).map_err(describe_invalid_field)
+}
+
+/// Rewords serde's error for a body whose syntax is valid, so that the fault is in a field's name or value.
+fn describe_invalid_field(error: serde_path_to_error::Error<serde_json::Error>) -> ApiError {
+    let path = error.path().to_string();
+    let message = error.into_inner().to_string();
+    let reason = match without_position(&message) {
+        // serde reports this for an array that is longer than the tuple which it fills.
+        "trailing characters" | "trailing comma" => "has too many elements",
+        reason => reason,
+    };
+    // If the message already starts with the field name, strip it so that the name does not appear twice.
+    let prefix = format!("{}: ", path.rsplit('.').next().unwrap_or_default());
+    let reason = reason.strip_prefix(&prefix).unwrap_or(reason);
+    ApiError::invalid(find_field_path(&path, &message), &describe_integer_type(reason))
 }
 
 /// Returns the path of the invalid field. For a missing, unknown or duplicate field, serde's `path` may end at the
 /// parent object, so the field's name is taken from the error `message`.
-fn field(path: &str, message: &str) -> String {
+fn find_field_path(path: &str, message: &str) -> String {
     let named = ["unknown field `", "missing field `", "duplicate field `"]
         .iter()
         .find_map(|start| message.strip_prefix(start))
