@@ -271,8 +271,9 @@ impl PeerAuthenticator {
         suspect_rejections.insert(by, Instant::now());
         // Forget old rejections, so that unrelated incidents over a long time do not add up to a majority.
         suspect_rejections.retain(|_, at| at.elapsed() < REJECTION_WINDOW);
-        // Ignore the rejections for as long as they are not known to come from a majority.
-        members == 0 || suspect_rejections.len() <= members / 2
+        let is_group_size_known = members > 0;
+        let is_majority = is_group_size_known && suspect_rejections.len() > members / 2;
+        !is_majority
     }
 
     /// Records that a peer permanently rejected this store, then stops the process. Restarts will fail.

@@ -98,11 +98,10 @@ pub(super) fn checkpoint_if_large(connection: &Connection) -> rusqlite::Result<(
 /// marker unchanged, if a reader prevented a complete checkpoint.
 pub(super) fn checkpoint(connection: &Connection, dir: &Path) -> Result<bool, OpenError> {
     let read = |row: &rusqlite::Row<'_>| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?));
-    // The row says whether the checkpoint was blocked, and how many pages the WAL has and were copied.
-    let (busy, logged, checkpointed) = connection
+    let (blocked, wal_pages, copied_pages) = connection
         .query_row("PRAGMA wal_checkpoint(PASSIVE)", [], read)
         .map_err(|source| OpenError::sqlite(&dir.join(DATABASE), source))?;
-    let complete = busy == 0 && logged == checkpointed;
+    let complete = blocked == 0 && copied_pages == wal_pages;
     if complete {
         marker::mark_checkpointed(dir)?;
     }

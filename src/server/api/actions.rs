@@ -21,9 +21,10 @@ use utoipa::IntoParams;
 use super::{ConditionalHeaders, PlanPath};
 use crate::controller::{Caller, ClaimReport, Op, Resource};
 use crate::server::error::ApiError;
+use crate::server::extract::body::{Json as Body, MaybeJson};
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{Consistency, HasConsistency, ListQuery, PathParams, Read, number};
-use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
+use crate::server::extract::write::ConditionalWrite;
 use crate::server::{App, Shared};
 
 /// Path parameters of an action.

@@ -16,8 +16,9 @@ use crate::controller::{
     ControlError, ImportOptions, ImportResult, Resource, import_nodes_text, import_seed, import_topology,
 };
 use crate::server::error::ApiError;
+use crate::server::extract::body::{Json as Body, WriteBody, unsupported};
 use crate::server::extract::query::PathParams;
-use crate::server::extract::write::{ConditionalWrite, Json as Body, WriteBody, unsupported};
+use crate::server::extract::write::ConditionalWrite;
 use crate::server::{Shared, views};
 
 /// Options, for use with a `text/plain` body.

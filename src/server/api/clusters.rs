@@ -14,13 +14,14 @@ use slotkeeper_core::wire::{ClusterCreate, ClusterPatch, ClusterView, Page, Rece
 use utoipa::IntoParams;
 
 use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, WriteHeaders, missing_resource, with_etag};
-use crate::controller::{ControlError, Op};
+use crate::controller::{Cluster, CommandReceipt, ControlError, Op};
 use crate::server::Shared;
 use crate::server::error::ApiError;
+use crate::server::extract::body::{Json as Body, NoBody};
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
 use crate::server::extract::scope::CallerScope;
-use crate::server::extract::write::{ConditionalWrite, Json as Body, NoBody, WriteRequest};
+use crate::server::extract::write::{ConditionalWrite, WriteRequest};
 use crate::server::views;
 
 /// Query parameters of a deletion.
@@ -64,11 +65,7 @@ pub async fn create_cluster(
     let caller = input.caller(create.reason.as_ref());
     let receipt = app.controller.submit(&caller, op).await.map_err(|error| app.cluster_error(&name, error))?;
     let cluster = app.controller.cluster(&name).map_err(|_| missing_resource(Some(&receipt), "cluster", &name))?;
-    // Report the version that this write has produced, even if the cluster has changed again since.
-    let version = views::version_after(Some(&receipt), &cluster);
-    let view = views::cluster(&cluster);
-    let body = ClusterView { generation: version.generation.0, epoch: version.epoch.0, ..view };
-    Ok(with_etag(StatusCode::CREATED, cluster.revision, body))
+    Ok(respond_after_write(StatusCode::CREATED, &cluster, &receipt))
 }
 
 /// Show a cluster.
@@ -96,6 +93,7 @@ pub async fn configure_cluster(
 ) -> Result<Response, ApiError> {
     let Body(patch) = &input.body;
     let required_revision = input.if_match;
+    let may_retry = required_revision.is_none();
     let caller = input.caller(patch.reason.as_ref());
     // The patch is applied to the policy as read here, so the command must fail if the cluster changes before it
     // commits. On such a conflict, read the policy again and retry, unless the client required a revision with
@@ -116,15 +114,19 @@ pub async fn configure_cluster(
         let if_match = required_revision.or(Some(current.revision));
         let op = Op::ConfigureCluster { name: name.clone(), if_match, driver: patch.driver, policy };
         match app.controller.submit(&caller, op).await {
-            Err(ControlError::Rejected(Rejection::RevisionMismatch { .. })) if required_revision.is_none() => {}
+            Err(ControlError::Rejected(Rejection::RevisionMismatch { .. })) if may_retry => {}
             result => break result.map_err(|error| app.cluster_error(&name, error))?,
         }
     };
     let cluster = app.controller.cluster(&name)?;
-    let version = views::version_after(Some(&receipt), &cluster);
-    let view = views::cluster(&cluster);
-    let body = ClusterView { generation: version.generation.0, epoch: version.epoch.0, ..view };
-    Ok(with_etag(StatusCode::OK, cluster.revision, body))
+    Ok(respond_after_write(StatusCode::OK, &cluster, &receipt))
+}
+
+/// Shows `cluster` with the version that the write has produced, even if the cluster has changed again since.
+fn respond_after_write(status: StatusCode, cluster: &Cluster, receipt: &CommandReceipt) -> Response {
+    let version = views::version_after(Some(receipt), cluster);
+    let body = ClusterView { generation: version.generation.0, epoch: version.epoch.0, ..views::cluster(cluster) };
+    with_etag(status, cluster.revision, body)
 }
 
 /// Delete a cluster and its nodes, shards and plans from the controller.

@@ -14,8 +14,9 @@ use slotkeeper_core::wire::{
 use super::{ClusterPath, ConditionalHeaders, node_id};
 use crate::controller::{self, EndOptions, Resource, StopPermit};
 use crate::server::error::ApiError;
+use crate::server::extract::body::Json as Body;
 use crate::server::extract::query::PathParams;
-use crate::server::extract::write::{ConditionalWrite, Json as Body};
+use crate::server::extract::write::ConditionalWrite;
 use crate::server::{App, Shared, views};
 
 impl App {

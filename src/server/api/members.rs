@@ -20,9 +20,10 @@ use utoipa::IntoParams;
 use super::WriteHeaders;
 use crate::controller::{Membership, Removal};
 use crate::server::error::ApiError;
+use crate::server::extract::body::{Json as Body, MaybeJson, NoBody};
 use crate::server::extract::query::{PathParams, Query, parse_plain_number};
 use crate::server::extract::scope::CallerScope;
-use crate::server::extract::write::{Json as Body, MaybeJson, NoBody, WriteRequest};
+use crate::server::extract::write::WriteRequest;
 use crate::server::{App, Shared, views};
 
 /// How long the status waits for the leader's list of members.

@@ -15,9 +15,10 @@ use super::plans::ProposeQuery;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, node_id, with_etag};
 use crate::controller::{Caller, Change, Resource};
 use crate::server::error::ApiError;
+use crate::server::extract::body::{Json as Body, MaybeJson};
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
-use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
+use crate::server::extract::write::ConditionalWrite;
 use crate::server::{App, Shared, views};
 
 impl App {
@@ -138,8 +139,8 @@ pub async fn change_node(
         verified: false,
     };
     let caller = input.caller(patch.reason.as_ref());
-    // `false` means that this is no dry run.
-    let changed = app.controller.requests().change(&caller, &cluster, vec![change], false).await;
+    let dry_run = false;
+    let changed = app.controller.requests().change(&caller, &cluster, vec![change], dry_run).await;
     let changed = changed.map_err(|error| app.cluster_error(&cluster, error))?;
     // The node can be missing if this request repeats an earlier one, and the node was removed in between.
     let view = views::node(&changed.cluster, &node)

@@ -19,9 +19,10 @@ use super::{ClusterPath, ConditionalHeaders, ListQuery, PlanPath, ReadQuery, wit
 use crate::controller::{Caller, ChangeResult, ControlError, PlanRecord, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::accept::{JSON, MARKDOWN, TEXT, negotiate};
+use crate::server::extract::body::Json as Body;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, flag, number};
-use crate::server::extract::write::{ConditionalWrite, Json as Body};
+use crate::server::extract::write::ConditionalWrite;
 use crate::server::{App, Shared, requests, views};
 
 /// Query parameters for proposing a plan.

@@ -19,8 +19,9 @@ use super::plans::ProposeQuery;
 use super::{ConditionalHeaders, PlanPath, with_etag};
 use crate::controller::{Caller, CommandReceipt, ControlError, Op, PlanRecord, Resource};
 use crate::server::error::ApiError;
+use crate::server::extract::body::{Json as Body, MaybeJson};
 use crate::server::extract::query::PathParams;
-use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
+use crate::server::extract::write::ConditionalWrite;
 use crate::server::{App, Shared, views};
 
 impl App {

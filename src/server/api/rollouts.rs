@@ -23,8 +23,9 @@ use crate::controller::{
 };
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
+use crate::server::extract::body::{Json as Body, MaybeJson};
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, duration};
-use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
+use crate::server::extract::write::ConditionalWrite;
 use crate::server::{App, Shared, views};
 
 /// The most unhealthy nodes that a response lists as possible reasons why a rollout waits.

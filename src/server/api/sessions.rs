@@ -13,8 +13,9 @@ use slotkeeper_oidc::{Provider, SignInError};
 
 use crate::controller::{Credential, Source};
 use crate::server::error::ApiError;
+use crate::server::extract::body::{Json as Body, MaybeJson, NoBody};
 use crate::server::extract::source::RequestSource;
-use crate::server::extract::write::{Json as Body, MaybeJson, NoBody, OpenWrite, WriteRequest};
+use crate::server::extract::write::{OpenWrite, WriteRequest};
 use crate::server::{App, Shared, views};
 
 type Created = Result<(StatusCode, Json<TokenCreated>), ApiError>;

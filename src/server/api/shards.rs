@@ -15,9 +15,10 @@ use super::{
 };
 use crate::controller::{Failover, Op, Resource};
 use crate::server::error::ApiError;
+use crate::server::extract::body::Json as Body;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
-use crate::server::extract::write::{ConditionalWrite, Json as Body};
+use crate::server::extract::write::ConditionalWrite;
 use crate::server::{Shared, views};
 
 /// List shards.

@@ -15,8 +15,9 @@ use crate::controller::Caller;
 use crate::server::Shared;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
+use crate::server::extract::body::NoBody;
 use crate::server::extract::query::{Consistency, Read};
-use crate::server::extract::write::{NoBody, WriteRequest};
+use crate::server::extract::write::WriteRequest;
 
 /// Take a snapshot.
 ///
@@ -50,8 +51,8 @@ pub async fn download_snapshot(
 ) -> Result<Response, ApiError> {
     let actor = context.actor.ok_or_else(|| ApiError::internal("download request has no principal"))?;
     let caller = Caller { actor, reason: None, idempotency: None, precondition: None };
-    // The second argument makes the backup fail if its audit record cannot be committed.
-    let backup = app.controller.storage().backup(&caller, query.consistency != Consistency::Local).await?;
+    let must_commit_audit_record = query.consistency != Consistency::Local;
+    let backup = app.controller.storage().backup(&caller, must_commit_audit_record).await?;
     let headers = [
         (CONTENT_TYPE, "application/x-ndjson".to_owned()),
         (CONTENT_LENGTH, backup.bytes().to_string()),

@@ -16,9 +16,10 @@ use super::clusters::RemovalQuery;
 use super::{ListQuery, WriteHeaders};
 use crate::controller::Op;
 use crate::server::error::ApiError;
+use crate::server::extract::body::{Json as Body, NoBody};
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
-use crate::server::extract::write::{Json as Body, NoBody, WriteRequest};
+use crate::server::extract::write::WriteRequest;
 use crate::server::{Shared, views};
 
 /// Path parameters of a token.

@@ -9,7 +9,7 @@ use slotkeeper_render::html::Form;
 use super::{PageRequest, Result, origin};
 use crate::server::App;
 use crate::server::error::ApiError;
-use crate::server::extract::write;
+use crate::server::extract;
 
 const FORM_MAX_BYTES: usize = 64 * 1024;
 
@@ -17,7 +17,7 @@ const FORM_MAX_BYTES: usize = 64 * 1024;
 pub(super) async fn read(app: &App, parts: &Parts, body: Body) -> Result<Form> {
     let mut form = Form::default();
     if parts.method == Method::POST {
-        let bytes = write::read(body, FORM_MAX_BYTES).await?;
+        let bytes = extract::body::read(body, FORM_MAX_BYTES).await?;
         origin::check_origin(&parts.headers, &app.config)?;
         form.values = decode(&bytes)?;
     }

@@ -3,6 +3,7 @@
 //! They replace axum's own extractors, so that every invalid input gets a JSON error that names the field at fault.
 
 pub mod accept;
+pub mod body;
 mod json;
 pub mod pagination;
 pub mod query;

@@ -26,10 +26,6 @@ use crate::server::error::ApiError;
 use crate::server::middleware::auth;
 use crate::server::{App, Shared};
 
-/// Extracts the path parameters.
-#[derive(Debug)]
-pub struct PathParams<T>(pub T);
-
 /// A query without parameters.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -97,6 +93,18 @@ pub trait HasConsistency {
     fn consistency(&self) -> Consistency;
 }
 
+impl HasConsistency for ReadQuery {
+    fn consistency(&self) -> Consistency {
+        self.consistency
+    }
+}
+
+impl HasConsistency for ListQuery {
+    fn consistency(&self) -> Consistency {
+        self.consistency
+    }
+}
+
 /// Extracts the query parameters, then waits until this member's state is as recent as their `consistency` requires.
 #[derive(Debug)]
 pub struct Read<Q = ReadQuery>(pub Q);
@@ -122,6 +130,10 @@ impl<Q: DeserializeOwned> FromRequestParts<Shared> for Query<Q> {
         parse(parts.uri.query()).map(Self)
     }
 }
+
+/// Extracts the path parameters.
+#[derive(Debug)]
+pub struct PathParams<T>(pub T);
 
 impl<T: DeserializeOwned + Send> FromRequestParts<Shared> for PathParams<T> {
     type Rejection = ApiError;
@@ -217,16 +229,4 @@ pub fn number<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<
 /// Returns `None` if `text` has a sign or leading zeros, or is not a number that fits into `N`.
 pub fn parse_plain_number<N: FromStr>(text: &str) -> Option<N> {
     if is_plain_number(text) { text.parse().ok() } else { None }
-}
-
-impl HasConsistency for ReadQuery {
-    fn consistency(&self) -> Consistency {
-        self.consistency
-    }
-}
-
-impl HasConsistency for ListQuery {
-    fn consistency(&self) -> Consistency {
-        self.consistency
-    }
 }

@@ -71,20 +71,26 @@ fn write_problem(response: &mut Response, id: &HeaderValue, is_head: bool) {
     if !response.status().is_client_error() && !response.status().is_server_error() {
         return;
     }
-    if response.extensions().get::<PendingProblem>().is_none() {
-        // This error response came from axum instead of an `ApiError`, so build the standard JSON error from its
-        // status. Keep its headers, such as `Allow`, except those that describe the old body.
-        let (parts, _) = std::mem::take(response).into_parts();
-        *response = ApiError::from_status(parts.status).into_response();
-        response.headers_mut().extend(parts.headers.into_iter().filter_map(|(name, value)| {
-            // The iterator gives a name only with a header's first value, so further values are dropped.
-            let name = name?;
-            (name != CONTENT_TYPE && name != CONTENT_LENGTH).then_some((name, value))
-        }));
+    let is_api_error = response.extensions().get::<PendingProblem>().is_some();
+    if !is_api_error {
+        *response = convert_axum_error(std::mem::take(response));
     }
     let Some(problem) = response.extensions_mut().remove::<PendingProblem>() else { return };
     let body = problem.into_json(id.to_str().expect("request IDs are ASCII"));
     response.headers_mut().insert(CONTENT_TYPE, PROBLEM_JSON);
     response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
     *response.body_mut() = if is_head { Body::empty() } else { Body::from(body) };
+}
+
+/// Builds the standard error from the status of an error that axum has produced. Keeps its headers, such as `Allow`,
+/// except those that describe the old body.
+fn convert_axum_error(original: Response) -> Response {
+    let (parts, _) = original.into_parts();
+    let mut response = ApiError::from_status(parts.status).into_response();
+    response.headers_mut().extend(parts.headers.into_iter().filter_map(|(name, value)| {
+        // The iterator gives a name only with a header's first value, so further values are dropped.
+        let name = name?;
+        (name != CONTENT_TYPE && name != CONTENT_LENGTH).then_some((name, value))
+    }));
+    response
 }
