@@ -1,9 +1,5 @@
 //! Reports *transitions*: events that an operator wants to hear of, such as an approved plan or a failover.
 //!
-//! A user's *request*, such as "add this node", is fulfilled by one or more *plans*, which are reviewed lists of
-//! steps. A *rollout* is the execution of one plan. A *problem* is a fault, such as a node that is down, that has
-//! outlasted a grace period.
-//!
 //! The replicated state keeps the recent transitions, each with a sequence number. The application starts one task that
 //! follows them. On every member, it writes them to the log. On the leader, it also sends them to the webhook:
 //! `notification` words the message, and `webhook` delivers it.

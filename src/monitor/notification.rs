@@ -6,9 +6,6 @@
 //! The messages follow a user's *request*, which can take several plans. They say that a plan awaits review, that its
 //! rollout (its execution) is blocked or continues, and how the request has ended. Other messages announce a failover,
 //! or the beginning and the end of a *problem*, which is a fault that has lasted for some time.
-//!
-//! A *risk* is a warning that the approver of a plan must acknowledge. A rollout's *cause* says why it is blocked, and
-//! a *remedy* or *hint* says what to do about a cause or a problem.
 
 use serde_json::{Value, json};
 use slotkeeper_core::domain::{Cause, FindingCode, HealingMode, PlanId, PlanState, RolloutState, plural};
@@ -154,16 +151,7 @@ impl<'a> PlanFacts<'a> {
     }
 
     fn announce_end(&self, end: &RequestEnd) -> Message {
-        // A verdict lists the reasons why the request is not fulfilled, so an empty one means success. A request
-        // without a verdict is described by the state of its plan.
-        let (state, event) = match (end.verdict.as_deref(), end.state) {
-            (Some([]), _) => ("done", "is done".to_owned()),
-            (Some(_), _) => ("failed", "has failed".to_owned()),
-            (None, PlanState::Superseded) => ("replaced", "was replaced by another request".to_owned()),
-            (None, PlanState::Expired) => ("expired", "has expired".to_owned()),
-            (None, state) if state.is_complete() => (state.as_str(), state.as_str().replace('_', " ")),
-            (None, state) => (state.as_str(), format!("was {}", state.as_str().replace('_', " "))),
-        };
+        let (state, event) = describe_outcome(end);
         let mut message = self.start_message("request.finished", &event);
         message.data["state"] = json!(state);
         self.add_cause(&mut message, end.cause.as_ref());
@@ -201,14 +189,31 @@ impl<'a> PlanFacts<'a> {
     }
 }
 
+/// Returns how a request has ended: the `state` for programs, and the end of a sentence for people.
+fn describe_outcome(end: &RequestEnd) -> (&'static str, String) {
+    if let Some(shortfalls) = end.verdict.as_deref() {
+        return if shortfalls.is_empty() {
+            ("done", "is done".to_owned())
+        } else {
+            ("failed", "has failed".to_owned())
+        };
+    }
+    // A request without a verdict is described by the state of its plan.
+    match end.state {
+        PlanState::Superseded => ("replaced", "was replaced by another request".to_owned()),
+        PlanState::Expired => ("expired", "has expired".to_owned()),
+        state if state.is_complete() => (state.as_str(), state.as_str().replace('_', " ")),
+        state => (state.as_str(), format!("was {}", state.as_str().replace('_', " "))),
+    }
+}
+
 fn announce_problem(problem: &LastingProblem, cluster: Option<&Cluster>) -> Message {
     let mut message = describe_problem("problem.began", "Problem", problem);
-    // The healing mode says whether the leader only reports problems or also plans remedies. `Treatment::of` is `Some`
-    // for a problem that it can plan a remedy for.
-    let proposes = cluster.is_some_and(|cluster| cluster.policy.healing != HealingMode::Report);
+    let proposes_remedies = cluster.is_some_and(|cluster| cluster.policy.healing != HealingMode::Report);
+    let can_plan_remedy = Treatment::of(&problem.finding).is_some();
     // If another tool has moved slots, only a person knows whether that was intended, so the leader plans nothing.
     let is_reshard = problem.finding.name == FindingCode::ForeignClaim;
-    if proposes && Treatment::of(&problem.finding).is_some() && !is_reshard {
+    if proposes_remedies && can_plan_remedy && !is_reshard {
         message.lines.push("The leader tries to plan a remedy. If no plan follows, the hint is for you.".to_owned());
     }
     if let Some(hint) = message.data["hint"].as_str() {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use reqwest::header::CONTENT_TYPE;
-use reqwest::{Response, Url, redirect};
+use reqwest::{Response, StatusCode, Url, redirect};
 use ring::hmac;
 use slotkeeper_core::domain::Instant;
 use tokio::time::sleep;
@@ -88,20 +88,9 @@ impl Webhook {
         Ok(Self { config, public_url, client: builder.build()? })
     }
 
-    /// Delivers notifications while this member is the leader of `term`. Resumes after `webhook_cursor`, the replicated
-    /// sequence number of the last state change that was handled. If there is no cursor yet, skips the state changes
-    /// from before `started`.
+    /// Delivers notifications while this member is the leader of `term`.
     pub(super) async fn run(&self, controller: &Controller, term: u64, started: Instant) {
-        // Apply all committed entries first, so that the cursor includes the previous leader's last update.
-        while controller.linearize().await.is_err() {
-            sleep(RETRY_DELAY_MIN).await;
-        }
-        let stored = controller.rollouts().transitions().webhook_cursor;
-        let mut cursor = stored.unwrap_or_else(|| controller.rollouts().transitions().seq_before(started));
-        // Commit the starting point at once. A later leader would otherwise choose its own, and could skip transitions.
-        if stored.is_none() {
-            commit_cursor(controller, term, cursor).await;
-        }
+        let mut cursor = load_cursor(controller, term, started).await;
         loop {
             let transition = next_transition(controller, cursor).await;
             // The state keeps a limited number of transitions, so a gap means that the oldest were dropped.
@@ -136,8 +125,7 @@ impl Webhook {
                     counters.webhook_delivered.fetch_add(1, Relaxed);
                     return debug!(id, "webhook notification delivered");
                 }
-                // HTTP 413 and 422 reject the payload itself, so retrying them would only delay later notifications.
-                Ok(status) => (format!("the receiver responded with {status}"), matches!(status.as_u16(), 413 | 422)),
+                Ok(status) => (format!("the receiver responded with {status}"), rejects_payload(status)),
                 Err(error) => (format!("{:#}", anyhow::Error::new(error.without_url())), false),
             };
             counters.webhook_failures.fetch_add(1, Relaxed);
@@ -167,6 +155,27 @@ impl Webhook {
             .header("webhook-signature", signatures.join(" "));
         request.body(body.clone()).send().await
     }
+}
+
+/// Returns the number of the last transition that any leader has handled. Without one, skips those before `started`.
+async fn load_cursor(controller: &Controller, term: u64, started: Instant) -> u64 {
+    // Apply all committed entries first, so that the cursor includes the previous leader's last update.
+    while controller.linearize().await.is_err() {
+        sleep(RETRY_DELAY_MIN).await;
+    }
+    let stored = controller.rollouts().transitions().webhook_cursor;
+    if let Some(cursor) = stored {
+        return cursor;
+    }
+    // Commit the starting point at once. A later leader would otherwise choose its own, and could skip transitions.
+    let cursor = controller.rollouts().transitions().seq_before(started);
+    commit_cursor(controller, term, cursor).await;
+    cursor
+}
+
+/// Returns whether the receiver rejects the payload itself, so that a retry would only delay later notifications.
+fn rejects_payload(status: StatusCode) -> bool {
+    status == StatusCode::PAYLOAD_TOO_LARGE || status == StatusCode::UNPROCESSABLE_ENTITY
 }
 
 /// Records that the transitions up to `seq` are handled. Retries until that is committed, or the caller's task is
