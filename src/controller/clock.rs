@@ -7,6 +7,7 @@
 //! every second. A wrong clock on a minority has no effect. If a majority was ahead and has been corrected, the leader
 //! sets the state machine's time back. See `docs/decisions/0001-replicated-state.md`.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +29,51 @@ const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Two times that differ by more than this are a jump or a wrong clock. A smaller difference is ordinary skew.
 const SKEW_MAX_MS: u64 = 30_000;
 
+/// Keeps this member's estimate of the group time current, and logs when its own clock is wrong. On the leader, also
+/// sets the state machine's time back after the voters' clocks were corrected.
+pub(super) async fn sync_loop(controller: &Controller) {
+    let clock = &controller.inner.clock;
+    controller.group().set_clock(Arc::clone(&clock.wall));
+    while controller.standing().leader.is_none() {
+        sleep(FIRST_SYNC_INTERVAL).await;
+    }
+    let mut was_wrong = false;
+    loop {
+        // Read the state first. If this process is paused in between, the readings then cannot appear to be behind it.
+        let state_time = controller.read(|state| state.now);
+        let clocks = controller.group().voter_clocks().await;
+        clock.adjust(&clocks, state_time);
+        was_wrong = report_wall_clock(clock, was_wrong);
+        if is_ahead_of_majority(state_time, &clocks) {
+            set_time_back(controller).await;
+        }
+        sleep(if clock.is_unconfirmed() { FIRST_SYNC_INTERVAL } else { SYNC_INTERVAL }).await;
+    }
+}
+
+/// Returns whether this member's wall clock is wrong, and logs it if that has changed.
+fn report_wall_clock(clock: &Clock, was_wrong: bool) -> bool {
+    let offset = describe_offset((clock.wall)(), clock.now());
+    match &offset {
+        Some(offset) if !was_wrong => {
+            warn!("this member's clock is {offset} the group time; ignoring it unless most voters confirm it");
+        }
+        None if was_wrong => info!("this member's clock agrees with the group time again"),
+        _ => {}
+    }
+    offset.is_some()
+}
+
+/// Sets the state machine's time to the group time, if this member is the leader.
+async fn set_time_back(controller: &Controller) {
+    let Some(term) = *controller.leading().borrow() else { return };
+    let op = Op::SetTimeBack { to: controller.inner.clock.now() };
+    match controller.submit_in(term, &Caller::system("clock"), op).await {
+        Ok(_) => warn!("set the group time back, because earlier writes are ahead of the clocks of most voters"),
+        Err(error) => warn!(%error, "could not set the group time back; retrying"),
+    }
+}
+
 /// This member's estimate of the group time.
 pub(super) struct Clock {
     wall: ClockFn,
@@ -41,9 +87,17 @@ enum Source {
     Wall,
     /// This member has not read the clocks of the other voters yet. It must not write.
     Unconfirmed,
-    /// The group time was `time` at the monotonic time `at`. It has advanced evenly since `steady_since`, which is the
-    /// moment of a jump if `has_jumped` is set.
-    Group { time: Instant, at: time::Instant, steady_since: time::Instant, has_jumped: bool },
+    Group(Estimate),
+}
+
+#[derive(Clone, Copy)]
+struct Estimate {
+    /// The group time at the monotonic time `at`.
+    time: Instant,
+    at: time::Instant,
+    /// When the group time last jumped, or else when this member first learned it.
+    steady_since: time::Instant,
+    has_jumped: bool,
 }
 
 /// How long the group time has advanced without a jump.
@@ -65,7 +119,7 @@ impl Clock {
     }
 
     fn group_time(&self) -> Option<Instant> {
-        let Source::Group { time, at, .. } = *self.source.borrow() else { return None };
+        let Source::Group(Estimate { time, at, .. }) = *self.source.borrow() else { return None };
         Some(time.plus_ms(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)))
     }
 
@@ -92,7 +146,7 @@ impl Clock {
     /// Returns for how long the group time has been steady. Returns `None` if it is unknown, or if `state_time`, the
     /// state machine's time, is far ahead of it.
     pub(super) fn steady(&self, state_time: Instant) -> Option<Steady> {
-        let Source::Group { steady_since, has_jumped, .. } = *self.source.borrow() else { return None };
+        let Source::Group(Estimate { steady_since, has_jumped, .. }) = *self.source.borrow() else { return None };
         let steady = Steady { duration: steady_since.elapsed(), after_jump: has_jumped };
         (state_time.since_ms(self.now()) <= SKEW_MAX_MS).then_some(steady)
     }
@@ -106,44 +160,50 @@ impl Clock {
             warn!("the group time jumped with the clocks of most voters: it is now {jump} the expected time");
         }
         let at = time::Instant::now();
-        let (steady_since, has_jumped) = match *self.source.borrow() {
-            Source::Group { steady_since, has_jumped, .. } if jump.is_none() => (steady_since, has_jumped),
-            _ => (at, jump.is_some()),
+        let estimate = match *self.source.borrow() {
+            Source::Group(previous) if jump.is_none() => Estimate { time, at, ..previous },
+            _ => Estimate { time, at, steady_since: at, has_jumped: jump.is_some() },
         };
-        self.source.send_replace(Source::Group { time, at, steady_since, has_jumped });
+        self.source.send_replace(Source::Group(estimate));
     }
 }
 
-/// Returns the latest time that a majority of the voters have reached, and the earliest time that a majority have not
-/// passed. Both are the median if an odd number of voters all replied. Returns `None` if no majority replied.
-fn majority_bounds(clocks: &VoterClocks) -> Option<(Instant, Instant)> {
-    let majority = clocks.voters / 2 + 1;
-    let mut readings = clocks.readings.clone();
-    readings.sort_unstable();
-    let lower = readings.len().checked_sub(majority)?;
-    Some((readings[lower], readings[majority - 1]))
-}
-
-/// Returns the group time. It differs from `expected` only as far as a majority of the voters agree.
-///
-/// A member that has just started expects no time. It needs a second opinion unless the group has one voter, and
-/// prefers the reading that is closest to `state_time`, the time of the last command.
+/// Returns the group time. It differs from `expected` only as far as a majority of the voters agree. A member that has
+/// just started expects no time.
 fn agreed_time(clocks: &VoterClocks, expected: Option<Instant>, state_time: Instant) -> Option<Instant> {
-    let has_second_opinion = clocks.readings.len() >= clocks.voters.min(2);
-    let expected = match expected {
-        Some(expected) => expected,
-        None if has_second_opinion => *clocks.readings.iter().min_by_key(|reading| reading.0.abs_diff(state_time.0))?,
-        None => return None,
-    };
+    let expected = expected.or_else(|| choose_first_time(clocks, state_time))?;
     match majority_bounds(clocks) {
-        Some((lower, upper)) => Some(expected.clamp(lower, upper)),
+        Some(bounds) => Some(expected.clamp(*bounds.start(), *bounds.end())),
         None => Some(expected),
     }
 }
 
+/// Returns the reading that is closest to `state_time`, the time of the last command. A single reading is not enough,
+/// unless the group has one voter.
+fn choose_first_time(clocks: &VoterClocks, state_time: Instant) -> Option<Instant> {
+    let readings_needed = clocks.voters.min(2);
+    if clocks.readings.len() < readings_needed {
+        return None;
+    }
+    clocks.readings.iter().copied().min_by_key(|reading| reading.0.abs_diff(state_time.0))
+}
+
+/// Returns the times that no majority of the voters contradicts, or `None` if no majority replied.
+///
+/// With three voters, the readings 10, 12 and 90 give `12..=12`: two clocks are ahead of any earlier time, and two are
+/// behind any later one. If only 10 and 90 arrive, either may be the wrong one, and the result is `10..=90`.
+fn majority_bounds(clocks: &VoterClocks) -> Option<RangeInclusive<Instant>> {
+    let majority = clocks.voters / 2 + 1;
+    let mut readings = clocks.readings.clone();
+    readings.sort_unstable();
+    let earliest = *readings.iter().nth_back(majority - 1)?;
+    let latest = readings[majority - 1];
+    Some(earliest..=latest)
+}
+
 /// Returns whether `state_time` is far ahead of the clocks of a majority of the voters.
 fn is_ahead_of_majority(state_time: Instant, clocks: &VoterClocks) -> bool {
-    majority_bounds(clocks).is_some_and(|(_, upper)| state_time.since_ms(upper) > SKEW_MAX_MS)
+    majority_bounds(clocks).is_some_and(|bounds| state_time.since_ms(*bounds.end()) > SKEW_MAX_MS)
 }
 
 /// Returns a text such as `2h 5m ahead of`, or `None` if the difference is ordinary skew.
@@ -152,46 +212,6 @@ fn describe_offset(time: Instant, reference: Instant) -> Option<String> {
     let direction = if time > reference { "ahead of" } else { "behind" };
     let rounded = Duration::from_secs(offset_ms.saturating_add(500) / 1000);
     (offset_ms > SKEW_MAX_MS).then(|| format!("{} {direction}", format_duration(rounded)))
-}
-
-/// Keeps this member's estimate of the group time current, and logs when its own clock is wrong. On the leader, also
-/// sets the state machine's time back after the voters' clocks were corrected.
-pub(super) async fn sync_loop(controller: &Controller) {
-    let clock = &controller.inner.clock;
-    controller.group().set_clock(Arc::clone(&clock.wall));
-    while controller.standing().leader.is_none() {
-        sleep(FIRST_SYNC_INTERVAL).await;
-    }
-    let mut was_wrong = false;
-    loop {
-        // Read the state first. If this process is paused in between, the readings then cannot appear to be behind it.
-        let state_time = controller.read(|state| state.now);
-        let clocks = controller.group().voter_clocks().await;
-        clock.adjust(&clocks, state_time);
-        let offset = describe_offset((clock.wall)(), clock.now());
-        match &offset {
-            Some(offset) if !was_wrong => {
-                warn!("this member's clock is {offset} the group time; ignoring it unless most voters confirm it");
-            }
-            None if was_wrong => info!("this member's clock agrees with the group time again"),
-            _ => {}
-        }
-        was_wrong = offset.is_some();
-        if is_ahead_of_majority(state_time, &clocks) {
-            set_time_back(controller).await;
-        }
-        sleep(if clock.is_unconfirmed() { FIRST_SYNC_INTERVAL } else { SYNC_INTERVAL }).await;
-    }
-}
-
-/// Sets the state machine's time to the group time, if this member is the leader.
-async fn set_time_back(controller: &Controller) {
-    let Some(term) = *controller.leading().borrow() else { return };
-    let op = Op::SetTimeBack { to: controller.inner.clock.now() };
-    match controller.submit_in(term, &Caller::system("clock"), op).await {
-        Ok(_) => warn!("set the group time back, because earlier writes are ahead of the clocks of most voters"),
-        Err(error) => warn!(%error, "could not set the group time back; retrying"),
-    }
 }
 
 #[cfg(test)]

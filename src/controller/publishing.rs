@@ -50,12 +50,7 @@ pub(super) async fn publish_loop(controller: &Controller) {
         // long-running API requests whose access token has been revoked.
         tokens::notify_token_watchers(controller);
         let clusters = controller.clusters();
-        for name in publisher.published() {
-            // `clusters` is sorted by name. A published cluster that it lacks has been deleted.
-            if clusters.binary_search_by(|cluster| cluster.name.cmp(&name)).is_err() {
-                publisher.forget(&name);
-            }
-        }
+        unpublish_deleted(controller, &clusters);
         for cluster in clusters {
             let is_newer = publisher.version(&cluster.name).is_none_or(|published| published < cluster.version());
             // A busy cluster is looked at again when its rest has ended, and then gets its latest version.
@@ -68,6 +63,16 @@ pub(super) async fn publish_loop(controller: &Controller) {
             biased;
             Some(name) = publications.next() => { busy.remove(&name); }
             changed = wait_for_entries(&mut applied) => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Unpublishes each cluster that is not among `clusters`, which are sorted by name.
+fn unpublish_deleted(controller: &Controller, clusters: &[Arc<Cluster>]) {
+    let publisher = controller.publisher();
+    for name in publisher.published() {
+        if clusters.binary_search_by(|cluster| cluster.name.cmp(&name)).is_err() {
+            publisher.forget(&name);
         }
     }
 }
@@ -89,8 +94,8 @@ async fn publish_and_rest(controller: &Controller, cluster: Arc<Cluster>) -> Clu
         let published_at = Instant::now();
         tokio::spawn(async move { published_at.elapsed() })
     });
-    let delivery = rendering.await.expect("rendering a topology does not fail");
-    let rest = async { sleep(delivery.await.unwrap_or_default().clamp(REST_MIN, REST_MAX)).await };
+    let serving_time = rendering.await.expect("rendering a topology does not fail");
+    let rest = async { sleep(serving_time.await.unwrap_or_default().clamp(REST_MIN, REST_MAX)).await };
     tokio::select! {
         biased;
         () = rest => {}

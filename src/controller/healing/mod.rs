@@ -9,7 +9,7 @@
 //!
 //! 1. Get the present findings (`checkup`).
 //! 2. Commit the problems that have begun or ended (`tracker`).
-//! 3. If the leader has no unfinished plan, propose one for the most urgent problem. Repeated attempts back off.
+//! 3. If the leader has no unfinished plan, propose one for the most urgent problem. Repeated `attempts` back off.
 //! 4. Otherwise, withdraw that plan if it is outdated, or abort its rollout if it stays blocked.
 //!
 //! The cluster's setting `healing` decides what follows. With `report` the leader proposes nothing, with `propose` a
@@ -18,6 +18,7 @@
 //! Steps 3 and 4 apply only to Redis Cluster. The failover of a cache or a worker cannot wait for a grace period, so
 //! the `health` module proposes it.
 
+mod attempts;
 pub(super) mod checkup;
 mod tracker;
 
@@ -25,24 +26,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{
-    ClusterName, FindingCode, Goal, HealingMode, LoadMetric, PlanState, Remedy, RolloutState, Tolerance,
-};
+use slotkeeper_core::domain::{ClusterName, Goal, HealingMode, LoadMetric, PlanState, Remedy, RolloutState, Tolerance};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
+use self::attempts::{Attempts, Situation};
 use self::checkup::{Checkup, Restraint};
 pub use self::tracker::Treatment;
 use self::tracker::{GRACE_PERIOD, ProblemTracker, ProblemUpdate};
 use super::{
-    Caller, Cluster, ControlError, Controller, LastingProblem, Op, Patch, PlanRecord, ProblemSubject, Repair, Request,
-    RequestKind, SteerVerb, Submission,
+    Caller, Cluster, ControlError, Controller, LastingProblem, Op, Patch, PlanRecord, Repair, Request, RequestKind,
+    SteerVerb, Submission,
 };
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// The wait before the leader proposes a plan for the same problems again. It doubles with each further attempt.
-const BACKOFF_MIN: Duration = Duration::from_secs(15);
-const BACKOFF_MAX: Duration = Duration::from_secs(30 * 60);
 /// The text of a finding becomes the reason of its plan, and is cut to this length.
 const REASON_CHARS_MAX: usize = 240;
 
@@ -53,31 +50,9 @@ pub struct Healer {
     term: u64,
     started: Instant,
     tracker: ProblemTracker,
-    /// What the last attempt was for. `None` before the first attempt of this term.
-    attempted: Option<Situation>,
-    /// The wait that follows the last attempt. It starts when the plan of that attempt has ended.
-    backoff: Duration,
-    retry_at: Instant,
+    attempts: Attempts,
     /// Since when the leader's own plan has been unable to start, or its rollout has been blocked.
     stuck_since: Option<Instant>,
-}
-
-/// What the leader's choice of a plan depends on. If this changes, a plan that still waits for approval is withdrawn,
-/// and the next attempt does not wait for the backoff.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Situation {
-    mode: HealingMode,
-    problems: BTreeSet<(ProblemSubject, FindingCode, Option<Treatment>)>,
-}
-
-impl Situation {
-    fn of(cluster: &Cluster) -> Self {
-        let mut problems = BTreeSet::new();
-        for LastingProblem { subject, finding, .. } in &cluster.problems {
-            problems.insert((subject.clone(), finding.name, Treatment::of(finding)));
-        }
-        Self { mode: cluster.policy.healing, problems }
-    }
 }
 
 impl Healer {
@@ -91,9 +66,7 @@ impl Healer {
             term,
             started,
             tracker: ProblemTracker::default(),
-            attempted: None,
-            backoff: Duration::ZERO,
-            retry_at: started,
+            attempts: Attempts::new(started),
             stuck_since: None,
         }
     }
@@ -115,9 +88,8 @@ impl Healer {
     }
 
     async fn run_round(&mut self, cluster: &Cluster) -> Result<(), ControlError> {
-        // For Redis Cluster (`observes_nodes`), another task polls the nodes and makes the checkup. Without one, this
-        // round is skipped. Other clusters, and one whose nodes all still wait for their `CLUSTER MEET` (`unjoined`),
-        // have only health probes.
+        // Another task polls the nodes of a Redis Cluster and makes the checkup. Other clusters, and one whose nodes
+        // have all yet to join, have only health probes.
         let has_joined_nodes = cluster.nodes.len() > cluster.unjoined.len();
         let is_surveyed = cluster.driver.capabilities().observes_nodes && has_joined_nodes;
         let checkup = if is_surveyed {
@@ -126,10 +98,7 @@ impl Healer {
         } else {
             Arc::new(Checkup::of_probes(cluster))
         };
-        let ProblemUpdate { found, ended } = self.tracker.record(&checkup, &cluster.problems, self.started.elapsed());
-        if !found.is_empty() || !ended.is_empty() {
-            self.submit(None, Op::ReportProblems { cluster: self.cluster.clone(), found, ended }).await?;
-        }
+        self.record_problems(cluster, &checkup).await?;
         // A leader that misses most primaries may itself be cut off, so it neither proposes nor ends a plan.
         let may_be_cut_off = checkup.restraint == Some(Restraint::PartialView);
         if !is_surveyed || may_be_cut_off {
@@ -142,7 +111,7 @@ impl Healer {
             return Box::pin(self.propose_if_due(&cluster, &checkup)).await;
         };
         // The wait before another attempt begins only when this one has ended.
-        self.retry_at = Instant::now() + self.backoff.max(BACKOFF_MIN);
+        self.attempts.wait_for_plan();
         if own.is_open() {
             self.withdraw_if_outdated(&cluster, &checkup, own).await
         } else {
@@ -150,29 +119,33 @@ impl Healer {
         }
     }
 
+    async fn record_problems(&mut self, cluster: &Cluster, checkup: &Checkup) -> Result<(), ControlError> {
+        let ProblemUpdate { found, ended } = self.tracker.record(checkup, &cluster.problems, self.started.elapsed());
+        if found.is_empty() && ended.is_empty() {
+            return Ok(());
+        }
+        self.submit(None, Op::ReportProblems { cluster: self.cluster.clone(), found, ended }).await
+    }
+
     /// Proposes the treatment of the most urgent problem, unless the wait after the last attempt has not ended.
     async fn propose_if_due(&mut self, cluster: &Cluster, checkup: &Checkup) -> Result<(), ControlError> {
         if cluster.problems.is_empty() {
-            self.attempted = None;
+            self.attempts.forget();
         }
         if cluster.policy.healing == HealingMode::Report || checkup.restraint.is_some() {
             return Ok(());
         }
         let Some((treatment, problem)) = self.choose_problem(cluster) else { return Ok(()) };
-        let situation = Situation::of(cluster);
-        let is_repeat = self.attempted.as_ref() == Some(&situation);
-        if is_repeat && Instant::now() < self.retry_at {
+        if !self.attempts.begin_if_due(Situation::of(cluster)) {
             return Ok(());
         }
-        self.backoff = if is_repeat { (2 * self.backoff).min(BACKOFF_MAX) } else { BACKOFF_MIN };
-        self.attempted = Some(situation);
 
         let request = build_request(cluster, treatment, problem);
         let reason = shorten_reason(&problem.finding.text);
         let submission = Submission { reason, ..Submission::new(request) };
         let result = self.controller.requests().propose_remedy(&create_caller(None), cluster, &submission).await;
         // An attempt that has failed must back off too, so this comes before the error is returned.
-        self.retry_at = Instant::now() + self.backoff;
+        self.attempts.restart_wait();
         if let Some(record) = result? {
             info!(cluster = %self.cluster, plan = %record.plan.id, reason = submission.reason, "proposed a remedy");
         }
@@ -200,9 +173,7 @@ impl Healer {
         checkup: &Checkup,
         own: &PlanRecord,
     ) -> Result<(), ControlError> {
-        let situation = Situation::of(cluster);
-        // A new leader does not know what its predecessor proposed the plan for, and assumes the present situation.
-        let has_changed = *self.attempted.get_or_insert_with(|| situation.clone()) != situation;
+        let has_changed = self.attempts.has_situation_changed(&Situation::of(cluster));
         let has_treatable_problem = cluster.problems.iter().any(|problem| Treatment::of(&problem.finding).is_some());
         // The servers may have changed for good, and a new plan is then quicker than more retries.
         let is_start_delayed = own.start_delay.is_some();

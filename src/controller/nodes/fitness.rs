@@ -54,20 +54,20 @@ pub async fn check_servers<'a>(
     let mut checked = Vec::new();
     for (_, node, result) in results {
         let result = match result {
-            Ok(Some(protocol)) => {
-                let (other, expected) = *example.get_or_insert((node, protocol));
-                if protocol == expected {
-                    Ok(())
-                } else {
-                    Err(ProbeError::Inconclusive(format!("the server is {protocol}, but {other} is {expected}")))
-                }
-            }
+            Ok(Some(protocol)) => check_same_protocol(protocol, *example.get_or_insert((node, protocol))),
             Ok(None) => Ok(()),
             Err(error) => Err(error),
         };
         checked.push((node, result));
     }
     checked
+}
+
+fn check_same_protocol(protocol: Protocol, (example, expected): (&Node, Protocol)) -> Result<(), ProbeError> {
+    if protocol == expected {
+        return Ok(());
+    }
+    Err(ProbeError::Inconclusive(format!("the server is {protocol}, but {example} is {expected}")))
 }
 
 /// Probes `node`, and checks that a cache server accepts writes in `role`, or can be made to. Returns its protocol, if
@@ -83,31 +83,43 @@ async fn check_server(
         return prober.probe(policy, node).await.map(|()| None);
     }
     let Some(server) = prober.probe_cache(policy, node).await? else { return Ok(None) };
-    // `manages_replication` means that the cache consists of Redis servers, and that the leader may send them
-    // `REPLICAOF`. Memcached has no replication, so all of its servers must be writable.
-    match (role, server.access) {
+    let is_writable = server.access == WriteAccess::Writable;
+    // The controller may send `REPLICAOF` only to the servers of a Redis cache, and only if it may heal them.
+    let may_send_replicaof = cluster.manages_replication();
+    match role {
+        ServerRole::Primary => {
+            if server.access == WriteAccess::ReadOnly {
+                let message =
+                    "the server is a read-only replica; if it should be a primary, run `REPLICAOF NO ONE` on it";
+                return Err(ProbeError::Inconclusive(message.to_owned()));
+            }
+        }
         // Redis copies the values to a replica itself, so a new one must already replicate from its primary.
-        (ServerRole::NewReplicaOf(primary), _) if cluster.manages_replication() => {
+        ServerRole::NewReplicaOf(primary) if may_send_replicaof => {
             prober.check_replication(policy, node, primary).await?;
         }
-        (_, WriteAccess::Writable) | (ServerRole::Primary, WriteAccess::Unknown) => {}
-        (ServerRole::Primary, WriteAccess::ReadOnly) => {
-            let message = "the server is a read-only replica; if it should be a primary, run `REPLICAOF NO ONE` on it";
-            return Err(ProbeError::Inconclusive(message.to_owned()));
+        ServerRole::Replica | ServerRole::NewReplicaOf(_) => {
+            let allows_read_only_replicas = policy.probe == ProbeKind::Redis;
+            if !is_writable && !allows_read_only_replicas {
+                return Err(refuse_unpromotable_replica(cluster));
+            }
         }
-        // From here on, the server is a replica that is not known to accept writes. That is normal for Redis, as long
-        // as it stays a replica or the controller may promote it.
-        (ServerRole::Replica | ServerRole::NewReplicaOf(_), _) if policy.probe == ProbeKind::Redis => {}
-        (ServerRole::SuccessorOf(primary), _) if cluster.manages_replication() => {
+        // A successor must accept writes already, or the controller must be able to promote it.
+        ServerRole::SuccessorOf(_) if is_writable => {}
+        ServerRole::SuccessorOf(primary) => {
+            if !may_send_replicaof {
+                return Err(refuse_unpromotable_replica(cluster));
+            }
             prober.check_promotion(policy, node, primary).await?;
-        }
-        (ServerRole::Replica | ServerRole::NewReplicaOf(_) | ServerRole::SuccessorOf(_), _) => {
-            return Err(ProbeError::Inconclusive(format!(
-                "the controller may not promote this Redis replica; cluster {} needs the probe `redis` and the \
-                 healing mode `propose` or `automatic`",
-                cluster.name
-            )));
         }
     }
     Ok(Some(server.protocol))
+}
+
+fn refuse_unpromotable_replica(cluster: &Cluster) -> ProbeError {
+    ProbeError::Inconclusive(format!(
+        "the controller may not promote this Redis replica; cluster {} needs the probe `redis` and the healing mode \
+         `propose` or `automatic`",
+        cluster.name
+    ))
 }

@@ -9,18 +9,6 @@ use slotkeeper_driver::nodes::{Depth, NodesError};
 use crate::controller::planning::task::Difference;
 use crate::controller::{Change, Cluster, ControlError, Controller, Place};
 
-impl From<NodesError> for ControlError {
-    fn from(error: NodesError) -> Self {
-        match error {
-            NodesError::Refused(reason) | NodesError::Denied(reason) => Rejection::conflict(reason).into(),
-            NodesError::Unavailable(reason)
-            | NodesError::Unresponsive(reason)
-            | NodesError::Closed(reason)
-            | NodesError::Loading(reason) => Self::NodeUnreachable(reason),
-        }
-    }
-}
-
 /// Refuses a request that adds a server that cannot join, for example because it has keys or belongs to another
 /// cluster. Reports only the first such server.
 ///
@@ -30,10 +18,27 @@ pub(in crate::controller) async fn check_request(
     before: &Cluster,
     difference: &Difference,
 ) -> Result<(), ControlError> {
-    let changes = &difference.changes;
-    // The driver checks actions, but no plan exists yet. So build the `Join` actions that the plan would have.
-    let mut actions = Vec::new();
-    for change in changes {
+    let actions = list_joins(difference);
+    if actions.is_empty() {
+        return Ok(());
+    }
+    // Only Redis Cluster has an inspector. Other servers need not join anything.
+    let Some(inspector) = controller.nodes().inspector(before.driver) else { return Ok(()) };
+    let after = before.with_changes(&difference.changes)?;
+    let joined = after.topology();
+    let survey = inspector.nodes().survey(&joined, Depth::Full).await;
+    let with_new_nodes = after.planned_topology();
+    let errors = inspector.nodes().check_membership(&joined, &with_new_nodes, &survey, &actions).await;
+    match errors.into_iter().next() {
+        Some(error) => Err(error.into()),
+        None => Ok(()),
+    }
+}
+
+/// Returns the `Join` actions that a plan for `difference` would have, because the driver checks actions.
+fn list_joins(difference: &Difference) -> Vec<ActionKind> {
+    let mut joins = Vec::new();
+    for change in &difference.changes {
         let Change::AddNode { node, place } = change else { continue };
         // A *returning* server was a node of this cluster under another ID, for example before it lost its
         // `nodes.conf`. It joins with its keys, which the check for a new server would refuse.
@@ -41,22 +46,19 @@ pub(in crate::controller) async fn check_request(
             continue;
         }
         let replica_of = if let Place::ReplicaOf { shard } = place { Some(shard.clone()) } else { None };
-        actions.push(ActionKind::Join { node: node.id.clone(), replica_of });
+        joins.push(ActionKind::Join { node: node.id.clone(), replica_of });
     }
-    if actions.is_empty() {
-        return Ok(());
-    }
-    // The *inspector* is the part of a driver that queries servers. Other kinds of cluster than Redis Cluster have
-    // none, and their servers need not join anything.
-    let Some(inspector) = controller.nodes().inspector(before.driver) else { return Ok(()) };
-    let after = before.with_changes(changes)?;
-    // `topology` has only the nodes that have joined, and `planned_topology` also has the new ones. The *survey* is the
-    // present state of the former, against which the driver checks each new server.
-    let topology = after.topology();
-    let survey = inspector.nodes().survey(&topology, Depth::Full).await;
-    let errors = inspector.nodes().check_membership(&topology, &after.planned_topology(), &survey, &actions).await;
-    match errors.into_iter().next() {
-        Some(error) => Err(error.into()),
-        None => Ok(()),
+    joins
+}
+
+impl From<NodesError> for ControlError {
+    fn from(error: NodesError) -> Self {
+        match error {
+            NodesError::Refused(reason) | NodesError::Denied(reason) => Rejection::conflict(reason).into(),
+            NodesError::Unavailable(reason)
+            | NodesError::Unresponsive(reason)
+            | NodesError::Closed(reason)
+            | NodesError::Loading(reason) => Self::NodeUnreachable(reason),
+        }
     }
 }

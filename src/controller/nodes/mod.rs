@@ -10,13 +10,15 @@
 //! | Read the nodes for a check or a plan | `survey`, `slot_stats` |
 //! | Ask whether the actions of a plan can run | `migration`, `repair_probe`, `replica_reads` |
 //! | Check the servers that a request names | `identify`, `identifier`, `membership`, `returning`, `address` |
-//! | Probe cache servers and workers | `probes`, `fitness` |
+//! | Check cache servers and workers | `probes`, `target_probes`, `fitness`, `duplicates` |
 //! | Poll on the leader, and share results | `monitor`, `observed`, `relocation`, `status`, `readings`, `leader_call` |
 //! | Import an existing cluster | `import`, `succession` |
 //! | Keep other slotkeepers from changing a cluster | `hold` |
 //! | Move the leadership to a member that reaches the nodes | `takeover` |
 
 pub(super) mod address;
+mod duplicates;
+pub(super) mod fitness;
 pub(super) mod hold;
 mod identifier;
 mod identify;
@@ -27,7 +29,6 @@ pub(super) mod migration;
 pub(super) mod monitor;
 pub(super) mod observed;
 mod probes;
-pub(super) mod fitness;
 pub(super) mod readings;
 mod relocation;
 mod repair_probe;
@@ -38,6 +39,7 @@ pub(super) mod status;
 pub(super) mod succession;
 pub(super) mod survey;
 pub(super) mod takeover;
+mod target_probes;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -41,8 +41,7 @@ pub(super) enum Subject {
 
 struct Reading {
     started_at: Instant,
-    /// When the pause after this reading ends.
-    next_at: Instant,
+    pause_ends_at: Instant,
     /// A `Result` whose error is a message.
     json: String,
 }
@@ -59,20 +58,6 @@ pub(in crate::controller) struct Readings {
 impl Default for Readings {
     fn default() -> Self {
         Self { last: Mutex::default(), permits: Semaphore::new(CONCURRENT_READINGS_MAX) }
-    }
-}
-
-impl Readings {
-    /// Returns the entry of `subject`, and drops those that no request needs.
-    fn find(&self, subject: &Subject) -> LastReading {
-        let is_pausing = |reading: &Reading| reading.next_at > Instant::now();
-        let mut entries = self.last.lock();
-        entries.retain(|_, entry| {
-            let is_in_use = Arc::strong_count(entry) > 1;
-            // An unused entry stays until its pause has ended, or the next request would skip that pause.
-            is_in_use || entry.try_lock().is_ok_and(|last| last.as_ref().is_some_and(is_pausing))
-        });
-        Arc::clone(entries.entry(subject.clone()).or_default())
     }
 }
 
@@ -106,10 +91,7 @@ impl Observer<'_> {
             // This member is the leader, or reaches none. A cluster can also be checked while the group has no leader.
             None => self.take_reading(&subject).await,
         };
-        let result = serde_json::from_str(&json);
-        result
-            .unwrap_or_else(|error| Err(format!("invalid reading from the leader: {error}")))
-            .map_err(ControlError::Unavailable)
+        decode(&json)
     }
 
     /// Returns the reading of the leader, if that is another member and it replies.
@@ -135,14 +117,14 @@ impl Observer<'_> {
     /// Returns the next reading of this member as JSON.
     pub(super) async fn take_reading(self, subject: &Subject) -> String {
         let arrived_at = Instant::now();
-        let entry = self.readings.find(subject);
+        let entry = self.readings.entry_of(subject);
         let mut last = entry.lock().await;
         if let Some(reading) = &*last {
             // Another request has taken a fresh reading while this one waited for the lock.
             if reading.started_at > arrived_at {
                 return reading.json.clone();
             }
-            sleep_until(reading.next_at).await;
+            sleep_until(reading.pause_ends_at).await;
         }
         let _permit = self.readings.permits.acquire().await;
         let started_at = Instant::now();
@@ -152,8 +134,22 @@ impl Observer<'_> {
                 (encode(self.controller.nodes().measure(cluster, *recent).await), STATISTICS_PAUSE)
             }
         };
-        *last = Some(Reading { started_at, next_at: Instant::now() + pause, json: json.clone() });
+        *last = Some(Reading { started_at, pause_ends_at: Instant::now() + pause, json: json.clone() });
         json
+    }
+}
+
+impl Readings {
+    /// Returns the entry of `subject`, and drops those that no request needs.
+    fn entry_of(&self, subject: &Subject) -> LastReading {
+        let is_pausing = |reading: &Reading| reading.pause_ends_at > Instant::now();
+        let mut entries = self.last.lock();
+        entries.retain(|_, entry| {
+            let is_in_use = Arc::strong_count(entry) > 1;
+            // An unused entry stays until its pause has ended, or the next request would skip that pause.
+            is_in_use || entry.try_lock().is_ok_and(|last| last.as_ref().is_some_and(is_pausing))
+        });
+        Arc::clone(entries.entry(subject.clone()).or_default())
     }
 }
 
@@ -163,4 +159,11 @@ fn encode(result: Result<impl Serialize, ControlError>) -> String {
         other => other.to_string(),
     });
     serde_json::to_string(&result).expect("a reading is serializable")
+}
+
+fn decode<T: DeserializeOwned>(json: &str) -> Result<T, ControlError> {
+    match serde_json::from_str::<Result<T, String>>(json) {
+        Ok(result) => result.map_err(ControlError::Unavailable),
+        Err(error) => Err(ControlError::Unavailable(format!("invalid reading from the leader: {error}"))),
+    }
 }

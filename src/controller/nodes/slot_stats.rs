@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use slotkeeper_core::domain::{ClusterName, Instant, Rejection, Sample, Slot, SlotSet, ranges_of};
+use slotkeeper_core::domain::{ClusterName, Instant, Rejection, Sample, Slot, SlotSet, Topology, ranges_of};
 use slotkeeper_driver::NodeAdmin;
 use tokio::time::sleep;
 
@@ -75,17 +75,24 @@ pub(super) async fn sample_all(nodes: &dyn NodeAdmin, cluster: &Cluster, recent:
         return nodes.sample(&topology, &slots).await;
     }
     // Measure first, because a server counts the sampling of a key as load on its slot.
-    let before = nodes.read_busy_us(&topology).await;
-    let mut slot_busy_us = BTreeMap::new();
-    if !before.is_empty() {
-        sleep(RECENT_WINDOW).await;
-        for (slot, total_us) in nodes.read_busy_us(&topology).await {
-            let Some(&earlier_us) = before.get(&slot) else { continue };
-            // A counter that has decreased was reset, so all of its value is recent.
-            slot_busy_us.insert(slot, total_us.checked_sub(earlier_us).unwrap_or(total_us));
-        }
-    }
+    let slot_busy_us = measure_recent_busy_us(nodes, &topology).await;
     Sample { slot_busy_us, ..nodes.sample(&topology, &slots).await }
+}
+
+/// Returns the CPU time that each slot uses during [`RECENT_WINDOW`]. Does not wait if no server reports CPU times.
+async fn measure_recent_busy_us(nodes: &dyn NodeAdmin, topology: &Topology) -> BTreeMap<u16, u64> {
+    let mut recent = BTreeMap::new();
+    let before = nodes.read_busy_us(topology).await;
+    if before.is_empty() {
+        return recent;
+    }
+    sleep(RECENT_WINDOW).await;
+    for (slot, total_us) in nodes.read_busy_us(topology).await {
+        let Some(&earlier_us) = before.get(&slot) else { continue };
+        // A counter that has decreased was reset, so all of its value is recent.
+        recent.insert(slot, total_us.checked_sub(earlier_us).unwrap_or(total_us));
+    }
+    recent
 }
 
 /// Fails unless every shard was sampled and every slot has a size.

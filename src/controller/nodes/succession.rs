@@ -1,19 +1,12 @@
 //! Lets this controller group take over a cluster from another group, by importing the *topology* that the other has
 //! exported: the cluster's nodes, shards and slot table.
 //!
-//! A Redis cluster can be imported from its servers, but other kinds of nodes do not know their slots. These are cache
-//! servers, the user's own services (driver `manual`), and *workers*, which are programs that process the slots that
-//! they own. Their topology reaches a new group as a file, which a user submits through the API.
+//! This is for caches, workers and the `manual` driver, whose nodes do not know their slots. A Redis cluster is
+//! imported from its servers instead.
 //!
-//! The old group may have changed the cluster after the export, so the state machine raises two numbers far above those
-//! in the file:
-//!
-//! - The *generation* is the first part of a topology's version. Clients accept only a higher version.
-//! - A slot's *ownership number* rises when the slot gets a new owner. Cache clients put it in front of each key, so a
-//!   new number hides all old values. Workers send it to their database as a fencing token.
-//!
-//! A cache with *plain keys* has no number in its keys. If a slot returns to a server that has owned it before, clients
-//! read the outdated values that are still there (`can_revive_values`).
+//! The old group may have changed the cluster after the export. The state machine therefore raises the generation, so
+//! that clients accept the new topology, and the ownership numbers, which hides old values and fences old workers. A
+//! cache with plain keys has no such numbers, so its clients could read outdated values (`can_revive_values`).
 
 use std::collections::BTreeMap;
 
@@ -39,15 +32,7 @@ pub async fn import_topology(
     topology: &Topology,
     options: &ImportOptions,
 ) -> Result<ImportResult, ControlError> {
-    if options.replace {
-        return Err(Rejection::invalid("replace", &"a topology can be adopted only into an empty cluster").into());
-    }
-    // A move whose source still serves the slots is unfinished, and this group could not finish it.
-    if let Some(moving) = topology.moving.iter().find(|moving| moving.serving == Serving::From) {
-        let range = moving.range;
-        let reason = format!("slots {range} are moving in the topology: end that rollout, and export it again");
-        return Err(Rejection::conflict(reason).into());
-    }
+    check_importable(topology, options)?;
     // Wait until this member has applied all committed commands, so that it reads the cluster's current settings.
     controller.linearize().await?;
     let can_revive_values = controller.cluster(cluster)?.can_revive_values();
@@ -56,32 +41,16 @@ pub async fn import_topology(
     if can_revive_values {
         notes.extend(remove_replicas(&mut topology));
     }
-    let keys = &topology.keys;
     let mut servers: Vec<Node> = topology.nodes().cloned().collect();
-    // In a cache with ownership numbers, clients write each value to the nodes in `keys.nodes`. A node that is missing
-    // there was out of service at the export, and may still be down. A write fails if one copy does, so clients must
-    // not start to use that node.
-    for node in servers.iter_mut().filter(|node| !keys.is_plain() && !keys.nodes.contains_key(&node.id)) {
-        node.state = NodeState::Lost;
-        notes.push(format!("{node} was out of service and is marked as lost; undrain it when it is back"));
-    }
-    // A shard is exported as `Draining` both if an operator has drained it and if it has failed. The old group would
-    // have returned only a failed one to service by itself. The file does not show which it was, so the operator must
-    // decide.
-    for shard in topology.shards.iter().filter(|shard| shard.state == ShardState::Draining) {
-        let flush = if can_revive_values { "flush it and " } else { "" };
-        let primary = &shard.primary;
-        notes.push(format!("{primary} was draining or lost, and gets no slots until you {flush}undrain it"));
-    }
+    notes.extend(mark_lost_nodes(&topology, &mut servers));
+    notes.extend(describe_draining_shards(&topology, can_revive_values));
     let mut shards: Vec<Shard> = topology.shards.iter().map(convert_shard).collect();
     notes.extend(options.zones.assign(&mut servers, &BTreeMap::new()));
     notes.extend(assign_weights(&options.weights, &servers, &mut shards)?);
     let mut predecessor = describe_predecessor(&topology);
     let capabilities = controller.cluster(cluster)?.driver.capabilities();
     if capabilities.fences_owners {
-        // This is a cluster of workers. Their exported numbers are `generation * 1_000_000 + n`, so any higher
-        // generation raises them all. The new generation must therefore exceed only the old generation, and not these
-        // much larger numbers.
+        // The ownership numbers of workers are `generation * 1_000_000 + n`, so any higher generation raises them all.
         predecessor.highest_number = topology.version.generation.0;
     }
     let table = topology.table.clone();
@@ -96,6 +65,19 @@ pub async fn import_topology(
     Ok(ImportResult { receipt: Some(receipt), cluster, notes })
 }
 
+fn check_importable(topology: &Topology, options: &ImportOptions) -> Result<(), Rejection> {
+    if options.replace {
+        return Err(Rejection::invalid("replace", &"a topology can be adopted only into an empty cluster"));
+    }
+    // A move whose source still serves the slots is unfinished, and this group could not finish it.
+    if let Some(moving) = topology.moving.iter().find(|moving| moving.serving == Serving::From) {
+        let range = moving.range;
+        let reason = format!("slots {range} are moving in the topology: end that rollout, and export it again");
+        return Err(Rejection::conflict(reason));
+    }
+    Ok(())
+}
+
 /// Removes every replica and returns a note for each. Without ownership numbers, a topology does not show that a
 /// replica has missed writes, so a promotion could expose its old values.
 fn remove_replicas(topology: &mut Topology) -> Vec<String> {
@@ -108,6 +90,34 @@ fn remove_replicas(topology: &mut Topology) -> Vec<String> {
                 shard.id
             ));
         }
+    }
+    notes
+}
+
+/// Marks the `servers` that were out of service at the export as lost, and returns a note for each. They may still be
+/// down, and a client's write fails if one of its copies does.
+fn mark_lost_nodes(topology: &Topology, servers: &mut [Node]) -> Vec<String> {
+    let mut notes = Vec::new();
+    // Only a topology with ownership numbers lists the nodes that are in service.
+    if topology.keys.is_plain() {
+        return notes;
+    }
+    let in_service = &topology.keys.nodes;
+    for node in servers.iter_mut().filter(|node| !in_service.contains_key(&node.id)) {
+        node.state = NodeState::Lost;
+        notes.push(format!("{node} was out of service and is marked as lost; undrain it when it is back"));
+    }
+    notes
+}
+
+/// Returns a note for each draining shard. The export does not show whether the shard had failed or an operator had
+/// drained it, so the operator must decide whether it returns to service.
+fn describe_draining_shards(topology: &Topology, needs_flush: bool) -> Vec<String> {
+    let flush = if needs_flush { "flush it and " } else { "" };
+    let mut notes = Vec::new();
+    for shard in topology.shards.iter().filter(|shard| shard.state == ShardState::Draining) {
+        let primary = &shard.primary;
+        notes.push(format!("{primary} was draining or lost, and gets no slots until you {flush}undrain it"));
     }
     notes
 }

@@ -28,16 +28,20 @@ pub(in crate::controller) async fn takeover_loop(controller: &Controller) {
         if found == previous
             && let Some((leader, cluster)) = &found
         {
-            info!(%cluster, leader, "taking over because the leader cannot reach nodes that this member reaches");
-            let reason = format!("member {leader} cannot reach nodes of cluster {cluster}");
-            let caller = Caller { reason: Some(reason), ..Caller::system("observer") };
-            if let Err(error) = controller.member_admin().transfer_leadership(&caller, controller.status().id).await {
-                debug!(%cluster, %error, "could not take over the leadership");
-            }
+            take_over(controller, *leader, cluster).await;
             previous = None;
         } else {
             previous = found;
         }
+    }
+}
+
+async fn take_over(controller: &Controller, leader: MemberId, cluster: &ClusterName) {
+    info!(%cluster, leader, "taking over because the leader cannot reach nodes that this member reaches");
+    let reason = format!("member {leader} cannot reach nodes of cluster {cluster}");
+    let caller = Caller { reason: Some(reason), ..Caller::system("observer") };
+    if let Err(error) = controller.member_admin().transfer_leadership(&caller, controller.status().id).await {
+        debug!(%cluster, %error, "could not take over the leadership");
     }
 }
 
@@ -49,9 +53,10 @@ async fn find_advantage(controller: &Controller) -> Option<(MemberId, ClusterNam
         return None;
     }
     let leader = controller.status().leader?;
-    let counts = read_leader_drift(controller.group()).await;
+    let leader_drift = read_leader_drift(controller.group()).await;
     for cluster in stalled {
-        let Some(&leader_missed) = counts.get(&cluster.name).and_then(|kinds| kinds.get(&FindingCode::Unreachable))
+        let Some(&leader_missed) =
+            leader_drift.get(&cluster.name).and_then(|kinds| kinds.get(&FindingCode::Unreachable))
         else {
             continue;
         };

@@ -38,31 +38,37 @@ fn estimate_moved_data(body: &mut PlanBody, facts: &Facts) {
 
 /// Fills in the memory that the primary of each shard uses before and after the plan.
 fn estimate_memory(body: &mut PlanBody, cluster: &Cluster, facts: &Facts) {
-    // The bytes that each shard sends and receives. One move of unknown size makes the whole sum unknown.
-    let mut sent: BTreeMap<&ShardId, Option<u64>> = BTreeMap::new();
-    let mut received = BTreeMap::new();
+    let mut transfers: BTreeMap<&ShardId, Transfer> = BTreeMap::new();
     for action in &body.actions {
         let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { continue };
         let bytes = facts.sample.bytes_in(ranges.iter().flat_map(|range| range.slots()));
-        for total in [sent.entry(from).or_insert(Some(0)), received.entry(to).or_insert(Some(0))] {
-            *total = total.zip(bytes).map(|(total, bytes)| total.saturating_add(bytes));
-        }
+        let source = transfers.entry(from).or_insert(Transfer::NONE);
+        source.sent_bytes = add_if_known(source.sent_bytes, bytes);
+        let target = transfers.entry(to).or_insert(Transfer::NONE);
+        target.received_bytes = add_if_known(target.received_bytes, bytes);
     }
     for shard in &mut body.shards {
-        let sent_bytes = sent.get(&shard.id).copied().unwrap_or(Some(0));
-        let received_bytes = received.get(&shard.id).copied().unwrap_or(Some(0));
-        shard.memory = predict_memory(cluster, facts, &shard.id, sent_bytes, received_bytes);
+        let transfer = transfers.get(&shard.id).unwrap_or(&Transfer::NONE);
+        shard.memory = predict_memory(cluster, facts, &shard.id, transfer);
     }
 }
 
-/// Returns the memory of a shard's primary, or `None` if its present use or the size of its moves is unknown.
-fn predict_memory(
-    cluster: &Cluster,
-    facts: &Facts,
-    shard: &ShardId,
+/// What the moves of a plan take from one shard and bring to it. One move of unknown size makes a sum unknown.
+struct Transfer {
     sent_bytes: Option<u64>,
     received_bytes: Option<u64>,
-) -> Option<ShardMemory> {
+}
+
+impl Transfer {
+    const NONE: Self = Self { sent_bytes: Some(0), received_bytes: Some(0) };
+}
+
+fn add_if_known(total: Option<u64>, bytes: Option<u64>) -> Option<u64> {
+    Some(total?.saturating_add(bytes?))
+}
+
+/// Returns the memory of a shard's primary, or `None` if its present use or the size of its moves is unknown.
+fn predict_memory(cluster: &Cluster, facts: &Facts, shard: &ShardId, transfer: &Transfer) -> Option<ShardMemory> {
     let primary = &cluster.shards.get(shard)?.value.primary;
     let memory = facts.nodes.get(primary)?.memory.as_ref()?;
     if memory.used_bytes == 0 {
@@ -70,7 +76,7 @@ fn predict_memory(
     }
     Some(ShardMemory {
         before_bytes: memory.used_bytes,
-        after_bytes: memory.used_bytes.saturating_sub(sent_bytes?).saturating_add(received_bytes?),
+        after_bytes: memory.used_bytes.saturating_sub(transfer.sent_bytes?).saturating_add(transfer.received_bytes?),
         // A `maxmemory` of 0 means that the server has no limit.
         max_bytes: Some(memory.max_bytes).filter(|bytes| *bytes > 0),
     })

@@ -1,8 +1,7 @@
 //! Answers the questions of the `explain` API in sentences: who owns a slot, and why a plan moves it or leaves it.
 //!
-//! A *plan* is a reviewed list of actions, and its *rollout* executes them. A plan is *open* until it starts. The
-//! planner crate explains the decisions of a plan. This module adds what only the replicated state knows: the present
-//! owner, the progress of the rollout, and what later plans have done with the slot.
+//! The planner crate explains the decisions of a plan. This module adds what only the replicated state knows: the
+//! present owner, the progress of the rollout, and what later plans have done with the slot.
 
 use slotkeeper_core::domain::{ActionState, PlanId, Rejection, Serving, ShardId, Slot};
 use slotkeeper_planner::{self as planner, SlotHistory};
@@ -40,26 +39,8 @@ pub fn explain_slot(cluster: &Cluster, slot: Slot) -> Explanation {
     let owner = cluster.table.owner(slot).cloned();
     // Explain the plan that is running, or else the newest open one.
     let record = cluster.first_rollout().or_else(|| cluster.open_plans().max_by_key(|open| open.sequence));
-    let mut because = Vec::new();
-    match &owner {
-        None => because.push(format!("slot {slot} has no owner")),
-        Some(owner) => {
-            let shard = &cluster.shards[owner].value;
-            let address =
-                cluster.nodes.get(&shard.primary).map_or_else(String::new, |node| format!(" at {}", node.value));
-            because.push(format!("slot {slot} belongs to shard {owner}, served by node {}{address}", shard.primary));
-            if shard.pinned.contains(slot) {
-                because.push("the slot is pinned to this shard, so plans do not move it".to_owned());
-            }
-        }
-    }
-    if let Some(moving) = cluster.published_moves().iter().find(|moving| moving.range.contains(slot)) {
-        let serving = match moving.serving {
-            Serving::From => "the source serves it until the move finishes",
-            Serving::To => "the target already serves it, and the source may still hold cached values",
-        };
-        because.push(format!("range {} is moving from {} to {}: {serving}", moving.range, moving.from, moving.to));
-    }
+    let mut because = describe_owner(cluster, slot);
+    because.extend(describe_move(cluster, slot));
     match record {
         None => because.push("no plan is open".to_owned()),
         Some(record) => {
@@ -68,6 +49,28 @@ pub fn explain_slot(cluster: &Cluster, slot: Slot) -> Explanation {
         }
     }
     Explanation { slot, owner, plan: record.map(|record| record.plan.id.clone()), because }
+}
+
+fn describe_owner(cluster: &Cluster, slot: Slot) -> Vec<String> {
+    let Some(owner) = cluster.table.owner(slot) else { return vec![format!("slot {slot} has no owner")] };
+    let shard = &cluster.shards[owner].value;
+    let address = cluster.nodes.get(&shard.primary).map_or_else(String::new, |node| format!(" at {}", node.value));
+    let mut lines = vec![format!("slot {slot} belongs to shard {owner}, served by node {}{address}", shard.primary)];
+    if shard.pinned.contains(slot) {
+        lines.push("the slot is pinned to this shard, so plans do not move it".to_owned());
+    }
+    lines
+}
+
+/// Describes the move of `slot` that clients see now, if there is one.
+fn describe_move(cluster: &Cluster, slot: Slot) -> Option<String> {
+    let moves = cluster.published_moves();
+    let moving = moves.iter().find(|moving| moving.range.contains(slot))?;
+    let serving = match moving.serving {
+        Serving::From => "the source serves it until the move finishes",
+        Serving::To => "the target already serves it, and the source may still hold cached values",
+    };
+    Some(format!("range {} is moving from {} to {}: {serving}", moving.range, moving.from, moving.to))
 }
 
 /// Explains what a plan does with a slot, including the progress of its action.
@@ -83,15 +86,7 @@ fn explain_in_plan(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> Vec<St
     let mut lines = planner::explain_slot(&record.plan, &slot_history, slot);
     let action = record.plan.body.actions.iter().find(|action| action.kind.affects_slot(slot));
     if let (Some(action), Some(rollout)) = (action, &record.rollout) {
-        let state = match rollout.state_of(action.id) {
-            None => "pending",
-            Some(ActionState::Begun) => "in flight",
-            Some(ActionState::Done) => "done",
-            Some(ActionState::Stopped) => "partly done",
-            Some(ActionState::Failed) => "failed",
-            Some(ActionState::Reverting) => "being reverted",
-            Some(ActionState::Reverted) => "reverted",
-        };
+        let state = describe_progress(rollout.state_of(action.id));
         lines.push(format!("action {} is {state}", action.id));
     }
     if let Some((plan, later_move)) = later
@@ -100,4 +95,16 @@ fn explain_in_plan(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> Vec<St
         lines.push(format!("plan {plan} later moved it to {to}"));
     }
     lines
+}
+
+const fn describe_progress(state: Option<ActionState>) -> &'static str {
+    match state {
+        None => "pending",
+        Some(ActionState::Begun) => "in flight",
+        Some(ActionState::Done) => "done",
+        Some(ActionState::Stopped) => "partly done",
+        Some(ActionState::Failed) => "failed",
+        Some(ActionState::Reverting) => "being reverted",
+        Some(ActionState::Reverted) => "reverted",
+    }
 }

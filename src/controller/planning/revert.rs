@@ -2,7 +2,7 @@
 //!
 //! The controller handles a request for a revert in two steps:
 //!
-//! 1. [`undrains`] returns the changes that put the shards and primaries which the earlier plan drained back into
+//! 1. [`list_undrains`] returns the changes that put the shards and primaries which the earlier plan drained back into
 //!    service, so that they can take their slots and roles back.
 //! 2. [`plan_revert`] gets a copy of the cluster with those changes, and lists the actions: it restores the former
 //!    primaries, returns the replicas to their former shards, and then moves the slots back.
@@ -31,6 +31,33 @@ struct Promotion<'a> {
     current: &'a NodeId,
 }
 
+impl Promotion<'_> {
+    fn reverse(&self) -> ActionKind {
+        ActionKind::Promote { shard: self.shard.clone(), from: self.current.clone(), to: self.former.clone() }
+    }
+}
+
+/// Returns the changes that a revert needs: it undrains the shards and primaries that its plan drained. Shards whose
+/// nodes are all lost are skipped.
+pub fn list_undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rejection> {
+    let record = revertible_record(cluster, reverted)?;
+    let mut changes = Vec::new();
+    for id in &record.plan.intent.drain {
+        let Some(shard) = cluster.shards.get(id).map(|shard| &shard.value) else { continue };
+        let has_running_node = shard.nodes().any(|node| rank(cluster, node) != Rank::Lost);
+        if shard.state == ShardState::Draining && has_running_node {
+            changes.push(Change::UndrainShard { shard: shard.id.clone() });
+        }
+    }
+    for Promotion { former, .. } in list_reversible_promotions(cluster, record) {
+        // If a later request has drained the former primary, the revert must not take that back.
+        if rank(cluster, former) == Rank::Draining && was_drained_by(record, former) {
+            changes.push(Change::UndrainNode { node: former.clone() });
+        }
+    }
+    Ok(changes)
+}
+
 /// Returns the actions that undo what plan `id` has completed.
 pub fn plan_revert(
     cluster: &Cluster,
@@ -42,25 +69,21 @@ pub fn plan_revert(
     let original = list_completed_actions(record);
     let impossible =
         |reason: String| Rejection::conflict(format!("plan {} cannot be reverted: {reason}", record.plan.id));
-    // First the slots. The planner reverses each move whose slots are still with its target, and are not pinned there.
-    // The target of a reversed move is the shard that the slots came from.
+
+    // The planner reverses each move whose slots are still with its target, and are not pinned there.
     let body = planner::revert(input, &original, limits).map_err(|error| match error {
         PlanError::CannotRevert { .. } => ControlError::from(impossible(error.to_string())),
         other => other.into(),
     })?;
-    // `undrains` has ended only the drains of the reverted plan. A shard that is still draining must get no slots.
-    for origin in body.actions.iter().filter_map(|action| action.kind.target()) {
-        if input.shards.iter().any(|shard| shard.id == *origin && shard.state == ShardState::Draining) {
-            let reason = format!("slots would return to shard {origin}, which is draining: undrain it first");
-            return Err(impossible(reason).into());
-        }
+    if let Some(origin) = find_draining_target(input, &body) {
+        let reason = format!("slots would return to shard {origin}, which is draining: undrain it first");
+        return Err(impossible(reason).into());
     }
     if let Some(reason) = describe_unreturned_slot(cluster, &original, &body) {
         return Err(impossible(format!("{reason}, or request a move of the slots that should return")).into());
     }
 
-    // Then the roles. `role_conflict` tries the promotions and replica moves in order, and describes the first one that
-    // is impossible. They are grouped into *waves*, which run one after another and before the moves of the slots.
+    // The roles are restored before the slots move.
     let roles = revert_roles(cluster, record);
     if let Some(reason) = cluster.role_conflict(roles.iter().flatten()) {
         return Err(impossible(format!("{reason}: undrain another of its nodes first")).into());
@@ -94,6 +117,13 @@ fn list_completed_actions(record: &PlanRecord) -> PlanBody {
     completed
 }
 
+/// Returns a draining shard to which `revert` would move slots. [`list_undrains`] ends only the drains of the reverted
+/// plan.
+fn find_draining_target<'a>(input: &Input<'_>, revert: &'a PlanBody) -> Option<&'a ShardId> {
+    let mut targets = revert.actions.iter().filter_map(|action| action.kind.target());
+    targets.find(|id| input.shards.iter().any(|shard| shard.id == **id && shard.state == ShardState::Draining))
+}
+
 /// Describes a slot that `original` has moved, and that is not back on its source after `revert`. The planner skips
 /// such a slot without an error.
 fn describe_unreturned_slot(cluster: &Cluster, original: &PlanBody, revert: &PlanBody) -> Option<String> {
@@ -119,49 +149,51 @@ fn describe_unreturned_slot(cluster: &Cluster, original: &PlanBody, revert: &Pla
 /// changes that are no longer in effect and nodes that are not active. Promotions are undone first, because a node
 /// cannot move to another shard while it is a primary.
 fn revert_roles(cluster: &Cluster, record: &PlanRecord) -> Vec<Vec<ActionKind>> {
-    let Some(rollout) = &record.rollout else { return Vec::new() };
-    let is_active = |node: &NodeId| rank(cluster, node) == Rank::Active;
-
-    // Promote the former primaries again. The replica moves below depend on which roles that changes.
-    let mut failbacks = Vec::new();
-    let mut restored_shards = BTreeSet::new();
-    let mut demoted = BTreeSet::new();
-    for Promotion { shard, former, current } in list_reversible_promotions(cluster, record) {
-        if is_active(former) {
-            failbacks.push(ActionKind::Promote { shard: shard.clone(), from: current.clone(), to: former.clone() });
-            restored_shards.insert(shard);
-            demoted.insert(current);
-        }
+    if record.rollout.is_none() {
+        return Vec::new();
     }
+    let is_active = |node: &NodeId| rank(cluster, node) == Rank::Active;
+    let mut undone = list_reversible_promotions(cluster, record);
+    undone.retain(|promotion| is_active(promotion.former));
+    let demoted: BTreeSet<&NodeId> = undone.iter().map(|promotion| promotion.current).collect();
+    let returning_replicas = list_returning_replicas(cluster, record, &demoted);
 
-    // Return each replica that the plan has moved to the shard that it came from.
-    let mut returning_replicas = Vec::new();
+    // The planner orders the replica moves. It must see the primaries as they are once the promotions are undone.
+    let restored_shards: BTreeSet<&ShardId> = undone.iter().map(|promotion| promotion.shard).collect();
+    let has_active_primary = |shard: &Shard| is_active(&shard.primary) || restored_shards.contains(&shard.id);
+    let shards: Vec<&Shard> = cluster.shards.values().map(|shard| &shard.value).collect();
+    let mut waves: Vec<Vec<ActionKind>> = vec![undone.iter().map(Promotion::reverse).collect()];
+    waves.extend(planner::order_replica_moves(&shards, is_active, has_active_primary, returning_replicas));
+    waves
+}
+
+/// Returns each replica that the plan has moved and that can return, with the shard that it came from. `demoted` are
+/// the primaries that the revert makes replicas first: the plan may have moved a node and then promoted it.
+fn list_returning_replicas(
+    cluster: &Cluster,
+    record: &PlanRecord,
+    demoted: &BTreeSet<&NodeId>,
+) -> Vec<(NodeId, ShardId)> {
+    let mut returning = Vec::new();
+    let Some(rollout) = &record.rollout else { return returning };
     for action in &record.plan.body.actions {
         let ActionKind::SetReplicaOf { node, shard } = &action.kind else { continue };
         if rollout.state_of(action.id) != Some(ActionState::Done) || rollout.is_obsolete(action.id) {
             continue;
         }
-        // The action names only the new shard. The rollout has recorded the former one as `came_from`.
         let Some(origin) = rollout.actions.get(&action.id).and_then(|progress| progress.came_from.as_ref()) else {
             continue;
         };
         let Some(current) = cluster.shard_of(node).map(|shard| &shard.value) else { continue };
-        // The plan may have moved the node and then promoted it. It can leave only if a failback above demotes it. It
-        // must also still be in the shard to which the plan has moved it.
+        let is_still_there = current.id == *shard;
         let will_be_replica = current.primary != *node || demoted.contains(node);
-        let can_leave = current.id == *shard && will_be_replica && is_active(node);
+        let can_leave = is_still_there && will_be_replica && rank(cluster, node) == Rank::Active;
         let can_return = cluster.shards.get(origin).is_some_and(|origin| origin.value.state == ShardState::Active);
         if can_leave && can_return {
-            returning_replicas.push((node.clone(), origin.clone()));
+            returning.push((node.clone(), origin.clone()));
         }
     }
-
-    // The planner orders the moves into waves. It must see the primaries as they are after the failbacks.
-    let shards: Vec<&Shard> = cluster.shards.values().map(|shard| &shard.value).collect();
-    let has_active_primary = |shard: &Shard| is_active(&shard.primary) || restored_shards.contains(&shard.id);
-    let mut waves = vec![failbacks];
-    waves.extend(planner::order_replica_moves(&shards, is_active, has_active_primary, returning_replicas));
-    waves
+    returning
 }
 
 /// Returns the completed promotions of a plan whose node is still the primary. After a later failover or switchover,
@@ -188,51 +220,23 @@ fn list_reversible_promotions<'a>(cluster: &Cluster, record: &'a PlanRecord) -> 
 
 /// If the plan demoted a primary that is now lost or removed, returns a message saying why a revert cannot restore it.
 fn describe_missing_primary(cluster: &Cluster, record: &PlanRecord) -> Option<String> {
-    for Promotion { shard, former: from, .. } in list_promotions(cluster, record) {
-        let reason = match cluster.nodes.get(from).map(|node| node.value.state) {
+    for Promotion { shard, former, .. } in list_promotions(cluster, record) {
+        let reason = match cluster.nodes.get(former).map(|node| node.value.state) {
             None => "was removed",
             Some(NodeState::Lost) => "is lost: undrain it after it recovers",
             Some(NodeState::Active | NodeState::Draining) => continue,
         };
-        return Some(format!("node {from}, which was the primary of shard {shard}, {reason}"));
+        return Some(format!("node {former}, which was the primary of shard {shard}, {reason}"));
     }
     None
 }
 
-/// Returns the changes that a revert needs: it undrains the shards and primaries that its plan drained. Shards whose
-/// nodes are all lost are skipped.
-pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rejection> {
-    let record = revertible_record(cluster, reverted)?;
-    let mut changes = Vec::new();
-    for id in &record.plan.intent.drain {
-        let Some(shard) = cluster.shards.get(id).map(|shard| &shard.value) else { continue };
-        let has_running_node = shard.nodes().any(|node| rank(cluster, node) != Rank::Lost);
-        if shard.state == ShardState::Draining && has_running_node {
-            changes.push(Change::UndrainShard { shard: shard.id.clone() });
-        }
-    }
-    for Promotion { former, .. } in list_reversible_promotions(cluster, record) {
-        // If a later request has drained the former primary, the revert must not take that back.
-        if rank(cluster, former) == Rank::Draining && was_drained_by(record, former) {
-            changes.push(Change::UndrainNode { node: former.clone() });
-        }
-    }
-    Ok(changes)
-}
-
 /// Returns whether the plan of `record` has replaced the primary `former` because that node was drained.
-///
-/// Most plans promote a replica for no other reason. There are two exceptions:
-///
-/// - A *switchover* is a request for the promotion itself.
-/// - If a request lists the servers without grouping them into shards (`DesiredNodes::Pool`), the planner chooses the
-///   primaries.
-///
-/// Such a plan has drained the node only if its `edits`, which list what it has changed, set the node's state.
 fn was_drained_by(record: &PlanRecord, former: &NodeId) -> bool {
     let layout = record.request.patch().and_then(|patch| patch.layout.as_ref());
-    let is_plain_list = layout.is_some_and(|layout| matches!(layout.members, DesiredNodes::Pool { .. }));
-    if !is_plain_list && !record.plan.intent.switchover {
+    let planner_chose_primaries = layout.is_some_and(|layout| matches!(layout.members, DesiredNodes::Pool { .. }));
+    let may_promote_without_drain = planner_chose_primaries || record.plan.intent.switchover;
+    if !may_promote_without_drain {
         return true;
     }
     record.edits.iter().any(|edit| matches!(edit, Edit::SetState { node, .. } if node == former))

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::{Attempt, ChangeResult, Commit, relate};
+use super::{Attempt, ChangeResult, Commit, relate, replace};
 use crate::controller::planning::task::Task;
 use crate::controller::{Cluster, ControlError, Op, PlanRecord};
 
@@ -78,7 +78,7 @@ impl Attempt<'_> {
         running: &Arc<PlanRecord>,
     ) -> Result<ChangeResult, ControlError> {
         let mut result = ChangeResult::uncommitted(Arc::clone(cluster), Some(Arc::clone(running)));
-        let Some(replaced) = relate::find_replaced_list(cluster, self.caller, &self.submission.request) else {
+        let Some(replaced) = replace::find_replaced_list(cluster, self.caller, &self.submission.request) else {
             return Ok(result);
         };
         let plan = replaced.plan.id.clone();

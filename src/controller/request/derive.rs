@@ -6,7 +6,7 @@
 
 use slotkeeper_core::domain::{Goal, Rejection, ShardId, ShardRef, SlotMove};
 
-use super::{Attempt, relate};
+use super::{Attempt, follow_up, replace};
 use crate::controller::planning::revert;
 use crate::controller::planning::task::{Difference, Strategy, Task};
 use crate::controller::{
@@ -46,7 +46,7 @@ impl Attempt<'_> {
             }
             RequestKind::Revert(id) => {
                 // A revert undoes plan `id`. The shards that this plan has emptied must accept slots again.
-                let changes = revert::undrains(cluster, id)?;
+                let changes = revert::list_undrains(cluster, id)?;
                 (Strategy::Revert(id.clone()), Difference { changes, ..Difference::default() })
             }
         };
@@ -97,7 +97,7 @@ impl Attempt<'_> {
         match &submission.previous {
             // The named plan may have been refreshed or replaced since the author saw it.
             Some(Previous::Amended(id)) => {
-                previous = relate::find_amended(cluster, self.caller, id, &submission.request)?.map(Previous::Amended);
+                previous = replace::find_amended(cluster, self.caller, id, &submission.request)?.map(Previous::Amended);
             }
             // The request's limits, such as its rate of moves, must stay within the cluster's policy, which may have
             // become stricter since the request arrived.
@@ -108,13 +108,13 @@ impl Attempt<'_> {
                 // A request that lists all servers of the cluster replaces the author's open plan for an earlier list.
                 // An autoscaler that asks for 4, 5 and then 6 shards during a rollout would otherwise get each size in
                 // turn.
-                let replaced = relate::find_replaced_list(cluster, self.caller, &submission.request);
+                let replaced = replace::find_replaced_list(cluster, self.caller, &submission.request);
                 previous = replaced.map(|open| Previous::Amended(open.plan.id.clone()));
             }
         }
         if let Some(Previous::Finished(finished)) = &submission.previous {
             // Fail if the follow-up would bring back a node that was declared dead during the rollout.
-            relate::check_nothing_returns(cluster, finished, &difference.changes)?;
+            follow_up::check_nothing_returns(cluster, finished, &difference.changes)?;
         }
         let statistics = submission.statistics.clone();
         Ok(Task {

@@ -71,7 +71,7 @@ impl Requests<'_> {
         // They refuse a server that is already listed under another name, a new server that does not answer, and a
         // running node that is to be declared dead.
         self.controller.dry_run_op(caller, op.clone())?;
-        self.controller.nodes().refuse_second_names(&cluster, &changes).await?;
+        self.controller.nodes().refuse_duplicate_servers(&cluster, &changes).await?;
         self.controller.nodes().probe_new_addresses(&cluster, &changes).await?;
         self.controller.nodes().refuse_running_lost_nodes(&cluster, &changes).await?;
         if dry_run {

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | Replace the request's addresses with IDs, once | `resolve` |
 //! | Derive the *task*: what remains to be done in the present cluster, and how to plan it | `derive` |
+//! | Compare the request with the other plans of its cluster | `replace`, `relate`, `follow_up` |
 //! | If a rollout is unfinished, decide whether to interrupt it or to wait | `turn` |
 //! | Commit the plan, or apply the changes at once if they need no action | `proposal`, `reuse`, `immediate` |
 //! | After the rollout, give the *verdict*: whether the cluster is as requested | `verdict`, `shortfalls` |
@@ -25,11 +26,13 @@
 mod attempt;
 mod derive;
 mod expectation;
+mod follow_up;
 mod immediate;
 pub(super) mod local;
 pub(super) mod proposal;
 pub(super) mod queue;
 mod relate;
+mod replace;
 mod resolve;
 mod reuse;
 mod shortfalls;

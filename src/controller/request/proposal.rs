@@ -61,7 +61,7 @@ impl Attempt<'_> {
     async fn check_new_servers(self, cluster: &Cluster, task: &Task) -> Result<(), ControlError> {
         let changes = &task.difference.changes;
         let at_start = &cluster.at_plan_start(task.follows_rollout);
-        self.controller.nodes().refuse_second_names(at_start, changes).await?;
+        self.controller.nodes().refuse_duplicate_servers(at_start, changes).await?;
         self.controller.nodes().probe_new_addresses(at_start, changes).await?;
         membership::check_request(self.controller, cluster, &task.difference).await?;
         Ok(())

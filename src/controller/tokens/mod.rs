@@ -3,9 +3,6 @@
 //! The replicated state has each token's id, the SHA-256 of its secret, and its *grants*: its roles, and the clusters
 //! to which they apply. Every member can therefore authenticate a request from its own copy. The HTTP server does that
 //! for each request, and calls [`Tokens::sync`] first if a token may be newer than that copy.
-//!
-//! A *session* is a token that a sign-in creates (see `sessions`). A *principal* is the person or program that holds a
-//! token, and an *actor* is a principal together with the role and the token of one request.
 
 mod sessions;
 
@@ -81,7 +78,7 @@ pub(super) struct TokenMemory {
     ids: watch::Sender<Vec<TokenId>>,
     /// Held while a sign-in or sign-out is checked and committed, so that concurrent requests cannot all pass the check
     /// and fill the log.
-    session_turn: Mutex<()>,
+    session_lock: Mutex<()>,
 }
 
 impl Tokens<'_> {
@@ -114,7 +111,9 @@ impl Tokens<'_> {
                 return None;
             }
             // This time equals `Controller::now`, which would read the state a second time inside this read.
-            if token.expires_at.is_some_and(|end| state.now.max(self.controller.inner.clock.now()) >= end) {
+            let now = || state.now.max(self.controller.inner.clock.now());
+            let has_expired = token.expires_at.is_some_and(|end| now() >= end);
+            if has_expired {
                 return None;
             }
             Some(AuthenticatedCaller {
@@ -128,12 +127,14 @@ impl Tokens<'_> {
     /// Returns the clusters on which `actor` has `permission`. A revoked token has none.
     #[must_use]
     pub fn scope(self, actor: &Actor, permission: Permission) -> ClusterScope {
-        let grants = match &actor.token {
-            Some(id) => self.controller.read(|state| Some(state.tokens.get(id)?.grants.clone())),
+        let Some(id) = &actor.token else {
             // An actor without a token, such as an internal component, has its role in all clusters.
-            None => Some(Grants::one(actor.role, ClusterScope::ALL)),
+            return Grants::one(actor.role, ClusterScope::ALL).scope(permission);
         };
-        grants.map_or_else(|| ClusterScope::only([]), |grants| grants.scope(permission))
+        match self.controller.read(|state| Some(state.tokens.get(id)?.grants.clone())) {
+            Some(grants) => grants.scope(permission),
+            None => ClusterScope::only([]),
+        }
     }
 
     /// Returns whether this member can accept or reject the token without asking the leader: it has the token's id, and
@@ -185,17 +186,17 @@ impl Tokens<'_> {
     pub async fn wait_until_invalid(self, id: &TokenId) {
         let mut changed = self.memory.ids.subscribe();
         loop {
-            let Some(token) = self.controller.read(|state| state.tokens.get(id).cloned()) else { return };
+            let Some(token) = self.get(id) else { return };
             let remaining_ms = token.expires_at.map(|end| end.0.saturating_sub(self.controller.now().0));
+            if remaining_ms == Some(0) {
+                return;
+            }
             let expiry = async {
                 match remaining_ms {
                     Some(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
                     None => std::future::pending().await,
                 }
             };
-            if remaining_ms == Some(0) {
-                return;
-            }
             tokio::select! {
                 _ = changed.changed() => {}
                 () = expiry => {}
@@ -235,11 +236,11 @@ impl Tokens<'_> {
 /// Wakes the callers of [`Tokens::wait_until_invalid`] if the set of tokens has changed.
 pub(super) fn notify_token_watchers(controller: &Controller) {
     controller.inner.tokens.ids.send_if_modified(|known| {
-        let same = controller.read(|state| state.tokens.keys().eq(known.iter()));
-        if !same {
+        let has_changed = controller.read(|state| state.tokens.keys().ne(known.iter()));
+        if has_changed {
             *known = controller.read(|state| state.tokens.keys().cloned().collect());
         }
-        !same
+        has_changed
     });
 }
 

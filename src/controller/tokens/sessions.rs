@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use crate::controller::{Caller, ControlError, Op, Tokens, ids, tokens};
-use crate::state::{Credential, Source, Token};
+use crate::state::{AccountId, Credential, Source, Token};
 
 /// How long a person's sign-in waits for a leader. It cannot be repeated without another visit to the provider.
 const LEADER_WAIT: Duration = Duration::from_secs(10);
@@ -35,24 +35,29 @@ impl Tokens<'_> {
         let deadline = Instant::now() + wait;
         let expires_at = self.controller.now().plus_ms(u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX));
         let op = Op::SignIn { id: id.clone(), credential, secret_sha256, expires_at, source };
-        loop {
-            // Hold the lock from the check of the limit until the commit, or concurrent sign-ins could all pass the
-            // check.
-            let turn = self.memory.session_turn.lock().await;
-            let clock = &self.controller.inner.clock;
-            self.controller.read(|state| state.check_sign_in_limit(&account, state.now.max(clock.now())))?;
-            match self.controller.submit(&Caller::system("sign-in"), op.clone()).await {
-                // `Exists` means that an earlier attempt has committed, although it timed out.
-                Ok(_) | Err(ControlError::Rejected(Rejection::Exists { .. })) => break,
-                Err(ControlError::Unavailable(_) | ControlError::Timeout) if Instant::now() < deadline => {}
-                Err(error) => return Err(error),
-            }
-            drop(turn);
-            sleep(RETRY_DELAY).await;
-        }
+        self.commit_sign_in(&account, op, deadline).await?;
         let session = self.get(&id).ok_or_else(|| Rejection::not_found("session", &id))?;
         info!(principal = %session.principal, grants = %session.grants, session = %id, %source, "signed in");
         Ok((session, bearer))
+    }
+
+    /// Commits `op` unless `account` has reached its limit. Retries until `deadline` while the group is unavailable.
+    async fn commit_sign_in(self, account: &AccountId, op: Op, deadline: Instant) -> Result<(), ControlError> {
+        loop {
+            // Hold the lock from the check of the limit until the commit, or concurrent sign-ins could all pass the
+            // check.
+            let guard = self.memory.session_lock.lock().await;
+            let clock = &self.controller.inner.clock;
+            self.controller.read(|state| state.check_sign_in_limit(account, state.now.max(clock.now())))?;
+            match self.controller.submit(&Caller::system("sign-in"), op.clone()).await {
+                // `Exists` means that an earlier attempt has committed, although it timed out.
+                Ok(_) | Err(ControlError::Rejected(Rejection::Exists { .. })) => return Ok(()),
+                Err(ControlError::Unavailable(_) | ControlError::Timeout) if Instant::now() < deadline => {}
+                Err(error) => return Err(error),
+            }
+            drop(guard);
+            sleep(RETRY_DELAY).await;
+        }
     }
 
     /// Ends a session on all members.
@@ -60,7 +65,7 @@ impl Tokens<'_> {
     /// # Errors
     /// Fails if the commit fails, or if the token is no session.
     pub async fn sign_out(self, id: &TokenId, source: Source) -> Result<(), ControlError> {
-        let _turn = self.memory.session_turn.lock().await;
+        let _guard = self.memory.session_lock.lock().await;
         let session = self.get(id).filter(|token| token.session_of.is_some());
         let session = session.ok_or_else(|| Rejection::conflict(format!("token {id} is not a session")))?;
         self.controller.submit(&Caller::system("sign-out"), Op::SignOut { id: id.clone() }).await?;

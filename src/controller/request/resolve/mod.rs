@@ -3,21 +3,18 @@
 //! A user can write `--drain-shard 10.0.0.5:6379` for the shard of that server. The controller calls [`resolve`] once,
 //! when the request arrives, so that the address cannot come to mean another shard while the plan waits for its review.
 //!
-//! Most requests have a *patch*, which names the servers to add, the nodes or shards to *drain* (empty and remove), and
-//! new shard settings. The servers that it adds or takes from a cluster file are its *listed* servers. They keep their
-//! addresses, because a `CLUSTER RESET` before they join changes their IDs.
+//! The servers that a request adds or takes from a cluster file are its *listed* servers. They keep their addresses,
+//! because a `CLUSTER RESET` before they join changes their IDs.
 //!
-//! A user may repeat a request at any time, and the controller recognizes that by comparing the resolved values. A
-//! request must therefore resolve to the same value before, during and after its execution. For example, the command
-//! above must still find its shard when 10.0.0.5 has been removed. The cluster remembers such *departed* nodes for this
-//! purpose. For the same reason, the resolved lists of nodes and shards are sorted.
+//! The controller recognizes a repeated request by comparing the resolved values. A request must therefore resolve to
+//! the same value before, during and after its execution, and the resolved lists are sorted.
+
+mod drains;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{Address, NodeId, NodeRef, Rejection, ShardId, ShardRef, ShardState};
+use slotkeeper_core::domain::{Address, NodeId, NodeRef, Rejection, ShardId, ShardRef};
 
-use super::local;
-use crate::controller::ids::name_shard;
 use crate::controller::{
     Caller, Cluster, ControlError, NodeQueries, Patch, Repair, Request, RequestKind, Switchover, UnresolvedRequest,
 };
@@ -61,14 +58,7 @@ impl Resolver<'_> {
         let mut add = patch.add.clone();
         for addition in &mut add {
             let Some(named) = &addition.replica_of else { continue };
-            let shard = match self.resolve_unless_listed(named, &listed).await {
-                Ok(shard) => shard,
-                // The request may be a repetition, and the node that it names may have been replaced by now.
-                Err(error) => {
-                    self.find_shard_of_replacement(&addition.address, named, &patch).await.ok_or(error)?.into()
-                }
-            };
-            addition.replica_of = Some(shard);
+            addition.replica_of = Some(self.resolve_replica_of(&addition.address, named, &patch, &listed).await?);
         }
         let mut undrain = BTreeSet::new();
         for named in &patch.undrain {
@@ -143,11 +133,23 @@ impl Resolver<'_> {
         }
     }
 
+    /// Resolves the shard that `server` is to join as a replica.
+    async fn resolve_replica_of(
+        &self,
+        server: &Address,
+        replica_of: &ShardRef,
+        patch: &UnresolvedPatch,
+        listed: &[Address],
+    ) -> Result<ShardRef, Rejection> {
+        match self.resolve_unless_listed(replica_of, listed).await {
+            Ok(shard) => Ok(shard),
+            Err(error) => Ok(self.find_shard_of_replacement(server, replica_of, patch).await.ok_or(error)?.into()),
+        }
+    }
+
     /// Finds the shard for a repeated request such as "add B as a replica of A, and drain A". After the first run, the
-    /// address of A (`replica_of`) names no node, but B (`server`) is in the shard that was meant.
-    ///
-    /// Returns the shard of B if the request drains A, or if A is known to have left that shard. Otherwise returns
-    /// `None`, and the caller reports that A was not found.
+    /// address of A (`replica_of`) names no node, but B (`server`) is in the shard that was meant. Returns `None`
+    /// unless the request drains A, or A is known to have left that shard.
     async fn find_shard_of_replacement(
         &self,
         server: &Address,
@@ -180,87 +182,5 @@ impl Resolver<'_> {
             }
         }
         Ok(resolved.into_iter().collect())
-    }
-
-    /// Resolves the nodes to drain, which may have left the cluster already. A server that is not a member resolves to
-    /// an ID that no node has, so its drain changes nothing.
-    async fn resolve_drained_nodes(&mut self, named: &[NodeRef]) -> Result<Vec<NodeId>, ControlError> {
-        let mut ids = BTreeSet::new();
-        for node in named {
-            ids.insert(match node {
-                NodeRef::Address(address) => self.identify_drained(address).await?,
-                NodeRef::Id(id) if self.find_former_shard(id).is_some() => id.clone(),
-                NodeRef::Id(_) => self.resolve_node(node).await?,
-            });
-        }
-        Ok(ids.into_iter().collect())
-    }
-
-    /// Returns the node ID for an address to drain, even if no node of the cluster has that address. The user then gets
-    /// a note instead of an error, so that a finished drain can be repeated.
-    async fn identify_drained(&mut self, address: &Address) -> Result<NodeId, ControlError> {
-        let id = Box::pin(self.nodes.identify_drained(self.caller, self.cluster, address)).await?;
-        if !self.cluster.nodes.contains_key(&id) {
-            self.notes.push(format!("{address} is not in the cluster"));
-        }
-        Ok(id)
-    }
-
-    /// Returns the shard that a departed node was in, or `None` if `id` is not remembered as departed.
-    fn find_former_shard(&self, id: &NodeId) -> Option<ShardId> {
-        let (shard, _) = self.cluster.list_departed().find(|(_, node)| node.id == *id)?;
-        Some(shard.clone())
-    }
-
-    /// Resolves shards that may have left. `drained` has the single nodes that the patch drains.
-    async fn resolve_drained_shards(
-        &mut self,
-        patch: &UnresolvedPatch,
-        drained: &[NodeId],
-    ) -> Result<Vec<ShardId>, ControlError> {
-        let cluster = self.cluster;
-        let mut shards = BTreeSet::new();
-        let mut servers = Vec::new();
-        for named in &patch.drain_shards {
-            shards.insert(match named {
-                ShardRef::Address(address) => {
-                    let node = self.identify_drained(address).await?;
-                    servers.push((address.clone(), node.clone()));
-                    self.find_drained_shard(&node).ok_or_else(|| Rejection::not_found("shard", address))?
-                }
-                ShardRef::Id(id) if cluster.list_departed().any(|(shard, _)| shard == id) => id.clone(),
-                ShardRef::Id(_) => self.resolve_shard(named).await?,
-            });
-        }
-        // A *local* controller runs inside `apply --seed`, and may have no record of an interrupted earlier run. That
-        // run may have emptied the shard, whose servers Redis then made replicas of another shard. The same address
-        // would now drain that other shard, which `check_drained_shards` refuses. `named` has all nodes that the
-        // request mentions.
-        if self.nodes.is_local() && !servers.is_empty() {
-            let mut named: BTreeSet<NodeId> = drained.iter().cloned().collect();
-            for shard in shards.iter().filter_map(|id| cluster.shards.get(id)) {
-                named.extend(shard.value.nodes().cloned());
-            }
-            for address in patch.list_servers() {
-                named.extend(self.find_node(&address).await);
-            }
-            local::check_drained_shards(cluster, &servers, &named)?;
-        }
-        Ok(shards.into_iter().collect())
-    }
-
-    /// Returns the shard that a request means if it names `node` to drain a whole shard. Returns `None` if the node has
-    /// left a shard that is still in service.
-    fn find_drained_shard(&self, node: &NodeId) -> Option<ShardId> {
-        let cluster = self.cluster;
-        if let Some(shard) = cluster.shards.containing(node) {
-            return Some(shard.clone());
-        }
-        // A server that was never on record resolves to a shard that does not exist, so its drain changes nothing.
-        let Some(former) = self.find_former_shard(node) else { return Some(name_shard(node)) };
-        // A departed node names its former shard only if that is draining or gone. A shard in service must not be
-        // drained through a node that has left it.
-        let stays = cluster.shards.get(&former).is_some_and(|shard| shard.value.state == ShardState::Active);
-        if stays { None } else { Some(former) }
     }
 }
