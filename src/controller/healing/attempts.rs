@@ -36,14 +36,14 @@ impl Situation {
 pub(super) struct Attempts {
     /// What the last attempt was for.
     last: Option<Situation>,
-    /// The wait that follows the last attempt. Zero if this leader has made none.
+    /// The wait that follows the last attempt.
     backoff: Duration,
     retry_at: Instant,
 }
 
 impl Attempts {
     pub(super) const fn new(now: Instant) -> Self {
-        Self { last: None, backoff: Duration::ZERO, retry_at: now }
+        Self { last: None, backoff: BACKOFF_MIN, retry_at: now }
     }
 
     /// Returns whether an attempt for `situation` may be made now, and counts it if so.
@@ -62,11 +62,6 @@ impl Attempts {
         self.retry_at = Instant::now() + self.backoff;
     }
 
-    /// Like [`Self::restart_wait`], while the leader has an unfinished plan, which a previous leader may have proposed.
-    pub(super) fn wait_for_plan(&mut self) {
-        self.retry_at = Instant::now() + self.backoff.max(BACKOFF_MIN);
-    }
-
     /// Makes the next attempt count as the first.
     pub(super) fn forget(&mut self) {
         self.last = None;
@@ -76,5 +71,24 @@ impl Attempts {
     /// proposed a plan for, and assumes the `present` situation.
     pub(super) fn has_situation_changed(&mut self, present: &Situation) -> bool {
         *self.last.get_or_insert_with(|| present.clone()) != *present
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn leader_that_inherits_a_plan_backs_off() {
+        let situation = Situation { mode: HealingMode::Automatic, problems: BTreeSet::new() };
+        let mut attempts = Attempts::new(Instant::now());
+        assert!(!attempts.has_situation_changed(&situation));
+        for wait_secs in [15, 30, 60] {
+            attempts.restart_wait();
+            tokio::time::advance(Duration::from_secs(wait_secs - 1)).await;
+            assert!(!attempts.begin_if_due(situation.clone()), "before {wait_secs} s");
+            tokio::time::advance(Duration::from_secs(1)).await;
+            assert!(attempts.begin_if_due(situation.clone()), "after {wait_secs} s");
+        }
     }
 }

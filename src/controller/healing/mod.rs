@@ -111,7 +111,7 @@ impl Healer {
             return Box::pin(self.propose_if_due(&cluster, &checkup)).await;
         };
         // The wait before another attempt begins only when this one has ended.
-        self.attempts.wait_for_plan();
+        self.attempts.restart_wait();
         if own.is_open() {
             self.withdraw_if_outdated(&cluster, &checkup, own).await
         } else {
