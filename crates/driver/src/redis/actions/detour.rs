@@ -43,18 +43,29 @@ pub(super) async fn check(
     if job.is_ending() {
         return Err(NodeError::Permanent(format!("the rollout ended while slot {slot} was half-moved").into()));
     }
-    let (staying, moved) = futures::try_join!(list(pool, job, owner, slot), list(pool, job, receiver, slot))?;
-    // There is no limit if the operator has acknowledged `big-key`. The `false` says that this is no rollback, which
-    // would have no limit either. The keys on the receiver count too, because they must move back afterwards.
-    if let Some(limit) = key_size_limit(pool, job, false)
-        && let Some(reason) = find_big_key(&staying, limit).or_else(|| find_big_key(&moved, limit))
+    let (remaining, moved) = futures::try_join!(list(pool, job, owner, slot), list(pool, job, receiver, slot))?;
+    // The keys that have moved count too, because they must move back afterwards.
+    let is_rollback = false;
+    if let Some(limit) = key_size_limit(pool, job, is_rollback)
+        && let Some(reason) = find_big_key(&remaining, limit).or_else(|| find_big_key(&moved, limit))
     {
         return Err(NodeError::Permanent(reason.context(format_args!("slot {slot}"))));
     }
     // No memory is needed, or the operator has accepted the risk of a shortage.
-    if staying.keys.is_empty() || job.has_ack(&FindingCode::Memory.into()) {
+    if remaining.keys.is_empty() || job.has_ack(&FindingCode::Memory.into()) {
         return Ok(());
     }
+    check_memory(pool, job, slot, owner, receiver).await
+}
+
+/// Checks that the keys of `slot` that remain on `owner` fit into the memory of `receiver`.
+async fn check_memory(
+    pool: &ConnectionPool,
+    job: &Job,
+    slot: Slot,
+    owner: &NodeProbe,
+    receiver: &NodeProbe,
+) -> Result<(), NodeError> {
     let slots = [slot].into_iter().collect();
     // A receiver with an eviction policy would silently delete other keys at its `maxmemory`. `TransferSizer` checks
     // for that, and returns a reason if the slot does not fit.
@@ -74,11 +85,12 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Lists the first keys of `slot` on `server`, with their sizes. The `true` below sends `ASKING`, without which the
-/// receiver would redirect the queries.
+/// Lists the first keys of `slot` on `server`, with their sizes.
 async fn list(pool: &ConnectionPool, job: &Job, server: &NodeProbe, slot: Slot) -> Result<Listing, NodeError> {
     let conn = pool.shared(&job.cluster, &server.node).await?;
-    let mut listings = list_keys(&conn, &[slot], BatchLimits::of(pool, job), true).await?;
+    // Without `ASKING`, the receiver would redirect the queries.
+    let asking = true;
+    let mut listings = list_keys(&conn, &[slot], BatchLimits::of(pool, job), asking).await?;
     Ok(listings.remove(&slot).unwrap_or_default())
 }
 

@@ -19,7 +19,7 @@ use slotkeeper_core::domain::{Ack, Cause, CauseCode, Node, NodeId, NodeState, Re
 use tokio::time::Instant;
 
 use super::clients;
-use super::replica_migration::recall_replicas;
+use super::replica_recall::recall_replicas;
 use super::roles;
 use crate::drift::{has_expected_id, runs};
 use crate::nodes::{Depth, LeaseGuard, NodesError};

@@ -4,9 +4,9 @@
 //! |---|---|---|
 //! | `MoveSlots` | `atomic` or `classic`, then `completion` | `claims`, `veto`, `epoch`, `redirects`, `transfer_size` |
 //! | `AssignSlots`, `RepairSlot` | `assign` | `detour`, `former_primary` |
-//! | `Join`, `Remove` | `membership` | `clients` |
+//! | `Join`, `Remove` | `membership` | `clients`, `replica_recall` |
 //! | `Promote` | `promotion` | `election` |
-//! | `SetReplicaOf` | `roles` | |
+//! | `SetReplicaOf` | `roles` | `replication_state` |
 //! | `RepairNode` | `membership`, `roles` or `stray_keys` | |
 //!
 //! `loss_check` looks for lost keys within one action, and `arrivals` after it. `replica_migration` keeps the servers
@@ -28,6 +28,8 @@ pub(super) mod membership;
 pub(super) mod promotion;
 mod redirects;
 pub(super) mod replica_migration;
+mod replica_recall;
+mod replication_state;
 pub(super) mod roles;
 pub(super) mod stray_keys;
 pub(super) mod veto;

@@ -7,11 +7,7 @@
 //! - The nodes of a shard that loses its last slot become replicas of that slot's new owner.
 //!
 //! [`Suspensions`] turns the setting off on the affected nodes while that could happen, and on again afterwards.
-//! [`recall_replicas`] brings back the replicas that have moved nevertheless.
-//!
-//! `job.topology` is the controller's record of the shards, which says where each replica belongs. A `NodeProbe` or
-//! `Reading` is what one node reports in `CLUSTER NODES`. `job.lease.held()` precedes a change, and waits until this
-//! controller is sure that it is still the Raft leader. It returns no guard.
+//! `replica_recall` brings back the replicas that have moved nevertheless.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,83 +17,23 @@ use parking_lot::Mutex;
 use slotkeeper_core::domain::{ClusterId, Node, NodeId, NodeState, Slot, SlotSet, TopologyShard};
 use tracing::{info, warn};
 
-use super::roles::{replicates, set_replica_of};
+use super::replica_recall::try_probe;
+use super::replication_state::replicates;
+use super::roles::set_replica_of;
+use crate::Job;
 use crate::reading::Reading;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
 use crate::redis::hints;
 use crate::redis::keys::listing::config_value;
 use crate::redis::nodes::{REPLICA_MIGRATION as SETTING, marks};
-use crate::redis::probe::{NodeError, NodeProbe, members};
+use crate::redis::probe::{NodeError, members};
 use crate::redis::wait::{Interval, PollTimer};
-use crate::{DriverError, Job};
 
 const GOSSIP_INTERVAL: Interval =
     Interval::Growing { divisor: 8, min: Duration::from_millis(100), max: Duration::from_secs(1) };
 /// How long a spare replica may take to hear from a replica of a new primary.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Brings back the replicas of each shard that has lost them all to replica migration, and waits for their sync.
-///
-/// The removal of the node `leaving` calls this. Until the servers have forgotten that node, they count it as a replica
-/// of its own shard, or of the one that took its last slot. A shard with one real replica then seems to have two, so
-/// Redis may move the real one to an orphan.
-///
-/// # Errors
-/// Fails if a replica does not return.
-pub(super) async fn recall_replicas(pool: &ConnectionPool, job: &Job, leaving: &NodeId) -> Result<(), DriverError> {
-    for shard in job.topology.shards.iter().filter(|shard| job.topology.table.count_of(&shard.id) > 0) {
-        let staying = || shard.replicas.iter().filter(|node| node.state == NodeState::Active && node.id != *leaving);
-        let migrations = join_all(staying().map(|replica| has_migrated(pool, job, shard, replica))).await;
-        // The shard still has a replica of its own.
-        if migrations.contains(&false) {
-            continue;
-        }
-        for replica in staying() {
-            info!(cluster = %job.cluster, node = %replica, shard = %shard.id, "recalling a replica that has migrated");
-            set_replica_of(pool, job, &replica.id, shard).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Returns whether `replica` has left the running primary of `shard` for a shard without replicas.
-///
-/// Bringing it back does not start a cycle. When a primary loses its last replica, Redis stops choosing it as a
-/// destination for migration (`clusterNodeRemoveSlave` in Redis 7.0).
-pub(super) async fn has_migrated(pool: &ConnectionPool, job: &Job, shard: &TopologyShard, replica: &Node) -> bool {
-    let orphans: Vec<_> = job.topology.shards.iter().filter(|other| other.replicas.is_empty()).collect();
-    if orphans.is_empty() {
-        return false;
-    }
-    // A replica that is down must not hold up the action. If it has migrated, the regular comparison of the nodes with
-    // the topology reports that later.
-    let Some(probe) = try_probe(pool, job, replica).await else { return false };
-    let is_running = |shard: &TopologyShard| probe.sees_as_running(&shard.primary.id);
-    is_running(shard) && orphans.iter().any(|orphan| replicates(&probe, orphan) && is_running(orphan))
-}
-
-async fn try_probe(pool: &ConnectionPool, job: &Job, node: &Node) -> Option<NodeProbe> {
-    NodeProbe::fetch(&*pool.shared(&job.cluster, node).await.ok()?, node, &[]).await.ok()
-}
-
-/// Returns whether the node that reported `reading` would migrate to `primary`, the new primary of `shard`. This
-/// mirrors `clusterHandleSlaveMigration` in Redis 7.0: the node knows no replica of `primary`, and has the lowest ID
-/// among the replicas of the other shards that have the most replicas.
-fn would_migrate(reading: &Reading, shard: &TopologyShard, primary: &NodeId) -> bool {
-    let mut replicas = BTreeMap::<&NodeId, Vec<&NodeId>>::new();
-    for entry in reading.entries().filter(|entry| !entry.has_failed()) {
-        if let Some(of) = entry.followed_primary() {
-            replicas.entry(of).or_default().push(&entry.id);
-        }
-    }
-    // `replicas` now lists the working replicas of each primary. Only a shard with several can spare one.
-    let is_orphaned = !replicas.contains_key(primary);
-    replicas.retain(|of, ids| ids.len() > 1 && members(shard).all(|node| node.id != **of));
-    let most = replicas.values().map(Vec::len).max();
-    let next = replicas.values().filter(|ids| Some(ids.len()) == most).flatten().min();
-    is_orphaned && reading.own_id().is_some_and(|id| next == Some(&id))
-}
 
 /// The nodes on which this process has turned replica migration off.
 ///
@@ -124,6 +60,16 @@ impl Suspensions {
         self.suspend_shard(pool, job, source).await;
     }
 
+    /// Turns replica migration off in a shard that is about to lose its last slot.
+    pub async fn suspend_shard(&self, pool: &ConnectionPool, job: &Job, source: &TopologyShard) {
+        let results = join_all(members(source).map(|node| self.suspend(pool, job, node))).await;
+        for (node, result) in members(source).zip(results) {
+            if let Err(error) = result {
+                info!(cluster = %job.cluster, %node, reason = error.reason().message, "could not turn {SETTING} off");
+            }
+        }
+    }
+
     /// Keeps the spare replicas of other shards in place after `primary` was promoted in `shard`.
     ///
     /// The new primary tells every node of itself, but its replicas do not. A spare that sees it without any for 5 s
@@ -136,8 +82,8 @@ impl Suspensions {
                 holds.push(self.hold_spare(pool, job, (shard, primary), (home, spare)));
             }
         }
-        // `true` means that a spare may have had the setting turned off for its wait.
-        if join_all(holds).await.contains(&true) {
+        let has_any_waited = join_all(holds).await.contains(&true);
+        if has_any_waited {
             self.restore(pool, &job.topology.cluster_id, Vec::new()).await;
         }
     }
@@ -167,9 +113,8 @@ impl Suspensions {
             if !would_migrate(&probe, shard, primary) || timer.has_lasted(GOSSIP_TIMEOUT) {
                 break;
             }
-            let probes = join_all(members(shard).map(|node| try_probe(pool, job, node))).await;
-            if !probes.iter().flatten().any(|probe| replicates(probe, shard)) {
-                // No node of `shard` replicates from the new primary. It really is an orphan, so let the spare go.
+            // If the new primary really is an orphan, let the spare go.
+            if !has_replica(pool, job, shard).await {
                 break;
             }
             if !has_waited {
@@ -187,16 +132,6 @@ impl Suspensions {
             timer.pause().await;
         }
         has_waited
-    }
-
-    /// Turns replica migration off in a shard that is about to lose its last slot.
-    pub async fn suspend_shard(&self, pool: &ConnectionPool, job: &Job, source: &TopologyShard) {
-        let results = join_all(members(source).map(|node| self.suspend(pool, job, node))).await;
-        for (node, result) in members(source).zip(results) {
-            if let Err(error) = result {
-                info!(cluster = %job.cluster, %node, reason = error.reason().message, "could not turn {SETTING} off");
-            }
-        }
     }
 
     /// Turns replica migration off on `node`, and returns whether it was already off. Returns `false` and does nothing
@@ -240,4 +175,30 @@ impl Suspensions {
             }
         }
     }
+}
+
+/// Returns whether the node that reported `reading` would migrate to `primary`, the new primary of `shard`. This
+/// mirrors `clusterHandleSlaveMigration` in Redis 7.0: the node knows no replica of `primary`, and has the lowest ID
+/// among the replicas of the other shards that have the most replicas.
+fn would_migrate(reading: &Reading, shard: &TopologyShard, primary: &NodeId) -> bool {
+    let mut replicas_by_primary = BTreeMap::<&NodeId, Vec<&NodeId>>::new();
+    for entry in reading.entries().filter(|entry| !entry.has_failed()) {
+        if let Some(followed) = entry.followed_primary() {
+            replicas_by_primary.entry(followed).or_default().push(&entry.id);
+        }
+    }
+    if replicas_by_primary.contains_key(primary) {
+        return false;
+    }
+    // Only another shard that has several replicas can spare one.
+    replicas_by_primary.retain(|followed, ids| ids.len() > 1 && members(shard).all(|node| node.id != **followed));
+    let Some(most) = replicas_by_primary.values().map(Vec::len).max() else { return false };
+    let chosen = replicas_by_primary.values().filter(|ids| ids.len() == most).flatten().min();
+    reading.own_id().is_some_and(|id| chosen == Some(&id))
+}
+
+/// Returns whether any node of `shard` reports that it replicates another one.
+async fn has_replica(pool: &ConnectionPool, job: &Job, shard: &TopologyShard) -> bool {
+    let probes = join_all(members(shard).map(|node| try_probe(pool, job, node))).await;
+    probes.iter().flatten().any(|probe| replicates(probe, shard))
 }

@@ -1,24 +1,17 @@
-//! Executes the plan action `SetReplicaOf`, which makes a node a replica of a shard. Joins, promotions and repairs use
-//! it too, and share the helpers that read a node's replication state.
+//! Makes a node a replica of a shard, for the plan action `SetReplicaOf` and for joins, promotions and repairs.
 //!
-//! [`set_replica_of`] polls until the node is in sync. Each poll reads the node and the shard's present primary afresh
-//! (a *probe*), and sends `CLUSTER REPLICATE` if the node does not follow that primary yet. That command discards the
-//! node's data, so it is not sent while the node has slots or keys of its own, or may be the last copy of its former
-//! shard.
-//!
-//! A `Job` is one attempt at one action of a *rollout*, the execution of a plan. `job.topology` is the recorded
-//! cluster. `job.lease.held()` waits until this controller is sure to be the leader, and precedes each command that
-//! changes a server.
+//! `CLUSTER REPLICATE` discards the node's data. It is therefore not sent while the node has slots or keys of its own,
+//! or may be the last copy of its former shard. `job.lease.held()` precedes each change, and waits until this
+//! controller is sure to be the leader.
 
 use std::time::Duration;
 
-use slotkeeper_cluster_nodes::NodeEntry;
 use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, Remedy, TopologyShard};
 use tokio::time::Instant;
 
+use super::replication_state::{owns_for, replicates, replication};
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{command, field, text};
-use crate::redis::info::{Info, link_lost_ms};
+use crate::redis::conn::reply::{command, text};
 use crate::redis::probe::{NodeError, NodeProbe, has_keys, members, probe_primary};
 use crate::redis::replication::{measure_sync, serves_full_sync};
 use crate::redis::setslot::{SetSlot, set_slot};
@@ -29,49 +22,6 @@ use crate::{DriverError, Job, Reason};
 const POLL_INTERVAL: Interval = Interval::Doubling { min: Duration::from_millis(50), max: Duration::from_millis(400) };
 /// How long a node may take to rejoin its original shard after its move to another shard is abandoned.
 const REVERT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Returns whether the server replicates a node of `shard`.
-pub(super) fn replicates(probe: &NodeProbe, shard: &TopologyShard) -> bool {
-    probe.followed_primary().is_some_and(|primary| members(shard).any(|member| member.id == *primary))
-}
-
-/// Returns whether `node` belongs to `shard` and owns slots.
-pub(super) fn owns_for(shard: &TopologyShard, node: &NodeEntry) -> bool {
-    node.has_slots() && members(shard).any(|member| member.id == node.id)
-}
-
-/// A node's replication state from `INFO`.
-pub(super) struct Replication {
-    pub is_replica: bool,
-    pub link_up: bool,
-    /// Whether a full sync is running.
-    in_progress: bool,
-    /// The address from which the node tries to replicate.
-    upstream: Option<Address>,
-    pub offset: u64,
-    /// If the replication link is down: since when, in Unix milliseconds, or 0 if that is unknown or it was never up.
-    pub link_lost_ms: Option<u64>,
-    /// The current replication id, followed by the one from before a promotion.
-    ids: Vec<String>,
-}
-
-/// Reads the replication state of `node`.
-pub(super) async fn replication(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<Replication, NodeError> {
-    let conn = pool.shared(&job.cluster, node).await?;
-    let value = conn.call(&command(&["INFO"])).await?;
-    let info = text(&value).ok_or_else(|| conn.unexpected("INFO"))?;
-    let offset = field(info, "slave_repl_offset").or_else(|| field(info, "master_repl_offset"));
-    let ids = ["master_replid", "master_replid2"].into_iter().filter_map(|name| field(info, name));
-    Ok(Replication {
-        is_replica: field(info, "master_link_status").is_some(),
-        link_up: field(info, "master_link_status") == Some("up"),
-        in_progress: field(info, "master_sync_in_progress") == Some("1"),
-        offset: offset.and_then(|text| text.parse().ok()).ok_or_else(|| conn.unexpected("replication offset"))?,
-        upstream: Info::parse(info).upstream(),
-        link_lost_ms: link_lost_ms(info),
-        ids: ids.map(str::to_owned).collect(),
-    })
-}
 
 /// Makes a node a replica of `shard` and waits for the initial sync.
 ///
@@ -115,15 +65,12 @@ pub(crate) async fn set_replica_of(
         };
         if timer.elapsed() > pool.settings().action_timeouts.stall {
             let reason = reason.context(format_args!("{node} did not become a replica of shard {}", shard.id));
-            // Give up for good only if the rollout is being aborted or rolled back. `is_ending()` notices an abort that
-            // arrives while this job runs, but is always false for a job that undoes an action. The field `ending` has
-            // the state from when the job was created, and covers that case.
-            let is_ending = job.ending || job.is_ending();
-            return Err(if is_ending {
-                abandon(pool, job, node, shard, reason).await
-            } else {
-                DriverError::Incomplete(reason)
-            });
+            // `is_ending()` notices an abort or a rollback that begins while this job runs, but is always false for a
+            // job that undoes an action. The field `ending` covers that case.
+            if job.ending || job.is_ending() {
+                return Err(abandon(pool, job, node, shard, reason).await);
+            }
+            return Err(DriverError::Incomplete(reason));
         }
         timer.pause().await;
     }
@@ -138,11 +85,133 @@ async fn redial_primary(pool: &ConnectionPool, job: &Job, node: &Node, shard: &T
     let current = NodeProbe::fetch(&conn, node, &[]).await?;
     let primary = current.followed_primary().filter(|id| **id == shard.primary.id).and_then(|id| current.entry(id));
     let Some(primary) = primary else { return Ok(()) };
-    let known = primary.host.clone().map(|host| Address { host, port: primary.port });
+    let learned_address = primary.host.clone().map(|host| Address { host, port: primary.port });
     let state = replication(pool, job, node).await?;
-    if !state.link_up && !state.in_progress && state.upstream != known {
+    let is_disconnected = !state.link_up && !state.in_progress;
+    if is_disconnected && state.upstream != learned_address {
         job.lease.held().await;
         conn.call(&command(&["CLUSTER", "REPLICATE", primary.id.as_str()])).await?;
+    }
+    Ok(())
+}
+
+/// How far a node is from being a replica of a shard.
+enum SyncState {
+    InSync,
+    /// The node waits for or receives a full copy of this primary.
+    Syncing(Node),
+    Waiting(Reason),
+}
+
+/// Reads how far `node` is from being a replica of `shard`, and sends `CLUSTER REPLICATE` if that is needed and safe.
+async fn advance_replication(
+    pool: &ConnectionPool,
+    job: &Job,
+    node: &Node,
+    shard: &TopologyShard,
+) -> Result<SyncState, NodeError> {
+    let primary = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await?;
+    if primary.id == node.id {
+        return Err(NodeError::Permanent(format!("{node} is the primary of shard {}", shard.id).into()));
+    }
+    let conn = pool.shared(&job.cluster, node).await?;
+    let current = NodeProbe::fetch(&conn, node, &[]).await;
+    // A server may reject the probe while it loads its copy.
+    if current.is_err() && !conn.is_broken() && replication(pool, job, node).await.is_ok_and(|state| state.in_progress)
+    {
+        return Ok(SyncState::Syncing(primary.node.clone()));
+    }
+    let current = current?;
+    if current.follows(&primary.id) {
+        return read_sync_state(pool, job, node, &primary.node).await;
+    }
+    if current.is_primary && current.has_slots() {
+        return Err(NodeError::Permanent(
+            format!("{node} owns slots; making it a replica would delete their keys").into(),
+        ));
+    }
+    if !current.knows(&primary.id) {
+        return Ok(SyncState::Waiting(format!("the node does not know {} yet", primary.node).into()));
+    }
+    if let Some(reason) = last_copy_risk(pool, job, &current, &primary).await? {
+        return Ok(SyncState::Waiting(reason));
+    }
+    if current.is_primary {
+        prepare_demotion(pool, job, &current).await?;
+    }
+    let mut replicate = command(&["CLUSTER", "REPLICATE"]);
+    replicate.arg(primary.id.as_str());
+    job.lease.held().await;
+    conn.call(&replicate).await?;
+    Ok(SyncState::Waiting("waiting for CLUSTER REPLICATE to take effect".into()))
+}
+
+/// Returns the state of `replica`, which already follows `primary`.
+async fn read_sync_state(
+    pool: &ConnectionPool,
+    job: &Job,
+    replica: &Node,
+    primary: &Node,
+) -> Result<SyncState, NodeError> {
+    let state = replication(pool, job, replica).await?;
+    if state.link_up {
+        return Ok(SyncState::InSync);
+    }
+    if state.in_progress || awaits_snapshot(pool, job, primary).await {
+        return Ok(SyncState::Syncing(primary.clone()));
+    }
+    Ok(SyncState::Waiting(format!("the replication link to {primary} is down").into()))
+}
+
+/// Returns whether `primary` has accepted a replica for a full sync. By default, it waits 5 s for more replicas.
+async fn awaits_snapshot(pool: &ConnectionPool, job: &Job, primary: &Node) -> bool {
+    let Ok(conn) = pool.shared(&job.cluster, primary).await else { return false };
+    let info = conn.call(&command(&["INFO", "replication"])).await.ok();
+    info.as_ref().and_then(text).is_some_and(serves_full_sync)
+}
+
+/// Returns a reason not to reassign `replica` yet if its current shard has no working primary. The replica may then
+/// hold the last copy of that shard's data, which `CLUSTER REPLICATE` would discard without warning.
+async fn last_copy_risk(
+    pool: &ConnectionPool,
+    job: &Job,
+    replica: &NodeProbe,
+    next_primary: &NodeProbe,
+) -> Result<Option<Reason>, NodeError> {
+    let Some(shard) = job.topology.shards.iter().find(|shard| replicates(replica, shard)) else { return Ok(None) };
+    let is_lost = members(shard).all(|node| node.state == NodeState::Lost);
+    // There is nothing to protect if an operator has given up the whole shard, or if it owns no slots.
+    if is_lost || !next_primary.entries().any(|node| owns_for(shard, node)) {
+        return Ok(None);
+    }
+    // The shard's primary works if it replies, and `next_primary` reports it neither as failed nor as replaced.
+    let followed = replica.followed_primary().unwrap_or(&shard.primary.id);
+    let primary_failure = match probe_primary(pool, job.into(), shard, followed, &[]).await {
+        Ok(current) => current.disputed_by(next_primary, shard).map(Reason::from),
+        Err(error) => Some(error.reason().clone()),
+    };
+    let Some(reason) = primary_failure else { return Ok(None) };
+    // A replica that has the data of `next_primary` never completed a sync with its current shard, and loses nothing.
+    let replica_state = replication(pool, job, &replica.node).await?;
+    let primary_state = replication(pool, job, &next_primary.node).await?;
+    if replica_state.is_copy_of(&primary_state) {
+        return Ok(None);
+    }
+    Ok(Some(reason.context(format_args!("{} may have the last copy of its shard", replica.node))))
+}
+
+/// Prepares a primary without slots to become a replica. Fails if it holds keys. Clears any `MIGRATING` or `IMPORTING`
+/// flags that remain from before a failover.
+async fn prepare_demotion(pool: &ConnectionPool, job: &Job, server: &NodeProbe) -> Result<(), NodeError> {
+    let node = &server.node;
+    let conn = pool.shared(&job.cluster, node).await?;
+    if has_keys(&conn).await? {
+        let reason = format!("{node} owns no slots but holds keys; making it a replica would delete them");
+        return Err(NodeError::Permanent(Reason::new(reason, Remedy::AbortAndRepair)));
+    }
+    for open in server.open_slots() {
+        job.lease.held().await;
+        deadline::exec_with_deadline(&conn, server, set_slot(open.slot, SetSlot::Stable)).await?;
     }
     Ok(())
 }
@@ -189,116 +258,4 @@ async fn revert_replica(pool: &ConnectionPool, job: &Job, node: &Node, original:
         }
         timer.pause().await;
     }
-}
-
-/// How far a node is from being a replica of a shard.
-enum SyncState {
-    InSync,
-    /// The node waits for or receives a full copy of this primary.
-    Syncing(Node),
-    Waiting(Reason),
-}
-
-/// Reads how far `node` is from being a replica of `shard`, and sends `CLUSTER REPLICATE` if that is needed and safe.
-async fn advance_replication(
-    pool: &ConnectionPool,
-    job: &Job,
-    node: &Node,
-    shard: &TopologyShard,
-) -> Result<SyncState, NodeError> {
-    let primary = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await?;
-    if primary.id == node.id {
-        return Err(NodeError::Permanent(format!("{node} is the primary of shard {}", shard.id).into()));
-    }
-    let conn = pool.shared(&job.cluster, node).await?;
-    let current = NodeProbe::fetch(&conn, node, &[]).await;
-    // A server may reject the probe while it loads its copy.
-    if current.is_err() && !conn.is_broken() && replication(pool, job, node).await.is_ok_and(|state| state.in_progress)
-    {
-        return Ok(SyncState::Syncing(primary.node.clone()));
-    }
-    let current = current?;
-    if current.follows(&primary.id) {
-        let state = replication(pool, job, node).await?;
-        return Ok(match state {
-            Replication { link_up: true, .. } => SyncState::InSync,
-            Replication { in_progress: true, .. } => SyncState::Syncing(primary.node.clone()),
-            _ if awaits_snapshot(pool, job, &primary.node).await => SyncState::Syncing(primary.node.clone()),
-            _ => SyncState::Waiting(format!("the replication link to {} is down", primary.node).into()),
-        });
-    }
-    if current.is_primary && current.has_slots() {
-        return Err(NodeError::Permanent(
-            format!("{node} owns slots; making it a replica would delete their keys").into(),
-        ));
-    }
-    if !current.knows(&primary.id) {
-        return Ok(SyncState::Waiting(format!("the node does not know {} yet", primary.node).into()));
-    }
-    if let Some(reason) = last_copy_risk(pool, job, &current, &primary).await? {
-        return Ok(SyncState::Waiting(reason));
-    }
-    if current.is_primary {
-        prepare_demotion(pool, job, &current).await?;
-    }
-    let mut replicate = command(&["CLUSTER", "REPLICATE"]);
-    replicate.arg(primary.id.as_str());
-    job.lease.held().await;
-    conn.call(&replicate).await?;
-    Ok(SyncState::Waiting("waiting for CLUSTER REPLICATE to take effect".into()))
-}
-
-/// Returns whether `primary` has accepted a replica for a full sync. By default, it waits 5 s for more replicas.
-async fn awaits_snapshot(pool: &ConnectionPool, job: &Job, primary: &Node) -> bool {
-    let Ok(conn) = pool.shared(&job.cluster, primary).await else { return false };
-    let info = conn.call(&command(&["INFO", "replication"])).await.ok();
-    info.as_ref().and_then(text).is_some_and(serves_full_sync)
-}
-
-/// Prepares a primary without slots to become a replica. Fails if it holds keys. Clears any `MIGRATING` or `IMPORTING`
-/// flags that remain from before a failover.
-async fn prepare_demotion(pool: &ConnectionPool, job: &Job, server: &NodeProbe) -> Result<(), NodeError> {
-    let node = &server.node;
-    let conn = pool.shared(&job.cluster, node).await?;
-    if has_keys(&conn).await? {
-        let reason = format!("{node} owns no slots but holds keys; making it a replica would delete them");
-        return Err(NodeError::Permanent(Reason::new(reason, Remedy::AbortAndRepair)));
-    }
-    for open in server.open_slots() {
-        job.lease.held().await;
-        deadline::exec_with_deadline(&conn, server, set_slot(open.slot, SetSlot::Stable)).await?;
-    }
-    Ok(())
-}
-
-/// Returns a reason not to reassign `replica` yet if its current shard has no working primary. The replica may then
-/// hold the last copy of that shard's data, which `CLUSTER REPLICATE` would discard without warning. `new` is the
-/// primary that it is to replicate.
-async fn last_copy_risk(
-    pool: &ConnectionPool,
-    job: &Job,
-    replica: &NodeProbe,
-    new: &NodeProbe,
-) -> Result<Option<Reason>, NodeError> {
-    let Some(shard) = job.topology.shards.iter().find(|shard| replicates(replica, shard)) else { return Ok(None) };
-    let is_lost = members(shard).all(|node| node.state == NodeState::Lost);
-    // There is nothing to protect if an operator has given up the whole shard, or if it owns no slots.
-    if is_lost || !new.entries().any(|node| owns_for(shard, node)) {
-        return Ok(None);
-    }
-    // The shard's primary works if it replies, and `new` reports it neither as failed nor as replaced.
-    let first = replica.followed_primary().unwrap_or(&shard.primary.id);
-    let reason = match probe_primary(pool, job.into(), shard, first, &[]).await {
-        Ok(current) => current.disputed_by(new, shard).map(Reason::from),
-        Err(error) => Some(error.reason().clone()),
-    };
-    let Some(reason) = reason else { return Ok(None) };
-    // If the replica shares a replication id with its future primary, `new`, it holds a copy of that node's data and
-    // never completed a sync with its current shard. Reassigning it then loses nothing.
-    let replica_state = replication(pool, job, &replica.node).await?;
-    let primary_state = replication(pool, job, &new.node).await?;
-    if replica_state.ids.first().is_some_and(|id| primary_state.ids.contains(id)) {
-        return Ok(None);
-    }
-    Ok(Some(reason.context(format_args!("{} may have the last copy of its shard", replica.node))))
 }

@@ -64,42 +64,45 @@ impl TransferSizer {
         }
         // Use the larger of the growth that the executor knows and that of the trial. `None` means that it is unknown.
         let growth = job.memory.growth.max(trial_growth.get().copied());
-        let Some(first) = slots.iter().next() else { return Ok(None) };
+        let Some(first_slot) = slots.iter().next() else { return Ok(None) };
         // The target never evicts, or the operator has accepted evictions.
         if !needs_check(job, target) {
             return Ok(None);
         }
-        let (origin, memory) =
-            futures::try_join!(read_memory(pool, job, source), read_memory(pool, job, &target.node))?;
+        let readings = futures::try_join!(read_memory(pool, job, source), read_memory(pool, job, &target.node))?;
         // A server that does not report its memory cannot be checked. The plan has already warned of that.
-        let Some((origin, memory)) = origin.zip(memory) else { return Ok(None) };
-        let is_ample = |size: MoveSize| memory.facts.has_room_for(size.cautious_payload(growth));
-        // No sample is needed if all the source's data would fit. Nor is one needed for a cache whose clients keep it
-        // full: if the source already evicts, and the target has no less `maxmemory` per slot, the move is not the
-        // cause of evictions. `is_exempt` tests that, and uses `first` to find the shard that owns the slots.
-        if is_ample(MoveSize::all_of(&origin.facts)) || is_exempt(pool, job, first, &memory).await {
+        let (Some(source_memory), Some(target_memory)) = readings else { return Ok(None) };
+        let is_ample = |size: MoveSize| target_memory.facts.has_room_for(size.cautious_payload(growth));
+        if is_ample(MoveSize::all_of(&source_memory.facts)) {
             return Ok(None);
         }
-        if self.measurement.is_none() {
-            let earlier = job.memory.measurement.clone();
-            self.measurement = earlier.filter(|earlier| earlier.taken_at.elapsed() < MEASUREMENT_LIFETIME);
+        // The clients of a cache can keep it full. If the source already evicts, and the target has no less `maxmemory`
+        // per slot, the move is not the cause of evictions.
+        if is_exempt(pool, job, first_slot, &target_memory).await {
+            return Ok(None);
         }
-        // Measure with more effort until the slots clearly fit, or the measurement is thorough.
-        let measurement = loop {
-            let effort = match &self.measurement {
-                None => Effort::Quick,
-                Some(known) if is_ample(known.size_of(slots, &origin.facts)) => return Ok(None),
-                Some(known) if known.effort == Effort::Thorough => break known,
-                Some(_) => Effort::Thorough,
-            };
-            self.measurement = Some(Measurement::new(sample(pool, source, slots, effort).await?, effort));
+
+        let measurement = match self.measurement.take().or_else(|| find_recent_measurement(job)) {
+            Some(known) => known,
+            None => measure(pool, source, slots, Effort::Quick).await?,
         };
-        let shortage = find_shortage(&memory, measurement.size_of(slots, &origin.facts).payload(growth));
-        // The slots fit, but not amply, and their growth is unknown. Move only a part of them first.
-        if shortage.is_none() && growth.is_none() {
-            self.trial = Some(choose_trial(measurement, slots, &origin, &memory));
+        let measurement = self.measurement.insert(measurement);
+        if measurement.effort != Effort::Thorough && !is_ample(measurement.size_of(slots, &source_memory.facts)) {
+            *measurement = measure(pool, source, slots, Effort::Thorough).await?;
         }
-        Ok(shortage)
+        if is_ample(measurement.size_of(slots, &source_memory.facts)) {
+            return Ok(None);
+        }
+
+        let needed = measurement.size_of(slots, &source_memory.facts).payload(growth);
+        if let Some(shortage) = find_shortage(&target_memory, needed) {
+            return Ok(Some(shortage));
+        }
+        // The slots fit, but not amply. If their growth is unknown, move only a part of them first.
+        if growth.is_none() {
+            self.trial = Some(choose_trial(measurement, slots, &source_memory, &target_memory));
+        }
+        Ok(None)
     }
 
     /// Ends the trial, and returns the growth of those of its slots that are no longer in `remaining`. Returns `None`
@@ -119,6 +122,20 @@ impl TransferSizer {
         self.trial = None;
         Ok(growth)
     }
+}
+
+/// Returns the executor's measurement of the source's keys, unless it is too old.
+fn find_recent_measurement(job: &Job) -> Option<Measurement> {
+    job.memory.measurement.clone().filter(|earlier| earlier.taken_at.elapsed() < MEASUREMENT_LIFETIME)
+}
+
+async fn measure(
+    pool: &ConnectionPool,
+    node: &Node,
+    slots: &SlotSet,
+    effort: Effort,
+) -> Result<Measurement, NodeError> {
+    Ok(Measurement::new(sample(pool, node, slots, effort).await?, effort))
 }
 
 /// Returns the longest prefix of `slots` for which the target has ample memory. The prefix always includes the first

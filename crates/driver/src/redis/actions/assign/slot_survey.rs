@@ -1,27 +1,16 @@
-//! Reads the state of one slot on all primaries, and selects the next step of its repair.
+//! Selects the next step of a slot's repair from the slot's state on all primaries.
 //!
 //! A repair gives a slot one owner, the *target*, and moves all of the slot's keys there. It stores no progress. Before
-//! each step, `repair` calls `survey_slot`, which takes a *probe* of every primary: it reads `CLUSTER NODES` and counts
-//! the slot's keys. [`SlotSurvey::next_step`] is then a pure function of the probes.
+//! each step, `repair_survey` reads every primary afresh, and [`SlotSurvey::next_step`] is a pure function of the
+//! result.
 //!
 //! A node *claims* a slot if it lists itself as the owner. A node that hears of a newer claim to one of its slots
-//! deletes its keys in that slot. `survey_slot` therefore fails if a node that was not probed might hold such keys.
-//!
-//! The *topology* is the controller's record of the shards and of each slot's owner. `SlotAssignment` is the running
-//! repair, and its field `to` is the slot's recorded owner.
+//! deletes its keys in that slot.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use slotkeeper_cluster_nodes::Flag;
+use slotkeeper_core::domain::{Slot, SlotSet};
 
-use slotkeeper_cluster_nodes::{Flag, NodeEntry};
-use slotkeeper_core::domain::{NodeId, NodeState, Remedy, Slot, SlotSet, TopologyShard};
-use tokio::time::timeout;
-
-use super::SlotAssignment;
-use crate::Reason;
-use crate::redis::conn::reply::{command, text};
-use crate::redis::ownership::probe_reported_owners;
-use crate::redis::probe::{LOST_NODE_TIMEOUT, NodeError, NodeProbe, member_ids, members};
+use crate::redis::probe::NodeProbe;
 
 /// The state of one slot as reported by its next owner (`target`) and by all other primaries.
 pub(super) struct SlotSurvey {
@@ -52,6 +41,30 @@ pub(super) enum RepairStep<'a> {
 }
 
 impl SlotSurvey {
+    /// Selects the next step. Conflicting owners come first, then keys on other nodes, and then the ownership itself.
+    pub fn next_step(&self) -> RepairStep<'_> {
+        let slot = self.slot;
+        let target = &self.target;
+        let owners: Vec<&NodeProbe> = self.all().filter(|probe| probe.slot_state(slot).is_owner()).collect();
+        let Some(owner) = owners.iter().copied().max_by_key(|owner| owner.config_epoch()) else {
+            // Keys in an unassigned slot cannot be migrated, so a node that has keys claims the slot first.
+            return RepairStep::Claim { claimant: self.key_holder().unwrap_or(target), owner: None };
+        };
+        if let Some(older) = owners.iter().copied().find(|other| other.id != owner.id) {
+            return RepairStep::Withdraw { older, newer: owner };
+        }
+        if let Some(holder) = self.key_holder() {
+            return RepairStep::Fetch(holder);
+        }
+        if owner.id == target.id {
+            return RepairStep::Close;
+        }
+        if owner.slot_state(slot).flag != Some(Flag::Migrating(target.id.clone())) {
+            return RepairStep::Open(owner);
+        }
+        RepairStep::Claim { claimant: target, owner: Some(owner) }
+    }
+
     /// Returns the probes of all primaries, with the target last.
     pub fn all(&self) -> impl Iterator<Item = &NodeProbe> {
         self.others.iter().chain([&self.target])
@@ -67,7 +80,7 @@ impl SlotSurvey {
     ///
     /// The `MIGRATING` flag can name the wrong node: the receiver may have failed over, and after a failed `MIGRATE`,
     /// the driver points the flag at a third primary to keep clients away from stale copies.
-    fn find_receiver(&self) -> Option<usize> {
+    pub fn find_receiver(&self) -> Option<usize> {
         let slot = self.slot;
         let Some(Flag::Migrating(named)) = self.target.flag(slot) else { return None };
         // Prefer a node with keys, then one that imports the slot, then the one that the target names.
@@ -77,34 +90,6 @@ impl SlotSurvey {
         })?;
         let is_only_owner = self.target.owns(slot) && !self.others.iter().any(|other| other.owns(slot));
         (is_only_owner && receiver.slot_state(slot).keys > 0).then_some(index)
-    }
-
-    /// Selects the next step. Conflicting owners come first, then keys on other nodes, and then the ownership itself.
-    pub fn next_step(&self) -> RepairStep<'_> {
-        let slot = self.slot;
-        let target = &self.target;
-        let owners: Vec<&NodeProbe> = self.all().filter(|probe| probe.slot_state(slot).is_owner()).collect();
-        let newest = owners.iter().copied().max_by_key(|owner| owner.config_epoch());
-        let older = owners.iter().copied().find(|owner| newest.is_some_and(|newest| newest.id != owner.id));
-        if let (Some(older), Some(newer)) = (older, newest) {
-            return RepairStep::Withdraw { older, newer };
-        }
-        if let Some(other) = self.key_holder() {
-            // Keys in an unassigned slot cannot be migrated. If the slot has no owner, the node with the keys claims it
-            // first.
-            return if newest.is_some() {
-                RepairStep::Fetch(other)
-            } else {
-                RepairStep::Claim { claimant: other, owner: None }
-            };
-        }
-        match newest {
-            Some(owner) if owner.id == target.id => RepairStep::Close,
-            Some(owner) if owner.slot_state(slot).flag != Some(Flag::Migrating(target.id.clone())) => {
-                RepairStep::Open(owner)
-            }
-            owner => RepairStep::Claim { claimant: target, owner },
-        }
     }
 
     /// Returns whether the target owns the slot and no node has it open.
@@ -121,137 +106,5 @@ impl SlotSurvey {
         let mut newer =
             self.all().filter(|other| other.id != server.id && other.config_epoch() >= server.config_epoch());
         newer.find_map(|other| Some((other.owned().find(|slot| claimed.contains(*slot))?, other)))
-    }
-}
-
-impl SlotAssignment<'_> {
-    /// Reads the slot's state from all primaries. Fails if a node that was not queried might hold keys of the slot.
-    pub(super) async fn survey_slot(&self, slot: Slot) -> Result<SlotSurvey, NodeError> {
-        let mut others = self.required_primaries(&[slot]).await?;
-        let index = others.iter().position(|probe| member_ids(self.to).contains(&probe.id));
-        let target =
-            others.swap_remove(index.ok_or_else(|| NodeError::Transient("cannot probe the slot's owner".into()))?);
-        let mut survey = SlotSurvey { slot, is_detour: false, target, others };
-        // For a half-moved slot, make the receiver the target. That detour is not taken if it has already failed, or if
-        // the plan deletes the receiver's keys.
-        if !self.returns_directly.load(Ordering::Relaxed)
-            && let Some(index) = survey.find_receiver().filter(|index| !self.discards(&survey.others[*index], slot))
-        {
-            std::mem::swap(&mut survey.target, &mut survey.others[index]);
-            survey.is_detour = true;
-        }
-        let others = &survey.others;
-        let target = &survey.target;
-        // `MIGRATE` and the key counts cover only database 0, so a Valkey server with several databases is refused.
-        for probe in survey.all() {
-            probe.check_single_database(&*self.pool.shared(&self.job.cluster, &probe.node).await?).await?;
-        }
-        if let Some(owner) = self.find_unknown_holder(slot, others, target) {
-            let down = if survey.all().any(|probe| probe.sees_as_running(&owner)) { "" } else { " and is down" };
-            let reason = format!(
-                "node {owner} holds all or part of slot {slot} but is not in the topology{down}: its keys \
-             would be lost"
-            );
-            return Err(NodeError::Permanent(Reason::new(reason, Remedy::AbortAndCheck)));
-        }
-        if let Some(owner) = self.find_unprobed_owner(&survey).await {
-            let reason =
-                format!("node {owner} owns slot {slot} but is not the primary of its shard: its keys would be lost");
-            return Err(NodeError::Transient(Reason::new(reason, Remedy::AbortAndCheck)));
-        }
-        // A primary that was cut off may not know that a failover has replaced it. Check that for the target, the
-        // owners and the nodes with keys, because the next step can send commands to any of them.
-        for server in survey.all() {
-            let state = server.slot_state(slot);
-            if server.id == target.id || state.keys > 0 || state.is_owner() {
-                self.check_not_replaced(server, survey.all())?;
-            }
-        }
-        Ok(survey)
-    }
-
-    /// Probes all primaries and fails if one that may hold keys is unreachable. A shard needs no reachable primary if
-    /// it was declared lost, if all its nodes have become replicas (`cluster-allow-replica-migration`), or if it has no
-    /// slots and another server has taken its primary's address.
-    async fn required_primaries(&self, slots: &[Slot]) -> Result<Vec<NodeProbe>, NodeError> {
-        let mut reachable = Vec::new();
-        let mut failures = Vec::new();
-        for (shard, result) in self.probe_all(slots).await {
-            match result {
-                Ok(probe) => reachable.push(probe),
-                Err(error) => failures.push((shard, error)),
-            }
-        }
-        failures.retain(|(shard, _)| !members(shard).all(|node| node.state == NodeState::Lost));
-        failures.retain(|(shard, _)| !reachable.iter().all(|probe| probe.sees_as_replicas(shard)));
-        for (shard, error) in failures {
-            if !self.is_replaced(shard, &reachable).await {
-                return Err(error);
-            }
-        }
-        Ok(reachable)
-    }
-
-    /// Returns whether `shard` is empty and its primary is gone: no node in `reachable` sees that primary running, and
-    /// a server with a different node id replies at its address.
-    async fn is_replaced(&self, shard: &TopologyShard, reachable: &[NodeProbe]) -> bool {
-        let primary = &shard.primary;
-        let has_slots = |probe: &NodeProbe| {
-            let mut entries = members(shard).filter_map(|node| probe.entry(&node.id));
-            entries.any(NodeEntry::has_slots)
-        };
-        if self.job.topology.table.count_of(&shard.id) > 0
-            || reachable.iter().any(|probe| has_slots(probe) || probe.sees_as_running(&primary.id))
-        {
-            return false;
-        }
-        let has_other_id = async {
-            let conn = self.pool.connect(&self.job.cluster, primary).await.ok()?;
-            let id = conn.request(&command(&["CLUSTER", "MYID"]), LOST_NODE_TIMEOUT).await.ok()?.ok()?;
-            text(&id).map(|id| id != primary.id.as_str())
-        };
-        matches!(timeout(LOST_NODE_TIMEOUT, has_other_id).await, Ok(Some(true)))
-    }
-
-    /// Finds a node outside the topology that may hold keys of the slot: at least half of the primaries report it as
-    /// the owner, or it is running and a `MIGRATING` or `IMPORTING` flag names it. The driver cannot count its keys,
-    /// and claiming the slot would make it delete them.
-    fn find_unknown_holder(&self, slot: Slot, probes: &[NodeProbe], target: &NodeProbe) -> Option<NodeId> {
-        let known = |node: &NodeId| self.job.topology.shards.iter().any(|shard| member_ids(shard).contains(node));
-        let mut votes: BTreeMap<NodeId, usize> = BTreeMap::new();
-        for probe in probes.iter().chain([target]) {
-            let state = probe.slot_state(slot);
-            if let Some(Flag::Migrating(other) | Flag::Importing(other)) = state.flag
-                && !known(&other)
-                && probe.sees_as_running(&other)
-            {
-                return Some(other);
-            }
-            if let Some(owner) = state.owner.filter(|owner| !known(owner)) {
-                *votes.entry(owner).or_default() += 1;
-            }
-        }
-        // `probes` does not include the target, so this needs 2 votes with 3 or 4 primaries, and 3 with 5 or 6.
-        votes.into_iter().find(|(_, count)| count * 2 > probes.len()).map(|(owner, _)| owner)
-    }
-
-    /// Finds a running node of the topology that other nodes report as a primary and as the slot's owner, but that is
-    /// not in `survey`. This happens if a shard has two primaries, because only one node per shard is probed. A node
-    /// that denies owning the slot does not count, because a claim does not make it delete its keys.
-    async fn find_unprobed_owner(&self, survey: &SlotSurvey) -> Option<NodeId> {
-        let slot = survey.slot;
-        let suspect = survey.all().find_map(|probe| {
-            let owner = probe.slot_state(slot).owner.filter(|owner| survey.all().all(|probed| probed.id != *owner))?;
-            let is_primary = probe.entry(&owner)?.is_primary();
-            let known = self.job.topology.shards.iter().any(|shard| member_ids(shard).contains(&owner));
-            (known && is_primary && probe.sees_as_running(&owner)).then_some(owner)
-        })?;
-        let probes: Vec<&NodeProbe> = survey.all().collect();
-        // Ask the reported owners themselves. The suspect is cleared only if it replies, and none of them claims the
-        // slot.
-        let reported = probe_reported_owners(self.pool, self.job, &probes, &[slot]).await;
-        let is_disowned =
-            reported.iter().any(|probe| probe.id == suspect) && !reported.iter().any(|probe| probe.owns(slot));
-        (!is_disowned).then_some(suspect)
     }
 }

@@ -12,12 +12,9 @@
 //! received. A primary refuses its vote if the replica asks for a slot whose owner has a higher epoch than the source.
 //! It must therefore know both the new owner and its epoch.
 //!
-//! The module `hand_over_turn` calls this with a *probe*, a fresh reading, of both nodes. A claim needs a probe
-//! that is at most `MAX_PROBE_AGE` (1 s) old, so that no failover can have happened since. If a step is not possible
-//! yet, the slots are postponed, and the loop probes and calls again.
-//!
-//! An action that always probed first and then waited for the claim lock might never have a fresh probe. After such a
-//! wait, it calls `EarlyLock::request`, and the loop takes the lock before its next probe.
+//! A claim needs a *probe*, a reading of both nodes, that is at most `MAX_PROBE_AGE` (1 s) old, so that no failover can
+//! have happened since. If a step is not possible yet, the slots are postponed, and the migration probes and calls
+//! again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,96 +72,55 @@ impl<'a> HandOver<'a> {
         (self.early_lock, self.rejections)
     }
 
-    /// Runs all steps for the slots in `own`, and only step 5 for those in `release`, which the target has claimed in
-    /// an earlier attempt. Returns how many slots were claimed now. `rejections` gets the reason for each other slot.
-    pub(super) async fn run(&mut self, own: &[Slot], release: Vec<Slot>) -> Result<usize, NodeError> {
+    /// Runs all steps for `emptied`, and only step 5 for `unreleased`, which the target has claimed in an earlier
+    /// attempt. Returns how many slots were claimed now. `rejections` gets the reason for each other slot.
+    pub(super) async fn run(&mut self, emptied: &[Slot], unreleased: Vec<Slot>) -> Result<usize, NodeError> {
         let Self { source, target, .. } = *self;
         let Context { pool, job, .. } = self.context;
-        authorize_claim(pool, job, target, &[source], &[own, &release].concat()).await?;
-        let owned = self.claim(own).await?;
-        // The target broadcasts a new claim itself. The other primaries need to be notified only of earlier claims that
-        // they may have ignored because of a low epoch.
-        let mut unannounced = Vec::new();
-        if !release.is_empty() && target.config_epoch() <= source.config_epoch() {
-            // The target has claimed the slots, but its config epoch is not higher than the source's. Raise the
-            // epoch, or other nodes would still see the source as the owner.
-            epoch::raise(pool, job, target).await?;
-            unannounced.clone_from(&release);
-        }
-        let release = [&release[..], &owned].concat();
-        if !release.is_empty() {
-            let announcements = self.announce(&unannounced, &target.id);
-            let (released, ()) = futures::join!(
-                send_step(self.context, source, &release, SetSlot::Node(&target.id), SetSlotStep::Release),
-                announcements
-            );
-            self.rejections.record(&release, released?);
-        }
-        Ok(owned.len())
+        authorize_claim(pool, job, target, &[source], &[emptied, &unreleased].concat()).await?;
+        let claimed = self.claim(emptied).await?;
+        self.release(&unreleased, &claimed).await?;
+        Ok(claimed.len())
     }
 
-    /// Runs steps 2 to 4, and returns the slots that the target has taken. `postpone` records why slots must wait and
-    /// returns an empty list, so each early exit means that nothing was claimed.
+    /// Runs steps 2 to 4, and returns the slots that the target has taken. Each early exit claims nothing.
     async fn claim(&mut self, slots: &[Slot]) -> Result<Vec<Slot>, NodeError> {
         let Self { source, target, .. } = *self;
-        let Context { pool, migrations, job, from, .. } = self.context;
+        let Context { pool, job, from, .. } = self.context;
         // A veto on one slot is enough. It uses the last, because a replica that knows of that claim knows of all.
-        let Some(&last) = slots.last() else { return Ok(Vec::new()) };
-        // A failpoint is a place at which tests can pause the driver.
-        let failpoints = &pool.settings().failpoints;
+        let Some(&veto_slot) = slots.last() else { return Ok(Vec::new()) };
         // If the source has just replaced a primary that does not know it yet, that node must forget these slots. It
         // could otherwise become a replica of the target instead of the source.
         former_primary::forget_leaving_slots(pool, job, from, source, slots).await;
-        // `epoch_wait` is the guard of the claim lock, and is held until the claim has been answered. The value inside
-        // records since when the target has waited for the other nodes to learn its config epoch.
-        let Some(mut epoch_wait) = self.lock_claims(target).await else {
+
+        let Some(mut claim_guard) = self.lock_claims(target).await else {
             return Ok(self.rejections.postpone(slots, &"waiting for the hand-overs of other actions".into()));
         };
-        let veto = match Veto::prepare(pool, job, (source, target), last).await {
+        // The lock protects the record of how long the target has waited for the other nodes to learn its epoch.
+        let epoch_wait = &mut *claim_guard;
+        let veto = match Veto::prepare(pool, job, (source, target), veto_slot).await {
             Ok(veto) => veto,
+            // A node cannot be read, or the source is failing over.
+            Err(unready @ Unready::Node(_)) => return Ok(self.rejections.postpone(slots, unready.reason())),
+            // The target's epoch is too low or not known yet. Raise and spread it for the next attempt.
             Err(unready) => {
-                // The other primaries must know that the target's config epoch exceeds the source's. Raise and spread
-                // it for the next attempt. That would not help with `Unready::Node`, which means that a node cannot be
-                // read or that the source is failing over.
-                if !matches!(unready, Unready::Node(_)) {
-                    require_recent(target)?;
-                    epoch::announce(pool, job, (source, target), &unready, &mut epoch_wait).await?;
-                }
+                require_recent(target)?;
+                epoch::announce(pool, job, (source, target), &unready, epoch_wait).await?;
                 return Ok(self.rejections.postpone(slots, unready.reason()));
             }
         };
         *epoch_wait = None;
-        failpoints.reach("before-veto").await;
-        // Some primaries drop a veto automatically if no claim follows, so `place_early` can notify them before the
-        // claim. The others would block the source's failovers for good if this controller died now, so `accompany`
-        // tells them only while the claim is being sent.
-        let mut placed = veto.place_early().await;
-        if placed.is_ok() {
-            failpoints.reach("before-own").await;
-            // Wait until this controller is sure to be the leader. That can take time, so check the probe afterwards.
-            job.lease.held().await;
-            placed = require_recent(target);
-            // The probe has become too old. Make the next one under the lock, so that no wait follows it.
-            if placed.is_err() {
-                self.early_lock.request(migrations.claim_lock(&target.id));
-            }
-        }
-        if let Err(error) = placed {
+
+        if let Err(error) = self.prepare_claim(&veto).await {
             // No claim was sent, so the veto is lifted without asking the target.
             veto.lift(&[]).await;
             return Ok(self.rejections.postpone(slots, error.reason()));
         }
-        let claiming = send_setslot(self.context, target, slots, SetSlot::Node(&target.id));
-        let results = veto.accompany(slots, claiming).await;
-        let has_claimed_any = results.as_ref().is_ok_and(|errors| errors.iter().any(Option::is_none));
-        // No claim is known to have succeeded, so the veto must not stay.
-        if !has_claimed_any {
-            veto.lift(slots).await;
-        }
-        drop(epoch_wait);
-        let owned = self.rejections.record(slots, results?);
-        failpoints.reach("after-own").await;
-        Ok(owned)
+        let errors = self.send_claim(&veto, slots).await;
+        drop(claim_guard);
+        let claimed = self.rejections.record(slots, errors?);
+        pool.settings().failpoints.reach("after-own").await;
+        Ok(claimed)
     }
 
     /// Takes the claim lock of `target`. Returns `None` if the wait has left the probe less than half of its lifetime,
@@ -181,6 +137,62 @@ impl<'a> HandOver<'a> {
             return None;
         }
         Some(guard)
+    }
+
+    /// Places the veto on those primaries that drop it by themselves if no claim follows. Fails if that is not
+    /// possible, or if the probe has become too old for a claim.
+    async fn prepare_claim(&mut self, veto: &Veto<'_>) -> Result<(), NodeError> {
+        let target = self.target;
+        let Context { pool, migrations, job, .. } = self.context;
+        let failpoints = &pool.settings().failpoints;
+        failpoints.reach("before-veto").await;
+        veto.place_early().await?;
+        failpoints.reach("before-own").await;
+        // Wait until this controller is sure to be the leader. That can take time, so check the probe afterwards.
+        job.lease.held().await;
+        if let Err(error) = require_recent(target) {
+            // Make the next probe under the lock, so that no wait follows it.
+            self.early_lock.request(migrations.claim_lock(&target.id));
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    /// Sends the claim, and returns the error of each slot, or `None` for a success.
+    ///
+    /// The remaining primaries get the veto only while the claim is being sent. They would block the source's failovers
+    /// for good if this controller died between the two.
+    async fn send_claim(&self, veto: &Veto<'_>, slots: &[Slot]) -> Result<Vec<Option<String>>, NodeError> {
+        let claiming = send_setslot(self.context, self.target, slots, SetSlot::Node(&self.target.id));
+        let result = veto.accompany(slots, claiming).await;
+        let has_claimed_any = result.as_ref().is_ok_and(|errors| errors.iter().any(Option::is_none));
+        if !has_claimed_any {
+            veto.lift(slots).await;
+        }
+        result
+    }
+
+    /// Runs step 5 for the slots that the target has claimed in an earlier attempt and in this one.
+    async fn release(&mut self, claimed_earlier: &[Slot], claimed_now: &[Slot]) -> Result<(), NodeError> {
+        let Self { source, target, .. } = *self;
+        let Context { pool, job, .. } = self.context;
+        // The target broadcasts a new claim itself. But the other nodes ignore an earlier one, and still see the source
+        // as the owner, unless the target's config epoch is the higher.
+        let mut ignored: &[Slot] = &[];
+        if !claimed_earlier.is_empty() && target.config_epoch() <= source.config_epoch() {
+            epoch::raise(pool, job, target).await?;
+            ignored = claimed_earlier;
+        }
+        let slots = [claimed_earlier, claimed_now].concat();
+        if slots.is_empty() {
+            return Ok(());
+        }
+        let (errors, ()) = futures::join!(
+            send_step(self.context, source, &slots, SetSlot::Node(&target.id), SetSlotStep::Release),
+            self.announce(ignored, &target.id)
+        );
+        self.rejections.record(&slots, errors?);
+        Ok(())
     }
 
     /// Notifies the other primaries of the new owner, which is faster than gossip.

@@ -24,8 +24,8 @@ impl ClassicMigration<'_> {
         unreleased: Vec<Slot>,
         next: Vec<Slot>,
     ) -> Result<usize, NodeError> {
-        let is_listing_due = !emptied.is_empty();
-        let listing = self.turns.list_next_turn(source, next, is_listing_due);
+        let candidates = if emptied.is_empty() { Vec::new() } else { next };
+        let listing = self.turns.list_next_turn(source, candidates);
         let handing_over = self.hand_over((source, target), emptied, unreleased);
         let (claimed_count, listings) = futures::try_join!(handing_over, async { Ok::<_, NodeError>(listing.await) })?;
         self.turns.add_listings(listings.unwrap_or_default());

@@ -1,18 +1,10 @@
 //! Sets slots to `IMPORTING` on the target, which is the first step of a classic (key-by-key) migration.
 //!
-//! The migration loop calls this with a *probe*, a fresh reading, of both nodes. A slot is *open* from
-//! `CLUSTER SETSLOT <slot> IMPORTING` until the target *claims* it with `CLUSTER SETSLOT <slot> NODE <target>`. Open
-//! slots affect clients, so this step first waits for two things that later steps need:
+//! From then until the hand-over, a slot is *open*, which affects clients. Before it opens the first slot, a migration
+//! therefore waits for two things that later steps need:
 //!
-//! - The other primaries must know that the target's config epoch exceeds the source's. If the source fails just after
-//!   the claim, a replica that has missed the claim could be elected and win the slots back, and the target would
-//!   delete their keys. The *veto* prevents that: the other primaries are notified of the new owner first, and then
-//!   refuse to vote for that replica, but only if they know the new owner's epoch to be higher.
-//! - The target's replicas must be synchronized. `MIGRATE` deletes keys on the source, so the migration regularly waits
-//!   until those replicas *confirm* that they have the keys.
-//!
-//! `changes` records which slots this attempt has touched. `rejections` records the slots whose step has failed or was
-//! postponed, with the reason for the operator. The loop tries those again after its next probe.
+//! - The other primaries must know that the target's config epoch exceeds the source's. See `hand_over`.
+//! - The target's replicas must be in sync, because they must confirm the keys that `MIGRATE` deletes on the source.
 
 use slotkeeper_core::domain::{Remedy, Slot};
 use tokio::time::Instant;
@@ -65,14 +57,7 @@ impl<'a> Importer<'a> {
         let Context { pool, migrations, job, .. } = self.context;
         let ProbePair { source, target, .. } = pair;
         let Some(slots) = steps.get(&(Mode::Forward, SlotStep::Import)) else { return Ok(false) };
-        // The source's view is a cheap sign that the epoch has spread. Once a wait has begun, it is not enough, and
-        // `Veto::prepare` below asks the other primaries too.
-        let is_epoch_known = self.epoch_wait_since.is_none() && source.sees_as_newer(target);
-        // Once a slot is open, waiting here would only keep it open for longer.
-        let has_begun = changes.has_opened() || !changes.is_clean();
-        // A target that is cut off from most primaries cannot spread its epoch. The checks before the claim report
-        // that.
-        if is_epoch_known || has_begun || target.partition_reason().is_some() {
+        if !self.may_need_epoch_wait(pair, changes) {
             return Ok(false);
         }
         let waited = self.epoch_wait_since.get_or_insert_with(Instant::now).elapsed();
@@ -87,66 +72,96 @@ impl<'a> Importer<'a> {
             Err(unready) => unready,
         };
         rejections.postpone(slots, &Reason::new(&unready.reason().message, Remedy::AwaitGossip));
-        // Several actions can move slots to this target. If another one has the lock, it is spreading the epoch. The
-        // lock holds the time of the last broadcast. `require_recent` fails if the probe is too old to act on.
-        if let Ok(mut wait) = migrations.claim_lock(&target.id).try_lock() {
+        // If another action has the target's lock, that action is spreading the epoch.
+        if let Ok(mut epoch_wait) = migrations.claim_lock(&target.id).try_lock() {
             require_recent(target)?;
-            epoch::announce(pool, job, (source, target), &unready, &mut wait).await?;
+            epoch::announce(pool, job, (source, target), &unready, &mut epoch_wait).await?;
         }
         Ok(true)
+    }
+
+    /// Returns `false` if the probe alone shows that a wait for the epoch is needless or useless.
+    fn may_need_epoch_wait(&self, pair: &ProbePair, changes: &Changes) -> bool {
+        let ProbePair { source, target, .. } = pair;
+        // The source's view is a cheap sign that the epoch has spread. Once a wait has begun, it is not enough.
+        let is_waiting = self.epoch_wait_since.is_some();
+        if !is_waiting && source.sees_as_newer(target) {
+            return false;
+        }
+        // Once a slot is open, waiting would only keep it open for longer.
+        if changes.has_opened() || !changes.is_clean() {
+            return false;
+        }
+        // A target that is cut off from most primaries cannot spread its epoch. `claim_checks` reports that.
+        target.partition_reason().is_none()
     }
 
     /// Sets `slots` to `IMPORTING` on the target, and returns those that it accepted.
     pub(super) async fn import(
         &mut self,
         (source, target): (&NodeProbe, &NodeProbe),
-        mut slots: Vec<Slot>,
+        slots: Vec<Slot>,
         changes: &mut Changes,
         problems: &mut Problems,
     ) -> Result<Vec<Slot>, NodeError> {
         let Context { pool, job, loss_check, .. } = self.context;
         let rejections = &mut problems.rejections;
-        // A slot is new if the source serves it as usual, and the target has nothing of it.
-        let is_new =
+        let is_untouched =
             |slot: &Slot| source.slot_state(*slot).is_stable_owner() && target.slot_state(*slot).is_untouched();
-        let new: Vec<Slot> = slots.iter().copied().filter(is_new).collect();
-        // Open new slots only if their keys can be confirmed. A slot that is partly migrated must not wait, because
-        // clients cannot reach its moved keys until it is open again.
-        if !changes.has_opened() && !new.is_empty() && new.len() == slots.len() {
+        let untouched: Vec<Slot> = slots.iter().copied().filter(is_untouched).collect();
+
+        // A half-moved slot must not wait for replicas, because clients cannot reach its moved keys until it is open.
+        let are_all_untouched = !slots.is_empty() && untouched.len() == slots.len();
+        if are_all_untouched && !changes.has_opened() {
             let confirmation = self.context.confirm_keys(target).await;
             self.waits_for_replica = confirmation.is_err();
             confirmation?;
         }
+
         // Valkey takes ownership of an `IMPORTING` slot as soon as it sees that the source does not own it. A node that
         // loses a slot deletes its keys in it. So check, as before a claim, that no other node has such keys.
-        let implicit: Vec<Slot> = slots.iter().copied().filter(|slot| !source.owns(*slot)).collect();
-        authorize_claim(pool, job, target, &[source], &implicit).await?;
-        // Tell the target who owns these slots, because an importing node ignores gossip about them. After a
-        // failover of the source, it would keep the failed primary as the owner and report the cluster as down.
-        let is_stale = |slot: &Slot| !target.sees_as_owner(&source.id, *slot);
-        let stale = slots.iter().copied().filter(is_stale).collect();
-        let corrected =
-            set_slots(self.context, rejections, target, stale, SetSlot::Node(&source.id), SetSlotStep::Import).await?;
-        // The target refuses until it has heard of the source's election. Those slots wait for the next probe.
-        slots.retain(|slot| !is_stale(slot) || corrected.contains(slot));
-        // The target must not have old keys in these slots. Redis 8.4 counts them only once it imports their slot, so
-        // look again after `IMPORTING`. On a later attempt, keys there could be ones that this action has moved.
-        let may_hide_keys = changes.is_first_attempt(job) && target.hides_unowned_keys() && !new.is_empty();
+        let claimed_by_import: Vec<Slot> = slots.iter().copied().filter(|slot| !source.owns(*slot)).collect();
+        authorize_claim(pool, job, target, &[source], &claimed_by_import).await?;
+        let slots = self.correct_owner((source, target), slots, rejections).await?;
+
+        // Only on the first attempt are keys on the target certain not to be ones that this action has moved.
+        // `mark_opened` ends the first attempt, so decide this before it.
+        let may_hide_stray_keys = changes.is_first_attempt(job) && target.hides_unowned_keys() && !untouched.is_empty();
         changes.mark_opened(&slots);
         let mut imported =
             set_slots(self.context, rejections, target, slots, SetSlot::Importing(&source.id), SetSlotStep::Import)
                 .await?;
-        if may_hide_keys && self.reject_hidden_keys(&new, target, changes, problems).await? {
-            imported.retain(|slot| !new.contains(slot));
+        if may_hide_stray_keys && self.reject_hidden_keys(&untouched, target, changes, problems).await? {
+            imported.retain(|slot| !untouched.contains(slot));
         }
+
         // If the target has failed over, the keys that its replicas had not confirmed may be lost. The new primary can
         // be asked for them now that it imports their slots. Report those that neither node has.
         loss_check.transit.find_doubtful(pool, job, &[target, source]).await?;
         Ok(imported)
     }
 
+    /// Tells the target that the source owns `slots`, where it does not know that. Returns those for which it now does.
+    ///
+    /// An importing node ignores gossip about the slot. After a failover of the source, it would keep the failed
+    /// primary as the owner and report the cluster as down.
+    async fn correct_owner(
+        &self,
+        (source, target): (&NodeProbe, &NodeProbe),
+        mut slots: Vec<Slot>,
+        rejections: &mut Rejections,
+    ) -> Result<Vec<Slot>, NodeError> {
+        let is_stale = |slot: &Slot| !target.sees_as_owner(&source.id, *slot);
+        let stale = slots.iter().copied().filter(is_stale).collect();
+        let corrected =
+            set_slots(self.context, rejections, target, stale, SetSlot::Node(&source.id), SetSlotStep::Import).await?;
+        // The target refuses until it has heard of the source's election. Those slots wait for the next probe.
+        slots.retain(|slot| !is_stale(slot) || corrected.contains(slot));
+        Ok(slots)
+    }
+
     /// Looks for *stray keys*, which the target held before the action and which the move would show to clients again.
-    /// This is for a target that counts keys only in slots that it imports, so `slots` were just set to `IMPORTING`. If
+    /// Redis 8.4 counts such keys only in slots that it imports, so `slots` must have been set to `IMPORTING`. If
     /// there are keys, closes the slots again, marks them as needing an operator, and returns `true`.
     async fn reject_hidden_keys(
         &self,

@@ -1,21 +1,10 @@
 //! Chooses the slots that are `MIGRATING` together, and lists their keys in advance.
 //!
-//! A multi-key command can fail with `TRYAGAIN` while its slot is `MIGRATING`. An *action* moves a batch of slots from
-//! one source to one target, but only a few of them at a time. Such a group is a *turn*, and has three steps:
+//! A multi-key command can fail with `TRYAGAIN` while its slot is `MIGRATING`. An action therefore moves its slots a
+//! few at a time, in *turns*. The other slots are *waiting*: the source serves them as usual.
 //!
-//! 1. The source gets `CLUSTER SETSLOT MIGRATING` for each slot of the turn.
-//! 2. `MIGRATE` moves their keys.
-//! 3. In the *hand-over*, `CLUSTER SETSLOT NODE` makes the target their owner.
-//!
-//! The other slots are *waiting*. They are `IMPORTING` on the target, but the source serves them as usual. Two things
-//! save time. The next turn's *listing*, which has the names and sizes of the first keys of each slot, is read in
-//! advance. And the next turn may *overlap* this one: it takes steps 1 and 2 while this one takes step 3.
-//!
-//! The module `advance` sends the commands of these steps. It passes in a `NodeProbe`, which has the slot states and
-//! key counts that it has just read from the source.
-//!
-//! The *width* multiplies the size limits of a turn: width 2 allows 8 slots with keys, and about 400 keys. It grows
-//! with the plan's `--pace`. It also grows with the cluster, because every node takes part in each hand-over.
+//! Two things save time. The names and sizes of the next turn's first keys (its *listing*) are read in advance. And the
+//! next turn may *overlap* this one: its keys move while this one is handed over to the target.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -83,67 +72,26 @@ impl<'a> Turns<'a> {
         self.listings.clear();
     }
 
-    /// Lists the keys of slots whose migration is about to start. Returns a reason if a key is too large, so that the
-    /// action fails before it sets any slot to `IMPORTING`. `None` lets the action go on, even if some keys could not
-    /// be checked.
-    ///
-    /// `steps` groups the slots by direction and next step. `Forward` means that the move is not being rolled back, and
-    /// `Import` that the next command is `CLUSTER SETSLOT IMPORTING`.
-    pub(super) async fn precheck_keys(&mut self, pair: &ProbePair, steps: &StepGroups) -> Option<Reason> {
-        let Context { pool, job, .. } = self.context;
-        let mut budget = PRELISTED_KEYS_MAX;
-        let mut slots = Vec::new();
-        for slot in steps.get(&(Mode::Forward, SlotStep::Import)).into_iter().flatten() {
-            let keys = pair.source.slot_state(*slot).keys;
-            // Check only slots of which the target has nothing yet. A partly migrated slot needs its `SETSLOT
-            // IMPORTING` even if it has an oversized key, because that command tells the target who the current owner
-            // is.
-            if pair.target.slot_state(*slot).is_untouched() && keys > 0 && keys <= budget {
-                budget -= keys;
-                slots.push(*slot);
-            }
-        }
-        if slots.is_empty() {
-            return None;
-        }
-        // `false` means that no `ASKING` is needed, because the source owns these slots.
-        let listing = async {
-            let conn = pool.exclusive(&job.cluster, &pair.source.node).await?;
-            list_keys(&conn, &slots, BatchLimits::of(pool, job), false).await
-        };
-        // Ignore a listing error here. If it persists, it is reported when the keys are migrated.
-        let listings: Listings = listing.await.ok()?;
-        // `false` means that this is no rollback. There is no limit if the operator has accepted the risk `big-key`.
-        if let Some(limit) = key_size_limit(pool, job, false) {
-            let big = listings.iter().find_map(|(slot, listing)| Some((slot, find_big_key(listing, limit)?)));
-            if let Some((slot, reason)) = big {
-                return Some(reason.context(format_args!("slot {slot}")));
-            }
-        }
-        self.listings = listings;
-        None
-    }
-
-    /// Removes the waiting slots from `slots`, except for one turn of width 1. This is for the first turn of a target
-    /// without slots. Some clients cannot follow `ASK` to such a node, so that turn must be short.
-    pub(super) fn keep_narrowest_turn(&self, source: &NodeProbe, slots: &mut Vec<Slot>) {
-        let first = choose(slots, 1, |slot| source.slot_state(slot).keys).to_vec();
-        slots.retain(|slot| first.contains(slot) || !self.waiting.contains(slot));
-    }
-
     /// Returns those of `slots` that become `MIGRATING` now.
     ///
     /// Slots that are not waiting go first, regardless of `may_begin`. Such a slot can have keys on the target already,
     /// and clients miss those until the source replies with `ASK`. If there is none and `may_begin` is set, the result
     /// is the next turn, whose slots stop waiting.
     pub(super) fn choose_migrating(&mut self, source: &NodeProbe, slots: Vec<Slot>, may_begin: bool) -> Vec<Slot> {
-        let (waiting, urgent): (Vec<Slot>, Vec<Slot>) = slots.into_iter().partition(|slot| self.waiting.contains(slot));
-        if !urgent.is_empty() || !may_begin {
-            return urgent;
+        let (waiting, begun): (Vec<Slot>, Vec<Slot>) = slots.into_iter().partition(|slot| self.waiting.contains(slot));
+        if !begun.is_empty() || !may_begin {
+            return begun;
         }
         let turn = self.choose_turn(source, &waiting);
         self.waiting.retain(|slot| !turn.contains(slot));
         turn.to_vec()
+    }
+
+    /// Removes the waiting slots from `slots`, except for one turn of width 1. This is for the first turn of a target
+    /// without slots. Some clients cannot follow `ASK` to such a node, so that turn must be short.
+    pub(super) fn keep_narrowest_turn(&self, source: &NodeProbe, slots: &mut Vec<Slot>) {
+        let first = fill_turn(slots, 1, |slot| source.slot_state(slot).keys).to_vec();
+        slots.retain(|slot| first.contains(slot) || !self.waiting.contains(slot));
     }
 
     /// Returns whether the next turn of `slots` may overlap the present hand-over. Its keys must be small, because the
@@ -161,33 +109,45 @@ impl<'a> Turns<'a> {
         moving: &[Slot],
         mode: Mode,
     ) -> impl Future<Output = Option<Listings>> + use<'a, 'p> {
-        // If the turns cannot overlap, the listing is made later, during the hand-over.
-        let is_due = self.last_hand_over_succeeded
+        let expects_overlap = self.last_hand_over_succeeded
             && mode == Mode::Forward
             && !moving.is_empty()
             && self.are_small(source, moving);
-        self.list_next_turn(source, self.waiting.iter().copied().collect(), is_due)
+        // Without an overlap, the listing is made later, during the hand-over.
+        let candidates = if expects_overlap { self.waiting.iter().copied().collect() } else { Vec::new() };
+        self.list_next_turn(source, candidates)
     }
 
-    /// Lists the first keys of the next turn, which is chosen from the waiting ones among `slots`. The result is `None`
-    /// unless `is_due`, and after an error. The keys are then listed when they move.
+    /// Lists the first keys of the next turn, which is chosen from the waiting ones among `candidates`. Yields `None`
+    /// if it has no keys, and after an error.
     pub(super) fn list_next_turn<'p>(
         &self,
         source: &'p NodeProbe,
-        mut slots: Vec<Slot>,
-        is_due: bool,
+        mut candidates: Vec<Slot>,
     ) -> impl Future<Output = Option<Listings>> + use<'a, 'p> {
-        let Context { pool, job, .. } = self.context;
-        slots.retain(|slot| is_due && self.waiting.contains(slot));
-        let mut slots = self.choose_turn(source, &slots).to_vec();
+        candidates.retain(|slot| self.waiting.contains(slot));
+        let mut slots = self.choose_turn(source, &candidates).to_vec();
         slots.retain(|slot| source.slot_state(*slot).keys > 0);
-        async move {
-            if slots.is_empty() {
-                return None;
+        let context = self.context;
+        async move { try_list(context, source, &slots).await }
+    }
+
+    /// Returns a reason if a slot that is about to be opened has a key that is too large, so that the action fails
+    /// before it sets any slot to `IMPORTING`. `None` lets the action go on, even if some keys could not be checked.
+    pub(super) async fn precheck_keys(&mut self, pair: &ProbePair, steps: &StepGroups) -> Option<Reason> {
+        let Context { pool, job, .. } = self.context;
+        let slots = select_for_precheck(pair, steps);
+        let listings = try_list(self.context, &pair.source, &slots).await?;
+        let is_rollback = false;
+        if let Some(limit) = key_size_limit(pool, job, is_rollback) {
+            for (slot, listing) in &listings {
+                if let Some(reason) = find_big_key(listing, limit) {
+                    return Some(reason.context(format_args!("slot {slot}")));
+                }
             }
-            let conn = pool.exclusive(&job.cluster, &source.node).await.ok()?;
-            list_keys(&conn, &slots, BatchLimits::of(pool, job), false).await.ok()
         }
+        self.listings = listings;
+        None
     }
 
     /// Returns whether each of `slots` is empty, or is listed and has no key that needs a batch of its own.
@@ -200,16 +160,48 @@ impl<'a> Turns<'a> {
 
     /// Returns the first of `waiting` that fit into one turn. A slot with large values counts as more keys than it has.
     fn choose_turn<'s>(&self, source: &NodeProbe, waiting: &'s [Slot]) -> &'s [Slot] {
-        choose(waiting, self.context.job.limits.pace.turn_width(source.node_count()), |slot| {
+        let width = self.context.job.limits.pace.turn_width(source.node_count());
+        fill_turn(waiting, width, |slot| {
             let listed = self.listings.get(&slot).into_iter().flat_map(|listing| &listing.keys);
             count_as_keys(source.slot_state(slot).keys, listed.map(|key| key.bytes).sum())
         })
     }
 }
 
-/// Returns the first of `waiting` for the next turn: one slot, or several small ones. `keys_of` returns the size of a
-/// slot in keys.
-fn choose(waiting: &[Slot], width: u64, keys_of: impl Fn(Slot) -> u64) -> &[Slot] {
+/// Returns slots that are about to be opened and have keys, with at most [`PRELISTED_KEYS_MAX`] keys in total.
+fn select_for_precheck(pair: &ProbePair, steps: &StepGroups) -> Vec<Slot> {
+    let mut budget = PRELISTED_KEYS_MAX;
+    let mut slots = Vec::new();
+    for slot in steps.get(&(Mode::Forward, SlotStep::Import)).into_iter().flatten() {
+        let keys = pair.source.slot_state(*slot).keys;
+        // Skip a half-moved slot. It needs its `SETSLOT IMPORTING` even if it has an oversized key, because that
+        // command tells the target who the current owner is.
+        if pair.target.slot_state(*slot).is_untouched() && keys > 0 && keys <= budget {
+            budget -= keys;
+            slots.push(*slot);
+        }
+    }
+    slots
+}
+
+/// Lists the first keys of `slots`, which `source` owns. Returns `None` if there are no slots, and after an error. The
+/// keys are then listed when they move, which reports an error that persists.
+async fn try_list(context: Context<'_>, source: &NodeProbe, slots: &[Slot]) -> Option<Listings> {
+    if slots.is_empty() {
+        return None;
+    }
+    let Context { pool, job, .. } = context;
+    let conn = pool.exclusive(&job.cluster, &source.node).await.ok()?;
+    let asking = false;
+    list_keys(&conn, slots, BatchLimits::of(pool, job), asking).await.ok()
+}
+
+/// Returns the first of `waiting` that fit into one turn, and at least one. `keys_of` returns the size of a slot in
+/// keys.
+///
+/// `width` multiplies the limits. Of slots with 90 keys each, a turn of width 1 takes 2, and one of width 5 takes 11.
+/// The width grows with the plan's `--pace`, and with the cluster, because every node takes part in each hand-over.
+fn fill_turn(waiting: &[Slot], width: u64, keys_of: impl Fn(Slot) -> u64) -> &[Slot] {
     let mut filled_slots = 0;
     let mut total = 0;
     let mut count = 0;
@@ -231,7 +223,7 @@ mod tests {
 
     fn count(shares: &[u64]) -> usize {
         let slots: Vec<Slot> = Slot::all().take(shares.len()).collect();
-        choose(&slots, 1, |slot| shares[usize::from(slot.get())]).len()
+        fill_turn(&slots, 1, |slot| shares[usize::from(slot.get())]).len()
     }
 
     #[test]
@@ -247,6 +239,6 @@ mod tests {
     #[test]
     fn width_multiplies_both_limits() {
         let slots: Vec<Slot> = Slot::all().take(64).collect();
-        assert_eq!([1, 90, 1000].map(|keys| choose(&slots, 5, |_| keys).len()), [20, 11, 1]);
+        assert_eq!([1, 90, 1000].map(|keys| fill_turn(&slots, 5, |_| keys).len()), [20, 11, 1]);
     }
 }

@@ -5,7 +5,7 @@ use slotkeeper_core::domain::{Node, NodeId, NodeState, Remedy, TopologyShard};
 
 use super::{Promotion, Step};
 use crate::Reason;
-use crate::redis::actions::roles::owns_for;
+use crate::redis::actions::replication_state::owns_for;
 use crate::redis::conn::reply::command;
 use crate::redis::probe::{NodeError, NodeProbe, members, probe_primaries};
 

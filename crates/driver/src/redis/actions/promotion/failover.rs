@@ -8,7 +8,7 @@ use slotkeeper_core::domain::{Node, NodeState, Remedy, Risk, TopologyShard};
 
 use super::{Mode, Promotion, other_primaries, suspects};
 use crate::nodes::missed_s;
-use crate::redis::actions::roles::{owns_for, replicates, replication};
+use crate::redis::actions::replication_state::{owns_for, replicates, replication};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::probe::{NodeError, NodeProbe, member_ids, members};
 use crate::{Job, Reason};

@@ -3,8 +3,8 @@
 
 use super::{Promotion, Step, other_primaries};
 use crate::redis::actions::election;
-use crate::redis::actions::replica_migration::has_migrated;
-use crate::redis::actions::roles::replication;
+use crate::redis::actions::replica_recall::has_migrated;
+use crate::redis::actions::replication_state::replication;
 use crate::redis::probe::{NodeError, NodeProbe};
 
 /// A replica is promoted only if its replication lag is at most this many bytes, because `CLUSTER FAILOVER` pauses
