@@ -73,28 +73,31 @@ impl Recovery {
             return None;
         }
         let probes: Vec<&NodeProbe> = source.iter().chain([&target]).collect();
-        // These are the nodes that the two primaries name as an owner of `slots`, other than themselves. One that
-        // belongs to either shard is a former primary, and that shard's present primary is its successor.
-        for owner in probe_reported_owners(pool, job, &probes, slots).await {
-            let includes_owner = |shard: &TopologyShard| members(shard).any(|node| node.id == owner.id);
-            let (shard, successor) = match &source {
-                _ if includes_owner(to) => (to, &target),
-                Some(source) if includes_owner(from) => (from, source),
-                _ => continue,
+        // A third node that the two primaries name as an owner is a former primary if it belongs to either shard.
+        for former in probe_reported_owners(pool, job, &probes, slots).await {
+            let is_member_of = |shard: &TopologyShard| members(shard).any(|node| node.id == former.id);
+            let (shard, successor) = if is_member_of(to) {
+                (to, &target)
+            } else if let Some(source) = &source
+                && is_member_of(from)
+            {
+                (from, source)
+            } else {
+                continue;
             };
-            let slots: Vec<Slot> = slots.iter().copied().filter(|slot| owner.owns(*slot)).collect();
+            let slots: Vec<Slot> = slots.iter().copied().filter(|slot| former.owns(*slot)).collect();
             // During a failover, the former primary and its successor briefly claim the same slots. The servers resolve
             // that themselves, so start a recovery only if the two nodes have no slot in common.
-            if slots.is_empty() || owner.owned().any(|slot| successor.owns(slot)) {
+            if slots.is_empty() || former.owned().any(|slot| successor.owns(slot)) {
                 continue;
             }
-            let replicas = members(to).filter(|node| node.id != owner.id && node.id != target.id).cloned().collect();
+            let replicas = members(to).filter(|node| node.id != former.id && node.id != target.id).cloned().collect();
             return Some(Self {
-                from: TopologyShard { primary: owner.node.clone(), replicas: Vec::new(), ..shard.clone() },
+                from: TopologyShard { primary: former.node.clone(), replicas: Vec::new(), ..shard.clone() },
                 to: TopologyShard { primary: target.node.clone(), replicas, ..to.clone() },
                 slots,
                 successor: successor.id.clone(),
-                former: owner,
+                former,
                 target,
             });
         }

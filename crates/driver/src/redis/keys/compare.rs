@@ -19,6 +19,67 @@ use crate::redis::conn::error::Reply;
 use crate::redis::conn::reply::{bytes, command, list, text};
 use crate::redis::probe::NodeError;
 
+/// The maximum number of keys that one pipeline dumps.
+const KEYS_MAX: usize = 100;
+/// The queries for each key, in the order that `parse_dump` expects.
+const QUERIES: [&[&str]; 3] = [&["DUMP"], &["PTTL"], &["DEBUG", "DIGEST-VALUE"]];
+
+/// The names of the keys that exist on both servers.
+#[derive(Default)]
+pub(crate) struct Duplicates {
+    pub(crate) equal: BTreeSet<Vec<u8>>,
+    /// The keys whose copies differ, or are too large to compare.
+    pub(crate) different: BTreeSet<Vec<u8>>,
+}
+
+/// Compares `keys` on two servers, each of which owns or imports their slots. Reads no value above `max_bytes`.
+pub(crate) async fn find_duplicates(
+    source: &Connection,
+    target: &Connection,
+    mut keys: &[Key],
+    max_bytes: u64,
+) -> Result<Duplicates, NodeError> {
+    let mut found = Duplicates::default();
+    while let Some(first) = keys.first() {
+        let (chunk, rest) = keys.split_at(count_fitting(keys, max_bytes));
+        keys = rest;
+        // Dumping a key above `max_bytes` would block the servers. It is alone in its chunk, so only test for it.
+        if first.bytes > max_bytes {
+            let replies = query(target, chunk, &[&["PTTL"]]).await?;
+            let exists = parse_ttl_ms(target, replies.into_iter().next())?.is_some();
+            if exists {
+                found.different.insert(first.name.clone());
+            }
+            continue;
+        }
+        // Read the source first: a key that it no longer has cannot conflict.
+        let copies = dump_keys(source, chunk).await?.into_iter().zip(dump_keys(target, chunk).await?);
+        for (key, copies) in chunk.iter().zip(copies) {
+            let (Some(on_source), Some(on_target)) = copies else { continue };
+            let mut has_same_value = on_source.has_same_value(&on_target);
+            if !has_same_value && let Some(entries) = read_entries(source, key, &on_source).await {
+                has_same_value = read_entries(target, key, &on_target).await == Some(entries);
+            }
+            if has_same_value && on_source.has_same_ttl(&on_target) {
+                found.equal.insert(key.name.clone());
+            } else {
+                found.different.insert(key.name.clone());
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Returns how many of the first `keys` fit into one pipeline, but at least 1.
+fn count_fitting(keys: &[Key], max_bytes: u64) -> usize {
+    let mut total_bytes = 0;
+    let fitting = keys.iter().take(KEYS_MAX).take_while(|key| {
+        total_bytes += key.bytes;
+        total_bytes <= BYTES_MAX.min(max_bytes)
+    });
+    fitting.count().max(1)
+}
+
 /// A key's serialized value and TTL.
 #[derive(Debug)]
 struct KeyDump {
@@ -48,60 +109,6 @@ impl KeyDump {
     fn has_same_value(&self, other: &Self) -> bool {
         self.dump == other.dump || self.digest.is_some() && self.digest == other.digest
     }
-}
-
-/// The maximum number of keys that one pipeline dumps.
-const KEYS_MAX: usize = 100;
-/// The queries for each key, in the order that `parse_dump` expects.
-const QUERIES: [&[&str]; 3] = [&["DUMP"], &["PTTL"], &["DEBUG", "DIGEST-VALUE"]];
-
-/// The names of the keys that exist on both servers.
-#[derive(Default)]
-pub(crate) struct Duplicates {
-    pub(crate) equal: BTreeSet<Vec<u8>>,
-    /// The keys whose copies differ, or are too large to compare.
-    pub(crate) different: BTreeSet<Vec<u8>>,
-}
-
-/// Compares `keys` on two servers, each of which owns or imports their slots. Reads no value above `max_bytes`.
-pub(crate) async fn find_duplicates(
-    source: &Connection,
-    target: &Connection,
-    mut keys: &[Key],
-    max_bytes: u64,
-) -> Result<Duplicates, NodeError> {
-    let mut found = Duplicates::default();
-    while let Some(first) = keys.first() {
-        // Take as many keys as fit into one pipeline, but at least one. A key above `max_bytes` is thus alone in its
-        // chunk.
-        let mut total_bytes = 0;
-        let fitting = keys.iter().take(KEYS_MAX).take_while(|key| {
-            total_bytes += key.bytes;
-            total_bytes <= BYTES_MAX.min(max_bytes)
-        });
-        let chunk;
-        (chunk, keys) = keys.split_at(fitting.count().max(1));
-        // Dumping such a key would block the servers. Only test whether the target has it.
-        if first.bytes > max_bytes {
-            let replies = query(target, chunk, &[&["PTTL"]]).await?;
-            let exists = parse_ttl_ms(target, replies.into_iter().next())?.is_some();
-            found.different.extend(exists.then(|| first.name.clone()));
-            continue;
-        }
-        // Read the source first: a key that it no longer has cannot conflict.
-        let copies = dump_keys(source, chunk).await?.into_iter().zip(dump_keys(target, chunk).await?);
-        for (key, copies) in chunk.iter().zip(copies) {
-            let (Some(one), Some(other)) = copies else { continue };
-            // `one` is the source's copy, and `other` the target's.
-            let mut is_equal = one.has_same_value(&other);
-            if !is_equal && let Some(entries) = read_entries(source, key, &one).await {
-                is_equal = read_entries(target, key, &other).await == Some(entries);
-            }
-            let names = if is_equal && one.has_same_ttl(&other) { &mut found.equal } else { &mut found.different };
-            names.insert(key.name.clone());
-        }
-    }
-    Ok(found)
 }
 
 /// Returns the reply to each of `queries` for each key.

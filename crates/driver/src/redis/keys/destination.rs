@@ -41,27 +41,26 @@ impl Destination {
     /// Fails if the target cannot be queried, or has no address that the source could use.
     pub(crate) async fn find(
         settings: &RedisSettings,
-        source: (&NodeProbe, &Connection),
-        target: (&Node, &Connection),
+        (source, source_conn): (&NodeProbe, &Connection),
+        (target, target_conn): (&Node, &Connection),
     ) -> Result<Self, NodeError> {
-        // These are the credentials and the TLS settings with which the controller itself connects to the target.
-        let (credentials, tls) = settings.access(&target.0.host, target.0.port);
+        let (credentials, tls) = settings.access(&target.host, target.port);
+        let controller_uses_tls = tls.is_some();
         // `link` is the target's line in the source's `CLUSTER NODES`, if their cluster bus link works.
-        let link = source.0.entry(&target.0.id).filter(|entry| entry.is_reachable());
+        let link = source.entry(&target.id).filter(|entry| entry.is_reachable());
         let linked_ip = link.and_then(|entry| entry.host.as_ref()?.as_str().parse().ok());
-        // The IP address at which the peers reach the target.
-        let ip = peer_address::find_ip(&settings.networks, (target.1, target.0.port), linked_ip).await?;
+        let peer_ip = peer_address::find_ip(&settings.networks, (target_conn, target.port), linked_ip).await?;
         // `MIGRATE` uses the protocol of the cluster bus, which can differ from the controller's.
-        let needs_tls = source.0.has_tls_bus.unwrap_or(tls.is_some());
-        let port = if needs_tls == tls.is_some() {
-            target.0.port
+        let needs_tls = source.has_tls_bus.unwrap_or(controller_uses_tls);
+        let port = if needs_tls == controller_uses_tls {
+            target.port
         } else {
-            find_protocol_port(source.0, target, needs_tls).await?
+            find_protocol_port(source, (target, target_conn), needs_tls).await?
         };
         // The peers use another address than the controller, so the port can differ too.
-        if ip != target.1.ip().to_canonical() {
-            let host = ip.to_string();
-            let port = find_peer_port(target, needs_tls).await?;
+        if peer_ip != target_conn.ip().to_canonical() {
+            let host = peer_ip.to_string();
+            let port = find_peer_port((target, target_conn), needs_tls).await?;
             // `MIGRATE` sends the password to this address, and the target itself may have named it
             // (`cluster-announce-ip`). Use the address only if the settings have the same credentials for it, so that a
             // server cannot direct the password elsewhere.
@@ -70,7 +69,8 @@ impl Destination {
                 return Ok(Self { host, port, credentials: credentials.cloned() });
             }
         }
-        Ok(Self { host: find_host(settings, source, target)?, port, credentials: credentials.cloned() })
+        let host = find_host(settings, (source, source_conn), (target, target_conn))?;
+        Ok(Self { host, port, credentials: credentials.cloned() })
     }
 
     /// Returns a `MIGRATE` that sends `keys` to the target's database 0. `option` is `COPY` or `REPLACE`.

@@ -26,8 +26,9 @@ use crate::{Direction, Job, Reason};
 /// The approximate number of keys that one `list_keys` call lists across all slots. This bounds memory use and server
 /// time.
 const KEYS_PER_ROUND: usize = 2_000;
-/// The lower and upper bounds of the count that `list_keys` passes to `CLUSTER GETKEYSINSLOT`.
-const KEYS_PER_SLOT: (usize, usize) = (10, 500);
+/// The bounds of the count that `list_keys` passes to `CLUSTER GETKEYSINSLOT`.
+const KEYS_PER_SLOT_MIN: usize = 10;
+const KEYS_PER_SLOT_MAX: usize = 500;
 /// The estimated server time for one `CLUSTER GETKEYSINSLOT`, without the time per key.
 const LIST_COST: Duration = Duration::from_micros(5);
 const LIST_COST_PER_KEY: Duration = Duration::from_nanos(300);
@@ -71,7 +72,7 @@ pub(crate) async fn list_keys(
 }
 
 fn count_per_slot(slots: &[Slot]) -> usize {
-    (KEYS_PER_ROUND / slots.len().max(1)).clamp(KEYS_PER_SLOT.0, KEYS_PER_SLOT.1)
+    (KEYS_PER_ROUND / slots.len().max(1)).clamp(KEYS_PER_SLOT_MIN, KEYS_PER_SLOT_MAX)
 }
 
 /// Like [`list_keys`], for the keys that follow those of `moving`, which are being migrated at the same time.
@@ -248,8 +249,9 @@ impl KeyBatch {
         if self.tries > 0 {
             return (self.keys.len(), total);
         }
-        // Find the number of batches that the keys need, and divide the weight evenly among them.
-        let share = total.div_ceil(total.div_ceil((weight_max * 5 / 4).max(1)).max(1));
+        let tolerated_weight = (weight_max * 5 / 4).max(1);
+        let migrate_count = total.div_ceil(tolerated_weight).max(1);
+        let share = total.div_ceil(migrate_count);
         let mut count = 0;
         let mut batch_weight = 0;
         let mut bytes = 0;

@@ -29,7 +29,6 @@ use parking_lot::Mutex;
 use slotkeeper_core::domain::{Checkpoint, ShardId, Slot, SlotSet};
 
 use super::listing::KeyBatch;
-use crate::redis::conn::error::Reply;
 use crate::redis::conn::last_keys::look_up;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{format_key, number};
@@ -68,25 +67,6 @@ struct Sent {
     failover: String,
 }
 
-impl Sent {
-    fn new(checkpoint: &Checkpoint) -> Self {
-        Self {
-            slots: SlotSet::new(),
-            arrived: 0,
-            checkpoint: checkpoint.clone(),
-            unconfirmed: Vec::new(),
-            doubtful: Vec::new(),
-            failover: String::new(),
-        }
-    }
-
-    /// Records that every key sent so far precedes `checkpoint`.
-    fn advance(&mut self, checkpoint: &Checkpoint) {
-        self.checkpoint.clone_from(checkpoint);
-        self.unconfirmed.clear();
-    }
-}
-
 impl Transit {
     /// Returns whether [`Self::follow`] has seen no probe yet.
     pub(crate) fn is_new(&self) -> bool {
@@ -100,7 +80,7 @@ impl Transit {
     /// leader has sent since, so it would report any failover. If the former primary is still running and shows that
     /// `primary` has all of its writes, tracking starts at the position of `primary` instead.
     pub(crate) async fn skip_lossless_failover(&self, pool: &ConnectionPool, job: &Job, primary: &NodeProbe) {
-        let Some(earlier) = job.checkpoint.as_ref().filter(|_| job.resumed && self.is_new()) else { return };
+        let Some(earlier) = self.inherited_checkpoint(job) else { return };
         let former = job.topology.nodes().find(|node| node.id == earlier.node && node.id != primary.id);
         if let Some(node) = former
             && let Ok(conn) = pool.shared(&job.cluster, node).await
@@ -116,46 +96,28 @@ impl Transit {
     /// under a former leader.
     pub(crate) fn follow(&self, job: &Job, primary: &NodeProbe, received: impl IntoIterator<Item = Slot>) {
         let current = &primary.checkpoint;
-        // A resumed action starts at the position that was committed when it began.
-        let inherited = job.checkpoint.as_ref().filter(|_| job.resumed && self.is_new());
-        self.update(job, primary, inherited.unwrap_or(current), |sent| {
-            // Keep only the slots that this call adds. Their keys arrived at an unknown offset up to `current`.
-            let received: SlotSet = received.into_iter().filter(|slot| !sent.slots.contains(*slot)).collect();
-            received.iter().for_each(|slot| _ = sent.slots.insert(slot));
-            // The primary has neither restarted nor been promoted.
-            if current.continues(&sent.checkpoint) {
-                // Only the current position is known to cover newly received slots. If nothing was sent, any position
-                // will do. Otherwise keep the older one, which a new primary is more likely to have.
-                if !received.is_empty() || sent.slots.is_empty() {
-                    sent.advance(current);
-                }
+        let start = self.inherited_checkpoint(job).unwrap_or(current);
+        self.update(job, primary, start, |sent| {
+            // The keys of these slots arrived at an unknown offset up to `current`.
+            let new_slots: SlotSet = received.into_iter().filter(|slot| !sent.slots.contains(*slot)).collect();
+            for slot in new_slots.iter() {
+                sent.slots.insert(slot);
+            }
+            if !current.continues(&sent.checkpoint) {
+                sent.handle_restart_or_failover(job, primary, new_slots);
                 return;
             }
-            let event = primary.describe_change(&job.topology, &sent.checkpoint);
-            let lost = if current.has_reloaded(&sent.checkpoint) {
-                // The server has restarted with `appendfsync always`, so its files had every key. Its settings do not
-                // say whether those files were still there, so count the keys. `present` is `None` if a slot was not
-                // probed.
-                let present: Option<u64> = sent.slots.iter().map(|slot| primary.key_count(slot)).sum();
-                let has_lost_files = present.is_some_and(|present| is_mostly_lost(present, sent.arrived));
-                if has_lost_files { sent.slots.clone() } else { SlotSet::new() }
-            } else if current.contains(&sent.checkpoint) {
-                // The new primary has every write up to the checkpoint. The unconfirmed keys can be looked up later,
-                // but the names of the keys in newly received slots are unknown.
-                sent.doubtful.append(&mut sent.unconfirmed);
-                sent.failover.clone_from(&event);
-                received
-            } else {
-                // Nothing shows that the primary has even the confirmed keys.
-                sent.slots.clone()
-            };
-            if !lost.is_empty() {
-                let message = format!("{event} while it received the slots, and cannot prove that it has their keys");
-                job.report_data_loss(Loss::Possible, &lost, &message);
+            // Only the current position is known to cover new slots. If nothing was sent, any position will do.
+            // Otherwise keep the older one, which a new primary is more likely to have.
+            if !new_slots.is_empty() || sent.slots.is_empty() {
+                sent.advance(current);
             }
-            sent.arrived = 0;
-            sent.advance(current);
         });
+    }
+
+    /// Returns the position that was committed when the action began, if it is resumed and nothing is tracked yet.
+    fn inherited_checkpoint<'j>(&self, job: &'j Job) -> Option<&'j Checkpoint> {
+        job.checkpoint.as_ref().filter(|_| job.resumed && self.is_new())
     }
 
     /// Records batches that are about to be sent to `primary`. `confirmed` is the latest checkpoint that its replicas
@@ -166,22 +128,8 @@ impl Transit {
                 sent.slots.insert(batch.slot);
             }
             match confirmed {
-                // A newer confirmation from the same primary covers the keys that were answered before it began.
-                Some(Confirmed { checkpoint, began_at })
-                    if checkpoint.continues(&sent.checkpoint) && checkpoint.offset > sent.checkpoint.offset =>
-                {
-                    sent.checkpoint.clone_from(checkpoint);
-                    sent.unconfirmed.retain(|key| key.answered_at.is_none_or(|at| at >= *began_at));
-                }
-                Some(_) => {}
-                None => {
-                    // Without replicas, nothing confirms these keys. Use an offset that no server reaches, so that
-                    // `contains` fails and a restart is reported. The exception is a server that proves in another way
-                    // that it has kept its data, for example by having the keys that were sent last
-                    // (`conn::last_keys`).
-                    sent.checkpoint.offset = u64::MAX;
-                    sent.unconfirmed.clear();
-                }
+                Some(confirmed) => sent.apply_confirmation(confirmed),
+                None => sent.mark_unconfirmable(),
             }
             for batch in batches {
                 let keys = batch.names().map(|name| SentKey {
@@ -240,31 +188,31 @@ impl Transit {
         job: &Job,
         nodes: &[&NodeProbe],
     ) -> Result<(), NodeError> {
-        // `keys` shrinks to those that no node has. `unknown` collects the slots for which a node gave no answer.
-        let mut keys: Vec<SentKey> = self.0.lock().values().flat_map(|sent| sent.doubtful.clone()).collect();
-        let mut unknown = SlotSet::new();
+        let mut not_found: Vec<SentKey> = self.0.lock().values().flat_map(|sent| sent.doubtful.clone()).collect();
+        let mut unanswered = SlotSet::new();
         for node in nodes {
-            if keys.is_empty() {
+            if not_found.is_empty() {
                 break;
             }
             let conn = pool.shared(&job.cluster, &node.node).await?;
-            let names: Vec<&[u8]> = keys.iter().map(|key| key.name.as_slice()).collect();
+            let names: Vec<&[u8]> = not_found.iter().map(|key| key.name.as_slice()).collect();
             let mut replies = look_up(&conn, &names).await?.into_iter();
-            keys.retain(|key| {
-                let reply: Option<Reply> = replies.next();
+            not_found.retain(|key| match replies.next() {
+                // `look_up` sends `MEMORY USAGE`, so a number means that the node has the key.
+                Some(Ok(value)) => number(&value).is_none(),
                 // A node answers only for a slot that it owns or imports, and only while the cluster is up. `ASK` is an
                 // answer: the owner of a `MIGRATING` slot does not have the key.
-                if reply.as_ref().is_some_and(|reply| reply.as_ref().is_err_and(|error| error.code() != "ASK")) {
-                    unknown.insert(key.slot);
+                Some(Err(error)) if error.code() != "ASK" => {
+                    unanswered.insert(key.slot);
+                    true
                 }
-                // `look_up` sends `MEMORY USAGE`, so a number means that the node has the key.
-                reply.and_then(Result::ok).as_ref().and_then(number).is_none()
+                _ => true,
             });
         }
         for sent in self.0.lock().values_mut() {
-            // Drop the keys that were found, and report the missing ones. Those in unknown slots stay doubtful.
-            sent.doubtful.retain(|key| keys.contains(key));
-            let missing: Vec<_> = sent.doubtful.extract_if(.., |key| !unknown.contains(key.slot)).collect();
+            // Drop the keys that were found, and report the missing ones. Those in unanswered slots stay doubtful.
+            sent.doubtful.retain(|key| not_found.contains(key));
+            let missing: Vec<_> = sent.doubtful.extract_if(.., |key| !unanswered.contains(key.slot)).collect();
             report_missing(job, &sent.failover, &missing, "were not found; they are lost unless clients deleted them");
         }
         Ok(())
@@ -284,6 +232,70 @@ impl Transit {
         if let Some(shard) = shard {
             change(self.0.lock().entry(shard.id.clone()).or_insert_with(|| Sent::new(start)));
         }
+    }
+}
+
+impl Sent {
+    fn new(checkpoint: &Checkpoint) -> Self {
+        Self {
+            slots: SlotSet::new(),
+            arrived: 0,
+            checkpoint: checkpoint.clone(),
+            unconfirmed: Vec::new(),
+            doubtful: Vec::new(),
+            failover: String::new(),
+        }
+    }
+
+    /// Records that every key sent so far precedes `checkpoint`.
+    fn advance(&mut self, checkpoint: &Checkpoint) {
+        self.checkpoint.clone_from(checkpoint);
+        self.unconfirmed.clear();
+    }
+
+    /// Reports the slots whose keys `primary` may have lost since `checkpoint`, and continues from its position. The
+    /// names of the keys in `new_slots` are unknown.
+    fn handle_restart_or_failover(&mut self, job: &Job, primary: &NodeProbe, new_slots: SlotSet) {
+        let current = &primary.checkpoint;
+        let event = primary.describe_change(&job.topology, &self.checkpoint);
+        let lost = if current.has_reloaded(&self.checkpoint) {
+            // The server has restarted with `appendfsync always`, so its files had every key. Its settings do not say
+            // whether those files were still there, so count the keys. `present` is `None` if a slot was not probed.
+            let present: Option<u64> = self.slots.iter().map(|slot| primary.key_count(slot)).sum();
+            let has_lost_files = present.is_some_and(|present| is_mostly_lost(present, self.arrived));
+            if has_lost_files { self.slots.clone() } else { SlotSet::new() }
+        } else if current.contains(&self.checkpoint) {
+            // The new primary has every write up to the checkpoint. Later keys are looked up, if their names are known.
+            self.doubtful.append(&mut self.unconfirmed);
+            self.failover.clone_from(&event);
+            new_slots
+        } else {
+            // Nothing shows that the primary has even the confirmed keys.
+            self.slots.clone()
+        };
+        if !lost.is_empty() {
+            let message = format!("{event} while it received the slots, and cannot prove that it has their keys");
+            job.report_data_loss(Loss::Possible, &lost, &message);
+        }
+        self.arrived = 0;
+        self.advance(current);
+    }
+
+    /// Forgets the keys that were answered before the confirmation began, if it is a newer one from the same primary.
+    fn apply_confirmation(&mut self, confirmed: &Confirmed) {
+        let Confirmed { checkpoint, began_at } = confirmed;
+        if checkpoint.continues(&self.checkpoint) && checkpoint.offset > self.checkpoint.offset {
+            self.checkpoint.clone_from(checkpoint);
+            self.unconfirmed.retain(|key| key.answered_at.is_none_or(|at| at >= *began_at));
+        }
+    }
+
+    /// Records that no replica can confirm the keys, so that a restart is reported unless the server proves in another
+    /// way that it has kept its data, for example by having the keys that were sent last (`conn::last_keys`).
+    fn mark_unconfirmable(&mut self) {
+        // No server reaches this offset, so `Checkpoint::contains` fails.
+        self.checkpoint.offset = u64::MAX;
+        self.unconfirmed.clear();
     }
 }
 

@@ -36,7 +36,7 @@ const CACHE_CAPACITY: usize = 4096;
 pub(crate) struct DialectCache(Mutex<BTreeMap<String, Option<Dialect>>>);
 
 impl DialectCache {
-    /// Returns the dialect that both `shards` (source and target) support. `slots` must be sorted. If a primary is
+    /// Returns the dialect that the shards `from` and `to` both support. `slots` must be sorted. If a primary is
     /// unreachable, this retries until the stall timeout, the time for which an action may make no progress.
     ///
     /// Returns `None` if they have no protocol in common, if the retries time out, or if one of `slots` is already
@@ -45,19 +45,18 @@ impl DialectCache {
         &self,
         pool: &ConnectionPool,
         job: &Job,
-        shards: (&TopologyShard, &TopologyShard),
+        (from, to): (&TopologyShard, &TopologyShard),
         slots: &[Slot],
     ) -> Option<Dialect> {
         // The timeout counts from the start of the outage, so that many actions do not each wait for all of it. Each
         // pause is a quarter of the time since then, within `POLL_INTERVAL`.
-        let since =
-            pool.outages.unreachable_since(&shards.0.primary).min(pool.outages.unreachable_since(&shards.1.primary));
+        let since = pool.outages.unreachable_since(&from.primary).min(pool.outages.unreachable_since(&to.primary));
         let interval = Interval::Growing { divisor: 4, min: POLL_INTERVAL.0, max: POLL_INTERVAL.1 };
         let mut timer = PollTimer::start_at(since, interval);
         loop {
-            // Wait until this controller is sure to be the leader, because `common` can cancel a migration.
+            // Wait until this controller is sure to be the leader, because `find_common` can cancel a migration.
             job.lease.held().await;
-            match self.common(pool, job, shards, slots).await {
+            match self.find_common(pool, job, (from, to), slots).await {
                 Ok(dialect) => {
                     // Clear the reason for waiting that `report_wait` has shown to the operator.
                     job.progress.set_waiting(job.action.id, None);
@@ -73,18 +72,18 @@ impl DialectCache {
     }
 
     /// Makes one attempt to determine the common dialect. `Ok(None)` means that classic migration must be used.
-    async fn common(
+    async fn find_common(
         &self,
         pool: &ConnectionPool,
         job: &Job,
         (from, to): (&TopologyShard, &TopologyShard),
         slots: &[Slot],
     ) -> Result<Option<Dialect>, NodeError> {
-        let probes = futures::join!(
+        let (source_probe, target_probe) = futures::join!(
             probe_primary(pool, job.into(), from, &from.primary.id, &[]),
             probe_primary(pool, job.into(), to, &to.primary.id, &[])
         );
-        if let (Ok(source), Ok(target)) = &probes
+        if let (Ok(source), Ok(target)) = (&source_probe, &target_probe)
             && !source.knows_shard(to)
             && !target.knows_shard(from)
         {
@@ -94,8 +93,8 @@ impl DialectCache {
         }
         let is_open = |probe: &NodeProbe| probe.open_slots().any(|open| slots.binary_search(&open.slot).is_ok());
         // A classic migration of these slots has begun, and only classic migration can finish it.
-        if [&probes.0, &probes.1].into_iter().flatten().any(is_open) {
-            if let Ok(source) = &probes.0
+        if [&source_probe, &target_probe].into_iter().flatten().any(is_open) {
+            if let Ok(source) = &source_probe
                 && self.query(pool, job, source).await? == Some(Dialect::Redis)
             {
                 // Classic migration needs `SETSLOT`, which Redis rejects while it keeps a failed atomic migration of
@@ -104,17 +103,16 @@ impl DialectCache {
             }
             return Ok(None);
         }
-        let dialects = futures::join!(
-            self.query_or_cached(pool, job, from, probes.0),
-            self.query_or_cached(pool, job, to, probes.1)
+        let (on_source, on_target) = futures::join!(
+            self.query_or_cached(pool, job, from, source_probe),
+            self.query_or_cached(pool, job, to, target_probe)
         );
         // One server without atomic migration decides the matter, even if the other cannot be asked.
-        if [&dialects.0, &dialects.1].into_iter().any(|dialect| *dialect == Ok(None)) {
+        if on_source == Ok(None) || on_target == Ok(None) {
             return Ok(None);
         }
-        let on_source = dialects.0?;
-        let on_target = dialects.1?;
-        Ok(on_source.filter(|_| on_source == on_target))
+        let (on_source, on_target) = (on_source?, on_target?);
+        Ok(if on_source == on_target { on_source } else { None })
     }
 
     /// Returns the atomic migration protocol that the shard's primary supports, or the cached answer if it is

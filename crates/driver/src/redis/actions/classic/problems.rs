@@ -150,31 +150,37 @@ impl Problems {
         let no_progress = Reason::from("no progress");
         // Slots move a few at a time, and one that only waits for its turn is not the cause. Leave it out if another
         // slot explains the stall. A `last_error` is the failure of a whole iteration, and so applies to all slots.
-        let has_cause = remaining.iter().any(|slot| !is_waiting(*slot)) && last_error.is_none();
+        let omits_waiting = remaining.iter().any(|slot| !is_waiting(*slot)) && last_error.is_none();
         let mut pending = Vec::new();
         for slot in remaining {
-            if self.blocked.contains_key(slot) || has_cause && is_waiting(*slot) {
+            if self.blocked.contains_key(slot) || (omits_waiting && is_waiting(*slot)) {
                 continue;
             }
             let obstacle = self.obstacles.get(slot).map(|entry| &entry.reason);
             let rejection = self.rejections.0.get(slot);
-            pending.push((slot, last_error.map(NodeError::reason).or(obstacle).or(rejection).unwrap_or(&no_progress)));
+            let reason = last_error.map(NodeError::reason).or(obstacle).or(rejection);
+            pending.push((slot, reason.unwrap_or(&no_progress)));
         }
-        // Slots with the same message share the remedy of the first one.
-        let mut groups: BTreeMap<&str, (&Option<Remedy>, Vec<Slot>)> = BTreeMap::new();
-        for (slot, reason) in self.blocked.iter().chain(pending) {
-            groups.entry(&reason.message).or_insert_with(|| (&reason.remedy, Vec::new())).1.push(*slot);
-        }
-        let omitted = groups.len().saturating_sub(REASONS_MAX);
-        let mut messages = Vec::new();
-        let mut remedies = Vec::new();
-        for (message, (remedy, slots)) in groups.into_iter().take(REASONS_MAX) {
-            messages.push(format!("{}: {message}", hints::format_slots(&slots)));
-            remedies.push(remedy.clone());
-        }
-        if omitted > 0 {
-            messages.push(format!("and {omitted} more reasons"));
-        }
-        Reason::new(messages.join("; "), merge_remedies(remedies))
+        summarize(self.blocked.iter().chain(pending))
     }
+}
+
+/// Returns one reason that lists the slots of each message, for at most [`REASONS_MAX`] messages.
+fn summarize<'a>(reasons: impl Iterator<Item = (&'a Slot, &'a Reason)>) -> Reason {
+    // Slots with the same message share the remedy of the first one.
+    let mut groups: BTreeMap<&str, (&Option<Remedy>, Vec<Slot>)> = BTreeMap::new();
+    for (slot, reason) in reasons {
+        groups.entry(&reason.message).or_insert_with(|| (&reason.remedy, Vec::new())).1.push(*slot);
+    }
+    let omitted = groups.len().saturating_sub(REASONS_MAX);
+    let mut messages = Vec::new();
+    let mut remedies = Vec::new();
+    for (message, (remedy, slots)) in groups.into_iter().take(REASONS_MAX) {
+        messages.push(format!("{}: {message}", hints::format_slots(&slots)));
+        remedies.push(remedy.clone());
+    }
+    if omitted > 0 {
+        messages.push(format!("and {omitted} more reasons"));
+    }
+    Reason::new(messages.join("; "), merge_remedies(remedies))
 }
