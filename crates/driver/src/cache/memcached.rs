@@ -1,14 +1,11 @@
 //! Implements [`CacheServer`] for memcached, so that the leader can move and copy the values of a cache.
 //!
 //! It uses the meta commands from `doc/protocol.txt` in the memcached source: `mg` (get), `ms` (set) and `md` (delete).
-//! Their flags `c` and `C` read and require a value's CAS number, which is called its *version* here. `ME` stores a
-//! value only if its key does not exist. Keys are listed with `lru_crawler metadump`, which is called a *dump*.
+//! Their flags `c` and `C` read and require a value's CAS number, which is called its *version* here. Further flags are
+//! `v` (value), `f` and `F` (client flags), `t` and `T` (TTL), and `u` (do not count the read as a use). Keys are
+//! listed with `lru_crawler metadump`, which is called a *dump*.
 //!
 //! No error quotes a reply. An API user could otherwise register any service as a node, and read its responses.
-//!
-//! The replies are `HD` (done), `VA` (a value follows), `EN` (miss), `NS` (not stored), `EX` (the version differs) and
-//! `NF` (not found). Further flags are `v` (value), `f` and `F` (client flags), `t` and `T` (TTL), and `u` (do not
-//! count the read as a use).
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -41,6 +38,16 @@ const CRAWLER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest silence within a dump.
 const DUMP_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The flag of `ms` that stores a value only if its key does not exist.
+const IF_ABSENT: &str = "ME";
+
+// The reply codes of the meta commands.
+const DONE: &[u8] = b"HD";
+const MISS: &[u8] = b"EN";
+const NOT_STORED: &[u8] = b"NS";
+const NOT_FOUND: &[u8] = b"NF";
+const VERSION_DIFFERS: &[u8] = b"EX";
+
 /// A connection to one memcached server.
 pub(super) struct Memcached {
     address: Address,
@@ -48,8 +55,9 @@ pub(super) struct Memcached {
     /// The last line that was read, without its line break.
     line: Vec<u8>,
     release: [u32; 3],
-    /// The server's Unix time when it last sent its statistics.
-    clock: (u64, Instant),
+    /// The Unix time on the server's clock when it last sent its statistics.
+    server_time_secs: u64,
+    server_time_read_at: Instant,
 }
 
 type Stats = BTreeMap<String, String>;
@@ -60,187 +68,6 @@ pub(crate) async fn read_run_id(settings: &RedisSettings, address: &Address) -> 
     // Both figures come from one reading of the server's own clock, so their difference is constant.
     let started_at = find_number(&stats, "time")?.checked_sub(find_number(&stats, "uptime")?)?;
     Some(format!("{}-{started_at}", find_number(&stats, "pid")?))
-}
-
-impl Memcached {
-    /// Connects without checking the server's release.
-    async fn open(settings: &RedisSettings, address: &Address) -> Result<Self, ValueError> {
-        let connected = tcp::connect(&settings.networks, &address.host, address.port).await;
-        let (stream, _) = connected.map_err(|error| ValueError::Unavailable(error.to_string()))?;
-        // A failure only makes the last segment of a pipeline wait.
-        _ = stream.set_nodelay(true);
-        Ok(Self {
-            address: address.clone(),
-            stream: BufReader::with_capacity(READ_BUFFER_BYTES, stream),
-            line: Vec::new(),
-            release: [0; 3],
-            clock: (0, Instant::now()),
-        })
-    }
-
-    fn describe_io_error(&self, error: &std::io::Error) -> ValueError {
-        ValueError::Unavailable(format!("the connection to {} failed: {error}", self.address))
-    }
-
-    fn refuse(&self, reason: &str) -> ValueError {
-        ValueError::Refused(format!("{} {reason}", self.address))
-    }
-
-    fn invalid_reply(&self, command: &str) -> ValueError {
-        self.refuse(&format!("sent an unexpected reply to `{command}`"))
-    }
-
-    async fn send(&mut self, request: &[u8]) -> Result<(), ValueError> {
-        let address = self.address.clone();
-        let write = async { self.stream.write_all(request).await.map_err(|error| self.describe_io_error(&error)) };
-        limit_time(&address, CALL_TIMEOUT, write).await
-    }
-
-    async fn read_line(&mut self, limit: Duration) -> Result<(), ValueError> {
-        self.line.clear();
-        let mut reader = (&mut self.stream).take(LINE_BYTES_MAX);
-        let read = async { Ok(reader.read_until(b'\n', &mut self.line).await) };
-        let result = limit_time(&self.address, limit, read).await?;
-        result.map_err(|error| self.describe_io_error(&error))?;
-        if self.line.last() != Some(&b'\n') {
-            return Err(ValueError::Unavailable(format!("{} closed the connection", self.address)));
-        }
-        self.line.truncate(self.line.trim_ascii_end().len());
-        Ok(())
-    }
-
-    async fn read_stats(&mut self) -> Result<Stats, ValueError> {
-        self.send(b"stats\r\n").await?;
-        let mut stats = Stats::new();
-        for _ in 0..STATS_MAX {
-            self.read_line(CALL_TIMEOUT).await?;
-            if self.line == b"END" {
-                self.clock = (find_number(&stats, "time").unwrap_or(0), Instant::now());
-                return Ok(stats);
-            }
-            let text = String::from_utf8_lossy(&self.line);
-            let Some((name, value)) = text.strip_prefix("STAT ").and_then(|rest| rest.split_once(' ')) else { break };
-            stats.insert(name.to_owned(), value.to_owned());
-        }
-        Err(self.invalid_reply("stats"))
-    }
-
-    /// Begins a dump, and reads its first line.
-    async fn begin_dump(&mut self, sink: &impl KeySink) -> Result<(), ValueError> {
-        // The walk of the hash table finds every key. That of the LRU lists misses keys that change their list
-        // meanwhile.
-        let order = if self.release >= HASH_DUMP_RELEASE_MIN { "hash" } else { "all" };
-        let started = Instant::now();
-        loop {
-            self.send(format!("lru_crawler metadump {order}\r\n").as_bytes()).await?;
-            self.read_line(DUMP_TIMEOUT).await?;
-            // Newer releases confirm the command.
-            if self.line == b"OK" {
-                self.read_line(DUMP_TIMEOUT).await?;
-            }
-            // A server whose hash table is growing reports that it is locked.
-            if !self.line.starts_with(b"BUSY") && !self.line.starts_with(b"ERROR locked") {
-                return Ok(());
-            }
-            if sink.is_stopped() {
-                return Err(ValueError::Stopped);
-            }
-            if started.elapsed() >= CRAWLER_WAIT_MAX {
-                return Err(self.refuse("cannot list its keys, because its LRU crawler stays busy"));
-            }
-            sleep(CRAWLER_POLL_INTERVAL).await;
-        }
-    }
-
-    /// Returns the version of each key that exists.
-    pub async fn read_versions(&mut self, keys: &[&[u8]]) -> Result<Vec<Option<Version>>, ValueError> {
-        self.send(&format_reads(keys, "c u")).await?;
-        let mut versions = Vec::new();
-        for _ in keys {
-            self.read_line(CALL_TIMEOUT).await?;
-            versions.push(if self.line == b"EN" { None } else { Some(self.parse_version("mg")?) });
-        }
-        Ok(versions)
-    }
-
-    /// Like [`CacheServer::add`], but no value lives longer than `ttl_max`.
-    pub async fn add_briefly(
-        &mut self,
-        items: &[(&[u8], &Item)],
-        ttl_max: Duration,
-    ) -> Result<Vec<Storage>, ValueError> {
-        let mut request = Vec::new();
-        for (key, item) in items {
-            let ttl = item.ttl.map_or(ttl_max, |ttl| ttl.min(ttl_max));
-            self.format_store(&mut request, key, item, Some(ttl), "ME");
-        }
-        self.store(&request, items.len()).await
-    }
-
-    /// Replaces the values that still have the given versions.
-    pub async fn replace(&mut self, items: &[(&[u8], &Item, Version)]) -> Result<Vec<Storage>, ValueError> {
-        let mut request = Vec::new();
-        for (key, item, version) in items {
-            self.format_store(&mut request, key, item, item.ttl, &format!("C{version}"));
-        }
-        self.store(&request, items.len()).await
-    }
-
-    /// Appends an `ms` command to `request`. `condition` is `ME` to require a missing key, or `C` with a required
-    /// version.
-    fn format_store(&self, request: &mut Vec<u8>, key: &[u8], item: &Item, ttl: Option<Duration>, condition: &str) {
-        let (unix_time, read_at) = self.clock;
-        let expiry = format_expiry(ttl, unix_time + read_at.elapsed().as_secs());
-        request.extend_from_slice(b"ms ");
-        request.extend_from_slice(key);
-        _ = write!(request, " {} T{expiry} F{} c {condition}\r\n", item.data.len(), item.flags);
-        request.extend_from_slice(&item.data);
-        request.extend_from_slice(b"\r\n");
-    }
-
-    /// Sends a `request` of `count` `ms` commands, and returns the result of each.
-    async fn store(&mut self, request: &[u8], count: usize) -> Result<Vec<Storage>, ValueError> {
-        self.send(request).await?;
-        let mut results = Vec::new();
-        for _ in 0..count {
-            self.read_line(CALL_TIMEOUT).await?;
-            results.push(match self.line.get(..2) {
-                Some(b"HD") => Storage::Stored(self.parse_version("ms")?),
-                Some(b"NS" | b"EX" | b"NF") => Storage::Superseded,
-                _ if self.line.starts_with(b"SERVER_ERROR object too large") => Storage::Rejected("it is too large"),
-                _ if self.line.starts_with(b"SERVER_ERROR") => Storage::Rejected("the server has no room for it"),
-                _ => return Err(self.invalid_reply("ms")),
-            });
-        }
-        Ok(results)
-    }
-
-    fn parse_version(&self, command: &str) -> Result<Version, ValueError> {
-        match find_flag(&self.line, b'c') {
-            Some(0) => Err(self.refuse("has CAS turned off, so the controller could overwrite a newer value")),
-            Some(version) => Ok(version),
-            None => Err(self.invalid_reply(command)),
-        }
-    }
-
-    /// Reads the value that follows a line such as `VA 3 f0 t-1 c7`.
-    async fn read_item(&mut self) -> Result<Item, ValueError> {
-        let version = self.parse_version("mg")?;
-        let size =
-            self.line.strip_prefix(b"VA ").and_then(|rest| parse_number(rest.split(|byte| *byte == b' ').next()?));
-        let fields = (size, find_flag(&self.line, b'f'), find_flag::<i64>(&self.line, b't'));
-        let (Some(size), Some(flags), Some(ttl_seconds)) = fields else { return Err(self.invalid_reply("mg")) };
-        let size: usize = size;
-        if size as u64 > VALUE_BYTES_MAX {
-            return Err(ValueError::Unavailable(format!("a value on {} has grown since the scan", self.address)));
-        }
-        let mut data = vec![0; size + b"\r\n".len()];
-        let read = async { Ok(self.stream.read_exact(&mut data).await) };
-        let result = limit_time(&self.address, CALL_TIMEOUT, read).await?;
-        result.map_err(|error| self.describe_io_error(&error))?;
-        data.truncate(size);
-        Ok(Item { data, is_dump: false, flags, ttl: parse_ttl(ttl_seconds), version })
-    }
 }
 
 impl CacheServer for Memcached {
@@ -311,7 +138,7 @@ impl CacheServer for Memcached {
         let mut items = Vec::new();
         for _ in keys {
             self.read_line(CALL_TIMEOUT).await?;
-            items.push(if self.line == b"EN" { None } else { Some(self.read_item().await?) });
+            items.push(if self.line == MISS { None } else { Some(self.read_item().await?) });
         }
         Ok(items)
     }
@@ -319,7 +146,7 @@ impl CacheServer for Memcached {
     async fn add(&mut self, items: &[(&[u8], &Item)]) -> Result<Vec<Storage>, ValueError> {
         let mut request = Vec::new();
         for (key, item) in items {
-            self.format_store(&mut request, key, item, item.ttl, "ME");
+            self.format_store(&mut request, key, item, item.ttl, IF_ABSENT);
         }
         self.store(&request, items.len()).await
     }
@@ -336,12 +163,194 @@ impl CacheServer for Memcached {
         for _ in keys {
             self.read_line(CALL_TIMEOUT).await?;
             deleted.push(match self.line.as_slice() {
-                b"HD" => true,
-                b"NF" | b"EX" => false,
+                DONE => true,
+                NOT_FOUND | VERSION_DIFFERS => false,
                 _ => return Err(self.invalid_reply("md")),
             });
         }
         Ok(deleted)
+    }
+}
+
+impl Memcached {
+    /// Returns the version of each key that exists.
+    pub async fn read_versions(&mut self, keys: &[&[u8]]) -> Result<Vec<Option<Version>>, ValueError> {
+        self.send(&format_reads(keys, "c u")).await?;
+        let mut versions = Vec::new();
+        for _ in keys {
+            self.read_line(CALL_TIMEOUT).await?;
+            versions.push(if self.line == MISS { None } else { Some(self.parse_version("mg")?) });
+        }
+        Ok(versions)
+    }
+
+    /// Like [`CacheServer::add`], but no value lives longer than `ttl_max`.
+    pub async fn add_briefly(
+        &mut self,
+        items: &[(&[u8], &Item)],
+        ttl_max: Duration,
+    ) -> Result<Vec<Storage>, ValueError> {
+        let mut request = Vec::new();
+        for (key, item) in items {
+            let ttl = item.ttl.map_or(ttl_max, |ttl| ttl.min(ttl_max));
+            self.format_store(&mut request, key, item, Some(ttl), IF_ABSENT);
+        }
+        self.store(&request, items.len()).await
+    }
+
+    /// Replaces the values that still have the given versions.
+    pub async fn replace(&mut self, items: &[(&[u8], &Item, Version)]) -> Result<Vec<Storage>, ValueError> {
+        let mut request = Vec::new();
+        for (key, item, version) in items {
+            self.format_store(&mut request, key, item, item.ttl, &format!("C{version}"));
+        }
+        self.store(&request, items.len()).await
+    }
+
+    /// Connects without checking the server's release.
+    async fn open(settings: &RedisSettings, address: &Address) -> Result<Self, ValueError> {
+        let connected = tcp::connect(&settings.networks, &address.host, address.port).await;
+        let (stream, _) = connected.map_err(|error| ValueError::Unavailable(error.to_string()))?;
+        // A failure only makes the last segment of a pipeline wait.
+        _ = stream.set_nodelay(true);
+        Ok(Self {
+            address: address.clone(),
+            stream: BufReader::with_capacity(READ_BUFFER_BYTES, stream),
+            line: Vec::new(),
+            release: [0; 3],
+            server_time_secs: 0,
+            server_time_read_at: Instant::now(),
+        })
+    }
+
+    async fn send(&mut self, request: &[u8]) -> Result<(), ValueError> {
+        let address = self.address.clone();
+        let write = async { self.stream.write_all(request).await.map_err(|error| self.describe_io_error(&error)) };
+        limit_time(&address, CALL_TIMEOUT, write).await
+    }
+
+    async fn read_line(&mut self, limit: Duration) -> Result<(), ValueError> {
+        self.line.clear();
+        let mut reader = (&mut self.stream).take(LINE_BYTES_MAX);
+        let read = async { Ok(reader.read_until(b'\n', &mut self.line).await) };
+        let result = limit_time(&self.address, limit, read).await?;
+        result.map_err(|error| self.describe_io_error(&error))?;
+        if self.line.last() != Some(&b'\n') {
+            return Err(ValueError::Unavailable(format!("{} closed the connection", self.address)));
+        }
+        self.line.truncate(self.line.trim_ascii_end().len());
+        Ok(())
+    }
+
+    async fn read_stats(&mut self) -> Result<Stats, ValueError> {
+        self.send(b"stats\r\n").await?;
+        let mut stats = Stats::new();
+        for _ in 0..STATS_MAX {
+            self.read_line(CALL_TIMEOUT).await?;
+            if self.line == b"END" {
+                self.server_time_secs = find_number(&stats, "time").unwrap_or(0);
+                self.server_time_read_at = Instant::now();
+                return Ok(stats);
+            }
+            let text = String::from_utf8_lossy(&self.line);
+            let Some((name, value)) = text.strip_prefix("STAT ").and_then(|rest| rest.split_once(' ')) else { break };
+            stats.insert(name.to_owned(), value.to_owned());
+        }
+        Err(self.invalid_reply("stats"))
+    }
+
+    /// Begins a dump, and reads its first line.
+    async fn begin_dump(&mut self, sink: &impl KeySink) -> Result<(), ValueError> {
+        // The walk of the hash table finds every key. That of the LRU lists misses keys that change their list
+        // meanwhile.
+        let order = if self.release >= HASH_DUMP_RELEASE_MIN { "hash" } else { "all" };
+        let started = Instant::now();
+        loop {
+            self.send(format!("lru_crawler metadump {order}\r\n").as_bytes()).await?;
+            self.read_line(DUMP_TIMEOUT).await?;
+            // Newer releases confirm the command.
+            if self.line == b"OK" {
+                self.read_line(DUMP_TIMEOUT).await?;
+            }
+            // A server whose hash table is growing reports that it is locked.
+            let is_crawler_busy = self.line.starts_with(b"BUSY") || self.line.starts_with(b"ERROR locked");
+            if !is_crawler_busy {
+                return Ok(());
+            }
+            if sink.is_stopped() {
+                return Err(ValueError::Stopped);
+            }
+            if started.elapsed() >= CRAWLER_WAIT_MAX {
+                return Err(self.refuse("cannot list its keys, because its LRU crawler stays busy"));
+            }
+            sleep(CRAWLER_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Appends an `ms` command to `request`. `condition` is [`IF_ABSENT`], or `C` with a required version.
+    fn format_store(&self, request: &mut Vec<u8>, key: &[u8], item: &Item, ttl: Option<Duration>, condition: &str) {
+        let expiry = format_expiry(ttl, self.server_time_secs + self.server_time_read_at.elapsed().as_secs());
+        request.extend_from_slice(b"ms ");
+        request.extend_from_slice(key);
+        _ = write!(request, " {} T{expiry} F{} c {condition}\r\n", item.data.len(), item.flags);
+        request.extend_from_slice(&item.data);
+        request.extend_from_slice(b"\r\n");
+    }
+
+    /// Sends a `request` of `count` `ms` commands, and returns the result of each.
+    async fn store(&mut self, request: &[u8], count: usize) -> Result<Vec<Storage>, ValueError> {
+        self.send(request).await?;
+        let mut results = Vec::new();
+        for _ in 0..count {
+            self.read_line(CALL_TIMEOUT).await?;
+            results.push(match self.line.get(..2) {
+                Some(DONE) => Storage::Stored(self.parse_version("ms")?),
+                Some(NOT_STORED | VERSION_DIFFERS | NOT_FOUND) => Storage::Superseded,
+                _ if self.line.starts_with(b"SERVER_ERROR object too large") => Storage::Rejected("it is too large"),
+                _ if self.line.starts_with(b"SERVER_ERROR") => Storage::Rejected("the server has no room for it"),
+                _ => return Err(self.invalid_reply("ms")),
+            });
+        }
+        Ok(results)
+    }
+
+    fn parse_version(&self, command: &str) -> Result<Version, ValueError> {
+        match find_flag(&self.line, b'c') {
+            Some(0) => Err(self.refuse("has CAS turned off, so the controller could overwrite a newer value")),
+            Some(version) => Ok(version),
+            None => Err(self.invalid_reply(command)),
+        }
+    }
+
+    /// Reads the value that follows a line such as `VA 3 f0 t-1 c7`.
+    async fn read_item(&mut self) -> Result<Item, ValueError> {
+        let version = self.parse_version("mg")?;
+        let size =
+            self.line.strip_prefix(b"VA ").and_then(|rest| parse_number(rest.split(|byte| *byte == b' ').next()?));
+        let fields = (size, find_flag(&self.line, b'f'), find_flag::<i64>(&self.line, b't'));
+        let (Some(size), Some(flags), Some(ttl_seconds)) = fields else { return Err(self.invalid_reply("mg")) };
+        let size: usize = size;
+        if size as u64 > VALUE_BYTES_MAX {
+            return Err(ValueError::Unavailable(format!("a value on {} has grown since the scan", self.address)));
+        }
+        let mut data = vec![0; size + b"\r\n".len()];
+        let read = async { Ok(self.stream.read_exact(&mut data).await) };
+        let result = limit_time(&self.address, CALL_TIMEOUT, read).await?;
+        result.map_err(|error| self.describe_io_error(&error))?;
+        data.truncate(size);
+        Ok(Item { data, is_dump: false, flags, ttl: parse_ttl(ttl_seconds), version })
+    }
+
+    fn describe_io_error(&self, error: &std::io::Error) -> ValueError {
+        ValueError::Unavailable(format!("the connection to {} failed: {error}", self.address))
+    }
+
+    fn refuse(&self, reason: &str) -> ValueError {
+        ValueError::Refused(format!("{} {reason}", self.address))
+    }
+
+    fn invalid_reply(&self, command: &str) -> ValueError {
+        self.refuse(&format!("sent an unexpected reply to `{command}`"))
     }
 }
 

@@ -4,9 +4,6 @@
 //! The leader finds keys on the previous owner with `scan`. It then calls `lock` on the new owner, `read` on the
 //! previous one and `add` on the new one. Each of these three sends its commands as a pipeline, and returns one result
 //! per key. Strings move with `GET` and `SET NX`, and other types with `DUMP` and `RESTORE`.
-//!
-//! The trait also serves memcached, where a [`Version`] is the CAS number of a write. Redis has nothing like that, so
-//! every version is 0 here.
 
 use std::time::Duration;
 
@@ -20,86 +17,14 @@ use crate::redis::{Connection, ConnectionError, ErrorReply, RedisSettings, Reply
 
 /// One `SCAN` of this many keys blocks a server for less than a millisecond.
 const SCAN_COUNT: usize = 500;
+/// On memcached, a version is the CAS number of a write. Redis has nothing like that.
+const NO_VERSION: Version = 0;
 
 pub(super) struct Redis {
     connection: Connection,
     /// `Connection` watches this channel for the end of a Raft term, and also fails if the sender is dropped. Nothing
     /// is ever sent. The field only keeps the connection usable.
     _term: watch::Sender<bool>,
-}
-
-impl From<ConnectionError> for ValueError {
-    fn from(error: ConnectionError) -> Self {
-        match &error {
-            ConnectionError::Address { .. } | ConnectionError::Denied { .. } => Self::Refused(error.to_string()),
-            _ => Self::Unavailable(error.to_string()),
-        }
-    }
-}
-
-impl Redis {
-    async fn send(&self, commands: Vec<Cmd>) -> Result<Vec<Reply>, ValueError> {
-        Ok(self.connection.pipeline(commands, CALL_TIMEOUT).await?)
-    }
-
-    /// Sends one command, which errors call `name`.
-    async fn call(&self, name: &str, command: &Cmd) -> Result<Value, ValueError> {
-        let reply = self.connection.request(command, CALL_TIMEOUT).await?;
-        self.check(name, reply)
-    }
-
-    fn check(&self, name: &str, reply: Reply) -> Result<Value, ValueError> {
-        reply.map_err(|error| self.describe_error(name, &error))
-    }
-
-    /// Names only the code of the reply, because its text can quote a key.
-    fn describe_error(&self, name: &str, error: &ErrorReply) -> ValueError {
-        let message = format!("{} refuses {name} ({})", self.connection.address(), error.code());
-        // `Unavailable` is for errors that can pass. `READONLY` is one: the topology may already name a replica as the
-        // new primary, while the leader's `REPLICAOF NO ONE` has not reached it yet.
-        if error.is_transient() || error.code() == "READONLY" {
-            ValueError::Unavailable(message)
-        } else {
-            ValueError::Refused(message)
-        }
-    }
-
-    fn invalid_reply(&self, name: &str) -> ValueError {
-        ValueError::Refused(format!("{} sent an unexpected reply to {name}", self.connection.address()))
-    }
-
-    async fn read_info(&self, section: &str) -> Result<String, ValueError> {
-        let reply = self.call("INFO", &command(&["INFO", section])).await?;
-        Ok(text(&reply).ok_or_else(|| self.invalid_reply("INFO"))?.to_owned())
-    }
-
-    /// Returns the numeric field `name` of an `INFO` section.
-    async fn read_figure(&self, section: &str, name: &str) -> Result<u64, ValueError> {
-        let info = self.read_info(section).await?;
-        field(&info, name).and_then(|figure| figure.parse().ok()).ok_or_else(|| self.invalid_reply("INFO"))
-    }
-
-    /// Returns the command that reads each key. A string is read with `GET`, because an older server could not restore
-    /// the result of `DUMP`.
-    async fn choose_reads(&self, keys: &[&[u8]]) -> Result<Vec<&'static str>, ValueError> {
-        let commands = keys.iter().map(|key| with_key(&["TYPE"], key)).collect();
-        let mut reads = Vec::new();
-        for reply in self.send(commands).await? {
-            reads.push(if text(&self.check("TYPE", reply)?) == Some("string") { "GET" } else { "DUMP" });
-        }
-        Ok(reads)
-    }
-
-    /// Passes those of `keys` that still exist to `sink`, the receiver of a scan, with their sizes in bytes.
-    async fn measure(&self, keys: &[&[u8]], sink: &mut impl KeySink) -> Result<(), ValueError> {
-        let commands = keys.iter().map(|key| with_key(&["MEMORY", "USAGE"], key)).collect();
-        for (key, reply) in keys.iter().zip(self.send(commands).await?) {
-            if let Some(size) = number(&self.check("MEMORY USAGE", reply)?) {
-                sink.push(key, size).await?;
-            }
-        }
-        Ok(())
-    }
 }
 
 impl CacheServer for Redis {
@@ -143,11 +68,11 @@ impl CacheServer for Redis {
     }
 
     async fn count_evictions(&mut self) -> Result<u64, ValueError> {
-        self.read_figure("stats", "evicted_keys").await
+        self.read_info_number("stats", "evicted_keys").await
     }
 
     async fn read_uptime(&mut self) -> Result<Duration, ValueError> {
-        self.read_figure("server", "uptime_in_seconds").await.map(Duration::from_secs)
+        self.read_info_number("server", "uptime_in_seconds").await.map(Duration::from_secs)
     }
 
     /// Tries to create each of the keys `locks`. Returns `None` for a lock that another client holds.
@@ -163,7 +88,7 @@ impl CacheServer for Redis {
         }
         let mut versions = Vec::new();
         for reply in self.send(commands).await? {
-            versions.push((self.check("SET", reply)? != Value::Nil).then_some(0));
+            versions.push((self.check("SET", reply)? != Value::Nil).then_some(NO_VERSION));
         }
         Ok(versions)
     }
@@ -195,7 +120,7 @@ impl CacheServer for Redis {
                     // `PTTL` is -1 for a value that does not expire. A TTL of 0 becomes 1 ms, because `RESTORE` takes 0
                     // to mean no expiry. Only memcached has `flags`.
                     let ttl = (*ttl_ms != -1).then(|| Duration::from_millis((*ttl_ms).max(1).unsigned_abs()));
-                    Some(Item { data: data.clone(), is_dump: read == "DUMP", flags: 0, ttl, version: 0 })
+                    Some(Item { data: data.clone(), is_dump: read == "DUMP", flags: 0, ttl, version: NO_VERSION })
                 }
                 // The read has failed, for example because a client that ignores the lock has changed the key's type
                 // since `choose_reads`.
@@ -214,7 +139,7 @@ impl CacheServer for Redis {
         for reply in self.send(commands).await? {
             results.push(match reply {
                 Ok(Value::Nil) => Storage::Superseded,
-                Ok(_) => Storage::Stored(0),
+                Ok(_) => Storage::Stored(NO_VERSION),
                 Err(error) if error.code() == "BUSYKEY" => Storage::Superseded,
                 Err(error) if error.condition() == Condition::OutOfMemory => Storage::Rejected("the server is full"),
                 Err(error) if error.text().contains("payload version") => {
@@ -235,6 +160,80 @@ impl CacheServer for Redis {
             deleted.push(self.check("UNLINK", reply)? == Value::Int(1));
         }
         Ok(deleted)
+    }
+}
+
+impl Redis {
+    async fn send(&self, commands: Vec<Cmd>) -> Result<Vec<Reply>, ValueError> {
+        Ok(self.connection.pipeline(commands, CALL_TIMEOUT).await?)
+    }
+
+    /// Sends one command, which errors call `name`.
+    async fn call(&self, name: &str, command: &Cmd) -> Result<Value, ValueError> {
+        let reply = self.connection.request(command, CALL_TIMEOUT).await?;
+        self.check(name, reply)
+    }
+
+    fn check(&self, name: &str, reply: Reply) -> Result<Value, ValueError> {
+        reply.map_err(|error| self.describe_error(name, &error))
+    }
+
+    /// Names only the code of the reply, because its text can quote a key.
+    fn describe_error(&self, name: &str, error: &ErrorReply) -> ValueError {
+        let message = format!("{} refuses {name} ({})", self.connection.address(), error.code());
+        // `Unavailable` is for errors that can pass. `READONLY` is one: the topology may already name a replica as the
+        // new primary, while the leader's `REPLICAOF NO ONE` has not reached it yet.
+        if error.is_transient() || error.code() == "READONLY" {
+            ValueError::Unavailable(message)
+        } else {
+            ValueError::Refused(message)
+        }
+    }
+
+    fn invalid_reply(&self, name: &str) -> ValueError {
+        ValueError::Refused(format!("{} sent an unexpected reply to {name}", self.connection.address()))
+    }
+
+    async fn read_info(&self, section: &str) -> Result<String, ValueError> {
+        let reply = self.call("INFO", &command(&["INFO", section])).await?;
+        Ok(text(&reply).ok_or_else(|| self.invalid_reply("INFO"))?.to_owned())
+    }
+
+    /// Returns the numeric field `name` of an `INFO` section.
+    async fn read_info_number(&self, section: &str, name: &str) -> Result<u64, ValueError> {
+        let info = self.read_info(section).await?;
+        field(&info, name).and_then(|figure| figure.parse().ok()).ok_or_else(|| self.invalid_reply("INFO"))
+    }
+
+    /// Returns the command that reads each key. A string is read with `GET`, because an older server could not restore
+    /// the result of `DUMP`.
+    async fn choose_reads(&self, keys: &[&[u8]]) -> Result<Vec<&'static str>, ValueError> {
+        let commands = keys.iter().map(|key| with_key(&["TYPE"], key)).collect();
+        let mut reads = Vec::new();
+        for reply in self.send(commands).await? {
+            reads.push(if text(&self.check("TYPE", reply)?) == Some("string") { "GET" } else { "DUMP" });
+        }
+        Ok(reads)
+    }
+
+    /// Passes those of `keys` that still exist to `sink`, the receiver of a scan, with their sizes in bytes.
+    async fn measure(&self, keys: &[&[u8]], sink: &mut impl KeySink) -> Result<(), ValueError> {
+        let commands = keys.iter().map(|key| with_key(&["MEMORY", "USAGE"], key)).collect();
+        for (key, reply) in keys.iter().zip(self.send(commands).await?) {
+            if let Some(size) = number(&self.check("MEMORY USAGE", reply)?) {
+                sink.push(key, size).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl From<ConnectionError> for ValueError {
+    fn from(error: ConnectionError) -> Self {
+        match &error {
+            ConnectionError::Address { .. } | ConnectionError::Denied { .. } => Self::Refused(error.to_string()),
+            _ => Self::Unavailable(error.to_string()),
+        }
     }
 }
 

@@ -7,8 +7,8 @@
 //! Every call opens a new connection, as a new client would.
 
 mod http;
+mod replication;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,10 +16,11 @@ use arc_swap::ArcSwap;
 use redis::Value;
 use slotkeeper_core::domain::{Condition, HealthPolicy, Node, ProbeKind};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+pub use self::replication::{contains_server, lookup_ips};
 pub use super::cache::Protocol;
 use super::cache::{CacheAccess, read_run_id};
 use super::redis::{Connection, ConnectionError, ErrorReply, RedisSettings, tcp};
@@ -95,38 +96,23 @@ impl From<std::io::Error> for ProbeError {
     }
 }
 
-/// The server that a Redis replica replicates from, as `ROLE` reports it.
-struct ReplicationSource {
-    host: String,
-    port: u16,
-    is_connected: bool,
-}
-
-impl ReplicationSource {
-    /// Fails unless this source is `primary`.
-    async fn check_is(&self, policy: &HealthPolicy, primary: &Node) -> Result<(), ProbeError> {
-        if contains_server(policy, &[primary], &self.host, self.port).await? {
-            return Ok(());
-        }
-        Err(ProbeError::Inconclusive(format!("the server replicates from another address than {primary}")))
-    }
-}
-
 /// Sends health probes and failover commands to cache servers. Connects only to addresses that the Redis driver's
 /// settings allow.
 #[derive(Debug)]
-pub struct Prober(ArcSwap<RedisSettings>);
+pub struct Prober {
+    settings: ArcSwap<RedisSettings>,
+}
 
 impl Prober {
     /// Creates a prober. The credentials apply only to Redis servers, and the TLS settings also to HTTPS probes.
     #[must_use]
     pub fn new(settings: RedisSettings) -> Self {
-        Self(ArcSwap::from_pointee(adapt_to_probes(settings)))
+        Self { settings: ArcSwap::from_pointee(adapt_to_probes(settings)) }
     }
 
     /// Replaces the settings, for example after a password has changed.
     pub fn set_settings(&self, settings: RedisSettings) {
-        self.0.store(Arc::new(adapt_to_probes(settings)));
+        self.settings.store(Arc::new(adapt_to_probes(settings)));
     }
 
     /// Probes a node once.
@@ -141,8 +127,10 @@ impl Prober {
                 ProbeKind::Auto => self.identify(node).await.map(drop),
                 ProbeKind::Tcp => self.connect(node).await.map(drop),
                 ProbeKind::Redis => self.call_redis(node, &redis::cmd("PING")).await.map(drop),
-                ProbeKind::Memcached => self.exchange(node, "version\r\n", &["VERSION "], "a memcached version").await,
-                ProbeKind::Http | ProbeKind::Https => Box::pin(http::probe(&self.0.load_full(), policy, node)).await,
+                ProbeKind::Memcached => self.exchange(node, "version\r\n", "VERSION ", "a memcached version").await,
+                ProbeKind::Http | ProbeKind::Https => {
+                    Box::pin(http::probe(&self.settings.load_full(), policy, node)).await
+                }
             }
         };
         with_timeout(policy, probe).await
@@ -167,7 +155,7 @@ impl Prober {
     /// Returns a name for the process of a memcached server, which changes when the server restarts. Returns `None` if
     /// the server does not reply in time, or is no memcached.
     pub async fn read_run_id(&self, policy: &HealthPolicy, node: &Node) -> Option<String> {
-        let settings = self.0.load_full();
+        let settings = self.settings.load_full();
         let result = timeout(Duration::from_millis(policy.timeout_ms), read_run_id(&settings, &node.into())).await;
         result.ok().flatten()
     }
@@ -180,7 +168,7 @@ impl Prober {
         let Some(server) = self.probe_cache(policy, node).await? else {
             return Err(ProbeError::Inconclusive(format!("the {} probe sends no commands", policy.probe.as_str())));
         };
-        let mut settings = RedisSettings::clone(&self.0.load());
+        let mut settings = RedisSettings::clone(&self.settings.load());
         if policy.probe == ProbeKind::Auto {
             // Only the probe `redis` entrusts the servers with the controller's credentials.
             // Keep just the list of the networks to which the controller may connect.
@@ -198,87 +186,13 @@ impl Prober {
             ProbeKind::Redis => {
                 with_timeout(policy, self.call_redis(node, redis::cmd("FLUSHALL").arg("ASYNC"))).await.map(drop)
             }
-            ProbeKind::Memcached => with_timeout(policy, self.exchange(node, "flush_all\r\n", &["OK\r\n"], "OK")).await,
+            ProbeKind::Memcached => with_timeout(policy, self.exchange(node, "flush_all\r\n", "OK\r\n", "OK")).await,
             other => Err(ProbeError::Inconclusive(format!("the {} probe cannot flush a node", other.as_str()))),
         }
     }
 
-    /// Checks that the Redis server `node` receives the writes of `primary`.
-    ///
-    /// # Errors
-    /// Fails if `ROLE` fails, if the server does not replicate from `primary`, or if its link is down or still
-    /// synchronizing.
-    pub async fn check_replication(
-        &self,
-        policy: &HealthPolicy,
-        node: &Node,
-        primary: &Node,
-    ) -> Result<(), ProbeError> {
-        match self.replication_source(policy, node).await? {
-            Some(source) if !source.is_connected => {
-                Err(ProbeError::Failed("the replication link is down or still synchronizing".to_owned()))
-            }
-            Some(source) => source.check_is(policy, primary).await,
-            None => Err(ProbeError::Failed(format!("the server does not replicate from {primary}"))),
-        }
-    }
-
-    /// Checks that [`Self::redirect_replica`] can promote the Redis server `node` once `primary` leaves.
-    ///
-    /// # Errors
-    /// Fails if `ROLE` fails, or if the server replicates from another server than `primary`.
-    pub async fn check_promotion(&self, policy: &HealthPolicy, node: &Node, primary: &Node) -> Result<(), ProbeError> {
-        let Some(source) = self.replication_source(policy, node).await? else { return Ok(()) };
-        source.check_is(policy, primary).await
-    }
-
-    /// Reconfigures the Redis server `node` if it replicates from one of the `leaving` nodes. If `node` is the new
-    /// `primary`, it stops replicating. Otherwise it starts replicating from `primary`. Returns whether `node` was
-    /// reconfigured.
-    ///
-    /// # Errors
-    /// Fails if a command fails, or if `node` is `primary` and replicates from another server.
-    pub async fn redirect_replica(
-        &self,
-        policy: &HealthPolicy,
-        node: &Node,
-        primary: &Node,
-        leaving: &[&Node],
-    ) -> Result<bool, ProbeError> {
-        let Some(source) = self.replication_source(policy, node).await? else { return Ok(false) };
-        let mut command = redis::cmd("REPLICAOF");
-        let follows_leaving_node = contains_server(policy, leaving, &source.host, source.port).await?;
-        let is_new_primary = node.id == primary.id;
-        match (follows_leaving_node, is_new_primary) {
-            (true, true) => command.arg("NO").arg("ONE"),
-            (true, false) => command.arg(primary.host.as_str()).arg(primary.port),
-            (false, true) => {
-                return Err(ProbeError::Failed("the new primary replicates from an unexpected server".to_owned()));
-            }
-            (false, false) => return Ok(false),
-        };
-        with_timeout(policy, self.call_redis(node, &command)).await.map(|_| true)
-    }
-
-    /// Returns the server that `node` replicates from, or `None` if `node` is not a replica.
-    async fn replication_source(
-        &self,
-        policy: &HealthPolicy,
-        node: &Node,
-    ) -> Result<Option<ReplicationSource>, ProbeError> {
-        let role = with_timeout(policy, self.call_redis(node, &redis::cmd("ROLE"))).await?;
-        // Only a replica's reply has this shape: role, host, port, link state, offset.
-        let Value::Array(fields) = role else { return Ok(None) };
-        let [_, Value::BulkString(host), Value::Int(port), state, ..] = fields.as_slice() else { return Ok(None) };
-        Ok(Some(ReplicationSource {
-            host: String::from_utf8_lossy(host).into_owned(),
-            port: u16::try_from(*port).unwrap_or_default(),
-            is_connected: matches!(state, Value::BulkString(state) if state == b"connected"),
-        }))
-    }
-
     async fn connect(&self, node: &Node) -> Result<TcpStream, ProbeError> {
-        let (stream, _) = tcp::connect(&self.0.load_full().networks, &node.host, node.port).await?;
+        let (stream, _) = tcp::connect(&self.settings.load_full().networks, &node.host, node.port).await?;
         Ok(stream)
     }
 
@@ -315,11 +229,10 @@ impl Prober {
         }
     }
 
-    /// Sends `request` and checks that the reply starts with one of `prefixes`.
-    async fn exchange(&self, node: &Node, request: &str, prefixes: &[&str], expected: &str) -> Result<(), ProbeError> {
+    /// Sends `request` and checks that the reply starts with `prefix`.
+    async fn exchange(&self, node: &Node, request: &str, prefix: &str, expected: &str) -> Result<(), ProbeError> {
         let line = read_reply(self.connect(node).await?, request).await?;
-        let is_expected = prefixes.iter().any(|prefix| line.starts_with(prefix));
-        if is_expected { Ok(()) } else { Err(ProbeError::invalid_reply(expected)) }
+        if line.starts_with(prefix) { Ok(()) } else { Err(ProbeError::invalid_reply(expected)) }
     }
 
     async fn call_redis(&self, node: &Node, command: &redis::Cmd) -> Result<Value, ProbeError> {
@@ -332,7 +245,7 @@ impl Prober {
     /// term ends. Probes pass a channel of their own that never signals. The connection also closes when its sender is
     /// dropped, so the caller must keep that sender until the last reply.
     async fn dial_redis(&self, node: &Node, term_ended: watch::Receiver<bool>) -> Result<Connection, ConnectionError> {
-        let settings = self.0.load_full();
+        let settings = self.settings.load_full();
         let (credentials, _) = settings.access(&node.host, node.port);
         Box::pin(Connection::dial(&settings, credentials, (&node.host, node.port), term_ended)).await
     }
@@ -368,40 +281,6 @@ const fn adapt_to_probes(mut settings: RedisSettings) -> RedisSettings {
     settings.call_timeout = settings.connect_timeout;
     settings.reply_bytes = 4 * LINE_BYTES_MAX;
     settings
-}
-
-/// Whether one of `nodes` is the server at `host` and `port`, comparing resolved IP addresses. Host names that do not
-/// resolve match only if they are identical.
-///
-/// # Errors
-/// Fails if a name lookup exceeds the policy's timeout.
-pub async fn contains_server(
-    policy: &HealthPolicy,
-    nodes: &[&Node],
-    host: &str,
-    port: u16,
-) -> Result<bool, ProbeError> {
-    let hosts: Vec<_> = nodes.iter().filter(|node| node.port == port).map(|node| node.host.as_str()).collect();
-    if hosts.contains(&host) {
-        return Ok(true);
-    }
-    let ips = lookup_ips(policy, host).await?;
-    for other in hosts {
-        if lookup_ips(policy, other).await?.iter().any(|ip| ips.contains(ip)) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// Returns the IP addresses of `host`, or none if the name does not resolve.
-///
-/// # Errors
-/// Fails if the lookup exceeds the policy's timeout.
-pub async fn lookup_ips(policy: &HealthPolicy, host: &str) -> Result<Vec<IpAddr>, ProbeError> {
-    let result = timeout(Duration::from_millis(policy.timeout_ms), lookup_host((host, 0_u16))).await;
-    let addresses = result.map_err(|_| ProbeError::Failed(format!("the lookup of {host} timed out")))?;
-    Ok(addresses.into_iter().flatten().map(|address| address.ip().to_canonical()).collect())
 }
 
 async fn with_timeout<T>(

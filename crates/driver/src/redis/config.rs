@@ -207,7 +207,7 @@ impl RedisSettings {
     /// Returns the credentials and TLS settings for a server.
     #[must_use]
     pub fn access(&self, host: &Host, port: u16) -> (Option<&Credentials>, Option<&RedisTls>) {
-        match self.access_of(host, port) {
+        match self.find_override(host, port) {
             Some(access) => (access.credentials.as_ref(), access.tls.as_ref()),
             None => (self.credentials.as_ref(), self.tls.as_ref()),
         }
@@ -218,11 +218,11 @@ impl RedisSettings {
     #[must_use]
     pub fn table(&self, host: &Host, port: u16) -> String {
         let main = self.origin.select("[redis]", "this command");
-        self.access_of(host, port).map_or_else(|| main.to_owned(), |access| ServerAccess::table(&access.servers))
+        self.find_override(host, port).map_or_else(|| main.to_owned(), |access| ServerAccess::table(&access.servers))
     }
 
     /// Returns the first override that matches a server.
-    fn access_of(&self, host: &Host, port: u16) -> Option<&ServerAccess> {
+    fn find_override(&self, host: &Host, port: u16) -> Option<&ServerAccess> {
         self.overrides.iter().find(|access| access.servers.iter().any(|servers| servers.contains(host, port)))
     }
 }
@@ -287,10 +287,9 @@ impl Networks {
     fn is_own(&self, address: SocketAddr) -> bool {
         self.own.iter().any(|own| {
             let ip = own.ip().to_canonical();
-            own.port() == address.port()
-                && (ip == address.ip()
-                    || ip.is_unspecified() && address.ip().is_loopback()
-                    || ip.is_loopback() && address.ip().is_loopback())
+            let listens_on_loopback = ip.is_unspecified() || ip.is_loopback();
+            let is_own_ip = ip == address.ip() || (listens_on_loopback && address.ip().is_loopback());
+            own.port() == address.port() && is_own_ip
         })
     }
 }
@@ -373,17 +372,7 @@ impl FromStr for AddressPattern {
              cache-1.example.com or *.example.com"
             )
         };
-        // Split off the port. The outer `Option` tells whether there is a `[`, and the inner one whether a `]` follows.
-        let (hosts, port) = match text.strip_prefix('[').map(|rest| rest.split_once(']')) {
-            Some(Some((hosts, ""))) => (hosts, None),
-            Some(Some((hosts, rest))) => (hosts, Some(rest.strip_prefix(':').ok_or_else(invalid)?)),
-            Some(None) => return Err(invalid()),
-            // Several colons indicate an IPv6 address without a port.
-            None if text.matches(':').count() == 1 => {
-                text.split_once(':').map(|(hosts, port)| (hosts, Some(port))).ok_or_else(invalid)?
-            }
-            None => (text, None),
-        };
+        let (hosts, port) = split_port(text).ok_or_else(invalid)?;
         let port = port.map(|port| port.parse().map_err(|_| invalid())).transpose()?;
         // Malformed addresses such as `10.2.0.300` and `10.2.0` must not pass as host names.
         let is_number =
@@ -398,6 +387,21 @@ impl FromStr for AddressPattern {
             _ => Hosts::Exact(parse_host(hosts)?),
         };
         Ok(Self { text: text.to_owned(), hosts, port })
+    }
+}
+
+/// Splits `10.2.0.7:6380` or `[fd00::7]:6380` into the hosts and the optional port. Returns `None` if the brackets are
+/// malformed.
+fn split_port(text: &str) -> Option<(&str, Option<&str>)> {
+    if let Some(bracketed) = text.strip_prefix('[') {
+        let (hosts, rest) = bracketed.split_once(']')?;
+        let port = if rest.is_empty() { None } else { Some(rest.strip_prefix(':')?) };
+        return Some((hosts, port));
+    }
+    match text.split_once(':') {
+        Some((hosts, port)) if !port.contains(':') => Some((hosts, Some(port))),
+        // Several colons indicate an IPv6 address without a port.
+        _ => Some((text, None)),
     }
 }
 

@@ -17,16 +17,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Cmd, ErrorKind, Pipeline, RedisConnectionInfo, RedisError, Value};
+use redis::{Cmd, Pipeline, RedisError, Value};
 use slotkeeper_core::domain::{Host, NodeId};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::error::{ConnectionError, ErrorReply, Reply};
+use super::handshake::{describe_timeout, escape_error, explain_failure, open_tcp, run_handshake};
 use super::log::Changes;
 use super::reply::{command, text};
-use super::stream::{Budget, Stream, detect_tls_mismatch, read_refusal};
+use super::stream::{Budget, detect_tls_mismatch};
 use super::tcp::{self, format_address};
 use crate::nodes::NodesError;
 use crate::redis::config::{Credentials, Origin, RedisSettings};
@@ -87,11 +88,10 @@ impl Connection {
         (host, port): (&Host, u16),
         term_ended: watch::Receiver<bool>,
     ) -> Result<Self, ConnectionError> {
-        let address = format_address(host, port);
         let mut receiver = term_ended.clone();
         tokio::select! {
             _ = receiver.wait_for(|term_ended| *term_ended) => Err(ConnectionError::SteppedDown),
-            result = Self::connect(settings, credentials, (host, port), address, term_ended) => result,
+            result = Self::connect(settings, credentials, (host, port), term_ended) => result,
         }
     }
 
@@ -100,59 +100,19 @@ impl Connection {
         settings: &RedisSettings,
         credentials: Option<&Credentials>,
         (host, port): (&Host, u16),
-        address: String,
         term_ended: watch::Receiver<bool>,
     ) -> Result<Self, ConnectionError> {
-        let time_limit = settings.connect_timeout;
-        let deadline = Instant::now() + time_limit;
-        let unreachable = |reason: String| ConnectionError::Unreachable { address: address.clone(), reason };
-        let timeout_message = || format!("no connection within {} ms", time_limit.as_millis());
-        let connected = timeout_at(deadline, tcp::connect(&settings.networks, host, port)).await;
-        let (tcp, socket_addr) = connected.map_err(|_| unreachable(timeout_message()))??;
-        tcp.set_nodelay(true).map_err(|error| unreachable(error.to_string()))?;
-        let (_, tls) = settings.access(host, port);
-        let table = settings.table(host, port);
-        let name = tls.and_then(|tls| tls.server_name.as_deref()).unwrap_or(host.as_str());
+        let deadline = Instant::now() + settings.connect_timeout;
+        let (tcp, socket_addr) = open_tcp(settings, (host, port), deadline).await?;
         let budget = Budget::new(settings.reply_bytes);
-        let handshake = async {
-            let stream =
-                Stream::new(tcp, tls, settings.origin, name, Arc::clone(&budget)).await.map_err(&unreachable)?;
-            // Disable the timeouts of the `redis` crate. Each call applies its own.
-            let session = session(credentials);
-            let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-            match MultiplexedConnection::new_with_config(&session, stream, config).await {
-                Ok((connection, reader)) => Ok((connection, tokio::spawn(reader).abort_handle())),
-                Err(error) => Err(error),
-            }
-            .map_err(|error| match error.kind() {
-                ErrorKind::AuthenticationFailed => {
-                    let user = credentials.and_then(|credentials| credentials.username.as_deref()).unwrap_or("default");
-                    let reason = format!("user {user:?}: {}", escape_error(&error));
-                    ConnectionError::Denied { address: address.clone(), reason, table: table.clone() }
-                }
-                _ => unreachable(escape_error(&error)),
-            })
-        };
-        let on_timeout = |_| Err(unreachable(describe_timeout(time_limit.as_millis())));
-        let handshake = timeout_at(deadline, handshake).await.unwrap_or_else(on_timeout);
-        // A server that refuses all new clients, for example at `maxclients`, looks like a lost connection or a wrong
-        // password. Ask it for the real reason, unless the handshake has used up the time.
-        if handshake.is_err()
-            && Instant::now() < deadline
-            && let Some(reply) = read_refusal(socket_addr).await
-        {
-            return Err(ConnectionError::Server { address, reply });
-        }
+        let handshake = run_handshake(settings, credentials, (host, port), tcp, &budget, deadline).await;
         let (connection, reader) = match handshake {
             Ok(handshake) => handshake,
-            Err(ConnectionError::Unreachable { reason, .. }) => {
-                let mismatch = detect_tls_mismatch(socket_addr, tls.is_some(), settings.origin, &table).await;
-                // Prefer the most specific cause: an oversized reply, then a TLS mismatch, then the plain error.
-                let message = budget.error().or(mismatch.map(|detail| format!("{reason}; {detail}"))).unwrap_or(reason);
-                return Err(ConnectionError::Unreachable { address, reason: message });
+            Err(error) => {
+                return Err(explain_failure(error, settings, (host, port), socket_addr, &budget, deadline).await);
             }
-            Err(error) => return Err(error),
         };
+        let (_, tls) = settings.access(host, port);
         Ok(Self {
             inner: connection,
             reader,
@@ -167,8 +127,8 @@ impl Connection {
             timed_out_ms: OnceLock::new(),
             waiting: AtomicUsize::new(0),
             node_id: OnceLock::new(),
-            address,
-            table,
+            address: format_address(host, port),
+            table: settings.table(host, port),
             origin: settings.origin,
         })
     }
@@ -418,10 +378,6 @@ pub(crate) async fn diagnose_timeout(
     Some(mismatch.map_or_else(unresponsive, NodesError::Unavailable))
 }
 
-fn describe_timeout(ms: u128) -> String {
-    format!("the server did not reply within {ms} ms")
-}
-
 fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -432,22 +388,4 @@ fn reply(value: Value) -> Reply {
         Value::ServerError(error) => Err(ErrorReply::from(&error)),
         value => Ok(value),
     }
-}
-
-/// Escapes control characters, because the message can quote an untrusted server.
-fn escape_error(error: &RedisError) -> String {
-    error.to_string().escape_debug().to_string()
-}
-
-/// Returns what the `redis` crate sends when it connects: only `AUTH`, if there are credentials.
-fn session(credentials: Option<&Credentials>) -> RedisConnectionInfo {
-    // Servers before 7.2 do not support `CLIENT SETINFO`.
-    let mut session = RedisConnectionInfo::default().set_skip_set_lib_name();
-    if let Some(credentials) = credentials {
-        session = session.set_password(credentials.password.expose());
-        if let Some(username) = &credentials.username {
-            session = session.set_username(username);
-        }
-    }
-    session
 }

@@ -43,6 +43,14 @@ impl Tally {
     pub const fn keys(&self) -> u64 {
         self.measured_keys.saturating_add(self.unmeasured_keys)
     }
+
+    /// Gives each unmeasured key the mean size of the slot's measured keys, or of the whole sample if it has none.
+    fn guess_unmeasured_bytes(&self, sample_bytes: u64, sample_keys: u64) -> u64 {
+        match self.measured_keys {
+            0 => scale(self.unmeasured_keys, sample_bytes, sample_keys),
+            keys => scale(self.unmeasured_keys, self.measured_bytes, keys),
+        }
+    }
 }
 
 /// Figures for the whole server, including the slots that were not requested.
@@ -70,71 +78,104 @@ pub(super) struct Sizes {
     pub is_consistent: bool,
 }
 
-/// Estimates the size of each requested slot as the sum of four parts: its measured keys, a guess for its unmeasured
-/// keys, its share of the hash tables, and its share of the unexplained data.
+/// Estimates the size of each requested slot: predicts the server's data from the sample, corrects the prediction to
+/// what the server reports, and divides the result among the slots.
 ///
-/// For example, suppose that the sample predicts 10 MB. If the server reports only 6 MB, the guesses are reduced. If it
-/// reports 50 MB, the sample has probably missed large keys, and what the hash tables cannot account for is
-/// unexplained.
+/// For example, a server has 100 keys, of which 20 were measured at 100 bytes each, so the prediction is 10 kB. The
+/// server reports 40 MB beyond the noise. Hash tables explain only a few kB, so nearly all of that is unexplained. A
+/// slot with 20 of the 80 unmeasured keys gets a quarter of it, 10 MB.
 pub(super) fn estimate(tallies: &BTreeMap<u16, Tally>, totals: Totals) -> Sizes {
-    // Step 1: predict the server's data from the sample alone. An unmeasured key is guessed to have the mean size of
-    // its slot's measured keys, or of all measured keys if its slot has none.
-    let sum = |value: &dyn Fn(&Tally) -> u64| tallies.values().map(value).fold(0, u64::saturating_add);
-    let measured_keys = sum(&|tally| tally.measured_keys);
-    let measured_bytes = sum(&|tally| tally.measured_bytes);
-    let guess = |tally: &Tally| match tally.measured_keys {
-        0 => scale(tally.unmeasured_keys, measured_bytes, measured_keys),
-        keys => scale(tally.unmeasured_keys, tally.measured_bytes, keys),
-    };
-    let guessed_bytes = sum(&guess);
-    let other_bytes = scale(totals.other_keys, measured_bytes, measured_keys);
-    let expected_bytes = measured_bytes.saturating_add(guessed_bytes).saturating_add(other_bytes);
-    // Without a figure from the server, the prediction stands, and steps 2 and 3 change nothing.
-    let data_bytes = totals.data_bytes.unwrap_or(expected_bytes);
+    let prediction = Prediction::new(tallies, totals);
+    let data_bytes = totals.data_bytes.unwrap_or(prediction.total_bytes);
+    let corrected = prediction.correct(data_bytes, totals);
 
-    // Step 2: correct a prediction that is too high. The requested slots cannot hold more than the whole server. The
-    // guesses are cut first, and the measured sizes only if they alone exceed the limit. `other_bytes` is not
-    // subtracted from the limit, because it is only a guess: the other slots may hold nothing but small keys.
-    let limit_bytes = data_bytes.saturating_add(NOISE_BYTES);
-    let kept_measured_bytes = measured_bytes.min(limit_bytes);
-    let kept_guessed_bytes = guessed_bytes.min(limit_bytes - kept_measured_bytes);
-
-    // Step 3: correct a prediction that is too low. Hash tables take as much of the gap as they plausibly can, and the
-    // rest is unexplained.
-    let all_keys = sum(&Tally::keys).saturating_add(totals.other_keys);
-    let unmeasured_keys = all_keys - measured_keys;
-    let missing_bytes = data_bytes.saturating_sub(NOISE_BYTES).saturating_sub(expected_bytes);
-    let table_bytes = missing_bytes.min(bound_table_bytes(all_keys, totals));
-    let mut unexplained = Unexplained { bytes: missing_bytes - table_bytes, shares: BTreeMap::new() };
-
-    // Step 4: add up the parts of each slot. If no key was measured and `INFO` shows no data either, nothing tells the
-    // size of a slot that has keys. Such a slot is left out, so that its size is unknown instead of 0.
     let mut slot_bytes = BTreeMap::new();
-    let has_evidence = measured_keys > 0 || missing_bytes > 0;
-    for (slot, tally) in tallies.iter().filter(|(_, tally)| has_evidence || tally.keys() == 0) {
-        // The unexplained data is most likely in keys that were not measured, so each of those gets an equal share. If
-        // all keys were measured, `MEMORY USAGE` has underestimated some of them, and the shares follow the sizes.
-        let (weight, total_weight) = match unmeasured_keys {
-            0 => (tally.measured_bytes, measured_bytes),
-            keys => (tally.unmeasured_keys, keys),
-        };
-        let share = scale(unexplained.bytes, weight, total_weight);
-        // An entry says that the slot could hold all of the unexplained data, even if its share rounds to 0.
-        if weight > 0 && unexplained.bytes > 0 {
+    let mut unexplained = Unexplained { bytes: corrected.unexplained, shares: BTreeMap::new() };
+    let has_size_evidence = prediction.measured_keys > 0 || corrected.tables > 0 || corrected.unexplained > 0;
+    for (slot, tally) in tallies {
+        if tally.keys() > 0 && !has_size_evidence {
+            // The slot's size is unknown, and not 0.
+            continue;
+        }
+        let share = prediction.share_unexplained(tally, corrected.unexplained);
+        if let Some(share) = share {
             unexplained.shares.insert(*slot, share);
         }
-        let parts = [
-            scale(tally.measured_bytes, kept_measured_bytes, measured_bytes),
-            scale(guess(tally), kept_guessed_bytes, guessed_bytes),
-            scale(table_bytes, tally.keys(), all_keys),
-            share,
+        let guessed_bytes = tally.guess_unmeasured_bytes(prediction.measured_bytes, prediction.measured_keys);
+        let slot_parts = [
+            scale(tally.measured_bytes, corrected.measured, prediction.measured_bytes),
+            scale(guessed_bytes, corrected.guessed, prediction.guessed_bytes),
+            scale(corrected.tables, tally.keys(), prediction.server_keys),
+            share.unwrap_or(0),
         ];
-        slot_bytes.insert(*slot, parts.into_iter().fold(0, u64::saturating_add));
+        slot_bytes.insert(*slot, sum(slot_parts));
     }
-    // The prediction was either too low, which leaves unexplained data, or too high, which exceeds the limit.
-    let excess_bytes = expected_bytes.saturating_sub(limit_bytes);
-    let difference_bytes = unexplained.bytes.max(excess_bytes);
-    Sizes { slot_bytes, unexplained, is_consistent: difference_bytes <= data_bytes / TOLERANCE_DIVISOR }
+    let error_bytes = corrected.unexplained.max(corrected.overestimated);
+    Sizes { slot_bytes, unexplained, is_consistent: error_bytes <= data_bytes / TOLERANCE_DIVISOR }
+}
+
+/// What the sample alone says about the server's data.
+struct Prediction {
+    /// All keys of the server, also those outside the requested slots.
+    server_keys: u64,
+    measured_keys: u64,
+    measured_bytes: u64,
+    /// The guess for the unmeasured keys of the requested slots.
+    guessed_bytes: u64,
+    /// The measured and guessed bytes, and a guess for the keys outside the requested slots.
+    total_bytes: u64,
+}
+
+/// The parts of a [`Prediction`] that has been corrected to the data that the server reports.
+struct CorrectedBytes {
+    measured: u64,
+    guessed: u64,
+    tables: u64,
+    unexplained: u64,
+    /// By how much the prediction was too high. It is not given to any slot.
+    overestimated: u64,
+}
+
+impl Prediction {
+    fn new(tallies: &BTreeMap<u16, Tally>, totals: Totals) -> Self {
+        let server_keys = sum(tallies.values().map(Tally::keys)).saturating_add(totals.other_keys);
+        let measured_keys = sum(tallies.values().map(|tally| tally.measured_keys));
+        let measured_bytes = sum(tallies.values().map(|tally| tally.measured_bytes));
+        let guessed_bytes =
+            sum(tallies.values().map(|tally| tally.guess_unmeasured_bytes(measured_bytes, measured_keys)));
+        let other_bytes = scale(totals.other_keys, measured_bytes, measured_keys);
+        let total_bytes = sum([measured_bytes, guessed_bytes, other_bytes]);
+        Self { server_keys, measured_keys, measured_bytes, guessed_bytes, total_bytes }
+    }
+
+    fn correct(&self, data_bytes: u64, totals: Totals) -> CorrectedBytes {
+        // Too high: the requested slots cannot hold more than the whole server. The guesses are cut first. Nothing is
+        // reserved for the other slots, because they may hold nothing but small keys.
+        let limit_bytes = data_bytes.saturating_add(NOISE_BYTES);
+        let measured = self.measured_bytes.min(limit_bytes);
+        let guessed = self.guessed_bytes.min(limit_bytes - measured);
+        let overestimated = self.total_bytes.saturating_sub(limit_bytes);
+
+        // Too low: hash tables take as much of the gap as they plausibly can, and the rest is unexplained.
+        let gap_bytes = data_bytes.saturating_sub(NOISE_BYTES).saturating_sub(self.total_bytes);
+        let tables = gap_bytes.min(bound_table_bytes(self.server_keys, totals));
+        let unexplained = gap_bytes - tables;
+        CorrectedBytes { measured, guessed, tables, unexplained, overestimated }
+    }
+
+    /// Returns a slot's share of the unexplained data, or `None` if the slot cannot hold any. A slot whose share rounds
+    /// to 0 could still hold all of it.
+    fn share_unexplained(&self, tally: &Tally, unexplained_bytes: u64) -> Option<u64> {
+        let unmeasured_keys = self.server_keys - self.measured_keys;
+        let (weight, total_weight) = if unmeasured_keys > 0 {
+            // The data is most likely in keys that were not measured.
+            (tally.unmeasured_keys, unmeasured_keys)
+        } else {
+            // `MEMORY USAGE` has underestimated some keys.
+            (tally.measured_bytes, self.measured_bytes)
+        };
+        (weight > 0 && unexplained_bytes > 0).then(|| scale(unexplained_bytes, weight, total_weight))
+    }
 }
 
 /// Returns the data that can be in large keys which a sample has missed: all that the server has beyond what its keys
@@ -177,7 +218,11 @@ fn bound_table_bytes(keys: u64, totals: Totals) -> u64 {
         totals.expiring_keys.saturating_mul(TABLE_BYTES_PER_EXPIRY),
         keys.min(totals.owned_slots) * TABLE_BYTES_PER_SLOT,
     ];
-    parts.into_iter().fold(0, u64::saturating_add)
+    sum(parts)
+}
+
+fn sum(values: impl IntoIterator<Item = u64>) -> u64 {
+    values.into_iter().fold(0, u64::saturating_add)
 }
 
 /// Returns `value * numerator / denominator` without overflow. A denominator of 0 counts as 1.
