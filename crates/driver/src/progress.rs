@@ -12,9 +12,6 @@
 //! running. For example, before the target takes slot 7 with `CLUSTER SETSLOT 7 NODE`, the driver commits "slot 7 has
 //! 500 keys on the target". If the target then fails over to a replica that lacks them, any leader can detect the loss.
 //!
-//! A *conflict* is also committed at once. It says that a node holds values which clients cannot read, as when a key
-//! has different values on the source and the target. The action then waits for an operator to choose one.
-//!
 //! In the other direction, the executor tells the actions which risks an operator has accepted (the *acks*), and that
 //! the rollout is aborting or rolling back.
 
@@ -74,6 +71,14 @@ struct Wait {
     reason: Reason,
     /// When the servers last made progress. `None` if the wait ends by itself, and thus never counts as stalled.
     progressed_at: Option<Instant>,
+}
+
+impl Wait {
+    /// Returns the time since the last progress, once that has reached [`STALLED_AFTER`].
+    fn stalled_for(&self) -> Option<Duration> {
+        let idle = self.progressed_at?.elapsed();
+        (idle >= STALLED_AFTER).then_some(idle)
+    }
 }
 
 /// An action's wait for the full sync of a replica. The Redis driver updates it with each poll.
@@ -267,11 +272,10 @@ impl ProgressReporter {
     #[must_use]
     pub fn wait_cause(&self) -> Option<Cause> {
         let waiting = self.0.waiting.lock();
-        let measure_stall = |wait: &Wait| Some(wait.progressed_at?.elapsed()).filter(|idle| *idle >= STALLED_AFTER);
-        // `false` sorts first, so a stalled wait wins.
-        let (action, wait) = waiting.iter().min_by_key(|(_, wait)| measure_stall(wait).is_none())?;
+        let first_stalled = waiting.iter().find(|(_, wait)| wait.stalled_for().is_some());
+        let (action, wait) = first_stalled.or_else(|| waiting.first_key_value())?;
         let cause = wait.reason.to_cause(CauseCode::ActionWaiting).for_action(*action);
-        let Some(idle) = measure_stall(wait) else { return Some(cause) };
+        let Some(idle) = wait.stalled_for() else { return Some(cause) };
         let cause = cause.context(format_args!("no progress for {} s", idle.as_secs()));
         Some(Cause { code: CauseCode::ActionStalled, ..cause })
     }
@@ -294,11 +298,11 @@ impl ProgressReporter {
             claim.keys.retain(|(slot, _)| !report.slots.contains(*slot));
         }
         let entry = (direction, report);
-        let mut state = self.0.reports.lock();
-        if !state.data_loss.contains(&entry) {
+        let mut reports = self.0.reports.lock();
+        if !reports.data_loss.contains(&entry) {
             let DataLossReport { slots, evidence, .. } = &entry.1;
             error!(%slots, code = ?evidence.code, %evidence, "keys may have been lost");
-            state.data_loss.push(entry);
+            reports.data_loss.push(entry);
             self.0.changed.notify_one();
         }
     }
@@ -314,8 +318,9 @@ impl ProgressReporter {
         log.commit_loss(report).await
     }
 
-    /// Commits a [`LossKind::Conflict`], unless the same one is already committed. It is not queued, because one of the
-    /// two values can be deleted or expire at any moment, and a later leader would then find no trace of it.
+    /// Commits a [`LossKind::Conflict`], such as a key with different values on the source and the target, unless the
+    /// same one is already committed. It is not queued, because one of the two values can be deleted or expire at any
+    /// moment, and a later leader would then find no trace of it.
     pub(crate) async fn commit_conflict(&self, report: DataLossReport) -> Result<(), Reason> {
         let report = DataLossReport { kind: LossKind::Conflict, ..report };
         if self.0.reports.lock().conflicts.contains(&report) {
@@ -337,14 +342,14 @@ impl ProgressReporter {
     /// Returns the oldest uncommitted data loss report.
     #[must_use]
     pub fn pending_data_loss(&self) -> Option<DataLossReport> {
-        let state = self.0.reports.lock();
-        state.data_loss.get(state.data_loss_committed).map(|(_, report)| report.clone())
+        let reports = self.0.reports.lock();
+        reports.data_loss.get(reports.data_loss_committed).map(|(_, report)| report.clone())
     }
 
     /// Returns the slots of all uncommitted data loss reports.
     pub(crate) fn pending_lost_slots(&self) -> SlotSet {
-        let state = self.0.reports.lock();
-        state.data_loss[state.data_loss_committed..].iter().flat_map(|(_, report)| report.slots.iter()).collect()
+        let reports = self.0.reports.lock();
+        reports.data_loss[reports.data_loss_committed..].iter().flat_map(|(_, report)| report.slots.iter()).collect()
     }
 
     /// Marks the report returned by `pending_data_loss` as committed to the Raft log.

@@ -93,51 +93,6 @@ pub struct ValueJob {
     pub directory: PathBuf,
 }
 
-/// The result of a scan.
-pub(super) struct Listing {
-    pub keys: KeyReader,
-    /// The number of values that the job leaves out: those with a hashed key, and those above `VALUE_BYTES_MAX`.
-    pub skipped: u64,
-}
-
-/// What a job does with a stored key.
-pub(super) enum Selection {
-    /// The job handles the key.
-    Take,
-    /// The key may belong to the job, but is stored as a hash, so its slot is unknown. It counts as skipped.
-    Hashed,
-    /// The key does not concern the job.
-    Ignore,
-}
-
-/// Receives the keys of a scan, and writes those that `select` takes to a file.
-struct Collector<'a, Select> {
-    select: Select,
-    writer: KeyWriter,
-    skipped: u64,
-    stop: &'a StopSignal,
-}
-
-impl<Select: Fn(&[u8]) -> Selection + Send + Sync> KeySink for Collector<'_, Select> {
-    fn wants(&mut self, key: &[u8]) -> bool {
-        let selection = (self.select)(key);
-        self.skipped += u64::from(matches!(selection, Selection::Hashed));
-        matches!(selection, Selection::Take)
-    }
-
-    async fn push(&mut self, key: &[u8], bytes: u64) -> Result<(), ValueError> {
-        if bytes > VALUE_BYTES_MAX {
-            self.skipped += 1;
-            return Ok(());
-        }
-        self.writer.push(key, bytes).await
-    }
-
-    fn is_stopped(&self) -> bool {
-        self.stop.is_requested()
-    }
-}
-
 impl ValueJob {
     pub(super) fn latest_routes(&self) -> Arc<Routes> {
         Arc::clone(&self.routes.borrow())
@@ -179,6 +134,56 @@ impl ValueJob {
     pub(super) fn count_value(&self, bytes: usize) {
         self.counters.keys.fetch_add(1, Ordering::Relaxed);
         self.counters.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+}
+
+/// The result of a scan.
+pub(super) struct Listing {
+    pub keys: KeyReader,
+    /// The number of values that the job leaves out: those with a hashed key, and those above `VALUE_BYTES_MAX`.
+    pub skipped: u64,
+}
+
+/// What a job does with a stored key.
+pub(super) enum Selection {
+    /// The job handles the key.
+    Take,
+    /// The key may belong to the job, but is stored as a hash, so its slot is unknown. It counts as skipped.
+    Hashed,
+    /// The key does not concern the job.
+    Ignore,
+}
+
+/// Receives the keys of a scan, and writes those that `select` takes to a file.
+struct Collector<'a, Select> {
+    select: Select,
+    writer: KeyWriter,
+    skipped: u64,
+    stop: &'a StopSignal,
+}
+
+impl<Select: Fn(&[u8]) -> Selection + Send + Sync> KeySink for Collector<'_, Select> {
+    fn wants(&mut self, key: &[u8]) -> bool {
+        match (self.select)(key) {
+            Selection::Take => true,
+            Selection::Hashed => {
+                self.skipped += 1;
+                false
+            }
+            Selection::Ignore => false,
+        }
+    }
+
+    async fn push(&mut self, key: &[u8], bytes: u64) -> Result<(), ValueError> {
+        if bytes > VALUE_BYTES_MAX {
+            self.skipped += 1;
+            return Ok(());
+        }
+        self.writer.push(key, bytes).await
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.stop.is_requested()
     }
 }
 

@@ -168,13 +168,10 @@ pub(crate) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Re
 /// Extends the error's remedy with what follows the fix: the operator resumes the rollout, or the rollout continues or
 /// ends by itself.
 pub(crate) fn add_continuation(job: &Job, error: DriverError) -> DriverError {
-    let is_ending = is_rollout_ending(job);
-    let complete = |reason: Reason, continuation| {
-        reason.or_remedy(Remedy::FixFindings).followed_by(if is_ending {
-            Continuation::RolloutEnds
-        } else {
-            continuation
-        })
+    let rollout_ends = is_rollout_ending(job);
+    let complete = |reason: Reason, usual_continuation| {
+        let continuation = if rollout_ends { Continuation::RolloutEnds } else { usual_continuation };
+        reason.or_remedy(Remedy::FixFindings).followed_by(continuation)
     };
     match error {
         // The action is partly applied, and is retried automatically.
@@ -186,7 +183,9 @@ pub(crate) fn add_continuation(job: &Job, error: DriverError) -> DriverError {
             DriverError::Failed(reason.message.into())
         }
         // After a failure, the other actions keep running, and the rollout cannot be resumed until they finish.
-        DriverError::Failed(reason) if !is_ending => DriverError::Failed(reason.followed_by(Continuation::ResumeLater)),
+        DriverError::Failed(reason) if !rollout_ends => {
+            DriverError::Failed(reason.followed_by(Continuation::ResumeLater))
+        }
         error @ (DriverError::Failed(_) | DriverError::Retry(_) | DriverError::Abort(_)) => error,
     }
 }

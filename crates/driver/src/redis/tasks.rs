@@ -50,10 +50,18 @@ pub(super) async fn list_tasks(
     let mut listing = TaskList { tasks: Vec::new(), others: Vec::new(), busy: false };
     for entry in entries {
         let (operation, task) = parse_task(dialect, entry, &conn)?;
+        let is_driven_here = operation == driven_operation;
         // Only Redis is limited to one task. Any unfinished task occupies it, except a failed export. A failed import
-        // does, because Redis retries it. The second argument of `keeps_busy` says whether the task is an import.
-        listing.busy |= dialect == Dialect::Redis && dialect.keeps_busy(&task, operation == driven_operation);
-        if operation == driven_operation { &mut listing.tasks } else { &mut listing.others }.push(task);
+        // does, because Redis retries it.
+        if dialect == Dialect::Redis {
+            let is_import = is_driven_here;
+            listing.busy |= dialect.keeps_busy(&task, is_import);
+        }
+        if is_driven_here {
+            listing.tasks.push(task);
+        } else {
+            listing.others.push(task);
+        }
     }
     Ok(listing)
 }
@@ -77,13 +85,7 @@ pub(crate) async fn list_running_tasks(
     let info = conn.request(&command(&["INFO", "server"]), time_limit).await?;
     let info = info.map_err(|reply| conn.reply_error(reply))?;
     let info = text(&info).ok_or_else(|| conn.unexpected("INFO"))?;
-    // Atomic migration came with Valkey 9 and Redis 8.4. Do not ask older servers: to a user with a restricted ACL,
-    // they can reply `NOPERM` instead of "unknown subcommand". A server of unknown version is asked like Redis.
-    let dialect = match Info::parse(info).release().map(|release| (release.is_valkey, release.number)) {
-        Some((true, (9.., ..))) => Dialect::Valkey,
-        Some((true, _) | (false, (0..=7, ..) | (8, 0..=3, _))) => return Ok(Vec::new()),
-        _ => Dialect::Redis,
-    };
+    let Some(dialect) = guess_dialect(&Info::parse(info)) else { return Ok(Vec::new()) };
     let (query, driven_operation) = list_command(dialect);
     let reply = match conn.request(&query, time_limit).await? {
         Err(reply) if reply.text().to_lowercase().contains("unknown subcommand") => return Ok(Vec::new()),
@@ -97,6 +99,18 @@ pub(crate) async fn list_running_tasks(
         }
     }
     Ok(running)
+}
+
+/// Returns the dialect in which to ask a server for its tasks, or `None` if it predates atomic migration. Such a server
+/// must not be asked: to a user with a restricted ACL, it can reply `NOPERM` instead of "unknown subcommand". A server
+/// of unknown version is asked like Redis.
+fn guess_dialect(info: &Info<'_>) -> Option<Dialect> {
+    let Some(release) = info.release() else { return Some(Dialect::Redis) };
+    if release.is_valkey {
+        (release.number >= (9, 0, 0)).then_some(Dialect::Valkey)
+    } else {
+        (release.number >= (8, 4, 0)).then_some(Dialect::Redis)
+    }
 }
 
 /// Returns a Valkey target's error for the latest failed import of `slots`. The source reports only a lost connection,

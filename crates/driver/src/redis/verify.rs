@@ -31,8 +31,9 @@ pub(crate) async fn find_outage(pool: &ConnectionPool, topology: &Topology) -> O
     let results = probe_topology(pool, topology.into(), None, &[]).await;
     for (shard, result) in &results {
         let Err(error) = result else { continue };
-        let mut entries = results.iter().filter_map(|(_, peer)| peer.as_ref().ok()?.entry(&shard.primary.id));
-        if shard.primary.state != NodeState::Lost && entries.any(|entry| !entry.is_healthy() && entry.has_slots()) {
+        let mut peer_entries = results.iter().filter_map(|(_, peer)| peer.as_ref().ok()?.entry(&shard.primary.id));
+        let is_failing_owner = peer_entries.any(|entry| !entry.is_healthy() && entry.has_slots());
+        if is_failing_owner && shard.primary.state != NodeState::Lost {
             return Some(error.reason().clone().followed_by(Continuation::RolloutContinues));
         }
     }

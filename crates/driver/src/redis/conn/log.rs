@@ -11,7 +11,7 @@
 use std::borrow::Cow;
 
 use redis::{Arg, Cmd};
-use tracing::{debug, info};
+use tracing::{Level, debug, info};
 
 use super::error::ErrorReply;
 
@@ -64,31 +64,35 @@ impl Changes {
     }
 
     /// Adds the command with these words, unless it is read-only. The first arm that matches decides how many leading
-    /// words are safe to show, and whether the command is notable.
+    /// words are safe to show, and the level at which the command is logged.
     fn add(&mut self, words: &[&[u8]]) {
-        let (shown, is_notable) = match words {
+        let all = words.len();
+        let (shown_words, level) = match words {
             // The third word is the number of keys, which is 0 in the driver's scripts.
             [b"EVAL", script, _, arguments @ ..] => {
                 return self.add_script(&String::from_utf8_lossy(script), arguments);
             }
             _ if is_read_only(words) => return,
-            [b"CLUSTER", b"SETSLOT" | b"BUMPEPOCH" | b"ADDSLOTS" | b"DELSLOTS", ..] => (words.len(), false),
-            [b"CLUSTER" | b"CLIENT" | b"SHUTDOWN", ..] | [b"CONFIG", b"SET", _, b"yes" | b"no"] => (words.len(), true),
+            [b"CLUSTER", b"SETSLOT" | b"BUMPEPOCH" | b"ADDSLOTS" | b"DELSLOTS", ..] => (all, Level::DEBUG),
+            [b"CLUSTER" | b"CLIENT" | b"SHUTDOWN", ..] | [b"CONFIG", b"SET", _, b"yes" | b"no"] => (all, Level::INFO),
             // Any other value of a setting could be a password.
-            [b"CONFIG", ..] => (3, true),
-            [b"FUNCTION", ..] => (2, true),
+            [b"CONFIG", ..] => (3, Level::INFO),
+            [b"FUNCTION", ..] => (2, Level::INFO),
             // The host and the port are followed by the password and the keys.
-            [b"MIGRATE", ..] => (3, false),
-            [b"SCRIPT", ..] => (2, false),
+            [b"MIGRATE", ..] => (3, Level::DEBUG),
+            [b"SCRIPT", ..] => (2, Level::DEBUG),
             // Standalone Redis servers that serve as a cache have no slot migration, so the controller copies and
             // deletes their keys itself, with `SET ... NX` as a lock. These commands are too frequent for `info`.
-            [b"UNLINK" | b"RESTORE", ..] | [b"SET", _, _, b"NX", ..] => (1, false),
-            _ => (1, true),
+            [b"UNLINK" | b"RESTORE", ..] | [b"SET", _, _, b"NX", ..] => (1, Level::DEBUG),
+            _ => (1, Level::INFO),
         };
-        let mut text: Vec<Cow<'_, str>> = words.iter().take(shown).map(|word| String::from_utf8_lossy(word)).collect();
-        text.extend((words.len() > shown).then(|| format!("[{} more]", words.len() - shown).into()));
+        let mut text: Vec<Cow<'_, str>> =
+            words.iter().take(shown_words).map(|word| String::from_utf8_lossy(word)).collect();
+        if all > shown_words {
+            text.push(format!("[{} more]", all - shown_words).into());
+        }
         self.commands.push(text.join(" "));
-        self.is_notable |= is_notable;
+        self.is_notable |= level == Level::INFO;
     }
 
     /// Adds the commands that a script runs. This reads the driver's own scripts by their conventions, and is no Lua

@@ -15,19 +15,29 @@ use super::tcp::format_address;
 /// An outage is forgotten if the server has not been probed for this long. It may have been up in the meantime.
 const OUTAGE_TTL: Duration = Duration::from_secs(10);
 
-/// For each unreachable address, the times of the first and the latest failed probe.
+/// The outage of each unreachable address.
 #[derive(Debug, Default)]
-pub(crate) struct Outages(Mutex<BTreeMap<String, (Instant, Instant)>>);
+pub(crate) struct Outages(Mutex<BTreeMap<String, Outage>>);
+
+#[derive(Debug)]
+struct Outage {
+    since: Instant,
+    last_probed_at: Instant,
+}
+
+impl Outage {
+    fn has_expired(&self) -> bool {
+        self.last_probed_at.elapsed() >= OUTAGE_TTL
+    }
+}
 
 impl Outages {
     /// Returns when the node became unreachable, or the current time if it is reachable. Actions measure their timeout
     /// from this time, so that they do not each wait for a full timeout during the same outage.
     pub(crate) fn unreachable_since(&self, node: &Node) -> Instant {
         let outages = self.0.lock();
-        let outage = outages
-            .get(&format_address(&node.host, node.port))
-            .filter(|(_, last_probe)| last_probe.elapsed() < OUTAGE_TTL);
-        outage.map_or_else(Instant::now, |(since, _)| *since)
+        let outage = outages.get(&format_address(&node.host, node.port)).filter(|outage| !outage.has_expired());
+        outage.map_or_else(Instant::now, |outage| outage.since)
     }
 
     /// Ends the node's outage after a successful probe. A failed probe extends the outage or begins a new one.
@@ -39,11 +49,11 @@ impl Outages {
             outages.remove(&key);
             return;
         }
-        let (since, last_probe) = outages.entry(key).or_insert((now, now));
-        if last_probe.elapsed() >= OUTAGE_TTL {
-            *since = now;
+        let outage = outages.entry(key).or_insert(Outage { since: now, last_probed_at: now });
+        if outage.has_expired() {
+            outage.since = now;
         }
-        *last_probe = now;
+        outage.last_probed_at = now;
     }
 
     pub(super) fn clear(&self) {

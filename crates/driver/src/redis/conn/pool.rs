@@ -40,8 +40,14 @@ use crate::hold::{Hold, HoldRequest};
 use crate::redis::capabilities::CapabilityCache;
 use crate::redis::config::RedisSettings;
 
-/// The cluster, or `None` for an unfenced connection, and the server's `host:port`.
-type Key = (Option<ClusterName>, String);
+/// What a pooled connection can be reused for.
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    /// `None` for an unfenced connection.
+    cluster: Option<ClusterName>,
+    /// The server's `host:port`.
+    address: String,
+}
 
 /// Connections, by cluster and address.
 #[derive(Debug)]
@@ -134,7 +140,7 @@ impl ConnectionPool {
                     && new.networks.check((conn.ip(), port).into()).is_ok()
             })
         };
-        self.locked(|term| {
+        self.with_term(|term| {
             term.shared.retain(|_, conn| is_current(conn));
             for idle in term.idle.values_mut() {
                 idle.retain(is_current);
@@ -146,13 +152,13 @@ impl ConnectionPool {
     /// [`Self::exclusive`] check the node ID, so that no command reaches a server that took over a node's address.
     pub(crate) fn set_addresses(&self, cluster: &ClusterName, topology: &Topology) {
         let addresses = topology.nodes().map(|node| (node.id.clone(), node.into())).collect();
-        self.locked(|term| term.addresses.insert(cluster.clone(), addresses));
+        self.with_term(|term| term.addresses.insert(cluster.clone(), addresses));
     }
 
     /// Returns `node` with the address from [`Self::set_addresses`], if there is one. A long action keeps the `Node`
     /// with which it began, and the server may have got another address since.
     pub(crate) fn locate(&self, cluster: &ClusterName, node: &Node) -> Node {
-        let address = self.locked(|term| term.addresses.get(cluster)?.get(&node.id).cloned());
+        let address = self.with_term(|term| term.addresses.get(cluster)?.get(&node.id).cloned());
         let Address { host, port } = address.unwrap_or_else(|| node.into());
         Node { host, port, ..node.clone() }
     }
@@ -164,7 +170,7 @@ impl ConnectionPool {
         node: &Node,
         conn: &Connection,
     ) -> Result<(), ConnectionError> {
-        if self.locked(|term| term.addresses.contains_key(cluster)) {
+        if self.with_term(|term| term.addresses.contains_key(cluster)) {
             conn.check_node_id(&node.id).await
         } else {
             Ok(())
@@ -192,13 +198,13 @@ impl ConnectionPool {
         host: &Host,
         port: u16,
     ) -> Result<Arc<Connection>, ConnectionError> {
-        let key = (cluster.cloned(), format_address(host, port));
-        if let Some(conn) = self.locked(|term| term.shared.get(&key).filter(|conn| conn.is_reusable()).cloned()) {
+        let key = Key { cluster: cluster.cloned(), address: format_address(host, port) };
+        if let Some(conn) = self.with_term(|term| term.shared.get(&key).filter(|conn| conn.is_reusable()).cloned()) {
             return Ok(conn);
         }
         let settings = self.settings();
         let conn = Arc::new(self.dial(cluster, host, port).await?);
-        self.locked(|term| {
+        self.with_term(|term| {
             // Do not pool the connection if this member lost Raft leadership or got new settings while connecting.
             if !conn.is_broken() && Arc::ptr_eq(&settings, &self.settings()) {
                 term.shared.insert(key, Arc::clone(&conn));
@@ -217,8 +223,8 @@ impl ConnectionPool {
         node: &Node,
     ) -> Result<PooledConnection, ConnectionError> {
         let node = &self.locate(cluster, node);
-        let key = (Some(cluster.clone()), format_address(&node.host, node.port));
-        let reused = self.locked(|term| {
+        let key = Key { cluster: Some(cluster.clone()), address: format_address(&node.host, node.port) };
+        let reused = self.with_term(|term| {
             let idle = term.idle.get_mut(&key)?;
             while let Some(conn) = idle.pop() {
                 if conn.is_reusable() {
@@ -254,14 +260,14 @@ impl ConnectionPool {
         lease: &Lease,
     ) -> Result<(), ConnectionError> {
         let fence = Fence::new(&topology.cluster_id, lease);
-        self.locked(|term| {
+        self.with_term(|term| {
             let name = fence.name();
             let previous = term.fences.insert(cluster.clone(), fence);
             let is_new = previous.is_none_or(|previous| previous.name() != name);
             // The pooled connections have not passed this fence, so they must be opened again.
             if is_new {
-                term.shared.retain(|(owner, _), _| owner.as_ref() != Some(cluster));
-                term.idle.retain(|(owner, _), _| owner.as_ref() != Some(cluster));
+                term.shared.retain(|key, _| key.cluster.as_ref() != Some(cluster));
+                term.idle.retain(|key, _| key.cluster.as_ref() != Some(cluster));
             }
         });
         // Opening a connection applies the fence. A placeholder stands for an unknown address, and cannot be dialed.
@@ -283,14 +289,14 @@ impl ConnectionPool {
     /// # Errors
     /// Fails if the connection cannot be established.
     pub async fn dial_unfenced(&self, host: &Host, port: u16) -> Result<Connection, ConnectionError> {
-        let ended = self.locked(|term| term.ended.subscribe());
+        let ended = self.with_term(|term| term.ended.subscribe());
         let settings = self.settings();
         Connection::dial(&settings, settings.access(host, port).0, (host, port), ended).await
     }
 
     /// Drops every connection. Pending calls fail with [`ConnectionError::SteppedDown`].
     pub fn step_down(&self) {
-        let previous = self.locked(|term| std::mem::replace(term, Term::new()));
+        let previous = self.with_term(|term| std::mem::replace(term, Term::new()));
         previous.ended.send_replace(true);
         self.outages.clear();
         // Another leader may move keys before this member leads again.
@@ -299,7 +305,7 @@ impl ConnectionPool {
 
     /// Opens a connection. If `cluster` has a fence, applies it and then checks the hold.
     async fn dial(&self, cluster: Option<&ClusterName>, host: &Host, port: u16) -> Result<Connection, ConnectionError> {
-        let fence = cluster.and_then(|cluster| self.locked(|term| term.fences.get(cluster).cloned()));
+        let fence = cluster.and_then(|cluster| self.with_term(|term| term.fences.get(cluster).cloned()));
         let conn = self.dial_unfenced(host, port).await?;
         if let Some((cluster, fence)) = cluster.zip(fence) {
             let clients = fence.apply(&conn, self.settings().connect_timeout).await?;
@@ -308,7 +314,7 @@ impl ConnectionPool {
         Ok(conn)
     }
 
-    fn locked<T>(&self, f: impl FnOnce(&mut Term) -> T) -> T {
+    fn with_term<T>(&self, f: impl FnOnce(&mut Term) -> T) -> T {
         f(&mut self.term.lock())
     }
 }
@@ -337,7 +343,7 @@ impl Drop for PooledConnection {
             return;
         }
         let key = std::mem::take(&mut self.key);
-        self.pool.locked(|term| {
+        self.pool.with_term(|term| {
             let idle = term.idle.entry(key).or_default();
             if idle.len() < IDLE_MAX {
                 idle.push(conn);

@@ -19,7 +19,10 @@ const FULL_MARGIN_BYTES: u64 = 64 << 10;
 
 /// Returns the most urgent condition that a server's `INFO` shows.
 pub(super) fn diagnose(info: &Info<'_>) -> Option<Diagnosis> {
-    loading(info).or_else(|| too_many_clients(info)).or_else(|| replication(info)).or_else(|| out_of_memory(info))
+    diagnose_loading(info)
+        .or_else(|| diagnose_client_limit(info))
+        .or_else(|| diagnose_replication(info))
+        .or_else(|| out_of_memory(info))
 }
 
 /// Returns the evidence if the reply to `INFO` shows that the server is out of memory.
@@ -34,14 +37,14 @@ pub(super) fn add_diagnosis(facts: &mut NodeFacts, diagnosis: Diagnosis) {
     }
 }
 
-fn loading(info: &Info<'_>) -> Option<Diagnosis> {
+fn diagnose_loading(info: &Info<'_>) -> Option<Diagnosis> {
     let progress = info.get("loading_loaded_perc").and_then(|percent| percent.split('.').next()?.parse::<u8>().ok());
     let progress = progress.map(|percent| format!(" ({percent}%)")).unwrap_or_default();
     (info.get("loading")? == "1").then(|| Condition::Loading.because(format!("it is still loading its data{progress}")))
 }
 
 /// See `acceptCommonHandler` in Redis 7.0.
-fn too_many_clients(info: &Info<'_>) -> Option<Diagnosis> {
+fn diagnose_client_limit(info: &Info<'_>) -> Option<Diagnosis> {
     let limit = info.number("maxclients")?;
     let counts = ["connected_clients", "connected_slaves", "cluster_connections"].map(|name| info.number(name));
     let open = counts.into_iter().flatten().fold(0, u64::saturating_add);
@@ -50,7 +53,7 @@ fn too_many_clients(info: &Info<'_>) -> Option<Diagnosis> {
 }
 
 /// Diagnoses a replica whose link is not up. A primary has no `master_link_status`.
-fn replication(info: &Info<'_>) -> Option<Diagnosis> {
+fn diagnose_replication(info: &Info<'_>) -> Option<Diagnosis> {
     if info.get("master_link_status")? == "up" {
         return None;
     }
@@ -85,7 +88,7 @@ fn out_of_memory(info: &Info<'_>) -> Option<Diagnosis> {
 pub(super) fn complete(topology: &Topology, survey: &mut Survey) {
     for (id, node) in &mut survey.nodes {
         if let Ok(report) = &mut node.report
-            && let Some(diagnosis) = identity(id, &report.facts)
+            && let Some(diagnosis) = diagnose_identity(id, &report.facts)
         {
             add_diagnosis(&mut report.facts, diagnosis);
         }
@@ -103,13 +106,13 @@ fn compare_replicas(shard: &TopologyShard, survey: &mut Survey) {
     if primary.is_replica() || primary.outage().is_some() {
         return;
     }
-    let offset = primary.offset;
-    let stream = primary.replication_id.clone();
+    let primary_offset = primary.offset;
+    let primary_replication_id = primary.replication_id.clone();
     let is_unlinked = |id: &NodeId| survey.report(id).is_some_and(|report| report.facts.is_unlinked_replica());
     let unlinked = shard.replicas.iter().filter(|replica| is_unlinked(&replica.id)).count();
     // Until the primary has begun its snapshot, a replica that waits for one only reports its link as down. The primary
     // counts such replicas. If it counts as many as are unlinked, all of them are taken to be waiting.
-    let are_waiting = primary.syncing_replicas >= unlinked;
+    let all_await_snapshot = primary.syncing_replicas >= unlinked;
     for replica in &shard.replicas {
         let Some(Ok(report)) = survey.nodes.get_mut(&replica.id).map(|node| &mut node.report) else { continue };
         let facts = &mut report.facts;
@@ -117,14 +120,15 @@ fn compare_replicas(shard: &TopologyShard, survey: &mut Survey) {
         let is_available = facts.outage().is_none();
         match &mut facts.role {
             // Offsets are comparable only under the same replication ID.
-            ReplicationRole::Replica(link) if link.is_linked && facts.replication_id == stream => {
-                link.lag_bytes = offset.zip(facts.offset).map(|(written, applied)| written.saturating_sub(applied));
+            ReplicationRole::Replica(link) if link.is_linked && facts.replication_id == primary_replication_id => {
+                link.lag_bytes =
+                    primary_offset.zip(facts.offset).map(|(written, applied)| written.saturating_sub(applied));
             }
             ReplicationRole::Replica(link) if link.is_linked => {
                 add_diagnosis(facts, Condition::ReplicationDown.because("it replicates another primary"));
             }
             // This bypasses `add_diagnosis`, because it must replace the diagnosis with a less urgent one.
-            ReplicationRole::Replica(_) if is_down && are_waiting => facts.diagnosis = Some(synchronizing("")),
+            ReplicationRole::Replica(_) if is_down && all_await_snapshot => facts.diagnosis = Some(synchronizing("")),
             ReplicationRole::Primary | ReplicationRole::Unknown if is_available => {
                 add_diagnosis(facts, Condition::ReplicationDown.because("it runs as a primary"));
             }
@@ -134,7 +138,7 @@ fn compare_replicas(shard: &TopologyShard, survey: &mut Survey) {
 }
 
 /// Diagnoses a server that does not report the recorded `id`, or that shares it with a second server.
-fn identity(id: &NodeId, facts: &NodeFacts) -> Option<Diagnosis> {
+fn diagnose_identity(id: &NodeId, facts: &NodeFacts) -> Option<Diagnosis> {
     let detail = match (&facts.id, &facts.duplicate) {
         (Some(found), _) if found != id => format!("it reports node ID `{found}`, expected `{id}`"),
         (_, Some(duplicate)) => format!("a second server, {duplicate}, has its node ID"),

@@ -41,15 +41,16 @@ pub(super) fn parse(
     let client_host = host(if ip.is_ipv4() { "cluster-announce-client-ipv4" } else { "cluster-announce-client-ipv6" });
     let prefers_name = setting("cluster-preferred-endpoint-type") == Some("hostname");
     let name = if prefers_name { host("cluster-announce-hostname") } else { None };
+    let announced_host = name.as_ref().or(client_host.as_ref()).or(bus_host.as_ref());
     let announces_port = ["port", "tls-port", "client-port", "client-tls-port"]
         .iter()
         .any(|name| setting(&format!("cluster-announce-{name}")).is_some_and(|value| value != "0"));
-    // The address for clients takes the first host that is set: the name, the IP address for clients, that for the bus,
-    // or the one that the controller uses. It stays unknown if the settings could not be read.
-    let preferred = (!settings.is_empty()).then(|| Address {
-        host: name.as_ref().or(client_host.as_ref()).or(bus_host.as_ref()).unwrap_or(&address.host).clone(),
+    let address_for_clients = Address {
+        host: announced_host.unwrap_or(&address.host).clone(),
         port: if announces_port { port } else { address.port },
-    });
+    };
+    let could_read_settings = !settings.is_empty();
+    let preferred = could_read_settings.then_some(address_for_clients);
     let bus_ip = bus_host.as_ref().and_then(|host| host.as_str().parse().ok()).unwrap_or(ip);
     let hosts = [Host::new(&bus_ip.to_string()).ok(), bus_host, client_host].into_iter().flatten().collect();
     Endpoints { preferred, hosts, bus_ip, bus_port }

@@ -27,7 +27,7 @@ pub(super) fn check_last_copy(survey: &Survey, address: &Address, reading: &Read
     // risk.
     let Some(entry) = reading.entry(primary) else { return Ok(()) };
     let slots = entry.slot_count();
-    let is_running = if survey.nodes.contains_key(primary) {
+    let is_primary_running = if survey.nodes.contains_key(primary) {
         // A reply with another ID comes from a new or reset server at the primary's address.
         survey.report(primary).is_some_and(|report| has_expected_id(primary, report))
     } else {
@@ -35,11 +35,7 @@ pub(super) fn check_last_copy(survey: &Survey, address: &Address, reading: &Read
         // `CLUSTER NODES`.
         entry.is_reachable()
     };
-    // `link_lost_ms` is the time at which the replication link went down. It is 0 if the link was never up, or if the
-    // server does not report its clock, so the key count must confirm it below.
-    let has_never_synced =
-        matches!(&reading.facts.role, ReplicationRole::Replica(replica) if replica.link_lost_ms == Some(0));
-    if slots == 0 || is_running || has_never_synced && reading.facts.keys == Some(0) {
+    if slots == 0 || is_primary_running || is_empty_and_never_synced(reading) {
         return Ok(());
     }
     Err(NodesError::Refused(format!(
@@ -47,6 +43,13 @@ pub(super) fn check_last_copy(survey: &Survey, address: &Address, reading: &Read
          primary, or follow the advice of the check command",
         plural(slots, "slot")
     )))
+}
+
+fn is_empty_and_never_synced(reading: &Reading) -> bool {
+    // `link_lost_ms` is the time at which the replication link went down. It is 0 if the link was never up, but also if
+    // the server does not report its clock, so the key count must confirm it.
+    matches!(&reading.facts.role, ReplicationRole::Replica(replica) if replica.link_lost_ms == Some(0))
+        && reading.facts.keys == Some(0)
 }
 
 /// Returns the address of a node of the topology.

@@ -3,7 +3,7 @@
 //! `sample` starts its size estimate from the key counts, and `key_count` uses them to find keys in slots that a server
 //! does not own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
 use redis::Value;
@@ -39,8 +39,11 @@ pub(super) async fn slot_stats(
     for slots in missing.chunks(PIPELINE_SIZE) {
         let count = |slot: &&Slot| command(&["CLUSTER", "COUNTKEYSINSLOT", &slot.to_string()]);
         let replies = server.pipeline(slots.iter().map(count).collect()).await?;
-        let counted = slots.iter().zip(replies).filter_map(|(slot, reply)| Some((slot.get(), number(&reply.ok()?)?)));
-        stats.extend(counted.map(|(slot, keys)| (slot, SlotStats { keys, ..SlotStats::default() })));
+        for (slot, reply) in slots.iter().zip(replies) {
+            if let Some(keys) = reply.as_ref().ok().and_then(number) {
+                stats.insert(slot.get(), SlotStats { keys, ..SlotStats::default() });
+            }
+        }
     }
     Ok(stats)
 }
@@ -64,6 +67,7 @@ async fn query_slot_stats(server: &NodeClient<'_>, slots: &[Slot]) -> Result<BTr
         let last = first + SLOTS_PER_QUERY - 1;
         command(&["CLUSTER", "SLOT-STATS", "SLOTSRANGE", &first.to_string(), &last.to_string()])
     };
+    // Each query covers an aligned block: slots 3, 700 and 900 need the blocks that begin at 0 and at 512.
     let mut first_slots: Vec<u16> = slots.iter().map(|slot| slot.get() / SLOTS_PER_QUERY * SLOTS_PER_QUERY).collect();
     first_slots.dedup();
     for first in first_slots {
@@ -72,7 +76,7 @@ async fn query_slot_stats(server: &NodeClient<'_>, slots: &[Slot]) -> Result<BTr
         let Some(Ok(reply)) = replies.first() else { break };
         stats.extend(list(reply).into_iter().flatten().filter_map(parse_entry));
     }
-    let wanted: std::collections::BTreeSet<u16> = slots.iter().map(|slot| slot.get()).collect();
+    let wanted: BTreeSet<u16> = slots.iter().map(|slot| slot.get()).collect();
     stats.retain(|slot, _| wanted.contains(slot));
     Ok(stats)
 }
