@@ -23,11 +23,12 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
+use super::diagnosis::{detect_tls_mismatch, read_refusal};
 use super::error::{ConnectionError, ErrorReply, Reply};
 use super::handshake::{describe_timeout, escape_error, explain_failure, open_tcp, run_handshake};
 use super::log::Changes;
 use super::reply::{command, text};
-use super::stream::{Budget, detect_tls_mismatch};
+use super::stream::Budget;
 use super::tcp::{self, format_address};
 use crate::nodes::NodesError;
 use crate::redis::config::{Credentials, Origin, RedisSettings};

@@ -10,8 +10,9 @@ use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 
+use super::diagnosis::{detect_tls_mismatch, read_refusal};
 use super::error::ConnectionError;
-use super::stream::{Budget, Stream, detect_tls_mismatch, read_refusal};
+use super::stream::{Budget, Stream};
 use super::tcp::{self, format_address};
 use crate::redis::config::{Credentials, RedisSettings};
 

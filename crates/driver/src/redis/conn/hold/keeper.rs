@@ -37,7 +37,7 @@ const COLLISIONS_MAX: u32 = 8;
 pub(super) struct Keeper {
     settings: Arc<ArcSwap<RedisSettings>>,
     /// The name of this process, if it is a command and not a member of a group.
-    command: Option<String>,
+    process: Option<String>,
     /// The servers and the plan, as last requested.
     pub(super) request: watch::Sender<HoldRequest>,
     /// Each `Hold` is a receiver of this channel.
@@ -61,13 +61,13 @@ enum Bid {
 impl Keeper {
     pub(super) fn new(
         settings: Arc<ArcSwap<RedisSettings>>,
-        command: Option<String>,
+        process: Option<String>,
         request: HoldRequest,
         state: watch::Sender<HoldState>,
     ) -> Self {
         Self {
             settings,
-            command,
+            process,
             request: watch::Sender::new(request),
             state,
             links: Mutex::default(),
@@ -256,10 +256,10 @@ impl Keeper {
     }
 
     fn name(&self, stage: Stage) -> String {
-        format_name(stage, &self.request.borrow(), self.command.as_deref())
+        format_name(stage, &self.request.borrow(), self.process.as_deref())
     }
 
     pub(super) fn with_identity<T>(&self, read: impl FnOnce(HolderIdentity<'_>) -> T) -> T {
-        read(HolderIdentity { cluster: Some(&self.request.borrow().cluster), command: self.command.as_deref() })
+        read(HolderIdentity { cluster: Some(&self.request.borrow().cluster), process: self.process.as_deref() })
     }
 }

@@ -31,7 +31,7 @@ use slotkeeper_core::domain::{ClusterId, ClusterName};
 use tokio::sync::watch;
 
 use self::keeper::Keeper;
-use self::name::{HolderIdentity, name_command};
+use self::name::{HolderIdentity, name_process};
 use super::connection::Connection;
 use super::error::ConnectionError;
 use crate::hold::{Hold, HoldRequest, HoldState};
@@ -41,18 +41,18 @@ use crate::redis::config::RedisSettings;
 #[derive(Debug, Default)]
 pub(crate) struct Holds {
     /// The name of this process, if it is a command and not a member of a group.
-    command: Option<String>,
+    process: Option<String>,
     keepers: Arc<Mutex<BTreeMap<ClusterName, Arc<Keeper>>>>,
 }
 
 impl Holds {
     pub(super) fn for_command(description: &str) -> Self {
-        Self { command: Some(name_command(description)), keepers: Arc::default() }
+        Self { process: Some(name_process(description)), keepers: Arc::default() }
     }
 
     /// Returns what tells this process's connections from those of rivals.
     pub(crate) fn identity<'a>(&'a self, cluster: Option<&'a ClusterId>) -> HolderIdentity<'a> {
-        HolderIdentity { cluster, command: self.command.as_deref() }
+        HolderIdentity { cluster, process: self.process.as_deref() }
     }
 
     /// Begins to hold `cluster`, or updates the hold that exists.
@@ -73,12 +73,12 @@ impl Holds {
             return Hold::new(keeper.state.subscribe());
         }
         let (state, receiver) = watch::channel(HoldState::Pending);
-        let keeper = Arc::new(Keeper::new(Arc::clone(settings), self.command.clone(), request, state));
+        let keeper = Arc::new(Keeper::new(Arc::clone(settings), self.process.clone(), request, state));
         keepers.insert(cluster.clone(), Arc::clone(&keeper));
         let keepers = Arc::clone(&self.keepers);
         let cluster = cluster.clone();
         // A command holds the cluster between its plans too.
-        let is_group = self.command.is_none();
+        let is_group = self.process.is_none();
         tokio::spawn(async move {
             tokio::select! {
                 () = remove_when_released(&keepers, &cluster, &keeper), if is_group => {}

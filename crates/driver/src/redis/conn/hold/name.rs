@@ -11,7 +11,7 @@
 //!   different IDs for the same servers.
 //! - `PLAN` is the ID of the running plan. It is empty if the cluster is held for the maintenance of a node.
 //! - `PROCESS` identifies a CLI process and ends with a random part, as in `ann@ci/7#1f3a9c07`. It is empty for a
-//!   group. Where the code says `command`, it means this field and not a Redis command.
+//!   group.
 //!
 //! Different releases must recognize each other, so the format may only gain fields at its end.
 
@@ -44,7 +44,7 @@ impl Stage {
 
 /// Returns the `PROCESS` field for a CLI process. `CLIENT SETNAME` rejects spaces and special characters, so these
 /// become `_`, as do the two separators.
-pub(super) fn name_command(description: &str) -> String {
+pub(super) fn name_process(description: &str) -> String {
     let valid = description.replace(|c: char| !c.is_ascii_graphic() || [':', NONCE_SEPARATOR].contains(&c), "_");
     format!("{valid}{NONCE_SEPARATOR}{:08x}", rand::random::<u32>())
 }
@@ -104,7 +104,7 @@ pub(crate) struct HolderIdentity<'a> {
     /// counts as ours.
     pub(super) cluster: Option<&'a ClusterId>,
     /// Our `PROCESS` field, or `None` if this process is a member of a group.
-    pub(super) command: Option<&'a str>,
+    pub(super) process: Option<&'a str>,
 }
 
 impl HolderIdentity<'_> {
@@ -132,21 +132,21 @@ impl HolderIdentity<'_> {
         // close all of them, including our own. The pool drops broken connections and opens new ones. Our hold is on
         // other connections, which stay open.
         let has_twin = clients.lines().filter_map(parse_hold).any(|entry| self.has_cluster(entry.cluster));
-        let fenced = clients.lines().filter(|line| {
+        let may_be_rival_work = |line: &str| {
             let cluster = client_field(line, "name").and_then(parse_cluster_id);
-            // Close a rival's hold, and any working connection that is or could be a rival's. `cluster` is `None` for
-            // other clients, such as applications.
-            parse_hold(line).is_some() || cluster.is_some_and(|cluster| has_twin || !self.has_cluster(cluster))
-        });
+            cluster.is_some_and(|cluster| has_twin || !self.has_cluster(cluster))
+        };
+        let fenced = clients.lines().filter(|line| parse_hold(line).is_some() || may_be_rival_work(line));
         fenced.filter_map(|line| client_field(line, "id")).collect()
     }
 
     /// Parses a line of `CLIENT LIST`, if it is the bid or the hold of another slotkeeper, living or not.
     fn parse_rival(self, line: &str) -> Option<Entry<'_>> {
         let entry = Entry::parse(line)?;
-        // A CLI process (`self.command` is `Some`) owns the entries with its `PROCESS` field. A group owns those that
-        // have no such field and have its cluster ID.
-        let is_own = entry.process == self.command && (self.command.is_some() || self.has_cluster(entry.cluster));
+        let is_own = match self.process {
+            Some(process) => entry.process == Some(process),
+            None => entry.process.is_none() && self.has_cluster(entry.cluster),
+        };
         (!is_own).then_some(entry)
     }
 
@@ -168,8 +168,8 @@ mod tests {
     #[test]
     fn only_a_living_hold_of_somebody_else_counts() {
         let cluster = ClusterId::new("c-own").unwrap();
-        let find = |command, name, idle_s| {
-            let identity = HolderIdentity { cluster: Some(&cluster), command };
+        let find = |process, name, idle_s| {
+            let identity = HolderIdentity { cluster: Some(&cluster), process };
             identity.find_holder(&list(&[(name, idle_s)])).map(|holder| holder.to_string())
         };
         let group = "another slotkeeper (a controller group, from 10.0.0.9) holds the cluster for maintenance";
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn takeover_spares_applications_and_the_own_group() {
         let cluster = ClusterId::new("c-own").unwrap();
-        let identity = HolderIdentity { cluster: Some(&cluster), command: None };
+        let identity = HolderIdentity { cluster: Some(&cluster), process: None };
         let mut clients = vec![("app", 99), ("slotkeeper:c-own:3", 0), ("slotkeeper-hold:c-own:p-1:", 0)];
         clients.extend([("slotkeeper-hold:c-other:p-2:", 30), ("slotkeeper:c-other:9", 30)]);
         assert_eq!(identity.list_fenced(&list(&clients)), ["3", "4"]);
