@@ -3,9 +3,13 @@
 //! Source shards are bars on the left, and target shards are bars on the right. The width of the ribbon between two
 //! bars is proportional to the number of slots that move. This file computes the coordinates, and `flows.html` writes
 //! the SVG.
+//!
+//! For example, if A gives 300 slots to C and B gives 100, the ribbons are 90 and 30 pixels wide. So the bar of A is 90
+//! pixels high, that of B 30, and that of C 120.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use askama::Template;
 use slotkeeper_core::domain::ShardId;
@@ -19,9 +23,10 @@ use super::text::Number;
 const BARS_MAX: usize = 8;
 /// Maximum length of a label. Every IPv4 address with a port fits.
 const LABEL_MAX: usize = 21;
-/// The total width of all ribbons, and the gap between bars, in pixels.
-const RIBBONS: u64 = 120;
-const GAP: u64 = 14;
+/// The width of all ribbons together.
+const RIBBONS_PX: u64 = 120;
+/// The vertical gap between two bars.
+const GAP_PX: u64 = 14;
 
 #[derive(Template)]
 #[template(path = "flows.html")]
@@ -40,9 +45,146 @@ struct Bar {
     slots: u64,
     y: u64,
     height: u64,
+    /// The part of `height` that ribbons cover so far.
+    attached_height: u64,
+}
+
+/// The slots that move from one bar to another. `outline` is the SVG path, and `title` the tooltip.
+struct Ribbon {
+    class: &'static str,
+    title: String,
+    outline: String,
+}
+
+/// The left or the right side of the diagram.
+struct Side<'a> {
+    /// The shards that have a bar of their own, largest first. `None` stands for unassigned slots.
+    shown: Vec<Option<&'a ShardId>>,
+    /// A bar for each of `shown`, and then one for all other shards, if there are any.
+    bars: Vec<Bar>,
+}
+
+impl Flows {
+    pub fn new(moves: &[MoveView], shards: &ShardIndex<'_>) -> Self {
+        let mut sources = Side::new(moves, |entry| entry.from.as_ref(), shards, "source");
+        let mut targets = Side::new(moves, |entry| Some(&entry.to), shards, "target");
+
+        // Each pair of a source bar and a target bar gets one ribbon.
+        let mut slots_by_bars = BTreeMap::<(usize, usize), u64>::new();
+        for entry in moves {
+            let source = sources.find_bar(entry.from.as_ref());
+            let target = targets.find_bar(Some(&entry.to));
+            *slots_by_bars.entry((source, target)).or_default() += u64::from(entry.slots);
+        }
+        let total_slots = slots_by_bars.values().sum::<u64>().max(1);
+        let ribbon_width = |slots: u64| (slots * RIBBONS_PX).div_ceil(total_slots);
+
+        for (&(source, target), &slots) in &slots_by_bars {
+            sources.bars[source].grow(slots, ribbon_width(slots));
+            targets.bars[target].grow(slots, ribbon_width(slots));
+        }
+        let height = sources.height().max(targets.height());
+        sources.stack_bars(height);
+        targets.stack_bars(height);
+
+        let mut ribbons = Vec::new();
+        for ((source, target), slots) in slots_by_bars {
+            ribbons.push(Ribbon::connect(
+                &mut sources.bars[source],
+                &mut targets.bars[target],
+                slots,
+                ribbon_width(slots),
+            ));
+        }
+        Self { height, sources: sources.bars, targets: targets.bars, ribbons }
+    }
+}
+
+impl<'a> Side<'a> {
+    /// Creates empty bars for the shards that `shard_of` selects from `moves`. `others_class` is the CSS class of the
+    /// bar that combines the shards that do not fit.
+    fn new(
+        moves: &'a [MoveView],
+        shard_of: fn(&MoveView) -> Option<&ShardId>,
+        shards: &ShardIndex<'_>,
+        others_class: &'static str,
+    ) -> Self {
+        let mut slots_by_shard = BTreeMap::<_, u64>::new();
+        for entry in moves {
+            *slots_by_shard.entry(shard_of(entry)).or_default() += u64::from(entry.slots);
+        }
+        let mut shown: Vec<_> = slots_by_shard.keys().copied().collect();
+        shown.sort_by_cached_key(|id| (Reverse(slots_by_shard[id]), id.map(|id| shards.order(id))));
+        if shown.len() > BARS_MAX {
+            shown.truncate(BARS_MAX - 1);
+        }
+
+        let mut bars = Vec::new();
+        for &shard in &shown {
+            bars.push(match shard {
+                Some(id) => Bar::new(shards.name(id), shards.class(id)),
+                None => Bar::new("Unassigned", "unchanged"),
+            });
+        }
+        let other_count = slots_by_shard.len() - shown.len();
+        if other_count > 0 {
+            bars.push(Bar::new(&other_count.counted("other shard"), others_class));
+        }
+        Self { shown, bars }
+    }
+
+    /// Returns the index of the bar that stands for `shard`.
+    fn find_bar(&self, shard: Option<&ShardId>) -> usize {
+        let bar_of_others = self.shown.len();
+        self.shown.iter().position(|id| *id == shard).unwrap_or(bar_of_others)
+    }
+
+    fn height(&self) -> u64 {
+        self.bars.iter().map(|bar| bar.height + GAP_PX).sum()
+    }
+
+    /// Places the bars one below the other, centered in the diagram.
+    fn stack_bars(&mut self, diagram_height: u64) {
+        let mut y = (diagram_height - self.height()) / 2 + GAP_PX / 2;
+        for bar in &mut self.bars {
+            bar.y = y;
+            y += bar.height + GAP_PX;
+        }
+    }
+}
+
+impl Ribbon {
+    fn connect(source: &mut Bar, target: &mut Bar, slots: u64, width: u64) -> Self {
+        let Range { start: left_top, end: left_bottom } = source.attach(width);
+        let Range { start: right_top, end: right_bottom } = target.attach(width);
+        // The edges are Bézier curves between the sources (x = 208) and the targets (x = 552).
+        let upper_edge = format!("C380 {left_top} 380 {right_top} 552 {right_top}");
+        let lower_edge = format!("C380 {right_bottom} 380 {left_bottom} 208 {left_bottom}");
+        Self {
+            class: source.class,
+            title: format!("{} → {}: {}", source.label, target.label, slots.counted("slot")),
+            outline: format!("M208 {left_top}{upper_edge}V{right_bottom}{lower_edge}z"),
+        }
+    }
 }
 
 impl Bar {
+    fn new(label: &str, class: &'static str) -> Self {
+        Self { label: label.to_owned(), class, ..Self::default() }
+    }
+
+    const fn grow(&mut self, slots: u64, ribbon_width: u64) {
+        self.slots += slots;
+        self.height += ribbon_width;
+    }
+
+    /// Attaches a ribbon below the earlier ones, and returns the y coordinates that it covers.
+    const fn attach(&mut self, ribbon_width: u64) -> Range<u64> {
+        let top = self.y + self.attached_height;
+        self.attached_height += ribbon_width;
+        top..top + ribbon_width
+    }
+
     /// Shortens a long address to its first DNS label and its port, then cuts from the left if it is still too long.
     /// This keeps the parts that usually differ between the nodes of a cluster.
     fn short_label(&self) -> String {
@@ -55,96 +197,4 @@ impl Bar {
             excess => std::iter::once('…').chain(label.chars().skip(excess + 1)).collect(),
         }
     }
-}
-
-/// The slots that move from one bar to another. `outline` is the SVG path, and `title` the tooltip.
-struct Ribbon {
-    class: &'static str,
-    title: String,
-    outline: String,
-}
-
-impl Flows {
-    pub fn new(moves: &[MoveView], shards: &ShardIndex<'_>) -> Self {
-        let (mut sources, source_of) = group(moves, shards, "source", |entry| entry.from.as_ref());
-        let (mut targets, target_of) = group(moves, shards, "target", |entry| Some(&entry.to));
-        // Each pair of a source bar and a target bar gets one ribbon. A bar is as high as its ribbons together.
-        let mut pairs = BTreeMap::<_, u64>::new();
-        for (pair, entry) in source_of.into_iter().zip(target_of).zip(moves) {
-            *pairs.entry(pair).or_default() += u64::from(entry.slots);
-        }
-        let total = pairs.values().sum::<u64>().max(1);
-        let width = |slots: u64| (slots * RIBBONS).div_ceil(total);
-        for (&(source, target), &slots) in &pairs {
-            for bar in [&mut sources[source], &mut targets[target]] {
-                bar.height += width(slots);
-                bar.slots += slots;
-            }
-        }
-        let height = extent(&sources).max(extent(&targets));
-        // These hold the y coordinate at which each bar's next ribbon begins.
-        let mut left = place(&mut sources, height);
-        let mut right = place(&mut targets, height);
-        let mut ribbons = Vec::new();
-        for ((source, target), slots) in pairs {
-            let from = left[source];
-            let to = right[target];
-            let from_end = from + width(slots);
-            let to_end = to + width(slots);
-            left[source] = from_end;
-            right[target] = to_end;
-            ribbons.push(Ribbon {
-                class: sources[source].class,
-                title: format!("{} → {}: {}", sources[source].label, targets[target].label, slots.counted("slot")),
-                // Two Bézier curves from the sources (x = 208) to the targets (x = 552) and back.
-                outline: format!(
-                    "M208 {from}C380 {from} 380 {to} 552 {to}V{to_end}C380 {to_end} 380 {from_end} 208 {from_end}z"
-                ),
-            });
-        }
-        Self { height, sources, targets, ribbons }
-    }
-}
-
-/// Groups `moves` by the shard that `side` selects: the source or the target. Returns the diagram's bars for these
-/// shards, largest first, and for each move the index of its bar. `role` is the CSS class of a combined bar.
-fn group(
-    moves: &[MoveView],
-    shards: &ShardIndex<'_>,
-    role: &'static str,
-    side: fn(&MoveView) -> Option<&ShardId>,
-) -> (Vec<Bar>, Vec<usize>) {
-    // The key `None` stands for slots that have no owner before the plan.
-    let mut totals = BTreeMap::<_, u64>::new();
-    for entry in moves {
-        *totals.entry(side(entry)).or_default() += u64::from(entry.slots);
-    }
-    let mut ids: Vec<_> = totals.keys().copied().collect();
-    ids.sort_by_cached_key(|id| (Reverse(totals[id]), id.map(|id| shards.order(id))));
-    ids.truncate(if ids.len() > BARS_MAX { BARS_MAX - 1 } else { BARS_MAX });
-    let bar = |label: &str, class| Bar { label: label.to_owned(), class, ..Bar::default() };
-    let named =
-        |id: Option<&ShardId>| id.map_or(bar("Unassigned", "unchanged"), |id| bar(shards.name(id), shards.class(id)));
-    let mut bars: Vec<_> = ids.iter().copied().map(named).collect();
-    if totals.len() > ids.len() {
-        bars.push(bar(&(totals.len() - ids.len()).counted("other shard"), role));
-    }
-    // A shard without a bar of its own belongs to the combined one, which comes last.
-    let bar_of_move = |entry: &MoveView| ids.iter().position(|id| *id == side(entry)).unwrap_or(ids.len());
-    (bars, moves.iter().map(bar_of_move).collect())
-}
-
-/// Returns the height of the stacked bars, with their gaps.
-fn extent(bars: &[Bar]) -> u64 {
-    bars.iter().map(|bar| bar.height + GAP).sum()
-}
-
-/// Stacks the bars vertically, centered in a diagram of `height` pixels, and returns the y coordinate of each.
-fn place(bars: &mut [Bar], height: u64) -> Vec<u64> {
-    let mut y = (height - extent(bars)) / 2 + GAP / 2;
-    for bar in &mut *bars {
-        bar.y = y;
-        y += bar.height + GAP;
-    }
-    bars.iter().map(|bar| bar.y).collect()
 }

@@ -3,6 +3,7 @@
 //! Templates escape every value. Only the output of another template, `text::Markup` and the embedded assets bypass
 //! the escaping.
 
+mod action_text;
 mod cluster;
 mod cluster_shards;
 mod cluster_summary;

@@ -1,23 +1,28 @@
 //! The names and colours of the shards on one page of the web console, so that all its pictures and tables agree.
 //!
-//! A *shard* is a primary with its replicas, and is named by the primary's address. With up to eight shards, each has
-//! its own colour. With more, the colour shows the shard's role, such as the source or the target of a move. The user
-//! can select one shard, which is then highlighted everywhere.
+//! A shard is named by the address of its primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{NodeId, ShardId, ShardState, Topology};
 use slotkeeper_core::wire::PlanView;
-use slotkeeper_core::wire::plan::{ActionKindView, ActionView};
+use slotkeeper_core::wire::plan::ActionView;
 
-use super::text::{Markup, Number, Words, escape};
+use super::action_text::{Removals, describe_action};
+use super::text::{Markup, Words, escape};
 use crate::addresses::Addresses;
 use crate::short_ids::ShortIds;
 
-/// CSS classes of the shard colours. If a page has more shards than colours, it colours them by role instead, such as
-/// source or target.
+/// The CSS classes of the shard colours.
 const PALETTE: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
+
+/// A CSS class, and its label in the legend.
+type LegendEntry<'a> = (&'static str, &'a str);
+
+const PLAN_ROLES: &[LegendEntry<'static>] =
+    &[("source", "Source"), ("target", "Target"), ("both", "Source and target"), ("unchanged", "Unchanged")];
+const TOPOLOGY_ROLES: &[LegendEntry<'static>] = &[("active", "Active"), ("source", "Draining")];
 
 /// Looks up the name and the CSS class of each shard of a plan or a topology.
 #[derive(Default)]
@@ -25,74 +30,104 @@ pub struct ShardIndex<'a> {
     addresses: Arc<Addresses>,
     /// The CSS class of each shard, by ID.
     classes: BTreeMap<&'a str, &'static str>,
-    /// The `(CSS class, legend label)` of each shard role, such as source or target. Empty if every shard has its own
-    /// colour.
-    roles: &'static [(&'static str, &'static str)],
-    /// The ID of the highlighted shard, or an empty string if there is none. `None` if the page does not support
-    /// selection.
-    selected: Option<&'a str>,
-    /// Whether the plan stops the servers that it removes.
-    shutdown: bool,
-    /// The node IDs whose servers have come back under a new ID. Removing such an ID does not touch the server.
-    replaced: BTreeSet<&'a NodeId>,
+    colouring: Colouring,
+    selection: Selection<'a>,
+    removals: Removals<'a>,
+}
+
+/// What the colour of a shard shows.
+#[derive(Clone, Copy, Default)]
+enum Colouring {
+    /// Each shard has its own colour from [`PALETTE`].
+    #[default]
+    ByShard,
+    /// There are more shards than colours, so those with the same role share one.
+    ByRole(&'static [LegendEntry<'static>]),
+}
+
+/// The shard that the user has clicked, which is highlighted everywhere on the page.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Selection<'a> {
+    /// The page does not let the user select a shard.
+    #[default]
+    Unsupported,
+    Empty,
+    Shard(&'a str),
+}
+
+impl<'a> Selection<'a> {
+    fn new(selected: Option<&'a str>) -> Self {
+        match selected {
+            None => Self::Unsupported,
+            Some("") => Self::Empty,
+            Some(id) => Self::Shard(id),
+        }
+    }
 }
 
 impl<'a> ShardIndex<'a> {
+    /// `selected` is the ID of the shard to highlight, or an empty string. `None` turns selection off.
     #[must_use]
     pub fn of_plan(plan: &'a PlanView, selected: Option<&'a str>) -> Self {
-        let roles =
-            &[("source", "Source"), ("target", "Target"), ("both", "Source and target"), ("unchanged", "Unchanged")];
-        let addresses = Arc::new(Addresses::of_plan(plan));
-        let mut shards = Self { addresses, roles, selected, shutdown: plan.intent.shutdown, ..Self::default() };
         let sources: BTreeSet<_> = plan.moves.iter().filter_map(|entry| entry.from.as_ref()).collect();
         let targets: BTreeSet<_> = plan.moves.iter().map(|entry| &entry.to).collect();
+        let mut classes = BTreeMap::new();
         for shard in &plan.shards {
-            let class = match (sources.contains(&shard.id), targets.contains(&shard.id)) {
+            let role = match (sources.contains(&shard.id), targets.contains(&shard.id)) {
                 (true, true) => "both",
                 (true, false) => "source",
                 (false, true) => "target",
                 (false, false) => "unchanged",
             };
-            shards.classes.insert(shard.id.as_str(), class);
-            let members = shard.nodes.iter().zip(&shard.addresses);
-            // A node has a "former" address if another node ID has taken over its real one.
-            shards.replaced.extend(members.filter(|(_, address)| address.is_former()).map(|(node, _)| node));
+            classes.insert(shard.id.as_str(), role);
         }
-        shards.with_palette()
+        let by_role = Self {
+            addresses: Arc::new(Addresses::of_plan(plan)),
+            classes,
+            colouring: Colouring::ByRole(PLAN_ROLES),
+            selection: Selection::new(selected),
+            removals: Removals::of_plan(plan),
+        };
+        by_role.colour_by_shard_if_possible()
     }
 
+    /// Like [`Self::of_plan`], for the shards of a cluster.
     #[must_use]
     pub fn of_topology(topology: &'a Topology, selected: Option<&'a str>) -> Self {
-        let roles = &[("active", "Active"), ("source", "Draining")];
-        let addresses = Arc::new(Addresses::of_topology(topology));
-        let mut shards = Self { addresses, roles, selected, ..Self::default() };
+        let mut classes = BTreeMap::new();
         for shard in &topology.shards {
-            let class = if shard.state == ShardState::Draining { "source" } else { "active" };
-            shards.classes.insert(shard.id.as_str(), class);
+            let role = if shard.state == ShardState::Draining { "source" } else { "active" };
+            classes.insert(shard.id.as_str(), role);
         }
-        shards.with_palette()
+        let by_role = Self {
+            addresses: Arc::new(Addresses::of_topology(topology)),
+            classes,
+            colouring: Colouring::ByRole(TOPOLOGY_ROLES),
+            selection: Selection::new(selected),
+            removals: Removals::default(),
+        };
+        by_role.colour_by_shard_if_possible()
     }
 
-    /// Gives each shard its own colour in place of that of its role, if there are enough colours.
-    fn with_palette(mut self) -> Self {
+    fn colour_by_shard_if_possible(mut self) -> Self {
         if self.classes.len() <= PALETTE.len() {
             let mut ids: Vec<_> = self.classes.keys().copied().collect();
             // Sort by address, with the shards that have none last.
             ids.sort_by_key(|id| (self.addresses.shard(id).is_none(), self.addresses.shard(id)));
             self.classes = ids.into_iter().zip(PALETTE).collect();
-            self.roles = &[];
+            self.colouring = Colouring::ByShard;
         }
         self
     }
 
     /// Returns the primary's `host:port`, or the shard ID if the address is unknown.
     pub(super) fn name<'b>(&'b self, id: &'b ShardId) -> &'b str {
-        or_id(self.addresses.shard(id.as_str()), id.as_str())
+        address_or_short_id(self.addresses.shard(id.as_str()), id.as_str())
     }
 
     /// Returns the node's `host:port`, or its ID if the address is unknown.
     pub(super) fn node_name<'b>(&'b self, id: &'b NodeId) -> &'b str {
-        or_id(self.addresses.node(id.as_str()), id.as_str())
+        address_or_short_id(self.addresses.node(id.as_str()), id.as_str())
     }
 
     pub(super) fn contains(&self, id: &ShardId) -> bool {
@@ -113,7 +148,7 @@ impl<'a> ShardIndex<'a> {
     }
 
     pub(super) fn is_selected(&self, id: &ShardId) -> bool {
-        self.selected == Some(id.as_str())
+        self.selection == Selection::Shard(id.as_str())
     }
 
     pub(super) fn class(&self, id: &ShardId) -> &'static str {
@@ -129,22 +164,28 @@ impl<'a> ShardIndex<'a> {
         let has_alias = id.as_str().len() <= 20 && self.name(id) != id.as_str();
         let alias = if has_alias { format!(r#" <span class="muted wide">{title}</span>"#) } else { String::new() };
         let content = format!(r#"class="chip" title="{title}"><i class="swatch {class}"></i>{name}{alias}"#);
-        Markup(match self.selected {
-            None => format!("<span {content}</span>"),
-            Some(_) if self.is_selected(id) => format!(r#"<a href="?#map" {content}</a>"#),
-            Some(_) => format!(r#"<a href="?shard={title}#map" {content}</a>"#),
+        Markup(match self.selection {
+            Selection::Unsupported => format!("<span {content}</span>"),
+            Selection::Shard(_) if self.is_selected(id) => format!(r#"<a href="?#map" {content}</a>"#),
+            Selection::Shard(_) | Selection::Empty => format!(r#"<a href="?shard={title}#map" {content}</a>"#),
         })
     }
 
     /// Returns the class and label of each colour in use.
-    pub(super) fn legend(&self) -> Vec<(&'static str, &str)> {
-        let mut legend: Vec<(&'static str, &str)> = self.roles.to_vec();
-        legend.retain(|(role, _)| self.classes.values().any(|class| class == role));
+    pub(super) fn legend(&self) -> Vec<LegendEntry<'_>> {
+        let mut legend: Vec<LegendEntry<'_>> = Vec::new();
+        if let Colouring::ByRole(roles) = self.colouring {
+            for &(role, label) in roles {
+                if self.classes.values().any(|class| *class == role) {
+                    legend.push((role, label));
+                }
+            }
+        }
         for (&id, &class) in &self.classes {
-            if self.selected == Some(id) {
-                legend.push(("selected", or_id(self.addresses.shard(id), id)));
-            } else if self.roles.is_empty() {
-                legend.push((class, or_id(self.addresses.shard(id), id)));
+            if self.selection == Selection::Shard(id) {
+                legend.push(("selected", address_or_short_id(self.addresses.shard(id), id)));
+            } else if matches!(self.colouring, Colouring::ByShard) {
+                legend.push((class, address_or_short_id(self.addresses.shard(id), id)));
             }
         }
         legend.sort_by_key(|(_, label)| *label);
@@ -175,37 +216,10 @@ impl<'a> ShardIndex<'a> {
 
     /// Describes an action of a plan in one sentence.
     pub(super) fn action(&self, action: &ActionView) -> String {
-        let node = |id: &NodeId| self.node_name(id).to_owned();
-        match &action.kind {
-            ActionKindView::Join { node: id, replica_of: None } => format!("Join {} to the cluster", node(id)),
-            ActionKindView::Join { node: id, replica_of: Some(shard) } => {
-                format!("Join {} as a replica of {}", node(id), self.name(shard))
-            }
-            ActionKindView::Remove { node: id } if self.replaced.contains(id) => {
-                format!("Make the cluster forget the node ID of {}", node(id))
-            }
-            ActionKindView::Remove { node: id } if self.shutdown => {
-                format!("Reset {}, remove it from the cluster and stop it", node(id))
-            }
-            ActionKindView::Remove { node: id } => format!("Reset {} and remove it from the cluster", node(id)),
-            ActionKindView::MoveSlots { from, to, ranges } => {
-                let slots: usize = ranges.iter().map(|range| range.count()).sum();
-                format!("Move {} from {} to {}", slots.counted("slot"), self.name(from), self.name(to))
-            }
-            ActionKindView::AssignSlots { to, .. } => format!("Assign slots to {} without their keys", self.name(to)),
-            ActionKindView::Promote { from, to, .. } => format!("Promote {} in place of {}", node(to), node(from)),
-            ActionKindView::SetReplicaOf { node: id, shard } => {
-                format!("Make {} a replica of {}", node(id), self.name(shard))
-            }
-            ActionKindView::RepairNode { node: id, repair } => {
-                format!("{} node {}", repair.describe(), node(id)).sentence()
-            }
-            ActionKindView::RepairSlot { slot, owner } => format!("Repair slot {slot} at {}", self.name(owner)),
-        }
+        describe_action(action, &self.removals, |id| self.name(id).to_owned(), |id| self.node_name(id).to_owned())
     }
 }
 
-/// Returns `address`, or else the abbreviated `id`.
-fn or_id<'a>(address: Option<&'a str>, id: &'a str) -> &'a str {
+fn address_or_short_id<'a>(address: Option<&'a str>, id: &'a str) -> &'a str {
     address.unwrap_or_else(|| ShortIds::of([id]).show(id))
 }

@@ -1,22 +1,15 @@
 //! `slotkeeper cluster adopt`: makes a controller group manage a cluster that already exists.
 //!
 //! The controller reads the topology from a running server (the *seed*), or from a file. It changes no server.
-//!
-//! Redis does not store the zones of nodes or the *weights* of shards, which set their shares of the slots. A user who
-//! has worked without a group, with `apply --seed`, has them in a cluster file or in the state directory of that
-//! command. An adoption from a seed takes them over. The file takes precedence over the state.
 
-use std::collections::BTreeMap;
-use std::net::ToSocketAddrs as _;
 use std::path::PathBuf;
 
 use clap::Args;
-use slotkeeper_core::domain::{Address, ClusterName, DriverKind, Host, NodeId, Weight, Zone};
-use slotkeeper_core::wire::{
-    AdoptRequest, AdoptResponse, ClusterCreate, ClusterView, DesiredState, NodeRole, NodeView,
-};
+use slotkeeper_core::domain::{ClusterName, DriverKind, Host, NodeId};
+use slotkeeper_core::wire::{AdoptRequest, AdoptResponse, ClusterCreate, ClusterView, DesiredState, NodeView};
 
 use super::adoption_report::{ImportSource, add_withdrawal_hint, report};
+use super::placement::Placement;
 use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::local::{LocalRecord, ReadLocal};
@@ -28,7 +21,6 @@ use crate::shared::seed::SeedArg;
 use crate::shared::session::find_state_root;
 use crate::shared::zones::ZoneArgs;
 use crate::term::input;
-use crate::term::output::plural;
 
 const ADOPTING: &str = "adopting the cluster";
 
@@ -61,23 +53,27 @@ pub struct AdoptArgs {
     reason: ReasonArgs,
 }
 
-/// Zones and weights by node ID, as an import takes them. The weight of a shard is keyed by any of its nodes.
-#[derive(Default)]
-struct Placement {
-    zones: BTreeMap<String, Zone>,
-    weights: BTreeMap<String, Weight>,
-    /// Tells the user what was taken over, and what was not.
-    notes: Vec<String>,
-}
-
 /// Adopts the cluster that `api` has selected, or leaves the group as it was. `read_local` reads the state directory of
 /// `apply`.
 pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadLocal) -> Result<(), CliError> {
     let inputs = [args.nodes.as_ref(), args.file.as_ref(), args.zones.zones.as_ref()];
     input::ensure_single_stdin("--nodes, --file and --zones", inputs)?;
     let file = args.file.as_deref().map(cluster_toml::read).transpose()?.unwrap_or_default();
+    let request = build_request(args, settings)?;
+    let source = identify_source(&request);
+    let response = if args.replace {
+        replace_topology(&request, api, settings)?
+    } else if source == ImportSource::Seed {
+        adopt_from_seed(args, &file, request, api, read_local)?
+    } else {
+        api.call_while(ADOPTING, api.cluster.adopt(&request))?
+    };
+    report(&response, source, api, settings)
+}
+
+fn build_request(args: &AdoptArgs, settings: &Settings) -> Result<AdoptRequest, CliError> {
     let zones = args.zones.read()?;
-    let request = AdoptRequest {
+    Ok(AdoptRequest {
         seed: args.seed.as_ref().map(|seed| seed.address_for_group(settings.output)),
         nodes_text: args.nodes.as_deref().map(input::read_utf8).transpose()?,
         default_host: args.default_host.as_deref().map(Host::new).transpose()?,
@@ -86,31 +82,43 @@ pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadL
         replace: args.replace,
         reason: args.reason.text()?,
         ..AdoptRequest::default()
-    };
-    let source = match &request.nodes_text {
+    })
+}
+
+fn identify_source(request: &AdoptRequest) -> ImportSource {
+    match &request.nodes_text {
         None => ImportSource::Seed,
         Some(text) if AdoptRequest::find_topology(text.as_bytes()).is_some() => ImportSource::Topology,
         Some(_) => ImportSource::ClusterNodes,
-    };
-    let response = if args.replace {
-        // The group's own weights and zones are newer than those of `apply`, so those are not read.
-        let name = api.cluster.name();
-        confirm(settings, &format!("Replace the topology of cluster {name} with the adopted one?"))?;
-        let response = api.call_while(ADOPTING, api.cluster.adopt(&request));
-        response.map_err(|error| add_withdrawal_hint(error, api, settings))?
-    } else if source == ImportSource::Seed {
-        let created = create_if_missing(args, api)?;
-        adopt_with_placement(args, &file, request, api, read_local).inspect_err(|_| {
-            // Remove the cluster that this run has created. The revision makes the deletion fail if another run has
-            // imported into it meanwhile. If it stays empty, the next run uses it.
-            if let Some(created) = created {
-                drop(api.call(api.cluster.delete(created.revision)));
-            }
-        })?
-    } else {
-        api.call_while(ADOPTING, api.cluster.adopt(&request))?
-    };
-    report(&response, source, api, settings)
+    }
+}
+
+/// Runs `--replace`. It does not read the weights and zones of `apply`, because the group's own are newer.
+fn replace_topology(request: &AdoptRequest, api: &Api, settings: &Settings) -> Result<AdoptResponse, CliError> {
+    let name = api.cluster.name();
+    confirm(settings, &format!("Replace the topology of cluster {name} with the adopted one?"))?;
+    let response = api.call_while(ADOPTING, api.cluster.adopt(request));
+    response.map_err(|error| add_withdrawal_hint(error, api, settings))
+}
+
+/// Creates the cluster if it is missing, and adopts the servers into it. A failure undoes the creation.
+fn adopt_from_seed(
+    args: &AdoptArgs,
+    file: &DesiredState,
+    request: AdoptRequest,
+    api: &Api,
+    read_local: ReadLocal,
+) -> Result<AdoptResponse, CliError> {
+    let created = create_if_missing(args, api)?;
+    let response = adopt_with_placement(args, file, request, api, read_local);
+    if response.is_err()
+        && let Some(created) = created
+    {
+        // The revision makes the deletion fail if another run has imported into the cluster meanwhile. If an empty
+        // cluster stays behind, the next run uses it.
+        drop(api.call(api.cluster.delete(created.revision)));
+    }
+    response
 }
 
 /// Creates the selected cluster with the redis driver and returns it, unless it exists.
@@ -170,69 +178,4 @@ fn read_apply_state(
         }
         record => Ok(record),
     }
-}
-
-impl Placement {
-    /// Adds the weights of a cluster file, and its zones for the nodes that have none yet.
-    fn add_file(&mut self, file: &DesiredState, nodes: &[NodeView]) {
-        // A file lists its servers either by shard, with weights, or in one list without them.
-        let weighted = file.shards.iter().flat_map(|shard| shard.nodes.iter().map(|address| (address, shard.weight)));
-        let mut ids_without_zone = BTreeMap::new();
-        for (address, weight) in weighted.chain(file.nodes.iter().map(|address| (address, None))) {
-            let Some(node) = find_node(nodes, address) else {
-                self.notes.push(format!("{address} is in the file but is no node; its weight and zone are not kept"));
-                continue;
-            };
-            if let Some(weight) = weight {
-                self.weights.insert(node.id.to_string(), weight);
-            }
-            if node.zone.is_none() {
-                ids_without_zone.insert(address, node.id.to_string());
-            }
-        }
-        for (zone, addresses) in &file.zones {
-            for id in addresses.iter().filter_map(|address| ids_without_zone.get(address)) {
-                self.zones.entry(id.clone()).or_insert_with(|| zone.clone());
-            }
-        }
-    }
-
-    /// Adds what the state knows about the nodes and shards that have no zone or weight yet.
-    fn add_record(&mut self, record: &LocalRecord, nodes: &[NodeView]) {
-        let has_weight = |node: &&NodeView| self.weights.contains_key(node.id.as_str());
-        let weighted_shards: Vec<_> = nodes.iter().filter(has_weight).map(|node| &node.shard).collect();
-        let (mut zones_kept, mut weights_kept) = (0_usize, 0_usize);
-        for node in nodes {
-            let id = node.id.to_string();
-            let lacks_zone = node.zone.is_none() && !self.zones.contains_key(&id);
-            if lacks_zone && let Some(zone) = record.zones.get(&node.id) {
-                self.zones.insert(id.clone(), zone.clone());
-                zones_kept += 1;
-            }
-            // A weight belongs to the shard, so it is given only for the primary.
-            let lacks_weight = node.role == NodeRole::Primary && !weighted_shards.contains(&&node.shard);
-            if lacks_weight && let Some(weight) = record.weights.get(&node.id) {
-                self.weights.insert(id, *weight);
-                weights_kept += 1;
-            }
-        }
-        self.notes.push(format!(
-            "kept the weights of {} and the zones of {} from {}",
-            plural(weights_kept, "shard"),
-            plural(zones_kept, "node"),
-            record.dir.display()
-        ));
-    }
-}
-
-/// Returns the node that has or announces `address`, or that has an IP address to which this machine resolves it.
-fn find_node<'a>(nodes: &'a [NodeView], address: &Address) -> Option<&'a NodeView> {
-    let find = |address: &Address| {
-        nodes.iter().find(|node| node.address == *address || node.announced.as_ref() == Some(address))
-    };
-    if let Some(node) = find(address) {
-        return Some(node);
-    }
-    let mut resolved = (address.host.as_str(), address.port).to_socket_addrs().ok()?;
-    resolved.find_map(|resolved| find(&resolved.to_string().parse().ok()?))
 }

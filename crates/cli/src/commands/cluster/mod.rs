@@ -4,6 +4,7 @@ mod adopt;
 mod adoption_report;
 mod export;
 mod list;
+mod placement;
 mod set;
 mod show;
 mod stats;

@@ -1,13 +1,11 @@
 //! Runs the same planner and review checks as a controller on the cluster of `plan create --offline`. The result is
 //! wrapped in a [`Plan`], so that it can be printed like any other.
-//!
-//! A *goal* asks for a rebalance of all shards. Without one, the plan moves only the slots that the changes need.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Address, Base, FindingCode, Fingerprint, Goal, Intent, Limits, NodeId, Plan, PlanId, PlanNode, Principal,
-    ProbeKind, Shard, ShardId, ShardState, SlotMove, Statistics,
+    Address, Base, Check, FindingCode, Fingerprint, Goal, Intent, Limits, NodeId, Plan, PlanBody, PlanId, PlanNode,
+    Principal, ProbeKind, Shard, ShardId, ShardState, SlotMove, Statistics,
 };
 use slotkeeper_planner::{self as planner, AssemblyError, AssemblyInput, Input, OwnerHistory, ReviewInput};
 
@@ -17,11 +15,11 @@ use crate::commands::plan::cluster_file::ClusterFile;
 use crate::commands::plan::now;
 use crate::error::CliError;
 
-/// Every plan must have an expiry time, although this one is never stored.
 const TTL_MS: u64 = 24 * 3600 * 1000;
 
 impl DesiredCluster {
-    /// Runs the planner and the review checks on the changed cluster.
+    /// Plans the changes. The plan moves the slots in `move_slots` if there are any, or else rebalances all shards to
+    /// reach `goal`. With neither, it moves only the slots that the changes need.
     pub(super) fn plan(
         mut self,
         goal: Option<Goal>,
@@ -32,84 +30,102 @@ impl DesiredCluster {
     ) -> Result<Plan, CliError> {
         self.add.sort();
         self.reweight.sort();
-        let replicas = self.describe_drained_replicas();
         let ClusterFile { shards, table, .. } = &self.source;
         // Offline, no shard is declared lost, and nothing is known about the earlier owners of the slots.
         let lost = BTreeSet::new();
+        let history = OwnerHistory::default();
         let input = Input { table, shards, lost: &lost, statistics };
-        let nodes: BTreeMap<_, _> = self.source.nodes.iter().map(|node| (&node.id, node)).collect();
-        let history = &OwnerHistory::default();
-        let promotions = &self.promotions;
-        // The scope says which shards must grow or shrink, and `find_resizes` derives it from the shards before and
-        // after the changes. A plan without a goal moves only the slots that these shards and the draining ones need. A
-        // request that names its slots needs no scope.
-        let scope = &if move_slots.is_some() { BTreeMap::new() } else { planner::find_resizes(&input, &self.former) };
-        let assembly =
-            AssemblyInput { input, goal, scope, move_slots: move_slots.as_ref(), limits, history, promotions };
-        // The body has the plan's actions and their summary.
-        let mut body = planner::assemble(&assembly).map_err(|error| assembly_error(&error))?;
-        // The planner has found nothing to do. Tell a user who has drained replicas why that is.
-        if let (Some(description), Some(message)) = (replicas, &mut body.no_plan_reason) {
-            *message = format!("{description} can be removed without moving slots; {message}");
-        }
-        let eta = planner::EtaInput { body: &body, limits, driver: DRIVER, shards: input.shards, facts: None };
-        body.summary.eta_seconds = planner::eta_seconds(&eta);
-        // A plan always records a goal. If the user has given none, it also records the scope, which shows that the
-        // planner has followed the scope instead of that goal.
-        let scope = goal.is_none().then(|| scope.clone());
-        let goal = goal.unwrap_or(Goal::EXACT_BALANCE);
-        // The checks find risks, such as an imbalance. Those that need live `facts` from the servers are skipped. The
-        // last four fields describe reverts and cache clusters, which do not occur here.
-        let mut checks = planner::checks(&ReviewInput {
-            facts: None,
+        let resized_shards =
+            if move_slots.is_some() { BTreeMap::new() } else { planner::find_resizes(&input, &self.former) };
+        let request = AssemblyInput {
             input,
+            goal,
+            scope: &resized_shards,
+            move_slots: move_slots.as_ref(),
+            limits,
+            history: &history,
+            promotions: &self.promotions,
+        };
+
+        let body = self.plan_actions(&request)?;
+        let checks = self.run_checks(&request, &body);
+        let intent = Intent {
+            goal: recorded_goal(&request),
+            // A recorded scope says that the planner has followed it instead of the goal.
+            scope: goal.is_none().then_some(resized_shards),
+            move_slots,
+            add: self.add.clone(),
+            drain: list_draining_shards(&self.source),
+            remove: Vec::new(),
+            reweight: self.reweight.clone(),
+            reason,
+            switchover: false,
+            shutdown: false,
+            roll: None,
+        };
+        self.wrap_for_printing(intent, body, checks, limits)
+    }
+
+    /// Computes the actions, and estimates their duration.
+    fn plan_actions(&self, request: &AssemblyInput<'_>) -> Result<PlanBody, CliError> {
+        let mut body = planner::assemble(request).map_err(|error| assembly_error(&error))?;
+        if let (Some(replicas), Some(reason)) = (self.describe_drained_replicas(), &mut body.no_plan_reason) {
+            *reason = format!("{replicas} can be removed without moving slots; {reason}");
+        }
+        let shards = request.input.shards;
+        let eta = planner::EtaInput { body: &body, limits: request.limits, driver: DRIVER, shards, facts: None };
+        body.summary.eta_seconds = planner::eta_seconds(&eta);
+        Ok(body)
+    }
+
+    /// Runs the review checks, except those that need facts from live servers.
+    fn run_checks(&self, request: &AssemblyInput<'_>, body: &PlanBody) -> Vec<Check> {
+        let nodes: BTreeMap<_, _> = self.source.nodes.iter().map(|node| (&node.id, node)).collect();
+        let mut checks = planner::checks(&ReviewInput {
+            input: request.input,
+            goal: recorded_goal(request),
+            limits: request.limits,
+            body,
             nodes: &nodes,
-            // No slot is moving, because `ClusterFile::read` rejects files with migrating or importing slots.
-            moving: 0,
             notes: &self.source.notes,
             driver: DRIVER,
-            body: &body,
-            goal,
-            limits,
+            facts: None,
+            // `ClusterFile::read` rejects files with migrating or importing slots.
+            moving: 0,
+            // The rest describes reverts and cache clusters, which do not occur offline.
             reverts: false,
             plain_keys: false,
             probe: ProbeKind::Off,
             returning: &[],
         });
         // A user who names the slots to move has not asked for balance.
-        if move_slots.is_some() {
+        if request.move_slots.is_some() {
             checks.retain(|check| check.name != FindingCode::OffBalance);
         }
-        // A controller compares this hash of the cluster to detect a stale plan. Here it only completes the `Plan`.
-        let fingerprint = Fingerprint::of(table, shards, &body.moved_slots());
-        let drain = shards.iter().filter(|shard| shard.state == ShardState::Draining);
-        let drain = drain.map(|shard| shard.id.clone()).collect();
+        checks
+    }
+
+    /// Builds the `Plan`. Nobody stores or approves it, so its ID, review rules and expiry time are placeholders.
+    fn wrap_for_printing(
+        &self,
+        intent: Intent,
+        body: PlanBody,
+        checks: Vec<Check>,
+        limits: &Limits,
+    ) -> Result<Plan, CliError> {
+        let fingerprint = Fingerprint::of(&self.source.table, &self.source.shards, &body.moved_slots());
         let now = now();
         Ok(Plan {
             id: PlanId::new("p-offline")?,
             supersedes: None,
             reverts: None,
-            // The intent records what the user has asked for, and gives the plan its title.
-            intent: Intent {
-                goal,
-                scope,
-                move_slots,
-                add: self.add,
-                drain,
-                remove: Vec::new(),
-                reweight: self.reweight,
-                reason,
-                switchover: false,
-                shutdown: false,
-                roll: None,
-            },
+            intent,
             base: Base { cluster_id: self.source.cluster_id.clone(), version: self.source.version, fingerprint },
             driver: DRIVER,
             nodes: list_plan_nodes(&self.source),
             body,
             checks,
             limits: limits.clone(),
-            // No reviewer approves this plan, so the review rules are placeholders.
             approvals_required: 1,
             author_may_approve: false,
             tokens_may_approve: true,
@@ -119,6 +135,16 @@ impl DesiredCluster {
             expires_at: now.plus_ms(TTL_MS),
         })
     }
+}
+
+/// A plan always records a goal, even if the user has given none.
+fn recorded_goal(request: &AssemblyInput<'_>) -> Goal {
+    request.goal.unwrap_or(Goal::EXACT_BALANCE)
+}
+
+fn list_draining_shards(source: &ClusterFile) -> Vec<ShardId> {
+    let draining = source.shards.iter().filter(|shard| shard.state == ShardState::Draining);
+    draining.map(|shard| shard.id.clone()).collect()
 }
 
 /// Returns the nodes of each shard with their addresses, for display.
