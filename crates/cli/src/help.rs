@@ -2,12 +2,108 @@
 //! arguments.
 //!
 //! `-h` fits on one screen and has an example. `--help` adds the rare options. Only the top level lists the global
-//! options. The tables in this file refer to a command by its *path*, such as `plan create`.
+//! options. The tables at the end of this file refer to a command by its *path*, such as `plan create`.
 
 use std::fmt::Write as _;
 
 use clap::builder::StyledStr;
 use clap::{Arg, Command};
+
+const GLOBAL_OPTIONS_NOTE: &str = "Global options, such as --endpoint and --output: slotkeeper --help";
+
+/// Applies the layout to `program`, the root command.
+#[must_use]
+pub fn with_layout(program: Command) -> Command {
+    let program = with_grouped_commands(lay_out_subcommands(program));
+    with_footer(hide_rare_options(program, ""), "", None)
+}
+
+/// Applies the layout to every command below the root, and leaves the global options out of their pages.
+fn lay_out_subcommands(program: Command) -> Command {
+    // Each subcommand gets hidden copies of the global options, because clap does not propagate a global option to a
+    // subcommand that already has one with the same ID. Unlike `hide`, these two settings keep the copies in
+    // completions and man pages.
+    let unlisted = |arg: &Arg| arg.clone().hide_short_help(true).hide_long_help(true);
+    let globals: Vec<Arg> = program.get_arguments().filter(|arg| arg.is_global_set()).map(unlisted).collect();
+    program.mut_subcommands(|command| {
+        let is_missing = |global: &&Arg| command.get_arguments().all(|arg| arg.get_id() != global.get_id());
+        let copies: Vec<&Arg> = globals.iter().filter(is_missing).collect();
+        let note = if copies.is_empty() { None } else { Some(GLOBAL_OPTIONS_NOTE) };
+        let path = command.get_name().to_owned();
+        lay_out(command.args(copies), &path, note)
+    })
+}
+
+/// Makes the top-level page list the commands by group.
+fn with_grouped_commands(program: Command) -> Command {
+    // clap cannot group subcommands. The template leaves out its list, and shows the grouped one as `before-help`.
+    let header = *program.get_styles().get_header();
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{{before-help}}{header}Global options:{header:#}\n\
+         {{options}}{{after-help}}"
+    );
+    let [main_groups @ .., (last_title, last_names)] = GROUPS;
+    let main = main_groups.map(|(title, names)| describe_group(&program, title, names)).join("\n\n");
+    let brief = format!("{main}\n\n{header}{last_title}:{header:#} {}", last_names.join(", "));
+    let full = format!("{main}\n\n{}", describe_group(&program, last_title, last_names));
+    program.help_template(template).before_help(brief).before_long_help(full)
+}
+
+/// Applies the layout to `command` and all commands below it.
+fn lay_out(command: Command, path: &str, note: Option<&str>) -> Command {
+    let command = command.mut_subcommands(|child| {
+        let path = format!("{path} {}", child.get_name());
+        lay_out(child, &path, note)
+    });
+    with_footer(hide_rare_options(command, path), path, note)
+}
+
+fn hide_rare_options(command: Command, path: &str) -> Command {
+    let Some((_, common)) = COMMON_OPTIONS.iter().find(|(name, _)| *name == path) else { return command };
+    command.mut_args(|arg| match arg.get_long() {
+        Some(long) if !common.contains(&long) => arg.hide_short_help(true),
+        _ => arg,
+    })
+}
+
+/// Ends the page with the command's examples, its own closing text and `note`.
+fn with_footer(command: Command, path: &str, note: Option<&str>) -> Command {
+    let examples = format_examples(&command, path);
+    let footer = |own: Option<&StyledStr>| {
+        let own = own.map(ToString::to_string);
+        let parts = [Some(examples.as_str()), own.as_deref().map(str::trim_end), note];
+        parts.into_iter().flatten().collect::<Vec<_>>().join("\n\n")
+    };
+    let brief = footer(command.get_after_help());
+    let full = footer(command.get_after_long_help().or(command.get_after_help()));
+    command.after_help(brief).after_long_help(full)
+}
+
+fn format_examples(command: &Command, path: &str) -> String {
+    let ends_word = |rest: &str| rest.is_empty() || rest.starts_with(' ');
+    let is_own = |example: &&&str| path.is_empty() || example.strip_prefix(path).is_some_and(ends_word);
+    let shown = if command.has_subcommands() { 1 } else { usize::MAX };
+    let examples: Vec<_> = EXAMPLES.iter().filter(is_own).take(shown).collect();
+    let header = command.get_styles().get_header();
+    let mut text = format!("{header}{}:{header:#}", if examples.len() == 1 { "Example" } else { "Examples" });
+    for example in examples {
+        let _ = write!(text, "\n  slotkeeper {example}");
+    }
+    text
+}
+
+/// Lists the commands `names` with their descriptions, below `title`.
+fn describe_group(program: &Command, title: &str, names: &[&str]) -> String {
+    let header = program.get_styles().get_header();
+    let literal = program.get_styles().get_literal();
+    let width = GROUPS.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or(0);
+    let line = |name: &&str| {
+        let about = program.find_subcommand(name).and_then(Command::get_about);
+        format!("  {literal}{name:width$}{literal:#}  {}", about.map(ToString::to_string).unwrap_or_default())
+    };
+    let lines: Vec<String> = names.iter().map(line).collect();
+    format!("{header}{title}:{header:#}\n{}", lines.join("\n"))
+}
 
 /// The top-level commands, by task. `-h` lists only the names of the last group.
 pub const GROUPS: [(&str, &[&str]); 5] = [
@@ -114,89 +210,3 @@ const EXAMPLES: &[&str] = &[
     "completions bash",
     "man /usr/local/share/man/man1",
 ];
-
-const GLOBAL_OPTIONS_NOTE: &str = "Global options, such as --endpoint and --output: slotkeeper --help";
-
-/// Applies the layout to `program`, the root command.
-#[must_use]
-pub fn with_layout(program: Command) -> Command {
-    // Each subcommand gets hidden copies of the global options, because clap does not propagate a global option to a
-    // subcommand that already has one with the same ID. Unlike `hide`, these two settings keep the copies in
-    // completions and man pages.
-    let unlisted = |arg: &Arg| arg.clone().hide_short_help(true).hide_long_help(true);
-    let globals: Vec<Arg> = program.get_arguments().filter(|arg| arg.is_global_set()).map(unlisted).collect();
-    let program = program.mut_subcommands(|command| {
-        let is_missing = |global: &&Arg| command.get_arguments().all(|arg| arg.get_id() != global.get_id());
-        let copies: Vec<&Arg> = globals.iter().filter(is_missing).collect();
-        let note = if copies.is_empty() { None } else { Some(GLOBAL_OPTIONS_NOTE) };
-        let path = command.get_name().to_owned();
-        lay_out(command.args(copies), &path, note)
-    });
-    // clap cannot group subcommands. The template leaves out its list, and shows the grouped one as `before-help`.
-    let header = *program.get_styles().get_header();
-    let template = format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{{before-help}}{header}Global options:{header:#}\n\
-         {{options}}{{after-help}}"
-    );
-    let brief = list_commands(&program, true);
-    let full = list_commands(&program, false);
-    let program = program.help_template(template).before_help(brief).before_long_help(full);
-    with_footer(hide_rare_options(program, ""), "", None)
-}
-
-/// Applies the layout to `command` and all commands below it.
-fn lay_out(command: Command, path: &str, note: Option<&str>) -> Command {
-    let command = command.mut_subcommands(|child| {
-        let path = format!("{path} {}", child.get_name());
-        lay_out(child, &path, note)
-    });
-    with_footer(hide_rare_options(command, path), path, note)
-}
-
-fn hide_rare_options(command: Command, path: &str) -> Command {
-    let Some((_, common)) = COMMON_OPTIONS.iter().find(|(name, _)| *name == path) else { return command };
-    command.mut_args(|arg| match arg.get_long() {
-        Some(long) if !common.contains(&long) => arg.hide_short_help(true),
-        _ => arg,
-    })
-}
-
-/// Ends the page with the command's examples, its own closing text and `note`.
-fn with_footer(command: Command, path: &str, note: Option<&str>) -> Command {
-    let ends_word = |rest: &str| rest.is_empty() || rest.starts_with(' ');
-    let is_own = |example: &&&str| path.is_empty() || example.strip_prefix(path).is_some_and(ends_word);
-    let shown = if command.has_subcommands() { 1 } else { usize::MAX };
-    let examples: Vec<_> = EXAMPLES.iter().filter(is_own).take(shown).collect();
-    let header = command.get_styles().get_header();
-    let mut text = format!("{header}{}:{header:#}", if examples.len() == 1 { "Example" } else { "Examples" });
-    for example in examples {
-        let _ = write!(text, "\n  slotkeeper {example}");
-    }
-    let footer = |own: Option<&StyledStr>| {
-        let own = own.map(ToString::to_string);
-        let parts = [Some(text.as_str()), own.as_deref().map(str::trim_end), note];
-        parts.into_iter().flatten().collect::<Vec<_>>().join("\n\n")
-    };
-    let brief = footer(command.get_after_help());
-    let full = footer(command.get_after_long_help().or(command.get_after_help()));
-    command.after_help(brief).after_long_help(full)
-}
-
-/// Lists the top-level commands by group. `is_brief` is for `-h`.
-fn list_commands(program: &Command, is_brief: bool) -> String {
-    let header = program.get_styles().get_header();
-    let literal = program.get_styles().get_literal();
-    let width = GROUPS.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or(0);
-    let line = |name: &&str| {
-        let about = program.find_subcommand(name).and_then(Command::get_about);
-        format!("  {literal}{name:width$}{literal:#}  {}", about.map(ToString::to_string).unwrap_or_default())
-    };
-    let sections = GROUPS.iter().enumerate().map(|(index, (title, names))| {
-        if is_brief && index == GROUPS.len() - 1 {
-            return format!("{header}{title}:{header:#} {}", names.join(", "));
-        }
-        let lines: Vec<String> = names.iter().map(line).collect();
-        format!("{header}{title}:{header:#}\n{}", lines.join("\n"))
-    });
-    sections.collect::<Vec<_>>().join("\n\n")
-}

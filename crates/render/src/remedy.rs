@@ -17,10 +17,14 @@ pub(crate) const GIVE_UP_LABEL: &str = "Propose giving up lost nodes";
 /// How a CLI user reaches the cluster. The strings are flags to insert into suggested commands, each after a space.
 #[derive(Clone, Copy, Debug)]
 pub enum Shell<'a> {
-    /// Directly, with a temporary controller in the command's own process. The first string selects the cluster, such
-    /// as ` --seed 10.0.0.1:6379`. The second has what the user asked for, such as ` --drain 10.0.0.2:6379`. To
-    /// continue an interrupted `apply`, the user must repeat those flags.
-    Seed(&'a str, &'a str),
+    /// Directly, with a temporary controller in the command's own process.
+    Seed {
+        /// Selects the cluster, such as ` --seed 10.0.0.1:6379`.
+        flags: &'a str,
+        /// What the user has asked for, such as ` --drain 10.0.0.2:6379`. To continue an interrupted `apply`, the user
+        /// must repeat it.
+        request: &'a str,
+    },
     /// Through a *controller group*, the long-running slotkeeper servers. The string selects the cluster, such as `
     /// --cluster shop`.
     Group(&'a str),
@@ -34,10 +38,10 @@ impl Shell<'_> {
         // `ShellText` mentions the running command, so only the CLI shows it. `step.arguments()` returns a subcommand
         // with its flags, such as `plan create --repair`.
         let parts = remedy.phrases().into_iter().map(|phrase| match (phrase, self) {
-            (Phrase::GroupText(_), Self::Seed(..)) => String::new(),
+            (Phrase::GroupText(_), Self::Seed { .. }) => String::new(),
             (Phrase::Text(text) | Phrase::GroupText(text), _) => text,
             (Phrase::ShellText(text), _) => text.to_owned(),
-            (Phrase::Step(step), Self::Seed(flags, request)) => render_for_seed(&step, flags, request),
+            (Phrase::Step(step), Self::Seed { flags, request }) => render_for_seed(&step, flags, request),
             (Phrase::Step(step), Self::Group(flags)) => format!("run `slotkeeper{flags} {}`", step.arguments()),
         });
         parts.collect()
@@ -45,7 +49,7 @@ impl Shell<'_> {
 }
 
 /// Returns the text of `step` for a user without a controller group, who does nearly everything with `apply`. `flags`
-/// and `request` are the two strings of `Shell::Seed`. `step.flags()` has the step's own flags, such as ` --repair`.
+/// and `request` are the fields of `Shell::Seed`. `step.flags()` has the step's own flags, such as ` --repair`.
 fn render_for_seed(step: &RemedyStep, flags: &str, request: &str) -> String {
     let apply = |options: &str| format!("run `slotkeeper apply{flags}{options}`");
     match step {
@@ -120,7 +124,7 @@ mod tests {
     fn each_surface_has_its_own_words() {
         let remedy = Remedy::AllowAddress.or(Remedy::AbortAndRepair);
         assert_eq!(
-            Shell::Seed(" --seed h:1", "").render(&remedy),
+            Shell::Seed { flags: " --seed h:1", request: "" }.render(&remedy),
             "change the node's address; or \
              run `slotkeeper apply --seed h:1 --abort`, then run `slotkeeper apply --seed h:1 --repair`"
         );
@@ -160,6 +164,6 @@ mod tests {
     fn prose_is_escaped_and_never_rewritten() {
         let remedy = Remedy::Newer("<i> run `rollout abort <b>`".to_owned());
         assert_eq!(hint(&remedy).0, "&#60;i&#62; run <code>rollout abort &#60;b&#62;</code>");
-        assert_eq!(Shell::Seed(" --seed h:1", "").render(&remedy), "<i> run `rollout abort <b>`");
+        assert_eq!(Shell::Seed { flags: " --seed h:1", request: "" }.render(&remedy), "<i> run `rollout abort <b>`");
     }
 }

@@ -41,9 +41,11 @@ impl ShortIds {
     /// and shows full IDs if `self` does.
     #[must_use]
     pub fn for_texts<'a>(&self, texts: impl IntoIterator<Item = &'a str>) -> Self {
-        // `None` stands for full IDs, and stays `None`. Otherwise, the longer of the two prefixes is used.
-        let prefix_len = self.prefix_len.and(Self::within(texts).prefix_len);
-        Self { prefix_len: prefix_len.max(self.prefix_len), addresses: Arc::clone(&self.addresses) }
+        let prefix_len = match self.prefix_len {
+            None => None,
+            Some(own) => Self::within(texts).prefix_len.max(Some(own)),
+        };
+        Self { prefix_len, addresses: Arc::clone(&self.addresses) }
     }
 
     /// Picks the shortest prefix length that keeps `ids` distinct.

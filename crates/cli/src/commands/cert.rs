@@ -93,17 +93,20 @@ fn read_ca_key(dir: &Path) -> Result<Option<KeyPair>, CliError> {
     if !names.iter().any(|name| dir.join(name).exists()) {
         return Ok(None);
     }
-    // `generate` rebuilds the issuer from `CA_NAME` and the key, so only a CA that this command has created will do.
-    let load = || {
-        let key = KeyPair::from_pem(&std::fs::read_to_string(dir.join("ca.key")).ok()?).ok()?;
-        let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(dir.join("ca.pem")).ok()?).ok()?;
-        let ca = pem.parse_x509().ok()?;
-        let is_own = ca.subject().to_string() == format!("CN={CA_NAME}");
-        (is_own && *ca.public_key().subject_public_key.data == *key.public_key_raw()).then_some(key)
-    };
     let reason =
         "cannot renew the files without the matching ca.pem and ca.key that this command created; use another --dir";
-    load().map(Some).ok_or_else(|| CliError::invalid(reason).context(dir.display()))
+    load_own_ca_key(dir).map(Some).ok_or_else(|| CliError::invalid(reason).context(dir.display()))
+}
+
+/// Returns the key in `ca.key`, if it belongs to `ca.pem` and this command has created that CA. No other CA will do,
+/// because `generate` rebuilds the issuer from `CA_NAME` and the key.
+fn load_own_ca_key(dir: &Path) -> Option<KeyPair> {
+    let key = KeyPair::from_pem(&std::fs::read_to_string(dir.join("ca.key")).ok()?).ok()?;
+    let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(dir.join("ca.pem")).ok()?).ok()?;
+    let ca = pem.parse_x509().ok()?;
+    let is_own = ca.subject().to_string() == format!("CN={CA_NAME}");
+    let matches_key = *ca.public_key().subject_public_key.data == *key.public_key_raw();
+    (is_own && matches_key).then_some(key)
 }
 
 /// Returns file names and contents. Creates a CA unless `ca_key` is given.

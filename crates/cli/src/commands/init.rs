@@ -57,16 +57,11 @@ pub struct InitArgs {
 /// A path in the output directory, and the contents of that file.
 type OutputFile = (PathBuf, String);
 
-fn parse_network(text: &str) -> Result<IpNet, &'static str> {
-    let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    network.map_err(|_| "expected a network such as 10.0.4.0/24, or an IP address")
-}
-
 pub fn run(args: &InitArgs, settings: &Settings) -> Result<(), CliError> {
     if args.certs_only {
         // `--dir` can be the output of an earlier full run, which has its certificates in `tls/`.
-        let of_group = args.dir.join("tls");
-        let dir = if of_group.join("ca.key").exists() { &of_group } else { &args.dir };
+        let tls_dir = args.dir.join("tls");
+        let dir = if tls_dir.join("ca.key").exists() { &tls_dir } else { &args.dir };
         return cert::issue(dir, &args.host, args.expires_in, settings);
     }
     let hosts = parse_hosts(&args.host)?;
@@ -91,6 +86,11 @@ pub fn run(args: &InitArgs, settings: &Settings) -> Result<(), CliError> {
          slotkeeper cluster adopt NAME --seed HOST:PORT",
         hosts.join(" ")
     ))
+}
+
+fn parse_network(text: &str) -> Result<IpNet, &'static str> {
+    let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    network.map_err(|_| "expected a network such as 10.0.4.0/24, or an IP address")
 }
 
 fn parse_hosts(texts: &[String]) -> Result<Vec<Host>, CliError> {
@@ -148,17 +148,7 @@ fn format_member_config(args: &InitArgs, hosts: &[Host], id: u32, host: &Host) -
     let is_ip = host.as_str().parse::<IpAddr>().is_ok();
     let listen = |port| if is_ip { format_address(host, port) } else { format!("0.0.0.0:{port}") };
     let members = (1..).zip(hosts).map(|(id, host)| format!("{id}={}", format_address(host, PEER_PORT)));
-    let mut redis = Table::new();
-    if !args.redis_network.is_empty() {
-        let networks: Vec<String> = args.redis_network.iter().map(ToString::to_string).collect();
-        redis.insert("allow_networks".to_owned(), networks.into());
-    }
-    if let Some(user) = &args.redis_user {
-        redis.insert("username".to_owned(), user.as_str().into());
-    }
-    if args.redis_password_file.is_some() {
-        redis.insert("password_file".to_owned(), format!("{CONFIG_DIR}/redis.password").into());
-    }
+    let redis = build_redis_table(args);
     format!(
         r#"# Configuration of slotkeeper.service. Each option in slotkeeper-serve(1) is a key, with underscores for hyphens.
 
@@ -186,6 +176,21 @@ peer_tls_ca_file = "{CONFIG_DIR}/tls/ca.pem"
         api = format_address(host, API_PORT),
         members = Value::from(members.collect::<Vec<_>>()),
     )
+}
+
+fn build_redis_table(args: &InitArgs) -> Table {
+    let mut redis = Table::new();
+    if !args.redis_network.is_empty() {
+        let networks: Vec<String> = args.redis_network.iter().map(ToString::to_string).collect();
+        redis.insert("allow_networks".to_owned(), networks.into());
+    }
+    if let Some(user) = &args.redis_user {
+        redis.insert("username".to_owned(), user.as_str().into());
+    }
+    if args.redis_password_file.is_some() {
+        redis.insert("password_file".to_owned(), format!("{CONFIG_DIR}/redis.password").into());
+    }
+    redis
 }
 
 fn format_client_config(hosts: &[Host], dir: &Path) -> Result<String, CliError> {

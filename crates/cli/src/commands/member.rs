@@ -19,6 +19,7 @@ use crate::shared::args::ReasonArgs;
 use crate::shared::prompt::confirm;
 use crate::term::table::{left, render, right};
 
+const CHANGING_MEMBERSHIP: &str = "changing the membership";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A member counts as reachable if the leader heard from it less than this many milliseconds ago.
 const MAX_CONTACT_AGE_MS: u64 = 2_000;
@@ -102,12 +103,12 @@ pub fn run(command: MemberCommand, settings: &Settings) -> Result<(), CliError> 
         MemberCommand::Add(args) => add(&args, &api, settings),
         MemberCommand::Promote(args) => {
             let members =
-                api.call_while("changing the membership", api.client.promote_member(args.member, args.reason.text()?))?;
+                api.call_while(CHANGING_MEMBERSHIP, api.client.promote_member(args.member, args.reason.text()?))?;
             print_result(&format!("Member {} is now a voter.", args.member), &members, settings)
         }
         MemberCommand::Set(args) => {
             let body = MemberRequest { peer_address: args.peer_address, reason: args.reason.text()? };
-            let members = api.call_while("changing the membership", api.client.change_member(args.member, &body))?;
+            let members = api.call_while(CHANGING_MEMBERSHIP, api.client.change_member(args.member, &body))?;
             print_result(
                 &format!("Member {} now has peer address {}.", args.member, body.peer_address),
                 &members,
@@ -135,10 +136,8 @@ fn remove(args: &MemberRemoveArgs, api: &Api, settings: &Settings) -> Result<(),
         }
     }
     confirm(settings, &format!("Permanently remove member {} from the group?", args.member))?;
-    let members = api.call_while(
-        "changing the membership",
-        api.client.remove_member(args.member, args.force, args.reason.text()?),
-    )?;
+    let members =
+        api.call_while(CHANGING_MEMBERSHIP, api.client.remove_member(args.member, args.force, args.reason.text()?))?;
     // A forced removal can return before it has committed, because the remaining voters may have no quorum.
     if args.force && members.iter().any(|member| member.id == args.member) {
         let quorum_warning = quorum_warning(&members, args.member);
@@ -153,9 +152,7 @@ fn remove(args: &MemberRemoveArgs, api: &Api, settings: &Settings) -> Result<(),
 fn quorum_warning(members: &[MemberView], leaving: MemberId) -> Option<String> {
     let voters = members.iter().filter(|member| member.role == MemberRole::Voter);
     let remaining: Vec<&MemberView> = voters.filter(|member| member.id != leaving).collect();
-    let is_reachable =
-        |member: &&&MemberView| member.leader || member.last_contact_ms.is_some_and(|ms| ms < MAX_CONTACT_AGE_MS);
-    let reachable = remaining.iter().filter(is_reachable).count();
+    let reachable = remaining.iter().filter(|member| member.leader || has_recent_contact(member)).count();
     let needed = remaining.len() / 2 + 1;
     if remaining.is_empty() || reachable >= needed {
         return None;
@@ -165,6 +162,10 @@ fn quorum_warning(members: &[MemberView], leaving: MemberId) -> Option<String> {
          {leaving} are blocked until quorum is restored",
         remaining.len()
     ))
+}
+
+fn has_recent_contact(member: &MemberView) -> bool {
+    member.last_contact_ms.is_some_and(|ms| ms < MAX_CONTACT_AGE_MS)
 }
 
 fn print_result(message: &str, members: &[MemberView], settings: &Settings) -> Result<(), CliError> {
@@ -197,7 +198,7 @@ fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
         Some(path) => Some(open_secret(path).map_err(|error| CliError::from(error).context(path.display()))?),
         None => None,
     };
-    let added = api.call_while("changing the membership", api.client.add_member(&body))?;
+    let added = api.call_while(CHANGING_MEMBERSHIP, api.client.add_member(&body))?;
     if let (Some(file), Some(path)) = (file, &args.join_token_file) {
         write_secret(&file, &added.token).map_err(|error| CliError::from(error).context(path.display()))?;
     }
@@ -216,13 +217,13 @@ fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
 /// Returns the text that tells the user how to start the new member.
 fn join_instructions(added: &MemberAdded, args: &AddArgs, endpoint: &str) -> String {
     let file = args.join_token_file.as_deref().unwrap_or(Path::new("join.token")).display().to_string();
-    let hint = match args.join_token_file {
+    let save_step = match args.join_token_file {
         Some(_) => String::new(),
         None => format!("save the token below (shown only once) to {file} and "),
     };
-    let loopback = ["127.", "localhost:", "[::1]:"].iter().any(|start| args.peer_address.starts_with(start));
+    let is_loopback = ["127.", "localhost:", "[::1]:"].iter().any(|start| args.peer_address.starts_with(start));
     let uses_tls = endpoint.starts_with("https:");
-    let plaintext = if loopback || uses_tls { "" } else { " --allow-plaintext" };
+    let plaintext = if is_loopback || uses_tls { "" } else { " --allow-plaintext" };
     let credentials = if uses_tls {
         "--join-ca-file FILE\nFILE is the CA of the API certificate. Add the TLS and peer secret options that the \
          other members use."
@@ -230,7 +231,7 @@ fn join_instructions(added: &MemberAdded, args: &AddArgs, endpoint: &str) -> Str
         "--peer-secret-file FILE\nFILE is a copy of the other members' peer secret (mode 0600)."
     };
     format!(
-        "Member {} may join until {}; on its host, {hint}run\n  slotkeeper serve --data-dir DIR --listen HOST:PORT \
+        "Member {} may join until {}; on its host, {save_step}run\n  slotkeeper serve --data-dir DIR --listen HOST:PORT \
          --peer-listen {}{plaintext} \\\n    --join {endpoint} --join-token-file {file} {credentials}",
         added.member_id, added.expires_at, args.peer_address
     )
@@ -262,22 +263,20 @@ fn promote_when_ready(args: &AddArgs, added: &MemberAdded, api: &Api, settings: 
     let mut last_status = String::new();
     loop {
         let members = api.call(api.client.members())?;
-        let member = members.iter().find(|member| member.id == id);
-        let (ready, status) = match member {
-            None => return Err(CliError::conflict(format!("member {id} was removed before it could be promoted"))),
-            Some(MemberView { role: MemberRole::Voter, .. }) => break,
-            Some(MemberView { role: MemberRole::Invited, .. }) => (false, "has not joined yet".to_owned()),
-            Some(MemberView { lag: Some(lag), last_contact_ms: Some(ms), .. }) if *ms < MAX_CONTACT_AGE_MS => {
-                (*lag <= MAX_PROMOTION_LAG, format!("is a learner, {lag} entries behind"))
-            }
-            Some(_) => (false, "is a learner and not reachable yet".to_owned()),
+        let Some(member) = members.iter().find(|member| member.id == id) else {
+            return Err(CliError::conflict(format!("member {id} was removed before it could be promoted")));
         };
+        if member.role == MemberRole::Voter {
+            break;
+        }
+        let progress = JoinProgress::of(member);
+        let status = progress.describe();
         if status != last_status {
             settings.output.note(&format!("member {id} {status}"));
             last_status = status;
         }
-        if ready {
-            match api.call_while("changing the membership", api.client.promote_member(id, args.reason.text()?)) {
+        if progress.has_caught_up() {
+            match api.call_while(CHANGING_MEMBERSHIP, api.client.promote_member(id, args.reason.text()?)) {
                 Ok(_) => break,
                 Err(CliError::Exit(Exit::Conflict, message)) => settings.output.note(&message),
                 Err(error) => return Err(error),
@@ -293,6 +292,38 @@ fn promote_when_ready(args: &AddArgs, added: &MemberAdded, api: &Api, settings: 
     }
     settings.output.note(&format!("member {id} is now a voter"));
     Ok(())
+}
+
+/// How far a member that is not yet a voter has come.
+#[derive(Clone, Copy)]
+enum JoinProgress {
+    Invited,
+    Unreachable,
+    Replicating { lag: u64 },
+}
+
+impl JoinProgress {
+    fn of(member: &MemberView) -> Self {
+        if member.role == MemberRole::Invited {
+            return Self::Invited;
+        }
+        match member.lag {
+            Some(lag) if has_recent_contact(member) => Self::Replicating { lag },
+            _ => Self::Unreachable,
+        }
+    }
+
+    const fn has_caught_up(self) -> bool {
+        matches!(self, Self::Replicating { lag } if lag <= MAX_PROMOTION_LAG)
+    }
+
+    fn describe(self) -> String {
+        match self {
+            Self::Invited => "has not joined yet".to_owned(),
+            Self::Unreachable => "is a learner and not reachable yet".to_owned(),
+            Self::Replicating { lag } => format!("is a learner, {lag} entries behind"),
+        }
+    }
 }
 
 #[cfg(test)]

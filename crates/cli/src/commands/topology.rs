@@ -25,6 +25,9 @@ use crate::settings::Settings;
 use crate::term::output::{OutputFormat, warn_line};
 use crate::term::table::{format_ranges, left, render, right};
 
+/// How often `topology watch` looks for errors of the cache, and retries a failed `--exec` command.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 #[derive(Subcommand, Clone, Debug)]
 pub enum TopologyCommand {
     /// Print the topology
@@ -46,6 +49,63 @@ pub struct WatchArgs {
                 SLOTKEEPER_TOPOLOGY_FILE and SLOTKEEPER_TOPOLOGY_VERSION"
     )]
     exec: Option<String>,
+}
+
+pub fn run(command: &TopologyCommand, settings: &Settings) -> Result<(), CliError> {
+    let settings = &select_cluster(settings)?;
+    let api = Api::open(settings)?;
+    match command {
+        TopologyCommand::Show => {
+            if settings.output.is_human_readable() {
+                let topology = api.call(api.cluster.topology())?;
+                settings.output.text(&format_table(&topology, settings.output.format == OutputFormat::Wide))
+            } else {
+                settings.output.json(&api.call(api.cluster.topology_body())?)
+            }
+        }
+        TopologyCommand::Watch(args) => watch(&api, args, settings),
+    }
+}
+
+/// Runs `topology watch`. Reads through the SDK's `TopologyCache`, which never returns an older version after a newer
+/// one, even if the leader changes or a controller restarts.
+fn watch(api: &Api, args: &WatchArgs, settings: &Settings) -> Result<(), CliError> {
+    api.wait(async {
+        let cache = TopologyCache::start(&api.client, api.cluster.name(), CacheOptions::default());
+        let mut versions = cache.watch();
+        cache.ready(settings.timeout).await.map_err(cache_error)?;
+        let mut reported = HashSet::new();
+        loop {
+            // Mark the current version as seen before reading the routes, so that a version that arrives in between
+            // still wakes the loop below.
+            versions.mark_unchanged();
+            let routes = cache.routes().ok_or_else(|| CliError::error("the topology cache is empty"))?;
+            let topology = routes.topology();
+            let mut has_command_failed = false;
+            if args.has_newer_file(topology) {
+                settings.output.note(&format!("skipping version {}: the output file is newer", topology.version));
+            } else {
+                args.write_file(topology)?;
+                print(topology, settings)?;
+                has_command_failed = !args.run_command(topology).await;
+            }
+            // Wait for the next version. Meanwhile, report errors of the cache, and retry a command that has failed.
+            loop {
+                tokio::select! {
+                    changed = versions.changed() => {
+                        changed.map_err(|_| CliError::error("the topology cache stopped"))?;
+                        break;
+                    }
+                    () = tokio::time::sleep(RETRY_INTERVAL) => {
+                        report_new_error(cache.status().error, &mut reported, settings);
+                        if has_command_failed {
+                            has_command_failed = !args.run_command(topology).await;
+                        }
+                    }
+                }
+            }
+        }
+    })
 }
 
 impl WatchArgs {
@@ -85,65 +145,6 @@ impl WatchArgs {
     }
 }
 
-pub fn run(command: &TopologyCommand, settings: &Settings) -> Result<(), CliError> {
-    let settings = &select_cluster(settings)?;
-    let api = Api::open(settings)?;
-    match command {
-        TopologyCommand::Show => {
-            if settings.output.is_human_readable() {
-                let topology = api.call(api.cluster.topology())?;
-                settings.output.text(&table(&topology, settings.output.format == OutputFormat::Wide))
-            } else {
-                settings.output.json(&api.call(api.cluster.topology_body())?)
-            }
-        }
-        TopologyCommand::Watch(args) => watch(&api, args, settings),
-    }
-}
-
-const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Runs `topology watch`. Reads through the SDK's `TopologyCache`, which never returns an older version after a newer
-/// one, even if the leader changes or a controller restarts.
-fn watch(api: &Api, args: &WatchArgs, settings: &Settings) -> Result<(), CliError> {
-    api.wait(async {
-        let cache = TopologyCache::start(&api.client, api.cluster.name(), CacheOptions::default());
-        let mut versions = cache.watch();
-        cache.ready(settings.timeout).await.map_err(cache_error)?;
-        let mut reported = HashSet::new();
-        loop {
-            // Mark the current version as seen before reading the routes, so that a version that arrives in between
-            // still wakes the loop below.
-            versions.mark_unchanged();
-            let routes = cache.routes().ok_or_else(|| CliError::error("the topology cache is empty"))?;
-            let topology = routes.topology();
-            let mut needs_retry = false;
-            if args.has_newer_file(topology) {
-                settings.output.note(&format!("skipping version {}: the output file is newer", topology.version));
-            } else {
-                args.write_file(topology)?;
-                print(topology, settings)?;
-                needs_retry = !args.run_command(topology).await;
-            }
-            // Wait for the next version. Meanwhile, report errors of the cache, and retry a command that has failed.
-            loop {
-                tokio::select! {
-                    changed = versions.changed() => {
-                        changed.map_err(|_| CliError::error("the topology cache stopped"))?;
-                        break;
-                    }
-                    () = tokio::time::sleep(HEALTH_CHECK_INTERVAL) => {
-                        report_new_error(cache.status().error, &mut reported, settings);
-                        if needs_retry {
-                            needs_retry = !args.run_command(topology).await;
-                        }
-                    }
-                }
-            }
-        }
-    })
-}
-
 /// The variant of a [`CacheError`], and the status of the response that caused it.
 type ErrorKind = (Discriminant<CacheError>, Option<u16>);
 
@@ -169,13 +170,13 @@ fn cache_error(error: CacheError) -> CliError {
 
 fn print(topology: &Topology, settings: &Settings) -> Result<(), CliError> {
     if settings.output.is_human_readable() {
-        settings.output.text(&one_line(topology))
+        settings.output.text(&format_summary(topology))
     } else {
         settings.output.json(&TopologyBody::from(topology))
     }
 }
 
-fn one_line(topology: &Topology) -> String {
+fn format_summary(topology: &Topology) -> String {
     let slots_moving: usize = topology.moving.iter().map(|moving| moving.range.count()).sum();
     let ids = ShortIds::of(topology.table.shards().iter().map(ShardId::as_str));
     let counts = topology.table.shards().iter().zip(topology.table.counts());
@@ -189,7 +190,7 @@ fn one_line(topology: &Topology) -> String {
     )
 }
 
-fn table(topology: &Topology, wide: bool) -> String {
+fn format_table(topology: &Topology, wide: bool) -> String {
     let ids = topology.shards.iter().map(|shard| shard.id.as_str());
     let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
     let counts = topology.table.counts();

@@ -39,10 +39,8 @@ pub fn line(remedy: Option<Remedy>, settings: &Settings) -> String {
 /// Returns the text of a hint, with commands that carry the flags of the present invocation.
 pub fn render(remedy: &Remedy, settings: &Settings) -> String {
     let global_flags = settings.global_flags();
-    // `seed_flags` is set if the user has passed `--seed`. `request_flags` are the flags that say what to change, such
-    // as which server to add. The command that continues an interrupted `apply --seed` must repeat them.
     let shell = match &settings.seed_flags {
-        Some(seed_flags) => Shell::Seed(seed_flags, &settings.request_flags),
+        Some(seed_flags) => Shell::Seed { flags: seed_flags, request: &settings.request_flags },
         None => Shell::Group(&global_flags),
     };
     shell.render(remedy)
@@ -163,7 +161,9 @@ mod tests {
         let all = Remedy::All(remedies().into_iter().map(|(remedy, _)| remedy).chain(for_rollouts).collect());
         let all = all.during(Some((&"p-1".parse().unwrap(), RolloutState::Blocked)));
         let (seed, group) = (" --seed h:1", " --cluster b");
-        for (shell, flags) in [(Shell::Seed(seed, " --drain h:2"), seed), (Shell::Group(group), group)] {
+        for (shell, flags) in
+            [(Shell::Seed { flags: seed, request: " --drain h:2" }, seed), (Shell::Group(group), group)]
+        {
             let text = shell.render(&all).replace("HOST", "h").replace("PORT", "9");
             let commands: Vec<&str> = text.split('`').skip(1).step_by(2).collect();
             assert!(commands.len() > 20, "{text}");

@@ -29,21 +29,26 @@ impl ZoneArgs {
     pub fn read(&self) -> Result<Zones, CliError> {
         let named = match &self.zones {
             None => BTreeMap::new(),
-            Some(file) => zones(&input::read_utf8(file)?).map_err(|error| error.context(file))?,
+            Some(file) => parse_zones(&input::read_utf8(file)?).map_err(|error| error.context(file))?,
         };
         Ok(Zones { named, pattern: self.zone_pattern.clone() })
     }
 }
 
 /// Parses TOML if any line has `=` outside a comment, and `HOST,ZONE` lines otherwise.
-fn zones(text: &str) -> Result<BTreeMap<String, Zone>, CliError> {
+fn parse_zones(text: &str) -> Result<BTreeMap<String, Zone>, CliError> {
     let text = text.trim_start_matches('\u{feff}');
     let is_toml = text.lines().any(|line| line.split('#').next().is_some_and(|line| line.contains('=')));
-    if is_toml {
-        let zones: BTreeMap<String, String> =
-            toml_file::parse(text).map_err(|error| CliError::invalid(error.to_string()))?;
-        return zones.into_iter().map(|(host, zone)| Ok((host, Zone::new(&zone)?))).collect();
-    }
+    if is_toml { parse_toml(text) } else { parse_csv(text) }
+}
+
+fn parse_toml(text: &str) -> Result<BTreeMap<String, Zone>, CliError> {
+    let zones: BTreeMap<String, String> =
+        toml_file::parse(text).map_err(|error| CliError::invalid(error.to_string()))?;
+    zones.into_iter().map(|(host, zone)| Ok((host, Zone::new(&zone)?))).collect()
+}
+
+fn parse_csv(text: &str) -> Result<BTreeMap<String, Zone>, CliError> {
     let mut zones = BTreeMap::new();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.split('#').next().unwrap_or_default().trim();
@@ -66,7 +71,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Result<Vec<(String, String)>, String> {
-        match zones(text) {
+        match parse_zones(text) {
             Ok(zones) => Ok(zones.into_iter().map(|(host, zone)| (host, zone.to_string())).collect()),
             Err(CliError::Exit(_, message)) => Err(message),
             Err(CliError::ClosedPipe) => unreachable!("nothing is written"),

@@ -61,15 +61,23 @@ struct Chart {
     path: String,
 }
 
+struct Sample {
+    age_ms: u64,
+    load: LoadFigures,
+}
+
 impl LoadCharts {
     /// Draws `history`, followed by `current` if it is known.
     pub fn new(current: Option<LoadFigures>, history: &LoadHistoryView, now: Instant) -> Self {
-        let mut samples: Vec<(u64, LoadFigures)> =
-            history.samples.iter().map(|sample| (now.since_ms(sample.at.0), sample.load)).collect();
+        let mut samples: Vec<Sample> = history
+            .samples
+            .iter()
+            .map(|sample| Sample { age_ms: now.since_ms(sample.at.0), load: sample.load })
+            .collect();
         if let Some(load) = current {
-            samples.push((0, load));
+            samples.push(Sample { age_ms: 0, load });
         }
-        let oldest_age_ms = samples.first().map_or(0, |(age_ms, _)| *age_ms);
+        let oldest_age_ms = samples.first().map_or(0, |sample| sample.age_ms);
         let span_ms = oldest_age_ms.max(SPAN_MIN_MS);
 
         let chart = |name, figure, format| Chart::new(name, figure, format, &samples, current, span_ms);
@@ -86,17 +94,17 @@ impl LoadCharts {
 }
 
 impl Chart {
-    /// Draws the value that `figure` selects from each sample. A sample is `(age in milliseconds, load)`.
+    /// Draws the value that `figure` selects from each sample.
     fn new(
         name: &'static str,
         figure: fn(&LoadFigures) -> Option<u64>,
         format: fn(u64) -> String,
-        samples: &[(u64, LoadFigures)],
+        samples: &[Sample],
         current: Option<LoadFigures>,
         span_ms: u64,
     ) -> Self {
         let points: Vec<(u64, u64)> =
-            samples.iter().filter_map(|(age_ms, load)| Some((*age_ms, figure(load)?))).collect();
+            samples.iter().filter_map(|sample| Some((sample.age_ms, figure(&sample.load)?))).collect();
         let peak = points.iter().map(|(_, value)| *value).max();
         Self {
             name,
@@ -141,14 +149,15 @@ impl HotSlots<'_> {
     /// Returns the slots with the most CPU time or, if that is unknown, the largest ones, each with its share.
     fn rows(&self) -> Vec<(&LiveSlotView, Markup)> {
         let has_cpu_times = self.has_cpu_times();
-        let weight = |slot: &LiveSlotView| if has_cpu_times { slot.busy_us } else { slot.bytes }.unwrap_or(0);
-        let mut slots: Vec<&LiveSlotView> = self.statistics.slots.iter().filter(|slot| weight(slot) > 0).collect();
-        slots.sort_by_key(|slot| Reverse(weight(slot)));
-        let total: u128 = slots.iter().map(|slot| u128::from(weight(slot))).sum();
-        let largest = slots.first().map_or(0, |slot| weight(slot));
+        let load =
+            |slot: &LiveSlotView| if has_cpu_times { slot.busy_us.unwrap_or(0) } else { slot.bytes.unwrap_or(0) };
+        let mut slots: Vec<&LiveSlotView> = self.statistics.slots.iter().filter(|slot| load(slot) > 0).collect();
+        slots.sort_by_key(|slot| Reverse(load(slot)));
+        let total: u128 = slots.iter().map(|slot| u128::from(load(slot))).sum();
+        let largest = slots.first().map_or(0, |slot| load(slot));
         let share = |slot: &LiveSlotView| {
-            let hundredths = u128::from(weight(slot)) * 10_000 / total.max(1);
-            meter(&format!("{}.{:02}%", hundredths / 100, hundredths % 100), weight(slot), None, largest)
+            let hundredths = u128::from(load(slot)) * 10_000 / total.max(1);
+            meter(&format!("{}.{:02}%", hundredths / 100, hundredths % 100), load(slot), None, largest)
         };
         slots.into_iter().take(SLOTS_SHOWN).map(|slot| (slot, share(slot))).collect()
     }

@@ -37,7 +37,8 @@ pub(super) fn badges(node: &NodeView) -> Vec<&'static str> {
         NodeState::Draining => Some("draining"),
         NodeState::Lost => Some("lost"),
     };
-    condition.or(probed).into_iter().chain(state).chain(node.maintenance.then_some("maintenance")).collect()
+    let maintenance = node.maintenance.then_some("maintenance");
+    [condition.or(probed), state, maintenance].into_iter().flatten().collect()
 }
 
 impl NodePage<'_> {
@@ -54,8 +55,8 @@ impl NodePage<'_> {
         let id = &self.node.id;
         // `Button::new` takes the name of the operation, the label and the style. The empty style is the default one.
         let mut buttons = Vec::new();
-        // Only a node that the controller polls has a status.
-        if self.node.status.is_some() {
+        let is_polled = self.node.status.is_some();
+        if is_polled {
             buttons.push(
                 Button::new("maintenance", "Maintenance", "").link_to(format!("{cluster}/maintenance?name={id}")),
             );

@@ -1,7 +1,6 @@
-//! The layout that surrounds every page of the web console, and the simple pages that consist mostly of a template.
+//! The simple pages of the web console, which consist mostly of a template.
 //!
-//! A handler of the server fills in one of the structs, renders it into a [`RenderedPage`], and wraps that in the
-//! [`PageLayout`]. Each struct names its template, which reads its fields and calls its methods.
+//! A handler of the server fills in one of the structs. Its template reads its fields and calls its methods.
 
 use std::cmp::Reverse;
 
@@ -17,64 +16,6 @@ use super::text::{Number, ToHtml, Words};
 use super::{Form, Review, ShardIndex};
 use crate::remedy::hint;
 use crate::short_ids::ShortIds;
-
-/// The rendered content of a page.
-pub struct RenderedPage {
-    title: String,
-    body: String,
-    /// The label and path of each breadcrumb.
-    parents: Vec<(String, String)>,
-    live: bool,
-}
-
-impl RenderedPage {
-    pub fn new(title: &str, body: &impl Template) -> Self {
-        Self { title: title.to_owned(), body: body.to_string(), parents: Vec::new(), live: false }
-    }
-
-    /// Makes the browser keep the page up to date.
-    #[must_use]
-    pub fn live(self) -> Self {
-        Self { live: true, ..self }
-    }
-
-    /// Sets the breadcrumb links, starting with the overview page. `names` is `[]`, `[cluster]` or `[cluster, plan]`.
-    #[must_use]
-    pub fn under(mut self, names: &[&str]) -> Self {
-        let mut path = "/ui".to_owned();
-        self.parents.push(("Overview".to_owned(), path.clone()));
-        for (collection, name) in ["/clusters/", "/plans/"].into_iter().zip(names) {
-            path.extend([collection, name]);
-            self.parents.push(((*name).to_owned(), path.clone()));
-        }
-        self
-    }
-}
-
-#[derive(Template)]
-#[template(path = "layout.html")]
-pub struct PageLayout<'a> {
-    pub page: RenderedPage,
-    pub path: &'a str,
-    pub user: Option<&'a WhoAmI>,
-    pub form: &'a Form,
-    /// Whether the controller is in contact with a Raft leader. Without one, the page may show stale state.
-    pub has_leader: bool,
-    pub now: Timestamp,
-}
-
-impl PageLayout<'_> {
-    /// Returns the navigation bar's entries as `(label, URL path, whether the current page belongs to it)`.
-    fn sections(&self) -> Vec<(&'static str, &'static str, bool)> {
-        let mut sections = vec![("Overview", "/ui"), ("Audit", "/ui/audit")];
-        if self.user.is_some_and(|user| user.grants.scope(Permission::Administer).is_all()) {
-            sections.push(("Admin", "/ui/admin"));
-        }
-        // Every path starts with `/ui`, so the last match is the most specific.
-        let current = sections.iter().rposition(|(_, path)| self.path.starts_with(path));
-        sections.into_iter().enumerate().map(|(index, (label, path))| (label, path, Some(index) == current)).collect()
-    }
-}
 
 /// The page on which people review a plan, as a self-contained file.
 #[derive(Template)]
@@ -106,17 +47,18 @@ pub struct NewPlan<'a> {
 impl NewPlan<'_> {
     /// Returns whether the user has filled in one of the optional fields, which are otherwise collapsed.
     fn has_options(&self) -> bool {
-        ["replica_zone", "replica_of", "drain", "tolerance", "slots_per_second"]
-            .iter()
-            .any(|name| self.form.text(name).is_some())
-            || self.form.text("rebalance").is_some_and(|by| by != "no")
-            || matches!(self.form.text("drained"), Some("keep" | "shutdown"))
+        let text_fields = ["replica_zone", "replica_of", "drain", "tolerance", "slots_per_second"];
+        let has_text = text_fields.iter().any(|name| self.form.text(name).is_some());
+        let asks_for_rebalance = self.form.text("rebalance").is_some_and(|by| by != "no");
+        let has_choice_for_drained = matches!(self.form.text("drained"), Some("keep" | "shutdown"));
+        has_text || asks_for_rebalance || has_choice_for_drained
     }
 
     fn buttons(&self) -> Buttons {
         // Highlight the next step: first the preview, and then the proposal.
-        let (first, second) = if self.preview.is_some() { ("", "primary") } else { ("primary", "") };
-        let buttons = [Button::new("preview", "Preview", first), Button::new("propose", "Propose plan", second)];
+        let (preview_style, propose_style) = if self.preview.is_some() { ("", "primary") } else { ("primary", "") };
+        let buttons =
+            [Button::new("preview", "Preview", preview_style), Button::new("propose", "Propose plan", propose_style)];
         Buttons { buttons: buttons.map(|button| button.require(self.user, Permission::Operate)).into() }
     }
 }
@@ -146,10 +88,8 @@ impl Diff<'_> {
     fn counts(&self) -> Vec<&ShardCount> {
         let mut counts: Vec<_> = self.diff.shards.iter().collect();
         counts.sort_by_cached_key(|count| {
-            (
-                Reverse(count.first.unwrap_or(0).abs_diff(count.second.unwrap_or(0))),
-                self.names(&count.shard).order(&count.shard),
-            )
+            let difference = count.first.unwrap_or(0).abs_diff(count.second.unwrap_or(0));
+            (Reverse(difference), self.names(&count.shard).order(&count.shard))
         });
         counts
     }

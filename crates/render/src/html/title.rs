@@ -48,18 +48,7 @@ pub(super) fn plan_title(
     node_name: impl Fn(&NodeId) -> String,
 ) -> String {
     let mut parts: Vec<_> = reverts.iter().map(|plan| format!("revert {plan}")).collect();
-    let groups: [(&str, Vec<&ShardId>); 3] = [
-        ("add", intent.add.iter().map(|entry| &entry.shard).collect()),
-        ("drain", intent.drain.iter().collect()),
-        ("reweight", intent.reweight.iter().map(|entry| &entry.shard).collect()),
-    ];
-    for (verb, ids) in groups {
-        match ids.as_slice() {
-            [] => {}
-            [id] => parts.push(format!("{verb} {}", shard_name(id))),
-            _ => parts.push(format!("{verb} {}", ids.len().counted("shard"))),
-        }
-    }
+    parts.extend(describe_shard_changes(intent, &shard_name));
     // The nodes that join or leave, in three groups: "add node", "add replica" and "remove node".
     for (verb, noun, nodes) in membership_changes(intent, actions) {
         match nodes.as_slice() {
@@ -72,19 +61,7 @@ pub(super) fn plan_title(
         let count: usize = named.ranges.iter().map(|range| range.count()).sum();
         parts.push(format!("move {} to {}", count.counted("slot"), shard_name(&named.to)));
     }
-    // Count the remaining kinds of action by their verb and noun.
-    let mut others = BTreeMap::<_, usize>::new();
-    for action in actions {
-        let words = match action.kind {
-            ActionKindView::Promote { .. } => ("promote", "replica"),
-            ActionKindView::SetReplicaOf { .. } => ("move", "replica"),
-            ActionKindView::RepairSlot { .. } => ("repair", "slot"),
-            ActionKindView::RepairNode { repair, .. } => (repair.describe(), "node"),
-            _ => continue,
-        };
-        *others.entry(words).or_default() += 1;
-    }
-    parts.extend(others.into_iter().map(|((verb, noun), count)| format!("{verb} {}", count.counted(noun))));
+    parts.extend(count_other_actions(actions));
     // A rebalance by load adds a part such as "balance bytes". A rebalance by the number of slots has no metric, and
     // adds nothing.
     if let Some(metric) = intent.rebalance.and_then(|rebalance| rebalance.by.metric()) {
@@ -95,4 +72,38 @@ pub(super) fn plan_title(
         [only] => only.sentence(),
         [first @ .., last] => format!("{} and {last}", first.join(", ")).sentence(),
     }
+}
+
+/// Returns phrases such as "drain 2 shards".
+fn describe_shard_changes(intent: &IntentView, shard_name: &impl Fn(&ShardId) -> String) -> Vec<String> {
+    let mut parts = Vec::new();
+    let groups: [(&str, Vec<&ShardId>); 3] = [
+        ("add", intent.add.iter().map(|entry| &entry.shard).collect()),
+        ("drain", intent.drain.iter().collect()),
+        ("reweight", intent.reweight.iter().map(|entry| &entry.shard).collect()),
+    ];
+    for (verb, ids) in groups {
+        match ids.as_slice() {
+            [] => {}
+            [id] => parts.push(format!("{verb} {}", shard_name(id))),
+            _ => parts.push(format!("{verb} {}", ids.len().counted("shard"))),
+        }
+    }
+    parts
+}
+
+/// Returns phrases such as "promote 2 replicas", for the promotions, replica moves and repairs.
+fn count_other_actions(actions: &[ActionView]) -> Vec<String> {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for action in actions {
+        let words = match action.kind {
+            ActionKindView::Promote { .. } => ("promote", "replica"),
+            ActionKindView::SetReplicaOf { .. } => ("move", "replica"),
+            ActionKindView::RepairSlot { .. } => ("repair", "slot"),
+            ActionKindView::RepairNode { repair, .. } => (repair.describe(), "node"),
+            _ => continue,
+        };
+        *counts.entry(words).or_default() += 1;
+    }
+    counts.into_iter().map(|((verb, noun), count)| format!("{verb} {}", count.counted(noun))).collect()
 }

@@ -6,7 +6,7 @@
 
 use clap::{Args, ValueEnum as _};
 use slotkeeper_core::domain::{Ack, Address, DriverKind, Pace};
-use slotkeeper_core::wire::{DesiredState, NodeRef, PlanRequest, ShardRef};
+use slotkeeper_core::wire::{DesiredState, NodeRef, NodeSpec, PlanRequest, ShardRef};
 
 use crate::error::CliError;
 use crate::shared::args::{LimitArgs, MoveArgs, ReasonArgs, limits_patch};
@@ -88,34 +88,13 @@ pub struct ApplyArgs {
 impl ApplyArgs {
     /// Reads the file, if there is one, and returns the plan request.
     pub fn request(&self) -> Result<PlanRequest, CliError> {
-        let mut desired = self.file.as_deref().map(cluster_toml::read).transpose()?;
-        if let Some(desired) = &mut desired {
-            desired.prune = self.prune;
-            desired.validate().map_err(|error| CliError::invalid(error.reason))?;
-        }
-        let mut add = Vec::new();
-        for text in &self.add {
-            let spec = parse_spec(text).map_err(|error| error.context("--add"))?;
-            // With `--repair`, the two flags can mean different servers: a lost node, and the one that has its address
-            // now.
-            if let Some(address) = &spec.address
-                && self.drain.contains(address)
-                && !self.repair
-            {
-                return Err(CliError::invalid(format!("--add: {address} cannot be both added and drained")));
-            }
-            add.push(spec);
-        }
+        let mut desired = self.read_file()?;
+        let add = self.parse_additions()?;
         // The controller takes an empty request for a rebalance. An empty desired state asks for no change instead.
         if self.asks_for_nothing() {
             desired = Some(DesiredState::default());
         }
-        if self.lost && !self.prune && self.drain.is_empty() && self.drain_shard.is_empty() {
-            return Err(CliError::invalid("--lost needs --drain, --drain-shard or --prune"));
-        }
-        if self.repair && !self.drain.is_empty() && !self.lost {
-            return Err(CliError::invalid("--repair drains only nodes that are --lost"));
-        }
+        self.validate_lost()?;
         Ok(PlanRequest {
             add,
             drain: self.drain.iter().cloned().map(NodeRef::Address).collect(),
@@ -133,6 +112,42 @@ impl ApplyArgs {
             reason: self.reason.text()?,
             ..PlanRequest::default()
         })
+    }
+
+    fn read_file(&self) -> Result<Option<DesiredState>, CliError> {
+        let Some(path) = &self.file else { return Ok(None) };
+        let mut desired = cluster_toml::read(path)?;
+        desired.prune = self.prune;
+        desired.validate().map_err(|error| CliError::invalid(error.reason))?;
+        Ok(Some(desired))
+    }
+
+    fn parse_additions(&self) -> Result<Vec<NodeSpec>, CliError> {
+        let mut add = Vec::new();
+        for text in &self.add {
+            let spec = parse_spec(text).map_err(|error| error.context("--add"))?;
+            // With `--repair`, the two flags can mean different servers: a lost node, and the one that has its address
+            // now.
+            if let Some(address) = &spec.address
+                && self.drain.contains(address)
+                && !self.repair
+            {
+                return Err(CliError::invalid(format!("--add: {address} cannot be both added and drained")));
+            }
+            add.push(spec);
+        }
+        Ok(add)
+    }
+
+    fn validate_lost(&self) -> Result<(), CliError> {
+        let drains_nodes = self.prune || !self.drain.is_empty() || !self.drain_shard.is_empty();
+        if self.lost && !drains_nodes {
+            return Err(CliError::invalid("--lost needs --drain, --drain-shard or --prune"));
+        }
+        if self.repair && !self.drain.is_empty() && !self.lost {
+            return Err(CliError::invalid("--repair drains only nodes that are --lost"));
+        }
+        Ok(())
     }
 
     /// Returns whether the command names no change. It then only finishes what an earlier one has left.

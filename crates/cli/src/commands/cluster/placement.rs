@@ -74,8 +74,8 @@ impl Placement {
     }
 }
 
-/// Returns the address of each server in `file`, with the weight of its shard. A file lists its servers either by shard,
-/// or in one list without weights.
+/// Returns the address of each server in `file`, with the weight of its shard. A file lists its servers either by
+/// shard, or in one list without weights.
 fn list_servers(file: &DesiredState) -> impl Iterator<Item = (&Address, Option<Weight>)> {
     let by_shard = file.shards.iter().flat_map(|shard| shard.nodes.iter().map(|address| (address, shard.weight)));
     let without_weight = file.nodes.iter().map(|address| (address, None));

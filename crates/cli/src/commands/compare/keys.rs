@@ -18,23 +18,25 @@ const FILE_MAX_BYTES: u64 = 1 << 30;
 
 pub fn sample(args: &CompareKeyArgs) -> Result<KeySample, CliError> {
     if let Some(path) = &args.keys {
-        let name = if path == "-" { "stdin" } else { path };
-        let terminator = if args.null { 0 } else { b'\n' };
-        let read = if path == "-" {
-            read(io::stdin().lock(), terminator)
-        } else {
-            let file = File::open(path).map_err(|error| CliError::invalid(format!("{name}: {error}")))?;
-            read(BufReader::new(file), terminator)
-        };
-        let keys = read.map_err(|error| error.context(name))?;
-        KeySample::of_trace(&keys).map_err(|error| CliError::from(error).context(name))
-    } else {
-        let count = args.sample.unwrap_or(DEFAULT_SAMPLE);
-        if !(1..=KEYS_MAX).contains(&count) {
-            return Err(CliError::invalid(format!("--sample {count}: expected a count in 1..={KEYS_MAX}")));
-        }
-        Ok(KeySample::of_generated(generate(args.seed, count as u64), args.zipf)?)
+        return sample_file(path, if args.null { 0 } else { b'\n' });
     }
+    let count = args.sample.unwrap_or(DEFAULT_SAMPLE);
+    if !(1..=KEYS_MAX).contains(&count) {
+        return Err(CliError::invalid(format!("--sample {count}: expected a count in 1..={KEYS_MAX}")));
+    }
+    Ok(KeySample::of_generated(generate(args.seed, count as u64), args.zipf)?)
+}
+
+fn sample_file(path: &str, terminator: u8) -> Result<KeySample, CliError> {
+    let name = if path == "-" { "stdin" } else { path };
+    let keys = if path == "-" {
+        read(io::stdin().lock(), terminator)
+    } else {
+        let file = File::open(path).map_err(|error| CliError::invalid(format!("{name}: {error}")))?;
+        read(BufReader::new(file), terminator)
+    };
+    let keys = keys.map_err(|error| error.context(name))?;
+    KeySample::of_trace(&keys).map_err(|error| CliError::from(error).context(name))
 }
 
 /// Returns the number of threads to compute with.

@@ -37,12 +37,15 @@ pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
 fn format_diff(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> String {
     let shards = [first, second].into_iter().flat_map(|plan| &plan.shards);
     let ids = shards.flat_map(|shard| shard.nodes.iter().map(NodeId::as_str).chain([shard.id.as_str()]));
-    // `names` abbreviates the 40-digit Redis IDs. `servers` replaces them with addresses where it can.
-    let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
+    let short_ids = if wide { ShortIds::full() } else { ShortIds::of(ids) };
     let addresses =
         if wide { Addresses::default() } else { Addresses::of_plan(first).merge(Addresses::of_plan(second)) };
+    let by_address = short_ids.clone().with_addresses(addresses.into());
     // The fields keep their IDs, because the difference may be that an ID has another address.
-    let servers = names.clone().with_addresses(addresses.into());
+    format_fields(diff, &short_ids, wide) + &format_moves(diff, &by_address) + &format_slot_counts(diff, &by_address)
+}
+
+fn format_fields(diff: &PlanDiff, names: &ShortIds, wide: bool) -> String {
     let mut text = String::new();
     for FieldDiff { field, first, second } in &diff.fields {
         let _ = writeln!(text, "{}", names.shorten(field));
@@ -52,13 +55,18 @@ fn format_diff(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> 
             let _ = writeln!(text, "  {sign} {}", lines.join("\n    "));
         }
     }
+    text
+}
+
+fn format_moves(diff: &PlanDiff, names: &ShortIds) -> String {
+    let mut text = String::new();
     for (which, moves, sign) in [("first", &diff.only_in_first, '-'), ("second", &diff.only_in_second, '+')] {
         if !moves.is_empty() {
             let slots: u32 = moves.iter().map(|entry| entry.slots).sum();
             let slots = if slots == 1 { "1 slot".to_owned() } else { format!("{slots} slots") };
             let _ = writeln!(text, "moved only by the {which}: {slots}");
             for entry in moves {
-                text += &format_move(entry, sign, &servers);
+                text += &format_move(entry, sign, names);
             }
         }
     }
@@ -69,14 +77,6 @@ fn format_diff(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> 
             "Both move the same slots.\n"
         };
     }
-    let number = |count: Option<u32>| count.map_or_else(|| "-".to_owned(), |count| count.to_string());
-    let row = |shard: &ShardCount| {
-        vec![servers.shard(shard.shard.as_str()).to_owned(), number(shard.first), number(shard.second)]
-    };
-    if !diff.shards.is_empty() {
-        let columns = [left("SLOTS AFTER"), right("FIRST"), right("SECOND")];
-        text += &render(&columns, &diff.shards.iter().map(row).collect::<Vec<_>>());
-    }
     text
 }
 
@@ -84,4 +84,16 @@ fn format_move(entry: &MoveView, sign: char, names: &ShortIds) -> String {
     let from = entry.from.as_ref().map_or("(unassigned)", |from| names.shard(from.as_str()));
     let ranges: Vec<String> = entry.ranges.iter().map(ToString::to_string).collect();
     format!("  {sign} {from} -> {}  {}  {}\n", names.shard(entry.to.as_str()), entry.slots, ranges.join(","))
+}
+
+fn format_slot_counts(diff: &PlanDiff, names: &ShortIds) -> String {
+    if diff.shards.is_empty() {
+        return String::new();
+    }
+    let number = |count: Option<u32>| count.map_or_else(|| "-".to_owned(), |count| count.to_string());
+    let row = |shard: &ShardCount| {
+        vec![names.shard(shard.shard.as_str()).to_owned(), number(shard.first), number(shard.second)]
+    };
+    let columns = [left("SLOTS AFTER"), right("FIRST"), right("SECOND")];
+    render(&columns, &diff.shards.iter().map(row).collect::<Vec<_>>())
 }

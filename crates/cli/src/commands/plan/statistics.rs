@@ -6,7 +6,7 @@
 
 use std::time::UNIX_EPOCH;
 
-use slotkeeper_core::domain::{Instant, Invalid, LoadMetric, SLOT_COUNT, Slot, Statistics};
+use slotkeeper_core::domain::{Instant, Invalid, LoadMetric, Slot, Statistics};
 use slotkeeper_core::wire::{StatisticsFile, Timestamp};
 
 use crate::error::CliError;
@@ -139,22 +139,31 @@ fn parse_row(columns: &[Column], line: &str) -> Result<(Slot, Vec<u64>), String>
     }
     let mut slot = None;
     let mut values = Vec::with_capacity(columns.len());
-    for (column, cell) in columns.iter().zip(cells) {
-        // `parse` alone would also accept a leading `+`.
-        let number = if cell.bytes().all(|b| b.is_ascii_digit()) { cell.parse::<u64>().ok() } else { None };
-        let name = column.metric().map_or("slot", LoadMetric::unit);
-        let number = number.ok_or_else(|| {
-            let excerpt: String = cell.chars().take(32).collect();
-            format!("{name} {excerpt:?} is not an integer in 0..=18446744073709551615")
-        })?;
+    for (&column, cell) in columns.iter().zip(cells) {
+        let number = parse_cell(column, cell)?;
         match column {
-            Column::Slot if number < SLOT_COUNT as u64 => slot = u16::try_from(number).ok(),
-            Column::Slot => return Err(format!("slot {number} is not in 0..=16383")),
+            Column::Slot => slot = Some(to_slot(number)?),
             Column::Metric(_) => values.push(number),
         }
     }
-    let slot = Slot::new(slot.expect("the header has a `slot` column")).expect("the slot number is below 16384");
-    Ok((slot, values))
+    Ok((slot.expect("the header has a `slot` column"), values))
+}
+
+fn parse_cell(column: Column, cell: &str) -> Result<u64, String> {
+    // `parse` alone would also accept a leading `+`.
+    if cell.bytes().all(|b| b.is_ascii_digit())
+        && let Ok(number) = cell.parse()
+    {
+        return Ok(number);
+    }
+    let name = column.metric().map_or("slot", LoadMetric::unit);
+    let excerpt: String = cell.chars().take(32).collect();
+    Err(format!("{name} {excerpt:?} is not an integer in 0..=18446744073709551615"))
+}
+
+fn to_slot(number: u64) -> Result<Slot, String> {
+    let slot = u16::try_from(number).ok().and_then(|number| Slot::new(number).ok());
+    slot.ok_or_else(|| format!("slot {number} is not in 0..=16383"))
 }
 
 #[cfg(test)]

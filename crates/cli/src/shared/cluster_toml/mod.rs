@@ -76,39 +76,63 @@ fn describe(mistake: &Mistake, path: &str, text: &str) -> String {
 fn parse(text: &str) -> Result<DesiredState, Mistake> {
     let file: ClusterFile =
         toml_file::parse(text).map_err(|error| Mistake { offset: error.offset, message: error.message })?;
-    let mut desired = DesiredState::default();
     let mut listed = BTreeSet::new();
-    // The first four cases mix the two forms or are incomplete. The last two are the list form and the table form.
-    match (&file.nodes, &file.replicas, file.shard.is_empty()) {
-        (None, None, true) => return Err(Mistake { offset: 0, message: "the file lists no node".to_owned() }),
-        (Some(nodes), _, false) => return Err(Mistake::at(nodes, "`nodes` cannot be combined with [[shard]] tables")),
-        (None, Some(replicas), _) => return Err(Mistake::at(replicas, "`replicas` needs a top-level `nodes`")),
-        (Some(nodes), None, true) => return Err(Mistake::at(nodes, "`nodes` needs `replicas`, which can be 0")),
-        (Some(nodes), Some(replicas), true) => {
-            desired.nodes = expand(nodes, &mut listed)?;
-            desired.replicas = Some(*replicas.get_ref());
-            let (count, size) = (desired.nodes.len(), usize::from(*replicas.get_ref()) + 1);
-            if !count.is_multiple_of(size) {
-                return Err(Mistake::at(replicas, format!("{count} nodes cannot form shards of {size} nodes each")));
-            }
-        }
-        (None, None, false) => {
-            for shard in &file.shard {
-                let weight = Some(shard.weight.unwrap_or(Weight::ONE));
-                desired.shards.push(DesiredShard { nodes: expand(&shard.nodes, &mut listed)?, weight });
-            }
-        }
-    }
-    // The servers that have a zone. `expand` fails if one is in two zones.
-    let mut placed = BTreeSet::new();
+    let mut desired = match identify_form(&file)? {
+        Form::List { nodes, replicas } => read_list(nodes, replicas, &mut listed)?,
+        Form::ShardTables => read_shard_tables(&file.shard, &mut listed)?,
+    };
+    let mut with_zone = BTreeSet::new();
     for (zone, patterns) in &file.zones {
-        let nodes = expand(patterns, &mut placed)?;
+        let nodes = expand(patterns, &mut with_zone)?;
         if let Some(address) = nodes.iter().find(|address| !listed.contains(address)) {
             return Err(Mistake::at(patterns, format!("{address} is in zone {zone}, but not among the nodes")));
         }
         desired.zones.insert(zone.clone(), nodes);
     }
     Ok(desired)
+}
+
+/// How a file lists its servers.
+enum Form<'a> {
+    List { nodes: &'a Patterns, replicas: &'a Spanned<u8> },
+    ShardTables,
+}
+
+fn identify_form(file: &ClusterFile) -> Result<Form<'_>, Mistake> {
+    let has_shard_tables = !file.shard.is_empty();
+    match (&file.nodes, &file.replicas) {
+        (Some(nodes), _) if has_shard_tables => {
+            Err(Mistake::at(nodes, "`nodes` cannot be combined with [[shard]] tables"))
+        }
+        (Some(nodes), Some(replicas)) => Ok(Form::List { nodes, replicas }),
+        (Some(nodes), None) => Err(Mistake::at(nodes, "`nodes` needs `replicas`, which can be 0")),
+        (None, Some(replicas)) => Err(Mistake::at(replicas, "`replicas` needs a top-level `nodes`")),
+        (None, None) if has_shard_tables => Ok(Form::ShardTables),
+        (None, None) => Err(Mistake { offset: 0, message: "the file lists no node".to_owned() }),
+    }
+}
+
+fn read_list(
+    nodes: &Patterns,
+    replicas: &Spanned<u8>,
+    listed: &mut BTreeSet<Address>,
+) -> Result<DesiredState, Mistake> {
+    let nodes = expand(nodes, listed)?;
+    let count = nodes.len();
+    let shard_size = usize::from(*replicas.get_ref()) + 1;
+    if !count.is_multiple_of(shard_size) {
+        return Err(Mistake::at(replicas, format!("{count} nodes cannot form shards of {shard_size} nodes each")));
+    }
+    Ok(DesiredState { nodes, replicas: Some(*replicas.get_ref()), ..DesiredState::default() })
+}
+
+fn read_shard_tables(tables: &[ShardTable], listed: &mut BTreeSet<Address>) -> Result<DesiredState, Mistake> {
+    let mut shards = Vec::new();
+    for table in tables {
+        let weight = Some(table.weight.unwrap_or(Weight::ONE));
+        shards.push(DesiredShard { nodes: expand(&table.nodes, listed)?, weight });
+    }
+    Ok(DesiredState { shards, ..DesiredState::default() })
 }
 
 /// Returns the addresses of a non-empty list, and adds them to `seen`, which must not have them yet.
@@ -128,15 +152,18 @@ fn expand(patterns: &Patterns, seen: &mut BTreeSet<Address>) -> Result<Vec<Addre
 /// Writes the file for the active nodes of `topology`. Sorts the nodes by address, so that a failover does not change
 /// it.
 pub fn write(topology: &Topology) -> String {
-    let is_active = |node: &&Node| node.state == NodeState::Active;
-    let list = |addresses: &BTreeSet<Address>| {
-        let quoted: Vec<String> = addresses.iter().map(|address| format!("\"{address}\"")).collect();
-        format!("[{}]", quoted.join(", "))
-    };
+    let text = format_shards(topology) + &format_zones(topology);
+    text.trim_end().to_owned()
+}
+
+fn format_shards(topology: &Topology) -> String {
     let mut weights_by_nodes = BTreeMap::new();
     for shard in &topology.shards {
-        let nodes: BTreeSet<Address> =
-            std::iter::once(&shard.primary).chain(&shard.replicas).filter(is_active).map(Address::from).collect();
+        let nodes: BTreeSet<Address> = std::iter::once(&shard.primary)
+            .chain(&shard.replicas)
+            .filter(|node| is_active(node))
+            .map(Address::from)
+            .collect();
         // A weight sets the shard's share of the slots. If all slots belong to other shards, this one gets the weight
         // 0, because the file would otherwise ask to fill it.
         let stays_empty = topology.table.unassigned_count() == 0 && topology.table.count_of(&shard.id) == 0;
@@ -146,25 +173,39 @@ pub fn write(topology: &Topology) -> String {
     }
     let mut text = String::new();
     for (nodes, weight) in weights_by_nodes {
-        let _ = writeln!(text, "[[shard]]\nnodes = {}", list(&nodes));
+        let _ = writeln!(text, "[[shard]]\nnodes = {}", format_addresses(&nodes));
         if weight != 1 {
             let _ = writeln!(text, "weight = {weight}");
         }
         text.push('\n');
     }
+    text
+}
+
+fn format_zones(topology: &Topology) -> String {
     let mut zones: BTreeMap<&Zone, BTreeSet<Address>> = BTreeMap::new();
-    for node in topology.nodes().filter(is_active) {
+    for node in topology.nodes().filter(|node| is_active(node)) {
         if let Some(zone) = &node.zone {
             zones.entry(zone).or_default().insert(node.into());
         }
     }
-    if !zones.is_empty() {
-        text += "[zones]\n";
+    if zones.is_empty() {
+        return String::new();
     }
+    let mut text = "[zones]\n".to_owned();
     for (zone, nodes) in zones {
-        let _ = writeln!(text, "\"{zone}\" = {}", list(&nodes));
+        let _ = writeln!(text, "\"{zone}\" = {}", format_addresses(&nodes));
     }
-    text.trim_end().to_owned()
+    text
+}
+
+fn is_active(node: &Node) -> bool {
+    node.state == NodeState::Active
+}
+
+fn format_addresses(addresses: &BTreeSet<Address>) -> String {
+    let quoted: Vec<String> = addresses.iter().map(|address| format!("\"{address}\"")).collect();
+    format!("[{}]", quoted.join(", "))
 }
 
 #[cfg(test)]

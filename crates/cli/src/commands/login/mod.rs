@@ -7,28 +7,20 @@
 //!    that expires.
 //! 4. The command stores the session's secret for each endpoint, where later commands find it.
 
+mod browser;
+
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::process::{Command, Stdio};
-use std::sync::mpsc::{Sender, channel};
-use std::time::{Duration, Instant};
 
 use clap::Args;
 use slotkeeper_client::{ApiRequest, ClientError};
 use slotkeeper_core::wire::{SignInBegin, SignInBegun, SignInFinish, TokenCreated, TokenResponse};
-use url::Url;
 
+use self::browser::wait_for_browser;
 use super::whoami;
 use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::settings::{Settings, sessions};
 use crate::term::output::warn_line;
-
-const BROWSER_TIMEOUT: Duration = Duration::from_secs(600);
-const REQUEST_MAX_BYTES: u64 = 64 * 1024;
-const RESPONSE: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncache-control: no-store\r\nconnection: close\r\n\r\n\
-                        Close this page, and return to the terminal for the result.\n";
 
 #[derive(Args, Clone, Debug)]
 pub struct LoginArgs {
@@ -45,10 +37,10 @@ pub fn login(args: &LoginArgs, settings: &Settings) -> Result<(), CliError> {
     // The code can be redeemed only once, so one controller must get enough time.
     let request = ApiRequest::post("/v1/oidc/finish", &SignInFinish { port, attempt: begun.attempt, query });
     let session: TokenCreated = api.call(api.client.call(request.with_nodes_timeout()))?;
-    let replaced = list_sessions(settings);
+    let previous_sessions = list_sessions(settings);
     sessions::write(&settings.endpoints, &session.secret)?;
     // End the previous sessions now. Their secrets have just been overwritten, so `logout` could not do it.
-    if let Err(CliError::Exit(_, message)) = replaced.iter().try_for_each(end_session) {
+    if let Err(CliError::Exit(_, message)) = previous_sessions.iter().try_for_each(end_session) {
         warn_line(&format!("warning: cannot end the previous session: {message}"));
     }
     if ["SLOTKEEPER_TOKEN", "SLOTKEEPER_TOKEN_FILE"].iter().any(|name| std::env::var_os(name).is_some()) {
@@ -67,8 +59,8 @@ pub fn login(args: &LoginArgs, settings: &Settings) -> Result<(), CliError> {
 pub fn logout(settings: &Settings) -> Result<(), CliError> {
     let stored = list_sessions(settings);
     if stored.is_empty() {
-        let remaining = describe_remaining(settings).map(|text| format!("; {text}")).unwrap_or_default();
-        let message = format!("no session is stored for {}{remaining}", settings.endpoints.join(", "));
+        let fallback = describe_fallback_token(settings).map(|text| format!("; {text}")).unwrap_or_default();
+        let message = format!("no session is stored for {}{fallback}", settings.endpoints.join(", "));
         return Err(CliError::Exit(Exit::NotFound, message));
     }
     for session in &stored {
@@ -77,8 +69,8 @@ pub fn logout(settings: &Settings) -> Result<(), CliError> {
     }
     settings.output.note("Signed out.");
     // Even --quiet must not hide that commands now act as someone else, often as an admin.
-    if let Some(remaining) = describe_remaining(settings) {
-        warn_line(&format!("warning: {remaining}"));
+    if let Some(fallback) = describe_fallback_token(settings) {
+        warn_line(&format!("warning: {fallback}"));
     }
     Ok(())
 }
@@ -111,7 +103,7 @@ fn end_session(session: &Settings) -> Result<(), CliError> {
 }
 
 /// Says as whom commands act without a session. Returns `None` if they have no valid token.
-fn describe_remaining(settings: &Settings) -> Option<String> {
+fn describe_fallback_token(settings: &Settings) -> Option<String> {
     let source = settings.token_without_session.as_ref()?;
     let api = source.read().and_then(|token| Api::open(&settings.with_token(Some(token))));
     let Ok(api) = api else { return Some(format!("commands use the token in {source}, which cannot be read")) };
@@ -120,80 +112,4 @@ fn describe_remaining(settings: &Settings) -> Option<String> {
         Err(ClientError::Problem(problem)) if problem.status == 401 => None,
         Err(error) => Some(format!("commands use the token in {source}, whose holder is unknown: {error}")),
     }
-}
-
-/// Shows the provider's page, and returns the query with which the provider sends the browser back.
-fn wait_for_browser(page: &str, port: u16) -> Result<String, CliError> {
-    let page = Url::parse(page).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
-    let page =
-        page.ok_or_else(|| CliError::error("the controller returned an invalid URL of the identity provider"))?;
-    // The query arrives either at the port or on stdin, each of which has a thread.
-    let (sender, receiver) = channel();
-    match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-        Ok(listener) => accept_callbacks(listener, sender.clone()),
-        Err(error) => {
-            drop(writeln!(std::io::stderr(), "warning: cannot listen on port {port}, so paste the URL: {error}"));
-        }
-    }
-    std::thread::spawn(move || {
-        let lines = std::io::stdin().lines().map_while(Result::ok);
-        let mut queries = lines.filter_map(|line| Some(Url::parse(line.trim()).ok()?.query()?.to_owned()));
-        queries.try_for_each(|query| sender.send(query))
-    });
-    // Even --quiet must show the page.
-    let _ = writeln!(
-        std::io::stderr(),
-        "Sign in at:\n\n  {page}\n\nIf the browser runs on another machine, paste the URL at which it ends here."
-    );
-    open_browser(&page);
-    let deadline = Instant::now() + BROWSER_TIMEOUT;
-    let state = find_parameter(page.query().unwrap_or_default(), "state");
-    // An old tab or another web page can also request the callback.
-    let is_response = |query: &str| {
-        find_parameter(query, "state") == state
-            && ["code", "error"].iter().any(|name| find_parameter(query, name).is_some())
-    };
-    while let Ok(query) = receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-        if is_response(&query) {
-            return Ok(query);
-        }
-    }
-    Err(CliError::Exit(Exit::Unavailable, "the browser did not return".to_owned()))
-}
-
-fn find_parameter(query: &str, name: &str) -> Option<String> {
-    url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
-}
-
-fn accept_callbacks(listener: TcpListener, sender: Sender<String>) {
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            // Each connection gets a thread, because browsers open spare connections on which they send nothing.
-            let sender = sender.clone();
-            std::thread::spawn(move || serve_callback(&stream, &sender));
-        }
-    });
-}
-
-fn serve_callback(mut stream: &TcpStream, sender: &Sender<String>) {
-    let lines = BufReader::new(stream.take(REQUEST_MAX_BYTES)).lines().map_while(Result::ok);
-    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-    let target = head.first().and_then(|line| line.split(' ').nth(1));
-    if let Some(query) = target.and_then(|target| target.strip_prefix("/callback?")) {
-        let _ = stream.write_all(RESPONSE.as_bytes());
-        let _ = sender.send(query.to_owned());
-    }
-}
-
-/// Opens `page` if there is a desktop. The user can always open it by hand, so errors are ignored.
-fn open_browser(page: &Url) {
-    let program = if cfg!(target_os = "macos") {
-        "open"
-    } else if ["DISPLAY", "WAYLAND_DISPLAY", "BROWSER"].iter().any(|name| std::env::var_os(name).is_some()) {
-        "xdg-open"
-    } else {
-        return;
-    };
-    let mut command = Command::new(program);
-    drop(command.arg(page.as_str()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn());
 }
