@@ -231,8 +231,8 @@ fn join_instructions(added: &MemberAdded, args: &AddArgs, endpoint: &str) -> Str
         "--peer-secret-file FILE\nFILE is a copy of the other members' peer secret (mode 0600)."
     };
     format!(
-        "Member {} may join until {}; on its host, {save_step}run\n  slotkeeper serve --data-dir DIR --listen HOST:PORT \
-         --peer-listen {}{plaintext} \\\n    --join {endpoint} --join-token-file {file} {credentials}",
+        "Member {} may join until {}; on its host, {save_step}run\n  slotkeeper serve --data-dir DIR \
+         --listen HOST:PORT --peer-listen {}{plaintext} \\\n    --join {endpoint} --join-token-file {file} {credentials}",
         added.member_id, added.expires_at, args.peer_address
     )
 }
