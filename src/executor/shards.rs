@@ -98,24 +98,10 @@ impl RolloutShards<'_> {
         }
     }
 
-    /// Returns whether the shard was removed, or has lost both its primary and its slots.
-    fn is_given_up(&self, id: &ShardId) -> bool {
-        let Some(shard) = self.cluster.shards.get(id) else { return true };
-        self.cluster.is_lost(&shard.value.primary) && self.cluster.table.count_of(id) == 0
-    }
-
     /// Returns, for each shard, the slots that the rollout has brought there and whose keys must still be there.
     fn finished_slots(&self) -> BTreeMap<ShardId, SlotSet> {
+        let slots_of_moves = self.list_slots_of_moves();
         let mut finished: BTreeMap<ShardId, SlotSet> = BTreeMap::new();
-        // Collect the slots of all moves of the plan, for the handling of `RepairSlot` below.
-        let mut moved = SlotSet::new();
-        for action in &self.record.plan.body.actions {
-            if let ActionKind::MoveSlots { ranges, .. } = &action.kind {
-                for range in ranges {
-                    moved.insert_range(*range);
-                }
-            }
-        }
         // An action has several arrivals if it has stopped early and continued, or was reverted.
         for (id, arrivals) in &self.rollout.evidence.arrivals {
             let Some(action) = self.record.plan.body.action(*id) else { continue };
@@ -123,8 +109,6 @@ impl RolloutShards<'_> {
             if self.rollout.state_of(*id) == Some(ActionState::Reverting) {
                 continue;
             }
-            // Another plan can have interrupted the rollout, and given up the shard as dead. Checking that shard would
-            // report an outage that never ends.
             for arrival in arrivals.iter().filter(|arrival| !self.is_given_up(&arrival.shard)) {
                 let slots = finished.entry(arrival.shard.clone()).or_default();
                 // A move that has stopped has slots on both of its shards, so count only those that this shard owns.
@@ -136,12 +120,32 @@ impl RolloutShards<'_> {
                 // A repair also brings the keys of its slot to a shard. They must stay there, unless the plan goes on
                 // to move that slot.
                 if let ActionKind::RepairSlot { slot, .. } = action.kind
-                    && !moved.contains(slot)
+                    && !slots_of_moves.contains(slot)
                 {
                     slots.insert(slot);
                 }
             }
         }
         finished
+    }
+
+    /// Returns the slots of all moves of the plan, whether they have begun or not.
+    fn list_slots_of_moves(&self) -> SlotSet {
+        let mut slots = SlotSet::new();
+        for action in &self.record.plan.body.actions {
+            if let ActionKind::MoveSlots { ranges, .. } = &action.kind {
+                for range in ranges {
+                    slots.insert_range(*range);
+                }
+            }
+        }
+        slots
+    }
+
+    /// Returns whether the shard was removed, or has lost both its primary and its slots. A plan that has interrupted
+    /// the rollout can have done that. Checking such a shard would report an outage that never ends.
+    fn is_given_up(&self, id: &ShardId) -> bool {
+        let Some(shard) = self.cluster.shards.get(id) else { return true };
+        self.cluster.is_lost(&shard.value.primary) && self.cluster.table.count_of(id) == 0
     }
 }

@@ -117,16 +117,18 @@ pub async fn check_shard(
 ) -> ShardCheck {
     let replicas = list_replicas(shard);
     let memory_percent = if is_target { limits.target_memory_percent.map(u64::from) } else { None };
-    let lag = if replicas.is_empty() { None } else { limits.replica_lag_bytes.map(Limit::LagBytes) };
+    let latency_limit = limits.node_latency_ms.map(Limit::LatencyMs);
+    let memory_limit = memory_percent.map(Limit::MemoryPercent);
+    let lag_limit = if replicas.is_empty() { None } else { limits.replica_lag_bytes.map(Limit::LagBytes) };
     // Check the lag limit on the primary too: if the primary's replication offset cannot be read, the replicas' lag is
     // unknown, which counts as a violation.
-    let on_primary = [limits.node_latency_ms.map(Limit::LatencyMs), memory_percent.map(Limit::MemoryPercent), lag];
+    let primary_limits: Vec<Limit> = [latency_limit, memory_limit, lag_limit].into_iter().flatten().collect();
     let mut check = ShardCheck::default();
-    if on_primary == [None; 3] {
+    if primary_limits.is_empty() {
         return check;
     }
     let primary = driver.read_vitals(&shard.primary).await;
-    for limit in on_primary.into_iter().flatten() {
+    for limit in primary_limits {
         check.violations.extend(Violation::find(&shard.primary, limit, &primary, 0));
     }
     // The loop above has already reported an unreachable primary.
@@ -135,11 +137,11 @@ pub async fn check_shard(
         check.headroom_bytes = Some((capacity / 100 * memory_percent).saturating_sub(used));
     }
     // Replicas are read after the primary, so that writes in between do not count as lag.
-    if let (Some(lag), Some(offset)) = (lag, primary.offset) {
+    if let (Some(limit), Some(primary_offset)) = (lag_limit, primary.offset) {
         let reads: Vec<_> = replicas.iter().map(|node| driver.read_vitals(node)).collect();
         let replies = join_all(reads).await;
         for (node, vitals) in replicas.into_iter().zip(replies) {
-            check.violations.extend(Violation::find(node, lag, &vitals, offset));
+            check.violations.extend(Violation::find(node, limit, &vitals, primary_offset));
         }
     }
     check

@@ -1,15 +1,8 @@
-//! Passes actions to the driver, and notes the results of those calls.
+//! Passes the actions that have begun to the driver, which sends their commands to the servers. The calls run
+//! concurrently. Moves that are merged into one transfer share one call, under the ID of the first.
 //!
-//! An *action* is one step of a plan, such as a move of slots. The *runner* is the leader's loop that executes a plan
-//! (a *rollout*), and the *driver* sends the commands to the servers. The runner calls the driver only after Raft has
-//! committed that the action begins. Each call gets a `Job`, which has all that the driver needs to know about the
-//! action and the cluster. The calls run concurrently.
-//!
-//! Several moves between the same two shards can be *merged* into one atomic slot migration, or *transfer*. They then
-//! share one call, under the ID of one of them.
-//!
-//! A result is not committed here. It goes into `LocalProgress`, the leader's in-memory view of the rollout. The
-//! scheduler finds it there, and decides whether to commit a success, commit a failure or retry.
+//! A result is not committed here. It goes into `LocalProgress`, where the scheduler finds it and decides whether to
+//! commit a success, commit a failure or retry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,52 +29,33 @@ impl RolloutRunner {
         calls: &InFlightCalls,
     ) {
         let topology = Arc::new(cluster.topology());
-        // The planned topology also has the nodes that have yet to join the cluster.
         let planned =
             if cluster.unjoined.is_empty() { Arc::clone(&topology) } else { Arc::new(cluster.planned_topology()) };
-        // The acknowledgements are the risks that an operator has accepted.
         let acks = Arc::new(cluster.list_acks(record));
         for id in ids {
-            // A join adds a server to the cluster, and cannot stop halfway as a move can. Suppose that it is partly
-            // applied and keeps failing (`incomplete`), while an urgent plan waits for this rollout to stop
-            // (`must_yield`). The driver is then instructed to undo the join as in an abort, so that the urgent plan
-            // can begin.
-            let is_join = record.plan.body.action(*id).is_some_and(|job| matches!(job.kind, ActionKind::Join { .. }));
-            let must_undo_join = is_join && local.must_yield && local.incomplete.contains_key(id);
             let direction = if is_reverting(record, *id) { Direction::Back } else { Direction::Forward };
             let job = Job {
                 cluster: self.cluster.clone(),
                 plan: record.plan.id.clone(),
-                // The action, with the slots of all moves that were merged into it.
                 action: merged_action(record, *id),
                 direction,
                 topology: Arc::clone(&topology),
                 planned: Arc::clone(&planned),
-                // If a rollback undoes the move of a replica to another shard, the shard to which it returns.
                 came_from: record.rollout.as_ref().and_then(|rollout| rollout.actions.get(id)?.came_from.clone()),
-                // The action's shards that have had a failover since it began.
                 failed_over: cluster.failovers_during(record, *id),
-                // For a promotion, how long ago a plan last demoted the shard's present primary.
                 primary_replaced_ago: cluster
                     .find_last_replacement(record, *id)
                     .map(|at| Duration::from_millis(self.controller.now().since_ms(at))),
-                // Whether the removal of a node ends with a shutdown of its server.
                 shutdown: record.plan.intent.shutdown,
-                // `undispatched` has the actions that this leader has begun and not yet passed to the driver. For any
-                // other action, an earlier call, possibly by a former leader, may already have done a part of the work.
+                // Only an undispatched action is sure to have had no earlier call, even by a former leader.
                 resumed: !local.undispatched.contains(id),
                 checkpoint: checkpoint_at_start(record, *id),
-                // What the driver needs to check that the target has room for the keys.
                 memory: local.reservations.describe_move(record, &topology.table, *id, direction),
                 limits: record.plan.limits.clone(),
                 acks: Arc::clone(&acks),
-                // The plan's warnings and notes, as its reviewers saw them.
                 checks: record.plan.checks.as_slice().into(),
-                // True in an abort or a rollback. The driver then undoes an action that it cannot complete.
-                ending: is_ending(record) || must_undo_join,
-                // The signal that asks a move to stop early, for example for a pause. The default is never raised.
+                ending: is_ending(record) || must_undo_join(record, *id, local),
                 stop: local.stop_signals.get(id).cloned().unwrap_or_default(),
-                // The lease is valid while a quorum confirms this leader. It keeps a deposed one from changing servers.
                 lease: self.controller.rollouts().lease(self.term),
                 progress: self.progress.clone(),
             };
@@ -106,23 +80,31 @@ impl RolloutRunner {
         local.executing.remove(&id);
         local.incomplete.remove(&id);
         self.progress.set_waiting(id, None);
-        // The driver has stored up to three reports: the speed of an atomic transfer, the keys that have reached the
-        // target, and the slots that an early stop has left behind. They are taken even after an error, so that the
-        // next attempt starts without them.
+        // The driver's reports are taken even after an error, so that the next attempt starts without them.
         let transfer = self.progress.take_transfer(id);
         let arrival = self.progress.take_arrival(id);
         let unmoved = self.progress.take_unmoved(id);
-        let Err(error) = result else {
-            // The call has succeeded. That includes a move that has stopped early, which is the only one with
-            // `unmoved`.
-            local.arrivals.extend(arrival.iter().flat_map(|arrival| split_arrival(record, id, arrival)));
-            local.transfers.extend(transfer.map(|transfer| (transfer.route.clone(), transfer)));
-            local.unmoved.extend(unmoved.map(|slots| (id, slots)));
-            local.executed.insert(id, self.now_ms());
+        if let Err(error) = result {
+            self.record_error(id, direction, &error, local);
             return;
-        };
+        }
+        if let Some(arrival) = arrival {
+            local.arrivals.extend(split_arrival(record, id, &arrival));
+        }
+        if let Some(transfer) = transfer {
+            local.transfers.insert(transfer.route.clone(), transfer);
+        }
+        // A move that was asked to stop early succeeds too, but leaves slots on its source.
+        if let Some(slots) = unmoved {
+            local.unmoved.insert(id, slots);
+        }
+        local.executed.insert(id, self.now_ms());
+    }
+
+    /// Schedules a retry of action `id`, or notes its failure and what that means for the rollout.
+    fn record_error(&self, id: ActionId, direction: Direction, error: &DriverError, local: &mut LocalProgress) {
         let cause = |code| error.reason().to_cause(code).for_action(id);
-        let message = match &error {
+        let message = match error {
             // A node that has just come back at a new address needs time to rejoin, so these attempts do not count.
             DriverError::Retry(_) | DriverError::Failed(_) | DriverError::Incomplete(_) if self.is_rejoining() => {
                 local.retry_at(id, self.now_ms() + REJOIN_RETRY_MS);
@@ -161,6 +143,13 @@ impl RolloutRunner {
         };
         warn!(cluster = %self.cluster, action = %id, ?direction, %error, "{message}");
     }
+}
+
+/// Returns whether action `id` is a partly applied join that holds up an urgent plan. A join cannot stop halfway as a
+/// move can, so the driver must undo it as in an abort.
+fn must_undo_join(record: &PlanRecord, id: ActionId, local: &LocalProgress) -> bool {
+    let is_join = record.plan.body.action(id).is_some_and(|action| matches!(action.kind, ActionKind::Join { .. }));
+    is_join && local.must_yield && local.incomplete.contains_key(&id)
 }
 
 /// Divides the *arrival* of a transfer among the actions that were merged into `id`. An arrival says how many keys each

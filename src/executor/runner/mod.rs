@@ -6,7 +6,7 @@
 //!    the servers against any other slotkeeper.
 //! 3. Update `LocalProgress`, which has the results and timers that only this leader knows (`refresh`).
 //! 4. Ask the scheduler for the next `RunnerStep`.
-//! 5. Call the driver, which changes the servers (`calls`), or commit the step through Raft (`commit`).
+//! 5. Call the driver, which changes the servers (`calls`), or commit the step through Raft (`prepare`, `commit`).
 //! 6. Wait for a driver call to return, for the state to change or for a timer (`waiting`).
 //!
 //! An urgent plan can interrupt a rollout, so one runner may execute several rollouts in turn.
@@ -16,6 +16,7 @@ mod calls;
 mod commit;
 mod complete;
 mod fence;
+mod prepare;
 mod record;
 mod refresh;
 mod state;

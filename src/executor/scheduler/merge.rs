@@ -44,8 +44,7 @@ impl<'a> MergeCandidates<'a> {
     pub fn find(plan: &'a Plan, rollout: &Rollout, local: &mut LocalProgress, first: ActionId) -> Option<Self> {
         let reverting = rollout.state == RolloutState::RollingBack;
         let route = route_of(plan.body.action(first)?, reverting)?;
-        // This has the size and the duration of the previous transfer.
-        let previous = local.transfers.remove(&route)?;
+        let previous_transfer = local.transfers.remove(&route)?;
         // A fault affects all slots of a transfer at once, so a rollout that has lost data keeps its transfers small.
         if !rollout.data_loss.is_empty() {
             return None;
@@ -63,19 +62,26 @@ impl<'a> MergeCandidates<'a> {
         // Go through the actions that have yet to begin, from `first` on. A *deferred* one is waiting for a retry.
         for id in order.into_iter().skip_while(|id| *id != first).filter(|id| rollout.is_queued(*id)) {
             let action = plan.body.action(id)?;
-            let Some(other) = route_of(action, reverting) else { continue };
+            let Some(action_route) = route_of(action, reverting) else { continue };
+            if action_route != route {
+                // A move off the target frees memory there, so later moves to the target must not overtake it.
+                let (source, _) = &action_route;
+                if source == target {
+                    break;
+                }
+                continue;
+            }
             let slots = action.kind.slots() as u64;
-            if other == route && slots <= slots_left && !local.deferred.contains_key(&id) {
-                slots_left -= slots;
-                actions.push(action);
-            } else if other == route || other.0 == *target {
-                // This move either cannot join the transfer, or moves slots off the target and so frees memory there.
-                // Stop merging, so that later moves do not overtake it.
+            // Later moves must not overtake one that cannot join the transfer.
+            if slots > slots_left || local.deferred.contains_key(&id) {
                 break;
             }
+            slots_left -= slots;
+            actions.push(action);
         }
         // With a limit on bytes per second, a transfer gets at most one second's worth.
-        let budget_bytes = bytes_in_target_duration(&previous).min(plan.limits.bytes_per_second.unwrap_or(u64::MAX));
+        let budget_bytes =
+            bytes_in_target_duration(&previous_transfer).min(plan.limits.bytes_per_second.unwrap_or(u64::MAX));
         (actions.len() > 1).then_some(Self { actions, budget_bytes })
     }
 

@@ -1,16 +1,16 @@
-//! Orders the actions that change the roles of nodes: promotions, and moves of a replica to another shard.
+//! Orders the actions that change the roles of nodes. `SetReplicaOf` makes a node *join* another shard as a replica.
+//! `Promote` makes `to` the primary of its shard, and demotes `from`.
 //!
-//! The scheduler's concurrency limits ask `RoleOrder::must_wait` before such an action begins. The rules are:
+//! For example, a plan gives shard S the new primary N, and sends its old primary P to shard T:
 //!
-//! - A node must join a shard before it is promoted there, and must be demoted before it leaves its shard.
-//! - If a shard promotes one of its existing replicas, its new replicas wait for that promotion.
-//! - Replica moves run one wave (group of concurrent actions) at a time, because the planner orders the waves so that
-//!   each shard keeps a synchronized replica.
+//! | Action | Begins after | A rollback reverts it after |
+//! |---|---|---|
+//! | 1. N joins S | | 2 is reverted |
+//! | 2. N is promoted, and P demoted | 1 is done | 3 is reverted |
+//! | 3. P joins T | 2 is done | |
 //!
-//! A rollback reverses the order.
-//!
-//! In this file, a node *joins* a shard through the action `SetReplicaOf`. A `Promote` makes `to` the primary, and
-//! demotes `from`.
+//! Joins also run one wave at a time, because the planner orders the waves so that each shard keeps a synchronized
+//! replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,91 +19,104 @@ use slotkeeper_core::domain::{ActionId, ActionKind, ActionState, NodeId, PlanBod
 /// The progress of a plan's role changes.
 #[derive(Default)]
 pub(super) struct RoleOrder<'a> {
+    /// For each node that joins a shard, the index of the plan's wave in which it does.
+    join_waves: BTreeMap<&'a NodeId, usize>,
+
+    // What has yet to be done, and so holds up other actions.
+    //
     /// Nodes that have not finished joining their new shard.
-    join_pending: BTreeSet<&'a NodeId>,
-    /// Nodes whose move to another shard has begun and has not been reverted.
-    join_started: BTreeSet<&'a NodeId>,
+    unfinished_joins: BTreeSet<&'a NodeId>,
+    first_unfinished_wave: Option<usize>,
     /// Primaries that have not been demoted yet.
-    demotion_pending: BTreeSet<&'a NodeId>,
-    /// Nodes whose promotion has begun and has not been reverted.
-    promotion_started: BTreeSet<&'a NodeId>,
-    /// Shards that will promote an existing replica. New replicas wait for that promotion.
-    failover_pending: BTreeSet<&'a ShardId>,
-    /// For each node that moves to another shard, the index of the plan wave that moves it.
-    waves: BTreeMap<&'a NodeId, usize>,
-    /// The first wave with a node in `join_pending`.
-    first_pending_wave: Option<usize>,
-    /// The last wave with a node in `join_started`.
-    last_started_wave: Option<usize>,
+    unfinished_demotions: BTreeSet<&'a NodeId>,
+    /// Shards that will promote one of their existing replicas. New replicas wait for that.
+    shards_awaiting_promotion: BTreeSet<&'a ShardId>,
+
+    // What has begun and is not reverted, and so holds up other reverts.
+    //
+    joins_to_revert: BTreeSet<&'a NodeId>,
+    last_wave_to_revert: Option<usize>,
+    promotions_to_revert: BTreeSet<&'a NodeId>,
 }
 
 impl<'a> RoleOrder<'a> {
     /// Reads from `rollout` how far each role change of the plan has come.
     pub fn of(body: &'a PlanBody, rollout: &Rollout) -> Self {
         let mut roles = Self::default();
-        let mut joining = BTreeSet::new();
         let waves = leading_waves(body);
         for action in &body.actions {
             let state = rollout.state_of(action.id);
-            let started = matches!(state, Some(ActionState::Begun | ActionState::Done | ActionState::Reverting));
-            let done = state == Some(ActionState::Done);
+            let is_unfinished = state != Some(ActionState::Done);
+            let needs_revert = matches!(state, Some(ActionState::Begun | ActionState::Done | ActionState::Reverting));
             match &action.kind {
                 ActionKind::SetReplicaOf { node, .. } => {
-                    joining.insert(node);
-                    roles.waves.insert(node, waves.get(&action.id).copied().unwrap_or_default());
-                    if started {
-                        roles.join_started.insert(node);
+                    roles.join_waves.insert(node, waves.get(&action.id).copied().unwrap_or_default());
+                    if is_unfinished {
+                        roles.unfinished_joins.insert(node);
                     }
-                    if !done {
-                        roles.join_pending.insert(node);
+                    if needs_revert {
+                        roles.joins_to_revert.insert(node);
                     }
                 }
                 ActionKind::Promote { from, to, .. } => {
-                    if started {
-                        roles.promotion_started.insert(to);
+                    if is_unfinished {
+                        roles.unfinished_demotions.insert(from);
                     }
-                    if !done {
-                        roles.demotion_pending.insert(from);
+                    if needs_revert {
+                        roles.promotions_to_revert.insert(to);
                     }
                 }
                 _ => {}
             }
         }
-        // A promotion of a node that must join first cannot make the shard's joins wait, or neither would ever begin.
         for action in &body.actions {
-            if let ActionKind::Promote { shard, from, to } = &action.kind
-                && roles.demotion_pending.contains(from)
-                && !joining.contains(to)
-            {
-                roles.failover_pending.insert(shard);
+            let ActionKind::Promote { shard, from, to } = &action.kind else { continue };
+            // If `to` must join first, the shard's joins cannot wait for its promotion, or neither would ever begin.
+            let is_existing_replica = !roles.join_waves.contains_key(to);
+            if is_existing_replica && roles.unfinished_demotions.contains(from) {
+                roles.shards_awaiting_promotion.insert(shard);
             }
         }
-        let wave_of = |node: &&NodeId| roles.waves.get(*node).copied();
-        roles.first_pending_wave = roles.join_pending.iter().filter_map(wave_of).min();
-        roles.last_started_wave = roles.join_started.iter().filter_map(wave_of).max();
+        roles.first_unfinished_wave = roles.unfinished_joins.iter().filter_map(|node| roles.wave_of(node)).min();
+        roles.last_wave_to_revert = roles.joins_to_revert.iter().filter_map(|node| roles.wave_of(node)).max();
         roles
     }
 
     /// Returns whether the action depends on an unfinished role change. `reverting` is true if a rollback is about to
     /// undo the action.
     pub fn must_wait(&self, kind: &ActionKind, reverting: bool) -> bool {
-        match (kind, reverting) {
-            (ActionKind::Promote { to, .. }, false) => self.join_pending.contains(to),
-            // The former primary has gone on to another shard, and must be back before it gets its role again.
-            (ActionKind::Promote { from, .. }, true) => self.join_started.contains(from),
-            (ActionKind::SetReplicaOf { node, shard }, false) => {
-                let is_in_later_wave =
-                    self.first_pending_wave.is_some_and(|first| self.waves.get(node).is_some_and(|wave| *wave > first));
-                is_in_later_wave || self.demotion_pending.contains(node) || self.failover_pending.contains(shard)
-            }
-            // A node that was promoted in its new shard must be a replica again before it returns.
-            (ActionKind::SetReplicaOf { node, .. }, true) => {
-                let is_in_earlier_wave =
-                    self.last_started_wave.is_some_and(|last| self.waves.get(node).is_some_and(|wave| *wave < last));
-                is_in_earlier_wave || self.promotion_started.contains(node)
+        if reverting { self.must_wait_to_revert(kind) } else { self.must_wait_to_begin(kind) }
+    }
+
+    fn must_wait_to_begin(&self, kind: &ActionKind) -> bool {
+        match kind {
+            ActionKind::Promote { to, .. } => self.unfinished_joins.contains(to),
+            ActionKind::SetReplicaOf { node, shard } => {
+                let awaits_earlier_wave =
+                    self.first_unfinished_wave.is_some_and(|first| self.wave_of(node).is_some_and(|own| first < own));
+                let is_still_primary = self.unfinished_demotions.contains(node);
+                awaits_earlier_wave || is_still_primary || self.shards_awaiting_promotion.contains(shard)
             }
             _ => false,
         }
+    }
+
+    fn must_wait_to_revert(&self, kind: &ActionKind) -> bool {
+        match kind {
+            // The former primary has gone on to another shard, and must be back before it gets its role again.
+            ActionKind::Promote { from, .. } => self.joins_to_revert.contains(from),
+            // A node that was promoted in its new shard must be a replica again before it returns.
+            ActionKind::SetReplicaOf { node, .. } => {
+                let awaits_later_wave =
+                    self.last_wave_to_revert.is_some_and(|last| self.wave_of(node).is_some_and(|own| own < last));
+                awaits_later_wave || self.promotions_to_revert.contains(node)
+            }
+            _ => false,
+        }
+    }
+
+    fn wave_of(&self, node: &NodeId) -> Option<usize> {
+        self.join_waves.get(node).copied()
     }
 }
 

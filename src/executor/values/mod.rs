@@ -18,7 +18,9 @@
 //! | Make a plan wait for values, for example before it promotes a replica | `hold` |
 //! | Start and stop the jobs of one cache, and commit their results | `supervisor` |
 //! | Run one job, with its waits and retries | `job` |
+//! | Turn the result of a job into Raft commands | `handle` |
 
+mod handle;
 mod hold;
 mod job;
 mod supervisor;

@@ -1,21 +1,11 @@
 //! Starts and stops the jobs that copy values between the servers of one cache, and commits their results.
 //!
-//! A *cache* is a set of standalone memcached or Redis servers, among which the clients route keys by slot. A
-//! *rollout*, the execution of a plan, first gives slots a new owner, and their values follow afterwards. There are
-//! three kinds of work:
+//! The leader runs one `Supervisor` for each cache that has such work. Every 100 ms, it compares its jobs with the work
+//! that the replicated state asks for. A `Subject` identifies a piece of work, and is one of these:
 //!
-//! - A *move* scans the previous owner, and sends the values of those slots to the new one. It is possible only during
-//!   the slots' *overlap*, which is the time in which clients still look for values on the previous owner.
-//! - Slots are *stranded* if their overlap has ended early, because one of the two servers has failed. Their values
-//!   cannot move, so the only work is to commit a warning.
-//! - A *fill* copies the values of a primary to a replica that is new or has restarted.
-//!
-//! The leader runs one `Supervisor` for each cache that has such work. In each round, it does the following:
-//!
-//! 1. List the work that the replicated state asks for. A `Subject` identifies each piece of it.
-//! 2. Stop the jobs whose work is paused or gone.
-//! 3. Start a job for each piece of work that has none.
-//! 4. Commit how many values have moved, and the result of each job that has ended.
+//! - A move sends the values of slots from their previous owner to the new one, during their overlap.
+//! - Slots are *stranded* if a failed server has ended their overlap early. The only work is to commit a warning.
+//! - A fill copies the values of a primary to a replica that is new or has restarted.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,16 +14,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use slotkeeper_client::Routes;
-use slotkeeper_core::domain::{Cause, CauseCode, ClusterId, ClusterName, Migrated, PlanId, RolloutState, SlotSet};
+use slotkeeper_core::domain::{ClusterId, ClusterName, Migrated, RolloutState};
+use slotkeeper_driver::StopMode;
 use slotkeeper_driver::cache::{Remainder, ValueError, ValueJob};
 use slotkeeper_driver::health::Prober;
 use slotkeeper_driver::redis::ByteRateLimiter;
-use slotkeeper_driver::{MigrationCounters, StopMode, StopSignal};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
+use super::handle::{JobHandle, JobResult};
 use super::job::{JobRunner, LEARNING_TIME, MoveResult};
 use super::work::{Subject, Work, describe_stranding, list_work};
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op};
@@ -43,8 +34,6 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 /// Limits the leader's memory and the load on the targets.
 const CONCURRENT_JOBS_MAX: usize = 4;
-/// An abort cannot be paused, so it must end by itself even under a low byte limit.
-const ABORT_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Runs on the leader for as long as one cache has work.
 pub(super) struct Supervisor {
@@ -63,39 +52,11 @@ pub(super) struct Supervisor {
     /// One permit for each job that may copy values at a time.
     permits: Arc<Semaphore>,
     /// When `start_jobs` first postponed each move because more slots were about to leave the same server.
-    waiting: BTreeMap<Subject, Instant>,
+    postponed_since: BTreeMap<Subject, Instant>,
     jobs: BTreeMap<Subject, JobHandle>,
     tasks: JoinSet<(Subject, JobResult)>,
     /// When the number of moved values was last committed.
     counted_at: Instant,
-}
-
-/// A job that runs, or whose result is not committed yet.
-struct JobHandle {
-    /// The rollout that gets the job's counts and warnings. The fill of a restarted replica has none.
-    plan: Option<PlanId>,
-    slots: SlotSet,
-    stop: StopSignal,
-    counters: Arc<MigrationCounters>,
-    /// The part of `counters` that has already been added to the rollout's total.
-    committed: Migrated,
-    /// When this supervisor first saw that the job's rollout is aborting.
-    aborting_since: Option<Instant>,
-    /// Set once the job has ended.
-    result: Option<JobResult>,
-}
-
-/// What a job has returned.
-enum JobResult {
-    Move(MoveResult),
-    /// `Ok(None)` is a complete fill. `Ok(Some(reason))` also counts as complete, but has left out a few values.
-    Fill(Result<Option<String>, ValueError>),
-}
-
-impl JobHandle {
-    fn is_abort_overdue(&self) -> bool {
-        self.aborting_since.is_some_and(|since| since.elapsed() >= ABORT_TIME_MAX)
-    }
 }
 
 impl Supervisor {
@@ -110,7 +71,7 @@ impl Supervisor {
             routes: watch::Sender::new(Arc::new(Routes::new(cluster.topology()))),
             limiter: Arc::default(),
             permits: Arc::new(Semaphore::new(CONCURRENT_JOBS_MAX)),
-            waiting: BTreeMap::new(),
+            postponed_since: BTreeMap::new(),
             jobs: BTreeMap::new(),
             tasks: JoinSet::new(),
             counted_at: Instant::now(),
@@ -149,7 +110,8 @@ impl Supervisor {
             if work.and_then(Work::rollout).is_some_and(|rollout| rollout.state == RolloutState::Aborting) {
                 job.aborting_since.get_or_insert_with(Instant::now);
             }
-            if work.is_none_or(|work| work.is_paused(now)) || job.is_abort_overdue() {
+            let is_wanted = work.is_some_and(|work| !work.is_paused(now));
+            if !is_wanted || job.is_abort_overdue() {
                 job.stop.request(StopMode::CancelTransfer);
             }
         }
@@ -157,7 +119,7 @@ impl Supervisor {
 
     /// Starts a job for each piece of work that has none and is not paused.
     fn start_jobs(&mut self, cluster: &Arc<Cluster>, work: &BTreeMap<Subject, Work>) {
-        self.waiting.retain(|subject, _| work.contains_key(subject));
+        self.postponed_since.retain(|subject, _| work.contains_key(subject));
         for (subject, work) in work {
             if self.jobs.contains_key(subject) || work.is_paused(self.controller.now()) {
                 continue;
@@ -166,15 +128,16 @@ impl Supervisor {
             let overlap = Duration::from_millis(limits.overlap_ms);
             // If more slots are about to leave this server, wait for them, so that one scan covers all. The wait is
             // limited, because their moves may in turn be waiting for these, or for a time window.
-            let waited = self.waiting.entry(subject.clone()).or_insert_with(Instant::now).elapsed();
+            let waited = self.postponed_since.entry(subject.clone()).or_insert_with(Instant::now).elapsed();
             if work.will_grow && waited < overlap {
                 continue;
             }
-            self.waiting.remove(subject);
+            self.postponed_since.remove(subject);
             // A client with an outdated slot table can change a value on the previous owner while the job copies it.
             // The job therefore waits `LEARNING_TIME`, within which clients learn of the new owners, but no longer than
             // the overlap.
-            self.start_job(cluster, subject.clone(), work, limits.bytes_per_second, overlap.min(LEARNING_TIME));
+            let delay = overlap.min(LEARNING_TIME);
+            self.start_job(cluster, subject.clone(), work, limits.bytes_per_second, delay);
         }
     }
 
@@ -187,15 +150,7 @@ impl Supervisor {
         bytes_per_second: Option<u64>,
         delay: Duration,
     ) {
-        let mut handle = JobHandle {
-            plan: work.record.as_ref().map(|record| record.plan.id.clone()),
-            slots: work.slots.clone(),
-            stop: StopSignal::default(),
-            counters: Arc::default(),
-            committed: Migrated::default(),
-            aborting_since: None,
-            result: None,
-        };
+        let mut handle = JobHandle::new(work);
         let job = ValueJob {
             routes: self.routes.subscribe(),
             // The lease expires when no quorum confirms this leader, so that a deposed leader stops writing.
@@ -212,7 +167,6 @@ impl Supervisor {
             cluster: Arc::clone(cluster),
             job,
             permits: Arc::clone(&self.permits),
-            // No attempt of this job has failed yet.
             outage: None,
         };
         let (key, slots) = (subject.clone(), work.slots.clone());
@@ -260,7 +214,9 @@ impl Supervisor {
                 self.commit_count(&subject).await?;
             }
             if has_ended {
-                for op in self.list_result_ops(&subject) {
+                let routes = Arc::clone(&self.routes.borrow());
+                let ops = self.jobs[&subject].list_result_ops(&subject, &self.name, &routes);
+                for op in ops {
                     self.submit(op).await?;
                 }
                 self.jobs.remove(&subject);
@@ -289,76 +245,6 @@ impl Supervisor {
         metrics.bytes.fetch_add(added.bytes, Ordering::Relaxed);
         self.jobs.get_mut(subject).expect("the job exists").committed = Migrated { keys, bytes };
         Ok(())
-    }
-
-    /// Returns the commands that record the result of a job: its warnings, and then its end.
-    fn list_result_ops(&self, subject: &Subject) -> Vec<Op> {
-        let job = &self.jobs[subject];
-        let cluster = self.name.clone();
-        let mut warnings = Vec::new();
-        let end = match (&job.result, subject) {
-            (Some(JobResult::Move(result)), Subject::Move { plan, .. } | Subject::Stranded { plan }) => {
-                let (moved, left) = self.split_moved_and_left(subject, &result.remainders, &mut warnings);
-                for server in &result.restarted {
-                    warnings.push(format!("{server} restarted during the rollout, and lost the values that it had"));
-                }
-                Some(Op::EndValueMove { cluster, plan: plan.clone(), moved, left })
-            }
-            // A stopped fill records nothing, so that a later job repeats it.
-            (Some(JobResult::Fill(Err(ValueError::Stopped))), _) => None,
-            (Some(JobResult::Fill(result)), Subject::Fill { replica, number, .. }) => {
-                match result {
-                    Ok(None) => info!(cluster = %self.name, %replica, "filled replica"),
-                    Ok(Some(reason)) => warnings.push(format!("replica {replica} lacks a few values: {reason}")),
-                    Err(error) => warnings.push(format!("replica {replica} could not be filled: {error}")),
-                }
-                // `number` is the replica's *ownership number*, which is part of each key that it stores. If it has
-                // changed meanwhile, the state machine ignores this result.
-                Some(Op::EndFill { cluster, node: replica.clone(), number: *number, is_complete: result.is_ok() })
-            }
-            _ => unreachable!("a job that has ended has a result of its own kind"),
-        };
-        let mut ops = Vec::new();
-        for message in warnings {
-            warn!(cluster = %self.name, warning = message, "some values of the cache were left behind");
-            if let Some(plan) = &job.plan {
-                let warning = Cause::new(CauseCode::ValuesLeft, message);
-                ops.push(Op::Warn { cluster: self.name.clone(), plan: plan.clone(), warning });
-            }
-        }
-        ops.extend(end);
-        ops
-    }
-
-    /// Returns two sets of the slots of a move: those whose values have moved, and those that are given up with a
-    /// warning. `remainders` has the slots that the job did not complete, with the reasons. The slots of a job that was
-    /// stopped are in neither set, so that a later job takes them.
-    fn split_moved_and_left(
-        &self,
-        subject: &Subject,
-        remainders: &[Remainder],
-        warnings: &mut Vec<String>,
-    ) -> (SlotSet, SlotSet) {
-        let job = &self.jobs[subject];
-        let routes = Arc::clone(&self.routes.borrow());
-        // A slot without a previous owner has lost its overlap during the job, so the job has stopped seeing its keys.
-        // It does not count as moved. The next round finds it as `Subject::Stranded`, and reports it.
-        let mut moved: SlotSet = job.slots.iter().filter(|slot| routes.previous_node(*slot).is_some()).collect();
-        let mut left = SlotSet::new();
-        for Remainder { slots, error } in remainders {
-            for slot in slots.iter() {
-                moved.remove(slot);
-            }
-            let reason = match error {
-                // An overdue abort is the one stop after which no job follows, so its slots are given up.
-                ValueError::Stopped if job.is_abort_overdue() => "the abort could not wait for them".to_owned(),
-                ValueError::Stopped => continue,
-                error => error.to_string(),
-            };
-            left = left.iter().chain(slots.iter()).collect();
-            warnings.push(format!("not all values were moved: {reason}"));
-        }
-        (moved, left)
     }
 
     /// Commits `op` in this term. A rejection means that the rollout has ended, which leaves nothing to record.
