@@ -197,41 +197,43 @@ fn list_problem_changes(before: &Cluster, after: &Cluster) -> Vec<StateChange> {
 fn list_plan_changes(cluster: &Cluster, old: Option<&PlanRecord>, new: &PlanRecord) -> Vec<StateChange> {
     let plan = &new.plan.id;
     let mut changes = Vec::new();
-    let from = old.map(|old| old.state);
-    if from != Some(new.state) {
-        changes.push(StateChange::Plan { plan: plan.clone(), from, to: new.state });
+    let old_state = old.map(|old| old.state);
+    if old_state != Some(new.state) {
+        changes.push(StateChange::Plan { plan: plan.clone(), from: old_state, to: new.state });
     }
-    let from = old.and_then(|old| old.rollout.as_ref()).map(|rollout| rollout.state);
-    if let Some(rollout) = new.rollout.as_ref().filter(|rollout| from != Some(rollout.state)) {
+    let old_rollout_state = old.and_then(|old| old.rollout.as_ref()).map(|rollout| rollout.state);
+    if let Some(rollout) = &new.rollout
+        && old_rollout_state != Some(rollout.state)
+    {
         let cause = stored_cause(rollout);
-        changes.push(StateChange::Rollout { plan: plan.clone(), from, to: rollout.state, cause });
+        changes.push(StateChange::Rollout { plan: plan.clone(), from: old_rollout_state, to: rollout.state, cause });
     }
-    // The leader was asked to start the plan once it is approved, and has now given up. `is_open` means that the plan
-    // is still proposed or approved.
+    let was_start_refused = old.is_some_and(|old| old.start_failure.is_some());
     if let Some(reason) = &new.start_failure
         && new.is_open()
-        && old.is_none_or(|old| old.start_failure.is_none())
+        && !was_start_refused
     {
         changes.push(StateChange::StartRefused { plan: plan.clone(), reason: reason.clone() });
     }
-    if !old.is_some_and(is_settled) && is_settled(new) {
-        changes.extend(find_end(cluster, new).map(StateChange::RequestEnded));
+    if !old.is_some_and(is_concluded) && is_concluded(new) {
+        changes.extend(find_request_end(cluster, new).map(StateChange::RequestEnded));
     }
     changes
 }
 
 /// Returns whether nothing more happens to a plan. After a success, the leader may still have to check the servers and
 /// give its verdict.
-fn is_settled(record: &PlanRecord) -> bool {
+fn is_concluded(record: &PlanRecord) -> bool {
     record.state.is_final() && !record.awaits_verdict()
 }
 
-/// Returns how the request of a settled plan has ended, or `None` if a refresh or a follow-up carries it on.
-fn find_end(cluster: &Cluster, record: &PlanRecord) -> Option<RequestEnd> {
+/// Returns how the request of a concluded plan has ended, or `None` if a refresh or a follow-up carries it on.
+fn find_request_end(cluster: &Cluster, record: &PlanRecord) -> Option<RequestEnd> {
     let plan = &record.plan.id;
     let successor = record.superseded_by.as_ref().and_then(|id| cluster.plans.get(id));
     // A refresh lists this plan among its earlier ones. A plan for another request does not, so this request ends.
-    if successor.is_some_and(|successor| successor.earlier.contains(plan)) {
+    let is_refreshed = successor.is_some_and(|successor| successor.earlier.contains(plan));
+    if is_refreshed {
         return None;
     }
     let verdict = match &record.verdict {

@@ -105,15 +105,17 @@ impl Cluster {
             if rollout.state_of(action.id) != claimable_state || rollout.is_obsolete(action.id) {
                 continue;
             }
-            // A blocker is a node with the wrong role, or an action that must come first. If this action has none, the
-            // rollout can go on, and `?` returns `None`.
-            let reason = find_blocker(self, body, rollout, action, direction)?;
+            // A blocker is a node with the wrong role, or an action that must come first.
+            let blocker = find_blocker(self, body, rollout, action, direction);
             // An action is *overtaken* if a failover has left it nothing to do, for example by promoting the replica
             // that it was to promote. It finishes as soon as it is claimed, whatever blocks it.
-            if is_overtaken(self, &action.kind, direction) {
-                return None;
+            match blocker {
+                Some(reason) if !is_overtaken(self, &action.kind, direction) => {
+                    first_obstacle.get_or_insert_with(|| format!("{} cannot begin: {reason}", action.id));
+                }
+                // This action can be claimed.
+                _ => return None,
             }
-            first_obstacle.get_or_insert_with(|| format!("{} cannot begin: {reason}", action.id));
         }
         first_obstacle
     }

@@ -12,12 +12,6 @@
 //!   it is active again.
 //!
 //! Nothing here can fail, so a rollout can always end.
-//!
-//! The cluster's driver matters in two places. `moves_data` is false if its actions copy no keys, as in a cache.
-//! `external_movers` is true for the driver `manual`, whose actions the user's own programs execute.
-//!
-//! A node is *draining* while it is being taken out of service, and *lost* once it is declared dead. A new node has
-//! *joined* once an action has made it a member that clients see.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,6 +21,13 @@ use slotkeeper_core::domain::{NodeId, NodeState, PlanId, PlanState, Shard, Shard
 use super::{ChangeLog, nodes};
 use crate::state::{AuditEvent, Cluster, Edit, UndoLog, Verdict};
 
+/// How a rollout has ended without completing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    Abort,
+    Rollback,
+}
+
 /// Keeps the edits of plan `id` if it has completed, and discards them otherwise. Its rollout must have just ended.
 pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
     let state = cluster.plans[id].state;
@@ -34,7 +35,8 @@ pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEve
         cluster.undo = UndoLog::default();
         return remove_drained_nodes(cluster, id);
     }
-    let changes = discard_edits(cluster, state == PlanState::Aborted);
+    let ending = if state == PlanState::Aborted { Ending::Abort } else { Ending::Rollback };
+    let changes = discard_edits(cluster, ending);
     let audit = changes.iter().map(|change| AuditEvent::ChangeDiscarded { change: change.clone() }).collect();
     cluster.record_mut(id).expect("the plan exists").discarded = Arc::new(changes);
     audit
@@ -53,10 +55,10 @@ fn remove_drained_nodes(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
             staying.push(node);
         }
     }
-    // With the `manual` driver, the user must learn that a node has stayed, unless a follow-up plan will remove it. The
-    // *verdict* is the final result of their request, and lists what it has not achieved.
+    // With the `manual` driver, the user must learn that a node has stayed, unless a follow-up plan will remove it.
+    let is_manual = cluster.driver.capabilities().external_movers;
     if let Some(node) = staying.iter().find_map(|node| cluster.nodes.get(node))
-        && cluster.driver.capabilities().external_movers
+        && is_manual
         && cluster.plans[id].follow_up().is_none()
     {
         let message = format!("{} stays, because another node of its shard has failed; drain it again", node.value);
@@ -66,25 +68,30 @@ fn remove_drained_nodes(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
     log.audit
 }
 
-/// Undoes the edits that have not taken effect yet and returns them. Edits that have taken effect are kept
-/// permanently. `aborted` is true if an abort ended the plan's rollout.
-fn discard_edits(cluster: &mut Cluster, aborted: bool) -> Vec<Edit> {
-    let mut edits = cluster.list_edits();
+/// Undoes the edits that need not be kept, and returns them.
+fn discard_edits(cluster: &mut Cluster, ending: Ending) -> Vec<Edit> {
+    let edits = cluster.list_edits();
     cluster.undo = UndoLog::default();
     let counts = cluster.table.shards().iter().zip(cluster.table.counts());
     let owners: BTreeSet<&ShardId> = counts.filter(|(_, count)| *count > 0).map(|(shard, _)| shard).collect();
-    let unfinished = list_unfinished_replacements(cluster, &edits);
-    // From here on, `edits` has only the edits to undo.
-    edits.retain(|edit| unfinished.contains(edit) || !has_taken_effect(cluster, edit, &owners, aborted));
-    // Undo in reverse order. Undoing a node's addition marks the node as draining, and must come last so that undoing
-    // another edit does not overwrite that state.
-    for edit in edits.iter().rev() {
+    let unfinished_replacements = list_unfinished_replacements(cluster, &edits);
+    let mut discarded = Vec::new();
+    for edit in edits {
+        if unfinished_replacements.contains(&edit) || !must_keep(cluster, &edit, &owners, ending) {
+            discarded.push(edit);
+        }
+    }
+    // The additions are listed first, and must be undone last. That marks their nodes as draining, which undoing
+    // another edit could overwrite.
+    for edit in discarded.iter().rev() {
         undo(cluster, edit);
     }
-    // A rollback removes every node whose addition was undone. An abort removes only those of unfinished replacements.
-    // The others stay as draining, so that a later plan need not join them again.
-    remove_added_nodes(cluster, if aborted { &unfinished } else { &edits });
-    edits
+    match ending {
+        Ending::Rollback => remove_added_nodes(cluster, &discarded),
+        // The other added nodes stay as draining, so that a later plan need not join them again.
+        Ending::Abort => remove_added_nodes(cluster, &unfinished_replacements),
+    }
+    discarded
 }
 
 /// Returns the edits of each unfinished replacement of a replica. These are always undone, also after an abort.
@@ -111,34 +118,41 @@ fn find_state_edit<'a>(edits: &'a [Edit], id: &NodeId) -> Option<&'a Edit> {
     edits.iter().find(|edit| matches!(edit, Edit::SetState { node, .. } if node == id))
 }
 
-/// Whether `edit` must be kept, because undoing it would drop a copy of data or contradict the completed actions of
-/// an aborted rollout. `owners` holds the shards that own at least one slot.
-fn has_taken_effect(cluster: &Cluster, edit: &Edit, owners: &BTreeSet<&ShardId>, aborted: bool) -> bool {
+/// Whether undoing `edit` would drop a copy of data, or contradict the completed actions of an aborted rollout.
+/// `owners` holds the shards that own at least one slot.
+fn must_keep(cluster: &Cluster, edit: &Edit, owners: &BTreeSet<&ShardId>, ending: Ending) -> bool {
     match edit {
         Edit::AddNode { node, shard, .. } => {
-            // A node that has joined a shard with slots holds a copy of them, and stays. The exception is a rollback in
-            // a cache. It drops a new replica, which would otherwise remain although its plan was reverted.
+            let holds_copy = owners.contains(shard) && cluster.has_joined(node);
             let is_cache_replica =
                 !cluster.driver.capabilities().moves_data && cluster.shards[shard].value.primary != *node;
-            owners.contains(shard) && cluster.has_joined(node) && (aborted || !is_cache_replica)
-        }
-        Edit::SetState { node, to, .. } if aborted => {
-            let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
-            // The node is now a replica in a shard that stays, so the shard does not depend on it.
-            let is_replaced = shard.state == ShardState::Active && shard.primary != *node;
-            match to {
-                // The node has returned to service, and holds slots now.
-                NodeState::Active => owners.contains(&shard.id) && cluster.has_joined(node),
-                // The drain is complete: other nodes serve the shard, or the shard has given away all its slots.
-                NodeState::Draining => is_replaced || !owners.contains(&shard.id),
-                // An abort does not take back the declaration that a node is dead.
-                NodeState::Lost => true,
+            match ending {
+                Ending::Abort => holds_copy,
+                // A new replica of a cache would otherwise remain although its plan was reverted.
+                Ending::Rollback => holds_copy && !is_cache_replica,
             }
         }
-        // A rollback restores all node states. The settings of shards are restored after an abort too.
-        Edit::SetState { .. } | Edit::SetShard { .. } => false,
+        Edit::SetState { node, to, .. } => {
+            ending == Ending::Abort && has_state_taken_effect(cluster, node, *to, owners)
+        }
+        Edit::SetShard { .. } => false,
         // The undo log does not record these, so they are always final.
         Edit::SetZone { .. } | Edit::SetAddress { .. } | Edit::RemoveNode { .. } => true,
+    }
+}
+
+/// Whether an aborted rollout has come far enough for `node` to keep its new `state`.
+fn has_state_taken_effect(cluster: &Cluster, node: &NodeId, state: NodeState, owners: &BTreeSet<&ShardId>) -> bool {
+    let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
+    let has_slots = owners.contains(&shard.id);
+    let is_served_by_others = shard.state == ShardState::Active && shard.primary != *node;
+    match state {
+        // The node has returned to service.
+        NodeState::Active => has_slots && cluster.has_joined(node),
+        // The drain is complete.
+        NodeState::Draining => is_served_by_others || !has_slots,
+        // An abort does not take back the declaration that a node is dead.
+        NodeState::Lost => true,
     }
 }
 

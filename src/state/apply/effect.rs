@@ -1,15 +1,15 @@
-//! Records in the replicated slot table and shards that an action has started, succeeded, failed or stopped. An
-//! *action* is one step of a plan, such as a move of slots or a promotion. Nothing here contacts a server. The command
-//! handlers in `actions` call these functions after their checks. `remainder` calls them on a copy of the cluster, to
-//! predict how a running plan will leave it.
+//! Records in the replicated slot table and shards that an action has started, succeeded, failed or stopped. Nothing
+//! here contacts a server, and the callers have already checked the command.
 //!
-//! `Cluster::unjoined` is the set of nodes that are recorded but hidden from clients. `Cluster::moving` lists the slot
-//! ranges that are being migrated. Who serves them depends on the cluster's *driver*, which executes the actions:
+//! When slots change their owner depends on the cluster's driver. This is a move from shard A to shard B:
 //!
-//! - If the driver moves data (`redis` and `manual`), the source serves a moving range, and the owner changes when the
-//!   action finishes.
-//! - Otherwise (`cache` and `none`), the owner changes when the action starts. The range stays listed as moving for the
-//!   *overlap*, in which cache clients can still fetch values from the previous owner.
+//! | Driver | Owner after the start | Owner after the success |
+//! |---|---|---|
+//! | `redis` and `manual`, which move data | A | B |
+//! | `cache` and `none` | B | B |
+//!
+//! In between, `Cluster::moving` lists the slots. For a cache, that time is the *overlap*, in which clients can still
+//! fetch values from A.
 
 use slotkeeper_core::domain::{
     Action, ActionKind, ActionState, Instant, Moving, NodeId, Serving, Shard, ShardId, SlotRange,
@@ -58,32 +58,25 @@ impl Direction {
 /// Returns `true` if nothing is left to wait for, so that the caller can finish the action in the same command. That is
 /// the case if the driver moves no data and the action has no overlap.
 pub(super) fn apply_start(cluster: &mut Cluster, action: &Action, direction: Direction, overlap_ms: u64) -> bool {
-    let assign_at_start = !cluster.driver.capabilities().moves_data;
-    let (from, to) = direction.endpoints(&action.kind);
-    // Only `MoveSlots` adds its ranges to `cluster.moving`. With `AssignSlots`, there is no previous owner that clients
-    // could read from.
-    let is_move = matches!(action.kind, ActionKind::MoveSlots { .. });
-    // With the `manual` driver, external programs move the data (`external_movers`). They empty a replica before it
-    // follows another shard. It is no copy of either shard meanwhile, so clients must not see it.
+    let capabilities = cluster.driver.capabilities();
+    // The movers of the `manual` driver empty a replica before it follows another shard. It is no copy of either shard
+    // meanwhile, so it is hidden from clients.
     if let ActionKind::SetReplicaOf { node, .. } = &action.kind
-        && cluster.driver.capabilities().external_movers
+        && capabilities.external_movers
     {
         cluster.unjoined.insert(node.clone(), ());
     }
-    if assign_at_start {
-        assign(cluster, action.kind.ranges(), to);
-        if !is_move || overlap_ms == 0 {
-            return true;
-        }
+    if capabilities.moves_data {
+        mark_moving(cluster, action, direction, Serving::From);
+        return false;
     }
-    if is_move && let (Some(from), Some(to)) = (from, to) {
-        let serving = if assign_at_start { Serving::To } else { Serving::From };
-        for &range in action.kind.ranges() {
-            let at = cluster.moving.partition_point(|moving| moving.range <= range);
-            cluster.moving.insert(at, Moving { range, from: from.clone(), to: to.clone(), serving });
-        }
+    let (_, target) = direction.endpoints(&action.kind);
+    assign(cluster, action.kind.ranges(), target);
+    let has_overlap = matches!(action.kind, ActionKind::MoveSlots { .. }) && overlap_ms > 0;
+    if has_overlap {
+        mark_moving(cluster, action, direction, Serving::To);
     }
-    false
+    !has_overlap
 }
 
 /// Applies the result of a successful action, except a `Remove`. Removing a node from the state can be rejected, so the
@@ -91,8 +84,6 @@ pub(super) fn apply_start(cluster: &mut Cluster, action: &Action, direction: Dir
 ///
 /// A forward `SetReplicaOf` returns the node's previous shard. The caller stores it, and passes it as `came_from` to
 /// revert the action. Every other case returns `None`.
-///
-/// For an action without slots, `clear_moving` and `assign` do nothing.
 pub(super) fn apply_success(
     cluster: &mut Cluster,
     action: &Action,
@@ -102,43 +93,41 @@ pub(super) fn apply_success(
     clear_moving(cluster, action);
     let (_, target) = direction.endpoints(&action.kind);
     assign(cluster, action.kind.ranges(), target);
-    match &action.kind {
-        ActionKind::Join { node, .. } => {
-            // Show the node to clients, or hide it again if a rollback has undone the join.
-            if direction == Direction::Forward {
-                cluster.unjoined.remove(node);
-            } else {
-                cluster.unjoined.insert(node.clone(), ());
-                if cluster.driver.capabilities().observes_nodes {
-                    // Only the `redis` driver can query servers. Remember the node's ID, so that the leader can report
-                    // the server if it rejoins the cluster.
-                    add_tombstone(cluster, node);
-                }
-            }
-            None
+    match (&action.kind, direction) {
+        (ActionKind::Join { node, .. }, Direction::Forward) => {
+            cluster.unjoined.remove(node);
         }
-        ActionKind::Promote { shard, from, to } => {
-            let (from, to) = if direction == Direction::Reverse { (to, from) } else { (from, to) };
-            promote(cluster, shard, from, to, None);
-            None
+        (ActionKind::Join { node, .. }, Direction::Reverse) => undo_join(cluster, node),
+        (ActionKind::Promote { shard, from, to }, Direction::Forward) => promote(cluster, shard, from, to, None),
+        (ActionKind::Promote { shard, from, to }, Direction::Reverse) => promote(cluster, shard, to, from, None),
+        (ActionKind::SetReplicaOf { node, shard }, Direction::Forward) => {
+            return Some(move_replica(cluster, node, shard));
         }
-        ActionKind::SetReplicaOf { node, shard } => match direction {
-            Direction::Forward => Some(move_replica(cluster, node, shard)),
-            Direction::Reverse => {
-                move_replica(cluster, node, came_from.expect("a completed action records the previous shard"));
-                None
-            }
-        },
+        (ActionKind::SetReplicaOf { node, .. }, Direction::Reverse) => {
+            move_replica(cluster, node, came_from.expect("a completed action records the previous shard"));
+        }
         // A repair makes the servers agree with the table, so it changes the table only if the slot was unassigned.
-        ActionKind::RepairSlot { slot, owner } if cluster.table.owner(*slot).is_none() => {
+        (ActionKind::RepairSlot { slot, owner }, _) if cluster.table.owner(*slot).is_none() => {
             assign(cluster, &[SlotRange::single(*slot)], Some(owner));
-            None
         }
-        ActionKind::MoveSlots { .. }
-        | ActionKind::AssignSlots { .. }
-        | ActionKind::RepairSlot { .. }
-        | ActionKind::RepairNode { .. }
-        | ActionKind::Remove { .. } => None,
+        (
+            ActionKind::MoveSlots { .. }
+            | ActionKind::AssignSlots { .. }
+            | ActionKind::RepairSlot { .. }
+            | ActionKind::RepairNode { .. }
+            | ActionKind::Remove { .. },
+            _,
+        ) => {}
+    }
+    None
+}
+
+/// Hides `node` from clients again.
+fn undo_join(cluster: &mut Cluster, node: &NodeId) {
+    cluster.unjoined.insert(node.clone(), ());
+    // Remember the node's ID, so that a leader that polls the servers can report it if it rejoins the cluster.
+    if cluster.driver.capabilities().observes_nodes {
+        add_tombstone(cluster, node);
     }
 }
 
@@ -155,6 +144,16 @@ pub(super) fn apply_stop(cluster: &mut Cluster, action: &Action, arrived: &Actio
     clear_moving(cluster, action);
     let (_, target) = direction.endpoints(&action.kind);
     assign(cluster, arrived.kind.ranges(), target);
+}
+
+/// Adds the ranges of a move to the sorted list `cluster.moving`. Does nothing for any other action.
+fn mark_moving(cluster: &mut Cluster, action: &Action, direction: Direction, serving: Serving) {
+    let ActionKind::MoveSlots { .. } = action.kind else { return };
+    let (Some(from), Some(to)) = direction.endpoints(&action.kind) else { return };
+    for &range in action.kind.ranges() {
+        let at = cluster.moving.partition_point(|moving| moving.range <= range);
+        cluster.moving.insert(at, Moving { range, from: from.clone(), to: to.clone(), serving });
+    }
 }
 
 fn clear_moving(cluster: &mut Cluster, action: &Action) {

@@ -29,7 +29,11 @@ pub(super) fn import(
     replaces: Option<Version>,
     log: &mut ChangeLog,
 ) -> Result<(), Rejection> {
-    let (old_nodes, old_shards) = clear(cluster, replaces)?;
+    check_replaceable(cluster, replaces)?;
+    cluster.table = SlotTable::new();
+    cluster.revision_high = cluster.highest_revision();
+    let old_nodes = take(&mut cluster.nodes);
+    let old_shards = take(&mut cluster.shards);
     if shards.is_empty() {
         return Err(Rejection::invalid("shards", &"must not be empty"));
     }
@@ -48,6 +52,33 @@ pub(super) fn import(
     cluster.unjoined = SharedMap::new();
     let unassigned = table.unassigned_count();
     log.audit.push(AuditEvent::ClusterImported { shards: shards.len(), nodes: nodes.len(), unassigned, replaces });
+    Ok(())
+}
+
+/// Checks that the present topology, if there is one, may be replaced.
+fn check_replaceable(cluster: &Cluster, replaces: Option<Version>) -> Result<(), Rejection> {
+    let name = &cluster.name;
+    let shards = cluster.shards.len();
+    let current = cluster.version();
+    if replaces.is_none() && shards > 0 {
+        let reason =
+            format!("cluster {name} already has {}; adoption requires an empty cluster", plural(shards, "shard"));
+        return Err(Rejection::conflict(reason));
+    }
+    if let Some(version) = replaces
+        && version != current
+    {
+        let reason = format!("cluster {name} is at version {current}, expected {version}; retry the adoption");
+        return Err(Rejection::conflict(reason));
+    }
+    if shards > 0
+        && let Some(open) = cluster.plans.values().find(|record| !record.state.is_final())
+    {
+        let plan = &open.plan.id;
+        let state = open.state.as_str();
+        let reason = format!("the table cannot be replaced while plan {plan} is {state}: withdraw it first");
+        return Err(Rejection::conflict(reason));
+    }
     Ok(())
 }
 
@@ -102,35 +133,6 @@ fn insert_shards(cluster: &mut Cluster, shards: &[Shard], table: &SlotTable) -> 
         return Err(Rejection::invalid("nodes", &format!("node {node} is in no shard")));
     }
     Ok(())
-}
-
-/// Checks that the topology may be replaced, then removes and returns all nodes and shards.
-fn clear(cluster: &mut Cluster, replaces: Option<Version>) -> Result<(Nodes, Shards), Rejection> {
-    let name = &cluster.name;
-    let shards = cluster.shards.len();
-    let current = cluster.version();
-    if replaces.is_none() && shards > 0 {
-        let reason =
-            format!("cluster {name} already has {}; adoption requires an empty cluster", plural(shards, "shard"));
-        return Err(Rejection::conflict(reason));
-    }
-    if let Some(version) = replaces
-        && version != current
-    {
-        let reason = format!("cluster {name} is at version {current}, expected {version}; retry the adoption");
-        return Err(Rejection::conflict(reason));
-    }
-    if shards > 0
-        && let Some(open) = cluster.plans.values().find(|record| !record.state.is_final())
-    {
-        let plan = &open.plan.id;
-        let state = open.state.as_str();
-        let reason = format!("the table cannot be replaced while plan {plan} is {state}: withdraw it first");
-        return Err(Rejection::conflict(reason));
-    }
-    cluster.table = SlotTable::new();
-    cluster.revision_high = cluster.highest_revision();
-    Ok((take(&mut cluster.nodes), take(&mut cluster.shards)))
 }
 
 /// Gives each node and shard that existed before the import its old revision if it is unchanged, and the next one

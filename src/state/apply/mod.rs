@@ -39,6 +39,7 @@ mod members;
 mod nodes;
 mod observe;
 mod policy;
+mod problems;
 mod propose;
 mod remainder;
 mod restarts;
@@ -342,7 +343,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::ReportElection { failover, .. } => election::record(cluster, context, failover),
         Op::ReportRunIds { run_ids, .. } => Ok(restarts::report_run_ids(cluster, context, run_ids)),
         Op::ReportHealth { reports, .. } => health::report_health(cluster, context, reports),
-        Op::ReportProblems { found, ended, .. } => Ok(healing::report_problems(cluster, context, found, ended)),
+        Op::ReportProblems { found, ended, .. } => Ok(problems::report_problems(cluster, context, found, ended)),
         Op::Eject { nodes, plan, .. } => failover::eject(cluster, context, nodes, plan.as_ref()),
         Op::Readmit { nodes, plan, flushed, .. } => failover::readmit(cluster, context, nodes, plan, *flushed),
         Op::ReturnReplicas { .. } => Ok(restarts::return_replicas(cluster)),

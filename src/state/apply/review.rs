@@ -20,7 +20,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::staleness::{check_startable, invalid_plan_state};
-use super::{Context, Outcome, healing};
+use super::{Context, Outcome, problems};
 use crate::state::{Approval, AuditEvent, Cluster, CommandReceipt, PlanClosure, PlanRecord, Verdict};
 
 /// Maximum stored length of the reason why a start has failed or is delayed.
@@ -156,7 +156,7 @@ pub(super) fn end(
     record.ended = Some(PlanClosure { by: context.by.principal.clone(), at: context.now, reason });
     // The leader proposes plans by itself, for example to repair a fault. If a person has closed such a plan, the
     // leader must not propose it again.
-    healing::note_refusal(cluster, context, id);
+    problems::note_refusal(cluster, context, id);
     Ok(plan_outcome(cluster, id, vec![event]))
 }
 

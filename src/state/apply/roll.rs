@@ -23,6 +23,28 @@ use crate::state::{ApprovedRoll, AuditEvent, Cluster};
 /// A roll moves each primary role away and back.
 const SWITCHOVERS_PER_SHARD: u8 = 2;
 
+/// Approves the new plan of a maintenance if the approved roll of its author covers it. Returns the event for the audit
+/// log, or `None` if the plan is left as it is.
+pub(super) fn approve_if_covered(
+    cluster: &mut Cluster,
+    plan: &Plan,
+    now: Instant,
+) -> Result<Option<AuditEvent>, Rejection> {
+    let Some(roll) = cluster.rolls.get(&plan.author.id()) else { return Ok(None) };
+    let is_covered = roll.is_continued_by(cluster, plan, now)
+        && roll.suffices_for(plan)
+        && plan.body.actions.iter().all(|action| roll.covers(plan, action));
+    if !is_covered {
+        return Ok(None);
+    }
+    let event = AuditEvent::RollContinued { reviewed: roll.reviewed.id.clone() };
+    let approvals = select_approvals(plan, &roll.approvals);
+    let record = cluster.record_mut(&plan.id)?;
+    record.approvals = approvals;
+    record.state = PlanState::Approved;
+    Ok(Some(event))
+}
+
 impl ApprovedRoll {
     /// Whether `plan` is the next step of this roll. `self.latest`, the roll's last plan that has started, must have
     /// succeeded, and no later one may have been rejected. A reviewer or an operator who stops one switchover thus ends
@@ -73,28 +95,6 @@ impl ApprovedRoll {
         let mut reviewed = self.reviewed.nodes.get(shard).into_iter().flatten();
         reviewed.any(|seen| seen.id == *id || present.is_some_and(|node| node.address == seen.address))
     }
-}
-
-/// Approves the new plan of a maintenance if the approved roll of its author covers it. Returns the event for the audit
-/// log, or `None` if the plan is left as it is.
-pub(super) fn approve_if_covered(
-    cluster: &mut Cluster,
-    plan: &Plan,
-    now: Instant,
-) -> Result<Option<AuditEvent>, Rejection> {
-    let Some(roll) = cluster.rolls.get(&plan.author.id()) else { return Ok(None) };
-    let is_covered = roll.is_continued_by(cluster, plan, now)
-        && roll.suffices_for(plan)
-        && plan.body.actions.iter().all(|action| roll.covers(plan, action));
-    if !is_covered {
-        return Ok(None);
-    }
-    let event = AuditEvent::RollContinued { reviewed: roll.reviewed.id.clone() };
-    let approvals = select_approvals(plan, &roll.approvals);
-    let record = cluster.record_mut(&plan.id)?;
-    record.approvals = approvals;
-    record.state = PlanState::Approved;
-    Ok(Some(event))
 }
 
 /// Counts the switchovers of a roll's plan that has just started. A plan with its own review begins a new count.

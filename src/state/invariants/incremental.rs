@@ -1,16 +1,8 @@
-//! Incremental checks of the invariants of the replicated state. They run after every Raft command that changes a
-//! cluster. A violation is a bug in a command handler, and panics before the corrupt state is stored. The main
-//! invariants are:
+//! Checks the invariants of the parent module after a Raft command, but only where the command has changed the cluster.
 //!
-//! - Every node is in exactly one shard, and has an address of its own.
-//! - Every slot is unassigned or owned by an existing shard.
-//! - A *rollout* executes the actions of the cluster's *active* plan. The slots of each action belong to its source or
-//!   its target, as the state of the action says.
-//! - `Cluster::moving` lists exactly the slot ranges of the moves that have begun and not ended.
-//!
-//! The full check in the parent module visits every node, plan and slot, which is too slow for each command of a large
-//! cluster. The functions here assume that the invariants held before the command, and examine only what it has
-//! changed. After an unusual change, a function falls back to the full check of its part.
+//! The full check visits every node, plan and slot, which is too slow for each command of a large cluster. The
+//! functions here assume that the invariants held before the command. After an unusual change, a function falls back to
+//! the full check of its part.
 //!
 //! `before.differences(after, ..)` yields `(key, old, new)` for each changed entry of a map. `old` is `None` for an
 //! added entry, and `new` for a removed one. It is fast because the two versions share their unchanged entries.
@@ -20,7 +12,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Action, ActionId, Node, NodeId, Rollout, Slot, SlotSet, UNASSIGNED};
+use slotkeeper_core::domain::{Action, ActionId, Moving, Node, NodeId, Rollout, Slot, SlotRange, SlotSet, UNASSIGNED};
 
 use super::{
     assert_action, assert_actions, assert_counts, assert_moving, assert_moving_count, assert_node, assert_plan_counts,
@@ -34,30 +26,23 @@ pub(in super::super) fn assert_changes(before: &Cluster, after: &Cluster) {
     assert_table_changes(before, after);
     assert_shard_changes(before, after);
     assert_plan_changes(before, after);
-    if let Some(diff) = rollout_diff(before, after) {
-        diff.assert_changes(before, after);
-    } else {
-        assert_moving(after);
-        if let Some(record) = after.active_plan() {
-            assert_actions(after, record);
-        }
-    }
+    assert_rollout_changes(before, after);
 }
 
 /// Checks that each slot whose owner has changed is unassigned or has an existing owner.
 fn assert_table_changes(before: &Cluster, after: &Cluster) {
-    let mut shards = before.shards.differences(&after.shards, Arc::ptr_eq);
+    let mut changed_shards = before.shards.differences(&after.shards, Arc::ptr_eq);
     let same_shards = after.table.has_shards_of(&before.table)
         && after.table.owners().len() == before.table.owners().len()
-        && shards.all(|(_, old, new)| old.is_some() && new.is_some());
+        && changed_shards.all(|(_, old, new)| old.is_some() && new.is_some());
     // The table stores owners as positions in its list of shards, so a change of that list affects every slot.
     if !same_shards {
         return assert_table(after);
     }
-    let shards = after.table.shards().len();
+    let shard_count = after.table.shards().len();
     for slot in after.table.differing_slots(&before.table) {
         let owner = after.table.owners()[slot.index()];
-        let owned_by_a_shard = owner == UNASSIGNED || usize::from(owner) < shards;
+        let owned_by_a_shard = owner == UNASSIGNED || usize::from(owner) < shard_count;
         assert!(owned_by_a_shard, "slot {slot} of {} has an owner that does not exist", after.name);
     }
 }
@@ -67,34 +52,44 @@ fn assert_table_changes(before: &Cluster, after: &Cluster) {
 fn assert_shard_changes(before: &Cluster, after: &Cluster) {
     let name = &after.name;
     let shards: Vec<_> = before.shards.differences(&after.shards, Arc::ptr_eq).collect();
-    let nodes: Vec<_> = before.nodes.differences(&after.nodes, Arc::ptr_eq).collect();
 
     // The nodes that the changed shards had before the command, and those that they have now.
     let old_shards = shards.iter().filter_map(|(_, old, _)| *old);
     let previous_members: BTreeSet<&NodeId> = old_shards.flat_map(|shard| shard.value.nodes()).collect();
-    let mut placed = BTreeSet::new();
+    let mut current_members = BTreeSet::new();
     for (id, _, new) in &shards {
         let Some(shard) = new else { continue };
         for node in shard.value.nodes() {
             // An old node that was in none of the changed shards is still in an unchanged one.
             let stays_elsewhere = !previous_members.contains(node) && before.nodes.contains_key(node);
-            assert!(placed.insert(node) && !stays_elsewhere, "node {node} of {name} is in two shards");
+            assert!(current_members.insert(node) && !stays_elsewhere, "node {node} of {name} is in two shards");
         }
         assert_shard(after, id, &shard.value);
     }
-    for node in previous_members.difference(&placed) {
+    for node in previous_members.difference(&current_members) {
         assert!(!after.nodes.contains_key(*node), "node {node} of {name} is in no shard");
     }
+    assert_node_changes(before, after, &previous_members, &current_members);
+}
 
+/// Checks the nodes that were added, changed or removed. The two sets have the nodes of the changed shards
+/// before and after the command.
+fn assert_node_changes(
+    before: &Cluster,
+    after: &Cluster,
+    previous_members: &BTreeSet<&NodeId>,
+    current_members: &BTreeSet<&NodeId>,
+) {
+    let name = &after.name;
     let mut changed_nodes = Vec::new();
-    for (id, old, new) in nodes {
+    for (id, old, new) in before.nodes.differences(&after.nodes, Arc::ptr_eq) {
         let Some(node) = new else {
             // The shard of a removed node must have changed too, or it would still list the node.
             assert!(previous_members.contains(id), "node {id} of a shard of {name} does not exist");
             continue;
         };
         assert_node(after, id, &node.value);
-        assert!(old.is_some() || placed.contains(id), "node {id} of {name} is in no shard");
+        assert!(old.is_some() || current_members.contains(id), "node {id} of {name} is in no shard");
         // The state of a shard depends on the states of its nodes.
         if old.is_some_and(|old| old.value.state != node.value.state)
             && let Some(shard) = after.shard_of(id)
@@ -145,6 +140,18 @@ fn assert_plan_changes(before: &Cluster, after: &Cluster) {
     }
 }
 
+/// Checks that the slots of each action of the active plan belong to its source or its target, as the action's state
+/// says, and that `Cluster::moving` lists exactly the moves in flight.
+fn assert_rollout_changes(before: &Cluster, after: &Cluster) {
+    if let Some(diff) = rollout_diff(before, after) {
+        return diff.assert_changes(before, after);
+    }
+    assert_moving(after);
+    if let Some(record) = after.active_plan() {
+        assert_actions(after, record);
+    }
+}
+
 /// A rollout before and after one command.
 struct RolloutDiff<'a> {
     record: &'a PlanRecord,
@@ -169,41 +176,42 @@ fn rollout_diff<'a>(before: &'a Cluster, after: &'a Cluster) -> Option<RolloutDi
 impl RolloutDiff<'_> {
     /// Checks the slot owners and the moving ranges against the actions whose state has changed.
     fn assert_changes(&self, before: &Cluster, after: &Cluster) {
-        // `touched` collects the slots of the changed actions. `expected_moving` is the length that `after.moving`
-        // should have: its old length, plus the ranges that these actions are moving now, minus those that they were
-        // moving before.
-        let mut touched = SlotSet::new();
-        let mut expected_moving = before.moving.len();
-        for action in self.changed() {
+        let mut slots_of_changed_actions = SlotSet::new();
+        let mut expected_moving_count = before.moving.len();
+        for action in self.changed_actions() {
             assert_action(after, self.after, action);
-            action.kind.ranges().iter().for_each(|range| touched.insert_range(*range));
-            expected_moving += moving_range_count(self.after, action);
-            expected_moving = expected_moving.saturating_sub(moving_range_count(self.before, action));
+            for range in action.kind.ranges() {
+                slots_of_changed_actions.insert_range(*range);
+            }
+            expected_moving_count += moving_range_count(self.after, action);
+            expected_moving_count = expected_moving_count.saturating_sub(moving_range_count(self.before, action));
         }
-        let moved: Vec<Slot> = after.table.differing_slots(&before.table).collect();
+        let reassigned: Vec<Slot> = after.table.differing_slots(&before.table).collect();
         // A slot outside the changed actions has a new owner. It could belong to any other action.
-        if !moved.iter().all(|slot| touched.contains(*slot)) {
+        if !reassigned.iter().all(|slot| slots_of_changed_actions.contains(*slot)) {
             assert_actions(after, self.record);
         }
-        // The shard that a moving range names as serving it must own its slots. Check that for each range that is new
-        // or changed, or in which a slot has a new owner.
         for moving in &after.moving {
-            let known = before.moving.binary_search_by_key(&moving.range, |moving| moving.range);
-            let is_new = known.ok().is_none_or(|at| before.moving[at] != *moving);
-            // `moved` is sorted, so only its first slot from the start of the range on has to be tested.
-            let next = moved.partition_point(|slot| *slot < moving.range.first());
-            let has_new_owner = moved.get(next).is_some_and(|slot| moving.range.contains(*slot));
-            if is_new || has_new_owner {
+            if !is_listed(&before.moving, moving) || has_slot_in(&reassigned, moving.range) {
                 assert_served(after, moving);
             }
         }
-        assert_moving_count(after, expected_moving);
+        assert_moving_count(after, expected_moving_count);
     }
 
     /// Returns the actions whose state or set of moved slots has changed.
-    fn changed(&self) -> impl Iterator<Item = &Action> {
+    fn changed_actions(&self) -> impl Iterator<Item = &Action> {
         let changed =
             self.before.actions.differences(&self.after.actions, |a, b| a.state == b.state && a.moved == b.moved);
         changed.filter_map(|(id, ..): (&ActionId, _, _)| self.record.plan.body.action(*id))
     }
+}
+
+fn is_listed(sorted: &[Moving], moving: &Moving) -> bool {
+    sorted.binary_search_by_key(&moving.range, |listed| listed.range).is_ok_and(|at| sorted[at] == *moving)
+}
+
+fn has_slot_in(sorted: &[Slot], range: SlotRange) -> bool {
+    let first_candidate = sorted.partition_point(|slot| *slot < range.first());
+    sorted.get(first_candidate).is_some_and(|slot| range.contains(*slot))
 }

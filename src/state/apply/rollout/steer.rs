@@ -11,7 +11,7 @@ use super::acks::{check_rollback, resolve_action_acks};
 use crate::state::apply::active::{
     active_rollout, active_rollout_mut, end_when_idle, invalid_rollout_state, rollout_outcome,
 };
-use crate::state::apply::{Context, Outcome, healing};
+use crate::state::apply::{Context, Outcome, problems};
 use crate::state::{AuditEvent, Cluster, SteerVerb};
 
 /// Pauses, resumes, aborts or rolls back a rollout at the request of an operator.
@@ -65,7 +65,7 @@ pub(in crate::state::apply) fn steer(
     }
     if matches!(command, SteerVerb::Abort | SteerVerb::RollBack) {
         // If a person stops a plan of the leader, the leader must not propose it again.
-        healing::note_refusal(cluster, context, id);
+        problems::note_refusal(cluster, context, id);
     }
     Ok(end_when_idle(cluster, context, id, events))
 }

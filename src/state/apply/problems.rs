@@ -1,0 +1,76 @@
+//! Records a cluster's *problems*, which are the findings that have lasted for 30 s, such as an unreachable node.
+//!
+//! The leader can propose a plan to end a problem. If a person rejects or stops that plan, the problem is marked as
+//! *declined*, and the leader does not propose the plan again.
+
+use slotkeeper_core::domain::{Check, HealthStatus, NodeState, PlanId};
+
+use super::{Context, Outcome};
+use crate::state::{AuditEvent, Cluster, Edit, LastingProblem, PROBLEMS_MAX, ProblemSubject};
+
+/// Adds or updates the problems in `found`, and removes those in `ended`. A repeated report changes nothing. A subject
+/// identifies a problem across reports, even if its finding changes.
+pub(super) fn report_problems(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    found: &[(ProblemSubject, Check)],
+    ended: &[ProblemSubject],
+) -> Outcome {
+    let mut audit = Vec::new();
+    for problem in cluster.problems.extract_if(.., |problem| ended.contains(&problem.subject)) {
+        audit.push(AuditEvent::ProblemEnded { finding: problem.first_text });
+    }
+    for (subject, finding) in found {
+        let has_room = cluster.problems.len() < PROBLEMS_MAX;
+        match cluster.problems.iter_mut().find(|problem| problem.subject == *subject) {
+            Some(known) if known.finding != *finding => {
+                // Another kind of finding leads to another plan, which no operator has declined yet.
+                if known.finding.name != finding.name {
+                    known.is_declined = false;
+                }
+                known.finding = finding.clone();
+                audit.push(AuditEvent::ProblemChanged);
+            }
+            None if has_room => {
+                audit.push(AuditEvent::ProblemBegan { finding: finding.text.clone() });
+                cluster.problems.push(LastingProblem {
+                    subject: subject.clone(),
+                    finding: finding.clone(),
+                    first_text: finding.text.clone(),
+                    since: context.now,
+                    is_declined: false,
+                });
+            }
+            // The problem is unchanged, or the list is full.
+            _ => {}
+        }
+    }
+    Outcome { audit, ..Outcome::default() }
+}
+
+/// Called when `context.by` rejects or stops plan `id`. Marks the problems as declined if a person has done that to a
+/// plan of the leader.
+pub(super) fn note_refusal(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) {
+    let record = &cluster.plans[id];
+    let is_refused_by_person = !context.by.principal.is_system();
+    let is_leader_plan = record.plan.author.is_system();
+    if !is_refused_by_person || !is_leader_plan {
+        return;
+    }
+    // One repair fixes all problems that call for a repair, so refusing it declines them all. Refusing any other plan,
+    // such as a removal or a rebalance, declines all problems that do not call for a repair.
+    let is_repair = record.request.is_repair();
+    for problem in cluster.problems.iter_mut().filter(|problem| problem.calls_for_repair() == is_repair) {
+        problem.is_declined = true;
+    }
+    // The leader can propose to declare a dead cache or worker node lost before 30 s have passed. There is no problem
+    // to mark yet, so the node's health record keeps the refusal.
+    for edit in record.edits.iter() {
+        if let Edit::SetState { node, to: NodeState::Lost, .. } = edit
+            && let Some(health) = cluster.health.get_mut(node)
+            && health.status != HealthStatus::Healthy
+        {
+            health.is_declined = true;
+        }
+    }
+}
