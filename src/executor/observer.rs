@@ -67,19 +67,11 @@ async fn run_term(controller: &Controller, interval: Duration, term: u64) {
         controller.observer().observed().retain(|cluster| node_counts.contains_key(cluster));
         due.retain(|name, _| node_counts.contains_key(name));
 
-        // The cluster that has waited longest comes first. A new cluster is due at once.
-        let mut waiting = Vec::new();
-        for (name, &nodes) in &node_counts {
-            let due_at = due.get(name).copied().unwrap_or(now);
-            if due_at <= now && !in_flight.contains_key(name) {
-                waiting.push((due_at, name, nodes));
+        for (name, nodes) in list_due_clusters(&node_counts, &due, now) {
+            if in_flight.contains_key(name) {
+                continue;
             }
-        }
-        waiting.sort();
-        for (_, name, nodes) in waiting {
-            let active = in_flight.values().filter(|survey| survey.started + UNRESPONSIVE_AFTER > now);
-            let active_nodes: usize = active.map(|survey| survey.nodes).sum();
-            if active_nodes > 0 && active_nodes + nodes > CONCURRENT_NODES_MAX {
+            if !has_room_for(nodes, &in_flight, now) {
                 break;
             }
             in_flight.insert(name.clone(), RunningSurvey { nodes, started: now });
@@ -100,6 +92,31 @@ async fn run_term(controller: &Controller, interval: Duration, term: u64) {
             () = sleep_until(next) => {}
         }
     }
+}
+
+/// Returns the clusters whose survey is due, each with its number of nodes. The one that has waited longest comes
+/// first. A new cluster is due at once.
+fn list_due_clusters<'a>(
+    node_counts: &'a BTreeMap<ClusterName, usize>,
+    due: &BTreeMap<ClusterName, Instant>,
+    now: Instant,
+) -> Vec<(&'a ClusterName, usize)> {
+    let due_at = |name: &ClusterName| due.get(name).copied().unwrap_or(now);
+    let mut clusters = Vec::new();
+    for (name, &nodes) in node_counts {
+        if due_at(name) <= now {
+            clusters.push((name, nodes));
+        }
+    }
+    clusters.sort_by_key(|&(name, _)| (due_at(name), name));
+    clusters
+}
+
+/// Returns whether a survey of this many nodes may start beside those in flight.
+fn has_room_for(nodes: usize, in_flight: &BTreeMap<ClusterName, RunningSurvey>, now: Instant) -> bool {
+    let active = in_flight.values().filter(|survey| survey.started + UNRESPONSIVE_AFTER > now);
+    let active_nodes: usize = active.map(|survey| survey.nodes).sum();
+    active_nodes == 0 || active_nodes + nodes <= CONCURRENT_NODES_MAX
 }
 
 /// Returns the time between two surveys of a cluster with this many nodes.

@@ -8,7 +8,9 @@
 
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ActionId, ActionKind, ActionState, Cause, CauseCode, CheckLevel, FindingCode};
+use slotkeeper_core::domain::{
+    ActionId, ActionKind, ActionState, Cause, CauseCode, CheckLevel, FindingCode, Plan, Rollout,
+};
 use tokio::time::{Instant, timeout};
 
 use crate::controller::{Cluster, Controller, PlanRecord};
@@ -44,15 +46,7 @@ impl ReaderWatch {
         if !found_no_readers {
             return None;
         }
-        // Several moves can be merged into one transfer, which `finishing` names by its first move. `job_of` returns
-        // that ID.
-        let mut unfinished_moves = Vec::new();
-        for action in &plan.body.actions {
-            let is_move = matches!(action.kind, ActionKind::MoveSlots { .. });
-            if is_move && rollout.state_of(action.id) != Some(ActionState::Done) {
-                unfinished_moves.push(rollout.job_of(action.id));
-            }
-        }
+        let unfinished_moves = list_unfinished_moves(plan, rollout);
         let due_at = *self.due_at.get_or_insert_with(|| Instant::now() + INTERVAL);
         let is_due = Instant::now() >= due_at;
         if self.has_warned || unfinished_moves.is_empty() {
@@ -73,4 +67,17 @@ impl ReaderWatch {
         );
         Some(Cause::new(CauseCode::ActionWarning, message))
     }
+}
+
+/// Returns the moves that are not done. Those that are merged into one transfer appear under the ID of its first move,
+/// as they do in a step that finishes them.
+fn list_unfinished_moves(plan: &Plan, rollout: &Rollout) -> Vec<ActionId> {
+    let mut moves = Vec::new();
+    for action in &plan.body.actions {
+        let is_move = matches!(action.kind, ActionKind::MoveSlots { .. });
+        if is_move && rollout.state_of(action.id) != Some(ActionState::Done) {
+            moves.push(rollout.job_of(action.id));
+        }
+    }
+    moves
 }

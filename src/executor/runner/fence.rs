@@ -64,15 +64,7 @@ impl RolloutRunner {
             // moved slots. The plan would then be outdated. The operator is asked to abort it, so an abort must not be
             // stopped by this check.
             HoldState::Held { was_interrupted: true } if !is_aborting(record) => {
-                // `ForeignClaim` means that a node owns slots which the recorded topology gives to another shard, so
-                // another process has moved them. That is no news for the slots which this plan is meant to repair.
-                let is_planned = |slot| record.plan.body.actions.iter().any(|action| is_repair_of(action, slot));
-                // *Drift* is any difference between the servers and the recorded topology. The survey reports an
-                // unreachable node as drift too, and fails only if the cluster has been deleted.
-                let findings = self.controller.nodes().drift(&self.cluster).await.ok()?.drift;
-                let change = findings
-                    .into_iter()
-                    .find(|drift| drift.code() == FindingCode::ForeignClaim && !drift.slots.iter().all(is_planned))?;
+                let change = self.find_foreign_move(record).await?;
                 let message = format!("the cluster changed while this rollout did not hold it: {change}");
                 (message, Remedy::AbortAndReplan)
             }
@@ -81,6 +73,17 @@ impl RolloutRunner {
             _ => return None,
         };
         Some(Cause::new(CauseCode::FencingFailed, message).with_remedy(remedy))
+    }
+
+    /// Describes slots that another process has moved, unless this plan is meant to repair them.
+    async fn find_foreign_move(&self, record: &PlanRecord) -> Option<String> {
+        let is_repaired_by_plan = |slot| record.plan.body.actions.iter().any(|action| is_repair_of(action, slot));
+        // The survey reports an unreachable node as drift too, and fails only if the cluster has been deleted.
+        let findings = self.controller.nodes().drift(&self.cluster).await.ok()?.drift;
+        // `ForeignClaim` means that a node owns slots which the recorded topology gives to another shard.
+        let mut foreign_claims = findings.into_iter().filter(|drift| drift.code() == FindingCode::ForeignClaim);
+        let unplanned = foreign_claims.find(|drift| !drift.slots.iter().all(is_repaired_by_plan))?;
+        Some(unplanned.to_string())
     }
 
     /// Backs off after a fencing failure, and reports the failure if it persists.

@@ -51,6 +51,7 @@ mod roll;
 mod rollout;
 mod scope;
 mod sessions;
+mod settings;
 mod staleness;
 mod structure;
 mod succession;
@@ -288,7 +289,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
     match op {
         // Requests that take effect without a plan.
         Op::ConfigureCluster { if_match, driver, policy, .. } => {
-            clusters::configure(cluster, *if_match, *driver, policy.as_ref())
+            settings::configure(cluster, *if_match, *driver, policy.as_ref())
         }
         Op::Change { changes, .. } => change::change(cluster, context, changes),
         Op::RemoveDrained { nodes, .. } => change::remove_drained(cluster, context, nodes),

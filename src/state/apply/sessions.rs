@@ -83,19 +83,25 @@ impl State {
     /// Removes the expired sessions of the accounts that `is_counted` selects, and then their oldest until `max`
     /// remain, including `new`.
     fn limit_sessions(&mut self, new: &TokenId, max: usize, is_counted: impl Fn(&AccountId) -> bool) {
-        let mut others = Vec::new();
+        let mut expired = Vec::new();
+        let mut valid = Vec::new();
         for token in self.tokens.values() {
-            if token.id != *new && token.session_of.as_ref().is_some_and(&is_counted) {
-                others.push((token.is_valid(self.now), token.created_at, token.id.clone()));
+            if token.id == *new || !token.session_of.as_ref().is_some_and(&is_counted) {
+                continue;
+            }
+            if token.is_valid(self.now) {
+                valid.push((token.created_at, token.id.clone()));
+            } else {
+                expired.push(token.id.clone());
             }
         }
-        // The expired sessions come first, and then the valid ones from the oldest on.
-        others.sort_unstable();
-        let surplus = (others.len() + 1).saturating_sub(max);
-        for (rank, (is_valid, _, id)) in others.iter().enumerate() {
-            if rank < surplus || !is_valid {
-                self.tokens.remove(id);
-            }
+        for id in &expired {
+            self.tokens.remove(id);
+        }
+        valid.sort_unstable();
+        let surplus = (valid.len() + 1).saturating_sub(max);
+        for (_, id) in valid.iter().take(surplus) {
+            self.tokens.remove(id);
         }
     }
 
