@@ -4,9 +4,8 @@
 //! removed, the key hashes again, among the buckets that were in use just after that removal. Only the keys of a
 //! removed node therefore move. A new node takes the most recently removed bucket.
 //!
-//! A lookup must thus know which bucket stood at a position of an earlier list of buckets in use. Old lists are not
-//! stored. Position `p` starts with bucket `p`, and changes only when its bucket is removed and a *successor* fills it.
-//! The chain of successors from bucket `p` therefore names the buckets that have stood there, in order:
+//! Earlier lists of the buckets in use are not stored. Position `p` starts with bucket `p`, and when a bucket is
+//! removed, the last one of the list takes its position as its *successor*:
 //!
 //! ```text
 //!            buckets in use
@@ -15,9 +14,8 @@
 //! remove 3   [0, 2]          size_after[3] = 2, successor[3] = 2
 //! ```
 //!
-//! A key of bucket 1 hashes again among 3 positions, say to position 1, whose chain is 1, 3, 2. The lookup skips 1, and
-//! stops at 3, whose smaller `size_after` shows that it was still in use then. Bucket 3 has been removed since, so the
-//! key hashes again among 2 positions. If it gets position 1 again, the lookup skips 1 and 3, and ends at bucket 2.
+//! The successors thus tell that position 1 has held the buckets 1, 3 and 2. The list only shrinks with removals, so
+//! its size serves as a clock: when it had 3 entries, position 1 held the first of those with a `size_after` below 3.
 //!
 //! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
@@ -27,17 +25,19 @@ use crate::key::{Key, combine, scale};
 use crate::ownership::KeySpaceOwners;
 use crate::placement::{ComparedNode, KeyMapping, bytes_of, require_equal_weights};
 
+/// The `size_after` of a bucket that is not removed.
+const IN_USE: u32 = 0;
+
 /// The state of `AnchorHash`. Each node occupies one bucket, and the arrays have room for the maximum number of
 /// buckets. The capital letters below are the names of the arrays in the paper.
 #[derive(Clone, Debug)]
 pub struct Anchor {
-    /// `A`: for each bucket, 0 if it is in use. Otherwise, the number of buckets that were in use just after its
-    /// removal.
+    /// `A`: for each bucket, the number of buckets that were in use just after its removal, or `IN_USE`.
     size_after: Vec<u32>,
     /// `W`: the list of buckets, starting with those in use (the working set).
     working: Vec<u32>,
-    /// `L`: each bucket's index in `W`.
-    location: Vec<u32>,
+    /// `L`: each bucket's position in `working`.
+    position: Vec<u32>,
     /// `K`: for each removed bucket, the bucket that took its position in `working`.
     successor: Vec<u32>,
     /// `R`: the stack of removed buckets.
@@ -60,9 +60,9 @@ impl Anchor {
         nodes.resize(capacity as usize, u16::MAX);
         Ok(Self {
             // The spare buckets count as removed one by one, starting with the last.
-            size_after: buckets.iter().map(|&bucket| if bucket < count { 0 } else { bucket }).collect(),
+            size_after: buckets.iter().map(|&bucket| if bucket < count { IN_USE } else { bucket }).collect(),
             working: buckets.clone(),
-            location: buckets.clone(),
+            position: buckets.clone(),
             successor: buckets,
             removed: (count..capacity).rev().collect(),
             nodes,
@@ -70,18 +70,34 @@ impl Anchor {
         })
     }
 
+    fn buckets_in_use(&self) -> &[u32] {
+        &self.working[..self.count as usize]
+    }
+
+    fn node_of(&self, bucket: u32) -> u16 {
+        self.nodes[bucket as usize]
+    }
+
+    /// Returns the bucket that stood at `position` when `size` buckets were in use.
+    fn find_earlier_bucket(&self, position: usize, size: u32) -> usize {
+        let was_already_removed = |bucket: usize| self.size_after[bucket] >= size;
+        let mut bucket = position;
+        while was_already_removed(bucket) {
+            bucket = self.successor[bucket] as usize;
+        }
+        bucket
+    }
+
     /// Assigns the most recently removed bucket to `node`. This reverses `remove`: the bucket returns to its position
     /// in the working set, and the one that had filled it goes back to the end.
     fn add(&mut self, node: u16) {
         let bucket = self.removed.pop().expect("the caller checked that a bucket is free");
         let b = bucket as usize;
-        self.size_after[b] = 0;
-        // Removing bucket 1 from `[0, 1, 2, 3]` has left `working` as `[0, 3, 2, 3]`, with `count` 3 and `location[1]`
-        // still 1. Bucket 3 is thus already at the end, and only its `location` must be reset. Bucket 1 then overwrites
-        // the other copy of it.
+        self.size_after[b] = IN_USE;
+        // `remove` has copied the last bucket without erasing it, so it still stands just past the buckets in use.
         let last = self.working[self.count as usize];
-        self.location[last as usize] = self.count;
-        self.working[self.location[b] as usize] = bucket;
+        self.position[last as usize] = self.count;
+        self.working[self.position[b] as usize] = bucket;
         self.successor[b] = bucket;
         self.nodes[b] = node;
         self.count += 1;
@@ -94,9 +110,9 @@ impl Anchor {
         self.count -= 1;
         self.size_after[b] = self.count;
         let last = self.working[self.count as usize];
-        self.working[self.location[b] as usize] = last;
+        self.working[self.position[b] as usize] = last;
         self.successor[b] = last;
-        self.location[last as usize] = self.location[b];
+        self.position[last as usize] = self.position[b];
     }
 }
 
@@ -105,16 +121,11 @@ impl KeyMapping for Anchor {
         let capacity = self.nodes.len() as u64;
         let index = |hash, bound: u64| usize::try_from(scale(hash, bound)).expect("a bucket index fits in usize");
         let mut bucket = index(key.hash, capacity);
-        while self.size_after[bucket] > 0 {
-            let after = self.size_after[bucket];
-            // The bucket is removed. Hash again, to a position in the working set as it was just after that removal.
-            let mut next = index(combine(key.hash, bucket as u64), after.into());
-            // If `next` was removed no later than `bucket`, follow its successors to the bucket that stood in its
-            // place.
-            while self.size_after[next] >= after {
-                next = self.successor[next] as usize;
-            }
-            bucket = next;
+        while self.size_after[bucket] != IN_USE {
+            // Hash again, among the buckets that were in use just after this one was removed.
+            let size = self.size_after[bucket];
+            let position = index(combine(key.hash, bucket as u64), size.into());
+            bucket = self.find_earlier_bucket(position, size);
         }
         self.nodes[bucket]
     }
@@ -122,11 +133,10 @@ impl KeyMapping for Anchor {
     fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
         require_equal_weights(Family::Anchor, members)?;
         let mut after = self.clone();
-        let stays = |bucket: u32| members.iter().any(|member| member.id == self.nodes[bucket as usize]);
-        let working = &self.working[..self.count as usize];
+        let stays = |bucket: u32| members.iter().any(|member| member.id == self.node_of(bucket));
+        let working = self.buckets_in_use();
         let mut leaving: Vec<u32> = working.iter().copied().filter(|&bucket| !stays(bucket)).collect();
-        leaving.sort_unstable();
-        let is_present = |id: u16| working.iter().any(|&bucket| self.nodes[bucket as usize] == id);
+        let is_present = |id: u16| working.iter().any(|&bucket| self.node_of(bucket) == id);
         let joining: Vec<u16> = members.iter().map(|member| member.id).filter(|id| !is_present(*id)).collect();
         let capacity = self.nodes.len();
         let nodes = working.len() + joining.len();
@@ -139,17 +149,19 @@ impl KeyMapping for Anchor {
         }
         // The order of removal affects lookups. Sorting makes it independent of the positions in `working`. Removing
         // the highest bucket first, as `new` does for the spare ones, means that `add` reuses the lowest of them first.
-        leaving.into_iter().rev().for_each(|bucket| after.remove(bucket));
+        leaving.sort_unstable();
+        for bucket in leaving.into_iter().rev() {
+            after.remove(bucket);
+        }
         Ok(Box::new(after))
     }
 
     fn ownership(&self) -> Option<KeySpaceOwners> {
-        let working = &self.working[..self.count as usize];
-        Some(KeySpaceOwners::by_weight(working.iter().map(|&bucket| (self.nodes[bucket as usize], 1))))
+        Some(KeySpaceOwners::by_weight(self.buckets_in_use().iter().map(|&bucket| (self.node_of(bucket), 1))))
     }
 
     fn memory_bytes(&self) -> u64 {
-        [&self.size_after, &self.working, &self.location, &self.successor, &self.removed]
+        [&self.size_after, &self.working, &self.position, &self.successor, &self.removed]
             .map(|array| bytes_of(array))
             .iter()
             .sum::<u64>()

@@ -15,7 +15,7 @@ use std::collections::BinaryHeap;
 use super::bands::LoadBands;
 use crate::model::gain::Urgency;
 use crate::model::index::IndexedInput;
-use crate::schedule::actions::{Step, pairs};
+use crate::schedule::actions::{Step, steps_by_pair};
 
 /// Splits the moves from the current slot owners to `after` into steps of at most `slots_per_step` slots, and returns
 /// the steps in execution order.
@@ -31,7 +31,7 @@ pub(super) fn steps(
     slots_per_step: u32,
 ) -> Vec<Step> {
     let mut shard_loads = indexed.sum_loads(slot_loads, &indexed.owners);
-    let mut pairs = pairs(&indexed.owners, after, slots_per_step);
+    let mut pairs = steps_by_pair(&indexed.owners, after, slots_per_step);
     let gain = |shard_loads: &[u64], step: &Step| Gain::of(indexed, slot_loads, bands, shard_loads, step);
     let mut queue = BinaryHeap::with_capacity(pairs.len());
     for (pair, steps) in pairs.iter_mut().enumerate() {
@@ -65,7 +65,7 @@ pub(super) fn steps(
 }
 
 fn moved_load(slot_loads: &[u64], step: &Step) -> u64 {
-    step.sub_ranges.iter().flat_map(|&(first, last)| &slot_loads[first as usize..=last as usize]).sum()
+    step.spans.iter().flat_map(|span| &slot_loads[span.first as usize..=span.last as usize]).sum()
 }
 
 /// The priority of a step; higher runs first. Compares how urgently slots must leave the source shard, and then how

@@ -1,11 +1,10 @@
 //! Ranks moves by their *gain*, so that a plan runs its most useful actions first.
 //!
-//! The gain compares first how urgently the source must give up slots, and then how much moving one slot reduces the
-//! *imbalance* Σ(slots − share)²/weight. A shard's *share* is its ideal fractional slot count. If a shard is `d` slots
-//! above its share, giving a slot *saves* (2d − 1)/weight, and taking one *costs* (2d + 1)/weight.
+//! Gains compare first how urgently the source must give up slots, and then how much moving one slot reduces the
+//! *imbalance* Σ(slots − share)²/weight, where a shard's *share* is its ideal slot count.
 //!
-//! `schedule::actions` orders the moves with one of two implementations of [`Gains`]: an exact one, and a faster
-//! approximation for plans with many pairs of shards.
+//! For example, take two shards of weight 1 with shares of 100, which own 110 and 95 slots. Giving a slot *saves* the
+//! first 10² − 9² = 19. Taking it *costs* the second 4² − 5² = −9. The gain is 19 − (−9) = 28.
 
 use std::cmp::Ordering;
 
@@ -30,7 +29,26 @@ pub(crate) struct GainInput<'a> {
     pub urgency: &'a [Urgency],
 }
 
-/// Tracks, for each (source, target) shard pair, the gain: how much moving one more slot would improve the balance.
+impl GainInput<'_> {
+    /// Whether `source` is the extra index that stands for the unassigned slots, which has no share or weight.
+    const fn is_unassigned(&self, source: usize) -> bool {
+        source >= self.weights.len()
+    }
+
+    /// Returns d² − (d − 1)² for a shard that is `d` slots above its share with `count` slots. The result is scaled by
+    /// `shares.unit`, and not yet divided by the weight.
+    fn saving_of_giving(&self, shard: usize, count: u32) -> i64 {
+        2 * self.shares.deviation(shard, count) - self.shares.unit
+    }
+
+    /// Returns (d + 1)² − d², in the terms of [`Self::saving_of_giving`].
+    fn cost_of_taking(&self, shard: usize, count: u32) -> i64 {
+        2 * self.shares.deviation(shard, count) + self.shares.unit
+    }
+}
+
+/// Tracks the gain of each (source, target) pair while slots move: [`ExactGains`], or [`ApproximateGains`] for plans
+/// with many pairs.
 pub(crate) trait Gains {
     type Gain: Copy + Ord;
 
@@ -40,20 +58,21 @@ pub(crate) trait Gains {
     /// Records that `slots` slots have moved, which lowers the gains of the pairs with this source or target.
     fn transfer(&mut self, from: u16, to: u16, slots: u32);
 
-    /// Whether a shard pair that entered the priority queue with the gain `cached` may keep its position now that its
-    /// gain is `current`.
-    fn is_fresh(cached: Self::Gain, current: Self::Gain) -> bool;
+    /// Whether a pair that entered a priority queue with the gain `queued` must be queued again.
+    fn has_fallen(queued: Self::Gain, current: Self::Gain) -> bool;
 }
 
-/// Plans with more than this many (source, target) pairs use [`ApproximateGains`].
-pub(crate) const EXACT_PAIRS_MAX: usize = 256;
-
-/// Computes each gain as an exact fraction. `Shares::deviation` returns `d` multiplied by `shares.unit`, so
-/// `shares.unit` stands for one slot in the formulas.
+/// Computes each gain as an exact fraction.
 pub(crate) struct ExactGains<'a> {
-    pub scale: &'a GainInput<'a>,
+    input: &'a GainInput<'a>,
     /// Slot counts by shard, followed by the unassigned count.
-    pub counts: Vec<u32>,
+    counts: Vec<u32>,
+}
+
+impl<'a> ExactGains<'a> {
+    pub fn new(input: &'a GainInput<'a>, counts: &[u32]) -> Self {
+        Self { input, counts: counts.to_vec() }
+    }
 }
 
 impl Gains for ExactGains<'_> {
@@ -62,16 +81,16 @@ impl Gains for ExactGains<'_> {
     fn of(&self, from: u16, to: u16) -> Gain {
         let from = usize::from(from);
         let to = usize::from(to);
-        let GainInput { shares, weights, urgency } = self.scale;
-        let cost = 2 * shares.deviation(to, self.counts[to]) + shares.unit;
-        let weight = i64::from(weights[to]);
-        let Some(&donor) = weights.get(from) else {
-            // The slots are unassigned, so there is no source whose balance could improve.
-            return Gain { urgency: urgency[from], num: -cost, den: weight };
-        };
-        let saved = 2 * shares.deviation(from, self.counts[from]) - shares.unit;
-        let donor = i64::from(donor);
-        Gain { urgency: urgency[from], num: saved * weight - cost * donor, den: donor * weight }
+        let urgency = self.input.urgency[from];
+        let cost = self.input.cost_of_taking(to, self.counts[to]);
+        let target_weight = i64::from(self.input.weights[to]);
+        if self.input.is_unassigned(from) {
+            return Gain { urgency, num: -cost, den: target_weight };
+        }
+        let saving = self.input.saving_of_giving(from, self.counts[from]);
+        let source_weight = i64::from(self.input.weights[from]);
+        // saving / source_weight − cost / target_weight
+        Gain { urgency, num: saving * target_weight - cost * source_weight, den: source_weight * target_weight }
     }
 
     fn transfer(&mut self, from: u16, to: u16, slots: u32) {
@@ -79,8 +98,8 @@ impl Gains for ExactGains<'_> {
         self.counts[usize::from(to)] += slots;
     }
 
-    fn is_fresh(cached: Gain, current: Gain) -> bool {
-        current >= cached
+    fn has_fallen(queued: Gain, current: Gain) -> bool {
+        current < queued
     }
 }
 
@@ -115,41 +134,43 @@ impl PartialEq for Gain {
 
 impl Eq for Gain {}
 
-/// Approximates move gains with fixed-point numbers to speed up large plans. A shard pair keeps its position in the
-/// priority queue until its gain drops by one eighth. With exact gains, every transfer would requeue all pairs that
-/// have the same source or target.
-///
-/// The gain of a pair is `saved[source] - cost[target]`.
+/// Rounds each gain to one integer, and ignores a fall of up to one eighth. With exact gains, every transfer would
+/// requeue all pairs that have the same source or target.
 pub(crate) struct ApproximateGains<'a> {
     exact: ExactGains<'a>,
-    saved: Vec<i64>,
-    cost: Vec<i64>,
+    /// By source: its urgency times `URGENCY_STEP`, plus what giving one more slot saves.
+    savings: Vec<i64>,
+    /// By target: what taking one more slot costs.
+    costs: Vec<i64>,
 }
 
-/// The scale factor of fixed-point gains. `Shares::deviation` stays below 2^43, so a scaled gain is less than half of
+/// The scale factor of savings and costs. `Shares::deviation` stays below 2^43, so a scaled gain is less than half of
 /// `URGENCY_STEP` and never outweighs a difference in urgency.
 const FIXED_POINT: i64 = 1 << 9;
-/// What each level of urgency adds to a fixed-point gain, so that one integer compares both.
 const URGENCY_STEP: i64 = 1 << 56;
 
 impl<'a> ApproximateGains<'a> {
-    pub fn new(scale: &'a GainInput<'a>, counts: &[u32]) -> Self {
-        let saved = scale.urgency.iter().map(|urgency| *urgency as i64 * URGENCY_STEP).collect();
-        let mut gains =
-            Self { exact: ExactGains { scale, counts: counts.to_vec() }, saved, cost: vec![0; scale.weights.len()] };
-        (0..scale.weights.len()).for_each(|shard| gains.refresh(shard));
+    pub fn new(input: &'a GainInput<'a>, counts: &[u32]) -> Self {
+        let shard_count = input.weights.len();
+        let savings = input.urgency.iter().copied().map(scale_urgency).collect();
+        let mut gains = Self { exact: ExactGains::new(input, counts), savings, costs: vec![0; shard_count] };
+        for shard in 0..shard_count {
+            gains.recompute(shard);
+        }
         gains
     }
 
-    /// Recomputes what the shard saves by giving one more slot, and what taking one more costs.
-    fn refresh(&mut self, shard: usize) {
-        let GainInput { shares, weights, urgency } = self.exact.scale;
-        // The entry for unassigned slots has no weight or share.
-        let Some(&weight) = weights.get(shard) else { return };
-        let twice = 2 * shares.deviation(shard, self.exact.counts[shard]);
-        let parts = |value: i64| value * FIXED_POINT / i64::from(weight);
-        self.saved[shard] = urgency[shard] as i64 * URGENCY_STEP + parts(twice - shares.unit);
-        self.cost[shard] = parts(twice + shares.unit);
+    fn recompute(&mut self, shard: usize) {
+        let input = self.exact.input;
+        if input.is_unassigned(shard) {
+            return;
+        }
+        let count = self.exact.counts[shard];
+        let weight = i64::from(input.weights[shard]);
+        let saving = input.saving_of_giving(shard, count) * FIXED_POINT / weight;
+        let cost = input.cost_of_taking(shard, count) * FIXED_POINT / weight;
+        self.savings[shard] = scale_urgency(input.urgency[shard]) + saving;
+        self.costs[shard] = cost;
     }
 }
 
@@ -157,18 +178,26 @@ impl Gains for ApproximateGains<'_> {
     type Gain = i64;
 
     fn of(&self, from: u16, to: u16) -> i64 {
-        self.saved[usize::from(from)] - self.cost[usize::from(to)]
+        self.savings[usize::from(from)] - self.costs[usize::from(to)]
     }
 
     fn transfer(&mut self, from: u16, to: u16, slots: u32) {
         self.exact.transfer(from, to, slots);
-        self.refresh(usize::from(from));
-        self.refresh(usize::from(to));
+        self.recompute(usize::from(from));
+        self.recompute(usize::from(to));
     }
 
-    fn is_fresh(cached: i64, current: i64) -> bool {
-        // Remove the multiples of `URGENCY_STEP`. The remainder can be negative, so it is centered on 0.
-        let without_urgency = (cached + URGENCY_STEP / 2).rem_euclid(URGENCY_STEP) - URGENCY_STEP / 2;
-        current >= cached - without_urgency.abs() / 8
+    fn has_fallen(queued: i64, current: i64) -> bool {
+        let tolerance = without_urgency(queued).abs() / 8;
+        current < queued - tolerance
     }
+}
+
+const fn scale_urgency(urgency: Urgency) -> i64 {
+    urgency as i64 * URGENCY_STEP
+}
+
+/// Subtracts the nearest multiple of `URGENCY_STEP`. The result can be negative.
+const fn without_urgency(gain: i64) -> i64 {
+    (gain + URGENCY_STEP / 2).rem_euclid(URGENCY_STEP) - URGENCY_STEP / 2
 }

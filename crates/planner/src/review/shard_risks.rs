@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{Durability, Exposure, Finding, Name, Node, NodeFacts, NodeId, NodeState, TopologyShard};
 
-use super::preflight::find_lockout;
+use super::preflight::{Succession, find_lockout};
 
 /// The nodes of a shard that owns slots, now or after a plan.
 pub(super) struct ShardLayout<'a> {
@@ -105,7 +105,7 @@ impl<'a> RiskRules<'a> {
         let Some(primary) = self.facts.get(shard.primary) else { return Vec::new() };
         let replicas = shard.copies.iter().filter(|id| **id != shard.primary);
         // The flags say that the old primary stays as a replica (`true`), and that no plan promotes this one (`false`).
-        replicas.filter_map(|id| find_lockout(primary, self.facts.get_key_value(*id)?, true, false)).collect()
+        replicas.filter_map(|id| find_lockout(primary, self.facts.get_key_value(*id)?, Succession::Failover)).collect()
     }
 
     /// Returns the shard's primary if it is running and known to write nothing to disk.

@@ -1,18 +1,20 @@
-//! Splits the slots that change owner into *steps*, and orders them. Each step becomes one action of the plan.
+//! Splits the slots that change owner into *steps*, each of which becomes one action of the plan.
 //!
-//! A step has at most `slots_per_move` slots with the same source and target shard. A rollout can be stopped at any
-//! time, so the steps with the highest *gain* come first: those from lost or draining shards, and then those that
-//! improve the balance most. Owners are shard indexes, and `before` and `after` give the owner of each slot.
+//! With 100 slots per step, moving the slots 0-59 and 200-289 from one shard to another takes two steps:
+//! `[0-59, 200-239]` and `[240-289]`.
+//!
+//! A rollout can be stopped at any time, so the steps with the highest *gain* come first: those from lost or draining
+//! shards, and then those that improve the balance most.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use slotkeeper_core::domain::differing_owners;
 
-use crate::model::gain::{ApproximateGains, EXACT_PAIRS_MAX, ExactGains, GainInput, Gains};
+use crate::model::gain::{ApproximateGains, ExactGains, GainInput, Gains};
 
-/// An inclusive range of slot numbers.
-pub(crate) type SubRange = (u32, u32);
+/// Exact gains are too slow for more pairs of source and target than this.
+const EXACT_PAIRS_MAX: usize = 256;
 
 /// A transfer of at most `slots_per_move` slots between two shards. Each step becomes one action.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,70 +24,42 @@ pub(crate) struct Step {
     /// The index of the target shard.
     pub to: u16,
     /// The slot ranges to move, ascending and disjoint.
-    pub sub_ranges: Vec<SubRange>,
+    pub spans: Vec<Span>,
 }
 
-/// Returns the steps that turn `before` into `after`, with the highest gain first.
-///
-/// `counts` has each shard's number of slots in `before`. `scale` has what a gain is measured against: each shard's
-/// ideal slot count, its weight, and how urgently it must give up slots. Exact gains are too slow for more than
-/// `EXACT_PAIRS_MAX` pairs of source and target, so such plans are ordered by an approximation.
+impl Step {
+    pub fn slot_count(&self) -> u32 {
+        self.spans.iter().map(|span| span.last - span.first + 1).sum()
+    }
+}
+
+/// An inclusive range of slot numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Span {
+    pub first: u32,
+    pub last: u32,
+}
+
+/// Returns the steps that turn `before` into `after`, with the highest gain first. Both give the shard index of each
+/// slot. `counts` has each shard's number of slots in `before`.
 pub(crate) fn steps(
     before: &[u16],
     after: &[u16],
     counts: &[u32],
     slots_per_step: u32,
-    scale: &GainInput<'_>,
+    input: &GainInput<'_>,
 ) -> Vec<Step> {
     let steps = split_into_steps(before, after, slots_per_step);
-    let has_few_pairs = steps.chunk_by(is_same_pair).nth(EXACT_PAIRS_MAX).is_none();
-    if has_few_pairs {
-        order_by_gain(steps, ExactGains { scale, counts: counts.to_vec() })
+    let pair_count = steps.chunk_by(is_same_pair).count();
+    if pair_count <= EXACT_PAIRS_MAX {
+        order_by_gain(steps, ExactGains::new(input, counts))
     } else {
-        order_by_gain(steps, ApproximateGains::new(scale, counts))
+        order_by_gain(steps, ApproximateGains::new(input, counts))
     }
 }
 
-fn is_same_pair(a: &Step, b: &Step) -> bool {
-    (a.from, a.to) == (b.from, b.to)
-}
-
-/// Orders `steps` greedily: repeatedly takes the next step of the (source, target) pair that improves the balance most.
-/// Ties go to the pair that comes first in `steps`.
-fn order_by_gain<G: Gains>(mut steps: Vec<Step>, mut gains: G) -> Vec<Step> {
-    // The heap has one entry per pair: its gain, and the index of its next step. `Reverse` lets the lower index win a
-    // tie.
-    let mut queue: BinaryHeap<(G::Gain, Reverse<usize>)> = BinaryHeap::new();
-    let mut first = 0;
-    for pair in steps.chunk_by(is_same_pair) {
-        queue.push((gains.of(pair[0].from, pair[0].to), Reverse(first)));
-        first += pair.len();
-    }
-    let mut ordered = Vec::with_capacity(steps.len());
-    while let Some((cached, Reverse(at))) = queue.pop() {
-        let from = steps[at].from;
-        let to = steps[at].to;
-        // Steps of other pairs may have changed this pair's shards since it was queued. That can only lower its gain,
-        // because gains decrease as the shards approach balance. So if the top entry's gain is still accurate
-        // (`is_fresh`), no other entry can be better. Otherwise, requeue it.
-        let current = gains.of(from, to);
-        if !G::is_fresh(cached, current) {
-            queue.push((current, Reverse(at)));
-            continue;
-        }
-        let sub_ranges = std::mem::take(&mut steps[at].sub_ranges);
-        gains.transfer(from, to, sub_ranges.iter().map(|(first, last)| last - first + 1).sum());
-        ordered.push(Step { from, to, sub_ranges });
-        if steps.get(at + 1).is_some_and(|next| is_same_pair(&steps[at], next)) {
-            queue.push((gains.of(from, to), Reverse(at + 1)));
-        }
-    }
-    ordered
-}
-
-/// Returns the steps grouped by (source, target) pair, without ordering them by gain. Plans that balance load instead
-/// of slot counts use this, and apply their own order.
-pub(crate) fn pairs(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<Vec<Step>> {
+/// Returns the same steps as [`steps`], but grouped by (source, target) pair, for a caller that orders them itself.
+pub(crate) fn steps_by_pair(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<Vec<Step>> {
     let mut pairs: Vec<Vec<Step>> = Vec::new();
     for step in split_into_steps(before, after, slots_per_step) {
         match pairs.last_mut() {
@@ -96,48 +70,85 @@ pub(crate) fn pairs(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<V
     pairs
 }
 
+fn is_same_pair(a: &Step, b: &Step) -> bool {
+    (a.from, a.to) == (b.from, b.to)
+}
+
 /// Returns the steps sorted by source, target and slot.
 fn split_into_steps(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<Step> {
-    let changes = changes(before, after);
+    let changes = list_changes(before, after);
     let mut steps: Vec<Step> = Vec::with_capacity(changes.len());
-    // How many more slots the last step can take. It takes none of another pair of shards.
-    let mut capacity = 0;
-    for (from, to, (mut first, last)) in changes {
-        if steps.last().is_some_and(|step| (step.from, step.to) != (from, to)) {
-            capacity = 0;
-        }
-        while first <= last {
-            // Fill the last step if it has room, and otherwise begin a new one. A long range thus spans several steps.
-            let count = if capacity == 0 { slots_per_step } else { capacity }.min(last - first + 1);
-            let sub_range = (first, first + count - 1);
-            if capacity > 0
-                && let Some(step) = steps.last_mut()
-            {
-                step.sub_ranges.push(sub_range);
-            } else {
-                steps.push(Step { from, to, sub_ranges: vec![sub_range] });
-                capacity = slots_per_step;
+    let mut room_in_last_step = 0;
+    for OwnerChange { from, to, span } in changes {
+        let mut first = span.first;
+        while first <= span.last {
+            let continues_pair = steps.last().is_some_and(|step| step.from == from && step.to == to);
+            if !continues_pair || room_in_last_step == 0 {
+                steps.push(Step { from, to, spans: Vec::with_capacity(1) });
+                room_in_last_step = slots_per_step;
             }
+            let count = room_in_last_step.min(span.last - first + 1);
+            let step = steps.last_mut().expect("the pair has a step by now");
+            step.spans.push(Span { first, last: first + count - 1 });
             first += count;
-            capacity -= count;
+            room_in_last_step -= count;
         }
     }
     steps
 }
 
-/// Returns the maximal ranges that change owner, sorted by source and target.
-fn changes(before: &[u16], after: &[u16]) -> Vec<(u16, u16, SubRange)> {
+/// A longest run of consecutive slots that all go from one shard to one other.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct OwnerChange {
+    from: u16,
+    to: u16,
+    span: Span,
+}
+
+/// Returns the changes sorted by source, target and slot.
+fn list_changes(before: &[u16], after: &[u16]) -> Vec<OwnerChange> {
     let number = |slot: usize| u32::try_from(slot).expect("a slot number is below 16384");
     let mut changes = Vec::new();
     let mut next = 0;
-    // `differing_owners` yields the positions at which the slices differ. The first is the number of slots to skip.
-    while let Some(unchanged) = differing_owners(&before[next..], &after[next..]).next() {
-        let first = next + unchanged;
-        let pair = (before[first], after[first]);
-        let group = before[first..].iter().zip(&after[first..]).take_while(|(from, to)| (**from, **to) == pair);
-        next = first + group.count();
-        changes.push((pair.0, pair.1, (number(first), number(next - 1))));
+    while let Some(offset_of_change) = differing_owners(&before[next..], &after[next..]).next() {
+        let first = next + offset_of_change;
+        let (from, to) = (before[first], after[first]);
+        let owners = before[first..].iter().zip(&after[first..]);
+        let length = owners.take_while(|(old, new)| **old == from && **new == to).count();
+        next = first + length;
+        changes.push(OwnerChange { from, to, span: Span { first: number(first), last: number(next - 1) } });
     }
     changes.sort_unstable();
     changes
+}
+
+/// Repeatedly takes the next step of the (source, target) pair with the highest gain. The steps of a pair must be
+/// adjacent in `steps`. Ties go to the pair that comes first.
+fn order_by_gain<G: Gains>(mut steps: Vec<Step>, mut gains: G) -> Vec<Step> {
+    // One entry per pair: its gain, and the index of its next step.
+    let mut queue: BinaryHeap<(G::Gain, Reverse<usize>)> = BinaryHeap::new();
+    let mut first_of_pair = 0;
+    for pair in steps.chunk_by(is_same_pair) {
+        queue.push((gains.of(pair[0].from, pair[0].to), Reverse(first_of_pair)));
+        first_of_pair += pair.len();
+    }
+    let mut ordered = Vec::with_capacity(steps.len());
+    while let Some((queued_gain, Reverse(index))) = queue.pop() {
+        let Step { from, to, .. } = steps[index];
+        // Steps of other pairs can only lower a queued gain, as the shards approach balance. A top entry whose gain
+        // has not fallen is therefore the best.
+        let current_gain = gains.of(from, to);
+        if G::has_fallen(queued_gain, current_gain) {
+            queue.push((current_gain, Reverse(index)));
+            continue;
+        }
+        let step = Step { from, to, spans: std::mem::take(&mut steps[index].spans) };
+        gains.transfer(from, to, step.slot_count());
+        let pair_has_more_steps = steps.get(index + 1).is_some_and(|next| is_same_pair(&step, next));
+        if pair_has_more_steps {
+            queue.push((gains.of(from, to), Reverse(index + 1)));
+        }
+        ordered.push(step);
+    }
+    ordered
 }

@@ -11,7 +11,7 @@
 //! shard's band, and the slot count that the planner has chosen for it (`targets`). The module `eta` estimates how long
 //! a finished plan takes.
 
-use actions::{Step, steps};
+use actions::{Span, Step, steps};
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, Band, Certificate, Limits, LoadMetric, PlanBody, PlanMetrics, Quota, Shard,
     ShardChange, ShardState, Slot, SlotRange, Summary, differing_owners,
@@ -70,7 +70,7 @@ pub(crate) fn body_from_steps(
     let mut moved_slots = 0;
     let mut assigned_slots = 0;
     for step in steps {
-        let slots: u32 = step.sub_ranges.iter().map(|(first, last)| last - first + 1).sum();
+        let slots = step.slot_count();
         if step.from == indexed.no_owner {
             assigned_slots += slots;
         } else {
@@ -154,10 +154,10 @@ fn schedule(indexed: &IndexedInput<'_>, steps: &[Step], limits: &Limits) -> (Vec
 
 fn action(indexed: &IndexedInput<'_>, step: &Step) -> ActionKind {
     let slot = |number: u32| Slot::at(number as usize);
-    let range = |&(first, last): &(u32, u32)| {
+    let range = |&Span { first, last }: &Span| {
         SlotRange::new(slot(first), slot(last)).expect("a step's slot ranges are not empty")
     };
-    let ranges = step.sub_ranges.iter().map(range).collect();
+    let ranges = step.spans.iter().map(range).collect();
     let from = indexed.shards.get(usize::from(step.from)).map(|shard| shard.id.clone());
     let to = indexed.shards[usize::from(step.to)].id.clone();
     match from {

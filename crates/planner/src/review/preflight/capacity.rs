@@ -1,62 +1,38 @@
-//! Checks the sizes of the keys that move, and the memory of the nodes that get them.
+//! Preflight checks that the nodes have enough memory for the keys that they get.
 //!
-//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
-//! plan's review and again at its start. A *source* is a primary that gives up slots, and a *target* is one that
-//! receives them.
-//!
-//! The sizes come from a *sample*: the controller counts the keys of each moving slot and measures some of them. A
-//! sample can miss large keys. If a source reports 10 GB of data and its measured keys suggest 8 GB, then 2 GB are
-//! *unexplained*. The expected size of a move has only a part of those 2 GB, and its worst case has all of them.
-//!
-//! A server that *evicts* deletes keys to stay within `maxmemory`. With a `volatile-` policy, it deletes only keys that
-//! have an expiry. The *executor* is the part of the controller that runs a plan's moves.
+//! The sizes come from a sample of the keys, which can miss large ones. If a source reports 10 GB of data and its
+//! measured keys suggest 8 GB, then 2 GB are *unexplained*. The expected size of a move has only a part of those 2 GB,
+//! and its worst case has all of them.
 
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    ASSUMED_NODE_TIMEOUT_MS, ActionKind, Finding, LargeKey, MemoryFacts, MemoryUsage, NodeFacts, Payload, PlanBody,
-    Sample, ShardId, Slot, SlotCounts, SlotSet, max_safe_key_bytes,
+    ActionKind, Finding, MemoryFacts, MemoryUsage, NodeFacts, Payload, PlanBody, Sample, ShardId, Slot, SlotCounts,
+    SlotSet,
 };
 
 use super::{Facts, Participants, list_promotions};
 use crate::review::if_any;
 
-/// Finds keys that exceed `big_key_bytes` or could block a node for half of its `cluster-node-timeout`.
-pub(super) fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
-    // `MIGRATE` blocks both servers, so the shortest timeout among the sources and targets decides.
-    let node_timeout_ms =
-        participants.all().values().map(|node| node.node_timeout_ms.unwrap_or(ASSUMED_NODE_TIMEOUT_MS)).min();
-    let limit_bytes = facts.big_key_bytes.min(node_timeout_ms.map_or(u64::MAX, max_safe_key_bytes));
-    let sample = &facts.sample;
-    let keys: Vec<LargeKey> = sample.largest.iter().filter(|key| key.bytes > limit_bytes).cloned().collect();
-    if !keys.is_empty() {
-        let has_big_key = |slot: Slot| keys.iter().any(|key| key.slot == slot.get());
-        let mut sources = Vec::new();
-        for action in &body.actions {
-            if action.kind.ranges().iter().flat_map(|range| range.slots()).any(has_big_key) {
-                sources.extend(action.kind.source().cloned());
-            }
-        }
-        return Some(Finding::BigKeys { keys, node_timeout_ms, sources });
-    }
-    if sample.measured > 0 {
-        return Some(Finding::NoBigKeys { measured: sample.measured, limit_bytes });
-    }
-    // The slots have keys, but none could be measured.
-    if sample.keys.values().any(|keys| *keys > 0) {
-        let sources = participants.sources.keys().copied().cloned().collect();
-        return Some(Finding::UnknownKeySizes { limit_bytes, sources });
-    }
-    // No keys were found, but a client may write a big one before the move. An operator can allow big keys only by
-    // acknowledging a finding, so the plan needs one even now.
-    let mut kinds = body.actions.iter().map(|action| &action.kind);
-    let sends_keys = kinds.any(|kind| matches!(kind, ActionKind::MoveSlots { .. } | ActionKind::RepairSlot { .. }));
-    sends_keys.then_some(Finding::NoKeysSampled { limit_bytes })
-}
-
 /// Checks that each target stays within `maxmemory`, or within the host's memory if that is not set. Returns only the
 /// most severe findings.
 pub(super) fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (id, moves) in group_moves_by_target(participants, body) {
+        if let Some(target) = participants.targets.get(id) {
+            findings.extend(check_target(id, target, &moves, &facts.sample));
+        }
+    }
+    let worst = findings.iter().map(Finding::severity).max();
+    findings.retain(|finding| Some(finding.severity()) == worst);
+    findings.dedup();
+    findings
+}
+
+fn group_moves_by_target<'a>(
+    participants: &Participants<'a>,
+    body: &'a PlanBody,
+) -> BTreeMap<&'a ShardId, Vec<Move<'a>>> {
     let changes: BTreeMap<_, _> = body.shards.iter().map(|change| (&change.id, change)).collect();
     let mut incoming: BTreeMap<&ShardId, Vec<Move<'_>>> = BTreeMap::new();
     for action in &body.actions {
@@ -70,16 +46,7 @@ pub(super) fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &F
             counts: SlotCounts { source_before, source_now: source_before, target_after },
         });
     }
-    let mut findings = Vec::new();
-    for (id, moves) in incoming {
-        if let Some(target) = participants.targets.get(id) {
-            findings.extend(check_target(id, target, &moves, &facts.sample));
-        }
-    }
-    let worst = findings.iter().map(Finding::severity).max();
-    findings.retain(|finding| Some(finding.severity()) == worst);
-    findings.dedup();
-    findings
+    incoming
 }
 
 /// A move to the target that is being checked.
@@ -111,7 +78,6 @@ fn check_target(shard: &ShardId, node: &NodeFacts, moves: &[Move<'_>], sample: &
     }
     let slots: SlotSet = moves.iter().flat_map(|next| &next.slots).copied().collect();
     let incoming_bytes = sample.bytes_in(slots.iter())?;
-    // How much more arrives if all unexplained memory of the sources is in these slots.
     let unexplained_bytes = sample.worst_bytes_in(&slots)?.saturating_sub(incoming_bytes);
     // Without `maxmemory`, the limit is the host's memory, against which everything counts. `counted_bytes` leaves out
     // the buffers that Redis does not count against `maxmemory`.
@@ -119,29 +85,31 @@ fn check_target(shard: &ShardId, node: &NodeFacts, moves: &[Move<'_>], sample: &
     let used_bytes = if is_host_memory { memory.used_bytes } else { memory.counted_bytes() };
     let final_bytes = used_bytes.saturating_add(incoming_bytes);
     // A move needs temporary buffers besides its keys. On a server that evicts, even that short peak would cost keys.
-    let bytes =
+    let needed_bytes =
         if memory.may_evict() { final_bytes.max(predict_peak_bytes(memory, moves, sample)) } else { final_bytes };
-    let worst_bytes = bytes.saturating_add(unexplained_bytes);
-    let usage = MemoryUsage { node: node.address.clone(), bytes, capacity_bytes, is_host_memory };
-    let unevictable_bytes = final_bytes.saturating_sub(estimate_evictable_bytes(node, memory, moves, sample));
-    let nearly_full_bytes = capacity_bytes / 10 * 9;
-    // From worst to best: the target rejects writes, evicts keys, may overflow in the worst case, or ends above 90%.
-    Some(if unevictable_bytes > capacity_bytes {
-        Finding::OutOfMemory(usage)
-    } else if bytes > capacity_bytes {
-        Finding::Eviction { usage, shard: shard.clone() }
-    } else if worst_bytes > capacity_bytes {
-        Finding::LittleMemory { usage, worst_bytes: Some(worst_bytes) }
-    } else if bytes > nearly_full_bytes {
-        Finding::LittleMemory { usage, worst_bytes: None }
-    } else {
-        Finding::EnoughMemory
-    })
+    let usage = MemoryUsage { node: node.address.clone(), bytes: needed_bytes, capacity_bytes, is_host_memory };
+
+    let evictable_bytes = estimate_evictable_bytes(node, memory, moves, sample);
+    let would_reject_writes = final_bytes.saturating_sub(evictable_bytes) > capacity_bytes;
+    if would_reject_writes {
+        return Some(Finding::OutOfMemory(usage));
+    }
+    if needed_bytes > capacity_bytes {
+        return Some(Finding::Eviction { usage, shard: shard.clone() });
+    }
+    let worst_bytes = needed_bytes.saturating_add(unexplained_bytes);
+    if worst_bytes > capacity_bytes {
+        return Some(Finding::LittleMemory { usage, worst_bytes: Some(worst_bytes) });
+    }
+    let is_nearly_full = needed_bytes > capacity_bytes / 10 * 9;
+    if is_nearly_full {
+        return Some(Finding::LittleMemory { usage, worst_bytes: None });
+    }
+    Some(Finding::EnoughMemory)
 }
 
-/// Returns the lowest `maxmemory` with which the executor begins each of `moves`.
-///
-/// The executor waits until the target has room for a move's keys and its temporary buffers.
+/// Returns the lowest `maxmemory` with which each of `moves` can begin. A rollout waits until the target has room for a
+/// move's keys and its temporary buffers.
 fn predict_peak_bytes(target: &MemoryFacts, moves: &[Move<'_>], sample: &Sample) -> u64 {
     let mut target = target.clone();
     let mut peak_bytes = 0;
@@ -149,10 +117,10 @@ fn predict_peak_bytes(target: &MemoryFacts, moves: &[Move<'_>], sample: &Sample)
         let payload = next.payload(sample);
         let source = next.source.and_then(|source| source.memory.as_ref());
         // If the source is a cache that is already at `maxmemory`, clients will fill the target too, and evictions are
-        // normal. The executor then demands no free memory, provided that the target has at least as much `maxmemory`
+        // normal. A rollout then demands no free memory, provided that the target has at least as much `maxmemory`
         // per slot as the source had.
-        let is_exempt = source.is_some_and(|source| source.is_relieved_by(&target, next.counts));
-        if payload.bytes > 0 && !is_exempt {
+        let evictions_are_normal = source.is_some_and(|source| source.is_relieved_by(&target, next.counts));
+        if payload.bytes > 0 && !evictions_are_normal {
             peak_bytes = peak_bytes.max(target.counted_bytes().saturating_add(target.needed_bytes_to_begin(payload)));
         }
         target.add_keys(payload.bytes);
@@ -189,7 +157,7 @@ pub(super) fn promotion_memory(body: &PlanBody, facts: &Facts) -> Vec<Finding> {
     list_promotions(body).filter_map(find_shortage).collect()
 }
 
-/// Reports the gaps in the sample, which make the other findings of this module less certain.
+/// Reports the gaps in the sample, which make the findings about key sizes and memory less certain.
 pub(super) fn unsampled(facts: &Facts) -> impl Iterator<Item = Finding> {
     let errors = if_any(facts.sample.errors.clone(), Finding::SampleErrors);
     let unexplained = facts.sample.unexplained.iter().map(|(address, memory)| (address.clone(), memory.bytes));

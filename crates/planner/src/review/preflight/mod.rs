@@ -13,6 +13,8 @@
 //! actions, and `shards` has every shard of the cluster.
 
 mod capacity;
+mod key_sizes;
+mod lockout;
 mod migration;
 mod promotions;
 mod readiness;
@@ -26,8 +28,8 @@ use slotkeeper_core::domain::{
     Ack, ActionKind, Check, CheckLevel, Condition, Finding, Named, NodeFacts, NodeId, PlanBody, Shard, ShardId,
 };
 
+pub(super) use self::lockout::{Succession, find_lockout};
 pub(super) use self::migration::list_slot_loss_nodes;
-pub(super) use self::promotions::find_lockout;
 pub(crate) use self::replicas::LAG_MAX_BYTES;
 pub(super) use self::servers::unknown_facts;
 use super::facts::Facts;
@@ -99,7 +101,7 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(migration::findings(body, shards, facts));
     findings.extend(unknown_facts(&facts.nodes));
     findings.extend(replicas::lag(participants, facts));
-    findings.extend(capacity::big_keys(participants, body, facts));
+    findings.extend(key_sizes::big_keys(participants, body, facts));
     findings.extend(capacity::memory(participants, body, facts));
     findings.extend(capacity::promotion_memory(body, facts));
     findings.extend(readiness::stray_keys(participants, facts));
