@@ -49,31 +49,10 @@ impl KeySpaceOwners {
                 old.iter().zip(new).for_each(|(&from, &to)| visit(1, from, to));
             }
             (Self::Table(old), Self::Table(new)) => {
-                // A key's entry is its hash modulo the table length. The two lengths are coprime, so every combination
-                // of an old and a new entry is equally likely.
-                let old = count_entries(old);
-                let new = count_entries(new);
-                for (&from, entries) in &old {
-                    for (&to, others) in &new {
-                        visit(entries * others, from, to);
-                    }
-                }
+                compare_coprime_tables(old, new, visit);
             }
             (Self::Circle(old, old_full), Self::Circle(new, new_full)) => {
-                // With bounded loads, the ring changes whenever a node becomes full. Split the insertion of all keys
-                // into the periods between those times, and compare the rings of each period, weighted by its length.
-                let mut times: Vec<u64> = old_full.iter().chain(new_full).copied().collect();
-                times.retain(|&time| time < ALL_KEYS);
-                times.extend([0, ALL_KEYS]);
-                times.sort_unstable();
-                times.dedup();
-                for period in times.windows(2) {
-                    let has_capacity =
-                        |full: &[u64], node: u16| full.get(usize::from(node)).is_none_or(|&at| at > period[0]);
-                    let old = old.arcs(|node| has_capacity(old_full, node));
-                    let new = new.arcs(|node| has_capacity(new_full, node));
-                    overlay(old, new, |length, from, to| visit(length * u128::from(period[1] - period[0]), from, to));
-                }
+                compare_rings(old, old_full, new, new_full, visit);
             }
             (Self::Ranked(old), Self::Ranked(new)) => {
                 // Each remaining node keeps its keys, and whatever it gains comes from the removed node.
@@ -88,6 +67,18 @@ impl KeySpaceOwners {
     }
 }
 
+/// A key's entry is its hash modulo the table length. With coprime lengths, every combination of an old and a new entry
+/// is therefore equally likely.
+fn compare_coprime_tables(old: &[u16], new: &[u16], mut visit: impl FnMut(u128, u16, u16)) {
+    let old = count_entries(old);
+    let new = count_entries(new);
+    for (&from, old_entries) in &old {
+        for (&to, new_entries) in &new {
+            visit(old_entries * new_entries, from, to);
+        }
+    }
+}
+
 /// Returns how many entries of `table` each node owns.
 fn count_entries(table: &[u16]) -> BTreeMap<u16, u128> {
     let mut counts = BTreeMap::new();
@@ -95,6 +86,30 @@ fn count_entries(table: &[u16]) -> BTreeMap<u16, u128> {
         *counts.entry(node).or_default() += 1;
     }
     counts
+}
+
+/// A ring changes whenever a node becomes full. This splits the insertion of all keys into the periods between those
+/// times, and compares the rings of each period, weighted by its duration.
+fn compare_rings(
+    old: &Circle,
+    old_full_at: &[u64],
+    new: &Circle,
+    new_full_at: &[u64],
+    mut visit: impl FnMut(u128, u16, u16),
+) {
+    let mut times: Vec<u64> = old_full_at.iter().chain(new_full_at).copied().collect();
+    times.retain(|&time| time < ALL_KEYS);
+    times.extend([0, ALL_KEYS]);
+    times.sort_unstable();
+    times.dedup();
+    for period in times.windows(2) {
+        let start = period[0];
+        let duration = u128::from(period[1] - start);
+        let has_room = |full_at: &[u64], node: u16| full_at.get(usize::from(node)).is_none_or(|&at| at > start);
+        let old_arcs = old.arcs(|node| has_room(old_full_at, node));
+        let new_arcs = new.arcs(|node| has_room(new_full_at, node));
+        overlay(old_arcs, new_arcs, |length, from, to| visit(length * duration, from, to));
+    }
 }
 
 /// Intersects two rings, calling `visit(length, old owner, new owner)` for each segment. A ring is a list of arcs

@@ -17,6 +17,18 @@ const NOISE_MIN: u64 = 10_000;
 /// Memory use is compared in units of this many bytes.
 const MEMORY_GRANULARITY: u64 = 1 << 10;
 
+/// Returns the findings as sentences, with the recommendation last.
+pub(super) fn advice(comparison: &Comparison) -> Vec<String> {
+    let noise = estimate_noise(comparison);
+    let ranked = rank_families(comparison, noise);
+    let mut sentences = Vec::new();
+    sentences.extend(describe_unsupported(comparison));
+    sentences.extend(describe_worst(&ranked, comparison.keys, noise, comparison.requests_are_uneven()));
+    sentences.push(describe_hot_key(comparison));
+    sentences.push(recommend(&ranked, comparison));
+    sentences
+}
+
 /// Returns how much a [`waste`] score can vary by chance between key samples, in millionths. A node's key count has a
 /// relative standard deviation of about `sqrt(nodes / keys)`. The result allows two standard deviations for the fullest
 /// node's load and two for the number of moved keys.
@@ -27,8 +39,10 @@ fn estimate_noise(comparison: &Comparison) -> u64 {
     NOISE_MIN.max(4 * u64::try_from(variance.isqrt()).unwrap_or(u64::MAX / 4))
 }
 
-/// Returns the findings as sentences, with the recommendation last.
-pub(super) fn advice(comparison: &Comparison) -> Vec<String> {
+/// Returns the families that support the event, the best first. They are ranked by `waste`, rounded down to multiples
+/// of `noise` so that chance does not affect the order. Among ties, it prefers a family that can remove any node and
+/// supports weights, then a low peak miss rate, then less memory.
+fn rank_families(comparison: &Comparison, noise: u64) -> Vec<(Family, &FamilyMetrics)> {
     let mut ranked: Vec<(Family, &FamilyMetrics)> = comparison
         .outcomes
         .iter()
@@ -36,22 +50,13 @@ pub(super) fn advice(comparison: &Comparison) -> Vec<String> {
         .collect();
     let least_waste = ranked.iter().map(|(_, metrics)| waste(metrics, comparison.keys)).min().unwrap_or(0);
     let least_peak = ranked.iter().map(|(_, metrics)| metrics.misses.peak_per_second).min().unwrap_or(0);
-    let noise = estimate_noise(comparison);
-    // Rank the families by `waste`, rounded down to multiples of the sampling noise (`noise`) so that chance
-    // differences do not affect the order. Among ties, prefer a family that can remove any node and supports weights,
-    // then a low peak miss rate, then less memory.
     ranked.sort_by_key(|(family, metrics)| {
         let waste = (waste(metrics, comparison.keys) - least_waste) / noise;
         let flexibility = (Reverse(family.any_may_leave()), Reverse(family.has_weights()));
         let has_high_peak = metrics.misses.peak_per_second > 2 * least_peak;
         (waste, flexibility, has_high_peak, metrics.memory_bytes / MEMORY_GRANULARITY, *family)
     });
-    let mut sentences = Vec::new();
-    sentences.extend(unsupported(comparison));
-    sentences.extend(worst(&ranked, comparison.keys, noise, comparison.requests_are_uneven()));
-    sentences.push(hot(comparison));
-    sentences.push(choice(&ranked, comparison));
-    sentences
+    ranked
 }
 
 /// Returns a note for the user if a shard's initial slot count is more than 5 % off its fair share. The `slots` family
@@ -86,7 +91,7 @@ fn waste(metrics: &FamilyMetrics, keys: u64) -> u64 {
         + Millionths::ratio(metrics.stray_moves, keys).0
 }
 
-fn unsupported(comparison: &Comparison) -> Option<String> {
+fn describe_unsupported(comparison: &Comparison) -> Option<String> {
     let names: Vec<&str> = comparison
         .outcomes
         .iter()
@@ -97,7 +102,7 @@ fn unsupported(comparison: &Comparison) -> Option<String> {
 }
 
 /// Describes the most wasteful family, unless it differs from the best one only by noise.
-fn worst(ranked: &[(Family, &FamilyMetrics)], keys: u64, noise: u64, uneven: bool) -> Option<String> {
+fn describe_worst(ranked: &[(Family, &FamilyMetrics)], keys: u64, noise: u64, uneven: bool) -> Option<String> {
     let (family, metrics) = ranked.iter().max_by_key(|(_, metrics)| waste(metrics, keys))?;
     let best = ranked.first()?.1;
     if ranked.len() < 2 || waste(metrics, keys) < waste(best, keys) + noise {
@@ -137,7 +142,7 @@ fn has_hot_key(comparison: &Comparison) -> bool {
 }
 
 /// Says whether there is a hot key, and how much it would help to cache it on a tree of other nodes.
-fn hot(comparison: &Comparison) -> String {
+fn describe_hot_key(comparison: &Comparison) -> String {
     let hot = &comparison.hot;
     let share = Millionths(hot.hottest.0.saturating_mul(100));
     if !has_hot_key(comparison) {
@@ -156,20 +161,18 @@ const fn needs_coordinator(family: Family) -> bool {
 }
 
 /// Recommends the first of the `ranked` families.
-fn choice(ranked: &[(Family, &FamilyMetrics)], comparison: &Comparison) -> String {
+fn recommend(ranked: &[(Family, &FamilyMetrics)], comparison: &Comparison) -> String {
     let Some((best, metrics)) = ranked.first() else {
         return "Recommendation: none of these families supports the event.".to_owned();
     };
     let uneven = comparison.requests_are_uneven();
     let mut text = format!("Recommendation: {best}, because it {}", describe(metrics, uneven));
-    // Name one alternative to fixed slots. If those are the best, name the best family that needs no coordinator.
-    let next = if *best == Family::Slots {
-        ranked.iter().find(|(family, _)| !needs_coordinator(*family))
+    let (role, alternative) = if *best == Family::Slots {
+        ("without a coordinator", ranked.iter().find(|(family, _)| !needs_coordinator(*family)))
     } else {
-        ranked.iter().find(|(family, _)| *family != Family::Slots && family != best)
+        ("next", ranked.iter().find(|(family, _)| *family != Family::Slots && family != best))
     };
-    if let Some((next, metrics)) = next {
-        let role = if *best == Family::Slots { "without a coordinator" } else { "next" };
+    if let Some((next, metrics)) = alternative {
         text.extend(["; ", role, " ", next.as_str(), ", which ", &describe(metrics, uneven)]);
     } else if comparison.outcomes.len() == 1 {
         text += "; no other family was compared";

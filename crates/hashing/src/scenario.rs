@@ -79,12 +79,15 @@ impl Options {
         if !(1000..=10_000_000).contains(&self.tuning.epsilon.0) {
             return Err(Invalid::new("epsilon", format!("{:.3} is not in 0.001..=10", self.tuning.epsilon)));
         }
-        let twice = |family: &&Family| self.families.iter().filter(|other| other == family).count() > 1;
-        match (self.families.iter().find(twice), self.families.is_empty()) {
-            (_, true) => Err(Invalid::new("families", "must not be empty".to_owned())),
-            (Some(family), _) => Err(Invalid::new("families", format!("{family} is given twice"))),
-            (None, false) => Ok(()),
+        if self.families.is_empty() {
+            return Err(Invalid::new("families", "must not be empty".to_owned()));
         }
+        for family in &self.families {
+            if self.families.iter().filter(|other| *other == family).count() > 1 {
+                return Err(Invalid::new("families", format!("{family} is given twice")));
+            }
+        }
+        Ok(())
     }
 }
 

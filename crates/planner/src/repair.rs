@@ -39,11 +39,10 @@ pub fn repair(input: &Input<'_>, slots: &BTreeMap<Slot, ShardId>, limits: &Limit
     let mut newly_assigned = 0;
     for (slot, owner) in slots {
         let table_owner = &mut owners_after[slot.index()];
-        let owner = input.table.index_of(owner);
-        let owner = owner
-            .filter(|owner| [*owner, indexed.no_owner].contains(table_owner))
-            .expect("a repair must not change an existing owner");
-        if *table_owner == indexed.no_owner {
+        let is_unassigned = *table_owner == indexed.no_owner;
+        let owner = input.table.index_of(owner).filter(|owner| is_unassigned || *owner == *table_owner);
+        let owner = owner.expect("a repair must not change an existing owner");
+        if is_unassigned {
             *table_owner = owner;
             newly_assigned += 1;
             targets[usize::from(owner)] += 1;

@@ -15,6 +15,8 @@ use crate::{Family, FamilyTuning, Millionths};
 
 /// The most ring points that [`BoundedLoad::full_at`] may visit. This bounds its running time on large rings.
 const POINT_VISITS_MAX: usize = 3_000_000;
+/// The time at which a node is full, if it keeps room to the end.
+const NEVER: u64 = u64::MAX;
 
 /// A ring with virtual nodes. `tuning.epsilon` is ε in millionths, and `weights` is indexed by node id.
 #[derive(Clone, Debug)]
@@ -48,8 +50,8 @@ impl BoundedLoad {
     /// No key is actually placed. A node that owns 30% of the ring receives 0.3 keys per insertion, which is its
     /// *flow*. When it is full, its parts of the ring pass to the next nodes, whose flows rise.
     ///
-    /// Returns, for each node, the total number of keys inserted when that node reaches its capacity, or `u64::MAX` if
-    /// it never does. Returns `None` if the computation would visit more than [`POINT_VISITS_MAX`] ring points.
+    /// Returns, for each node, the total number of keys inserted when that node reaches its capacity, or [`NEVER`].
+    /// Returns `None` if the computation would visit more than [`POINT_VISITS_MAX`] ring points.
     fn full_at(&self) -> Option<Vec<u64>> {
         let total: u128 = self.weights.iter().map(|&weight| u128::from(weight)).sum();
         // A flow is stored as the node's number of the 2⁶⁴ hash values, so loads and capacities are also scaled by 2⁶⁴.
@@ -57,24 +59,26 @@ impl BoundedLoad {
         let unit = (u128::from(ALL_KEYS) << 64) / (total * 1_000_000);
         let capacity =
             |node: usize| unit * u128::from(self.weights[node]) * u128::from(Millionths::ONE.0 + self.tuning.epsilon.0);
-        let mut full_at = vec![u64::MAX; self.weights.len()];
-        let mut loads = vec![0; self.weights.len()];
+        let mut full_at = vec![NEVER; self.weights.len()];
+        let mut loads = vec![0_u128; self.weights.len()];
         let mut time = 0;
         // Each round visits the whole ring, and fills one node.
         for _ in 0..=POINT_VISITS_MAX / self.circle.len() {
             // Keys flow to each node that is not full, at a rate proportional to its part of the ring. Advance to the
             // time at which the next node is full.
-            let flows = self.circle.lengths(|node| full_at[usize::from(node)] == u64::MAX);
+            let flows = self.circle.lengths(|node| full_at[usize::from(node)] == NEVER);
             let flowing = flows.iter().enumerate().filter(|(_, flow)| **flow > 0);
-            let (wait, next) =
-                flowing.map(|(node, flow)| (capacity(node).saturating_sub(loads[node]) / flow, node)).min()?;
+            let time_to_fill = |node: usize, flow: u128| capacity(node).saturating_sub(loads[node]) / flow;
+            let (wait, next_full) = flowing.map(|(node, &flow)| (time_to_fill(node, flow), node)).min()?;
             let until = u128::from(time) + wait;
             if until >= u128::from(ALL_KEYS) {
                 return Some(full_at);
             }
-            loads.iter_mut().zip(&flows).for_each(|(loads, flow)| *loads += flow * wait);
+            for (load, flow) in loads.iter_mut().zip(&flows) {
+                *load += flow * wait;
+            }
             time = u64::try_from(until).expect("`until` is below `ALL_KEYS`, so it fits in u64");
-            full_at[next] = time;
+            full_at[next_full] = time;
         }
         None
     }

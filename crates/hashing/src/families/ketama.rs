@@ -25,11 +25,8 @@ impl Ketama {
     /// Builds the ring. Each node's point count depends on all weights, so with unequal weights a change to one node
     /// can also move keys between other nodes.
     pub fn new(members: &[ComparedNode]) -> Result<Self, HashingError> {
-        let node = |member| -> (u16, &str, u32) {
-            let m: &ComparedNode = member;
-            (m.id, m.name(), m.node.weight)
-        };
-        Self::of(&members.iter().map(node).collect::<Vec<_>>())
+        let nodes: Vec<_> = members.iter().map(|member| (member.id, member.name(), member.node.weight)).collect();
+        Self::of(&nodes)
     }
 
     /// Builds the ring from (id, name, weight) tuples.

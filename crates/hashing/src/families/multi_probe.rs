@@ -3,6 +3,8 @@
 //!
 //! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
+use std::collections::BTreeMap;
+
 use crate::Family;
 use crate::circle::Circle;
 use crate::error::HashingError;
@@ -55,25 +57,24 @@ impl KeyMapping for MultiProbe {
         let lengths = self.circle.lengths(|_| true);
         let mut arcs: Vec<(u128, u16)> = lengths.into_iter().zip(0..).filter(|(arc, _)| *arc > 0).collect();
         arcs.sort_unstable();
-        // Go through the arcs from the shortest. `reached` is the previous arc's length, `beyond` is `S(reached)` in
-        // units of 2⁻⁶⁴, and `probability` is `S(reached)^k`. `share` adds up what each of the longer arcs has won so
-        // far.
-        let mut reached = 0;
-        let mut beyond = 1_u128 << 64;
-        let mut probability = ONE;
+        // Raise `x` from one arc length to the next. The keys whose closest probe has a distance in between are divided
+        // equally among the nodes whose arcs are at least that long.
+        let mut previous_arc = 0;
+        // `S(x)`, in units of 2⁻⁶⁴, and `S(x)^k`, in the units of `power`, which are 2⁻⁶².
+        let mut one_is_farther = 1_u128 << 64;
+        let mut all_are_farther = ONE;
         let mut share = 0;
-        let shares = (0..arcs.len()).map(|index| {
-            let (arc, node) = arcs[index];
-            let longer = u128::try_from(arcs.len() - index).expect("the node count fits in u128");
-            beyond -= longer * (arc - reached);
-            // `power` takes fractions in units of 2⁻⁶².
-            let farther = power(beyond >> 2, self.probes.into());
-            share += (probability - farther) / longer;
-            reached = arc;
-            probability = farther;
-            (node, u64::try_from(share).expect("a node's share is at most 2^62"))
-        });
-        Some(KeySpaceOwners::Ranked(shares.collect()))
+        let mut shares = BTreeMap::new();
+        for (index, &(arc, node)) in arcs.iter().enumerate() {
+            let remaining_nodes = u128::try_from(arcs.len() - index).expect("the node count fits in u128");
+            one_is_farther -= remaining_nodes * (arc - previous_arc);
+            let all_are_beyond_arc = power(one_is_farther >> 2, self.probes.into());
+            share += (all_are_farther - all_are_beyond_arc) / remaining_nodes;
+            shares.insert(node, u64::try_from(share).expect("a node's share is at most 2^62"));
+            previous_arc = arc;
+            all_are_farther = all_are_beyond_arc;
+        }
+        Some(KeySpaceOwners::Ranked(shares))
     }
 
     fn memory_bytes(&self) -> u64 {

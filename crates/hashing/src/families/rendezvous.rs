@@ -19,6 +19,13 @@ struct Candidate {
     id: u16,
 }
 
+/// What decides a node's place in the order for one key.
+struct Rank {
+    score: f64,
+    hash: u64,
+    id: u16,
+}
+
 /// The nodes of non-zero weight, sorted by id so that the lowest id wins ties.
 #[derive(Clone, Debug)]
 pub struct Rendezvous {
@@ -132,7 +139,9 @@ impl KeyMapping for Rendezvous {
                 }
                 lowest = best.iter().map(|(score, _)| *score).fold(f64::INFINITY, f64::min);
             }
-            owners.iter_mut().zip(&best).for_each(|(owners, (_, node))| owners.push(*node));
+            for (client_owners, &(_, node)) in owners.iter_mut().zip(&best) {
+                client_owners.push(node);
+            }
         }
         owners
     }
@@ -145,14 +154,14 @@ impl KeyMapping for Rendezvous {
     /// Visits the nodes by descending score until `visit` returns false. The first owns the key, and the next ones
     /// would hold its replicas.
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
-        // `(score, hash, id)`, sorted with the best node first. With equal weights, the hash decides, as it does in
-        // `owner`.
-        let mut ranked: Vec<(f64, u64, u16)> =
-            self.candidates.iter().map(|node| (node.score_of(key), node.hash_of(key), node.id)).collect();
-        let by_hash =
-            |a: &(f64, u64, u16), b: &(f64, u64, u16)| if self.equal_weights { b.1.cmp(&a.1) } else { Ordering::Equal };
-        ranked.sort_by(|a, b| by_hash(a, b).then_with(|| b.0.total_cmp(&a.0)).then_with(|| a.2.cmp(&b.2)));
-        let _ = ranked.into_iter().map(|(_, _, id)| id).all(visit);
+        let rank = |node: &Candidate| Rank { score: node.score_of(key), hash: node.hash_of(key), id: node.id };
+        let mut ranked: Vec<Rank> = self.candidates.iter().map(rank).collect();
+        ranked.sort_by(|a, b| {
+            // With equal weights, the hash decides, as it does in `owner`.
+            let by_hash = if self.equal_weights { b.hash.cmp(&a.hash) } else { Ordering::Equal };
+            by_hash.then_with(|| b.score.total_cmp(&a.score)).then_with(|| a.id.cmp(&b.id))
+        });
+        let _ = ranked.into_iter().map(|rank| rank.id).all(visit);
     }
 
     fn memory_bytes(&self) -> u64 {

@@ -46,44 +46,32 @@ pub fn curve(
     moved_slots: &[u16],
     step_ms: u64,
 ) -> MissCurve {
-    let starts = starts(moved_slots, scenario.options.slots_per_second, step_ms);
-    // Group moved keys by request count and by the step in which they move.
-    let mut groups: BTreeMap<(u64, u32), u64> = BTreeMap::new();
-    for (index, key) in sample.keys.iter().enumerate().filter(|(index, _)| before[*index] != after[*index]) {
-        let start = starts.as_ref().map_or(0, |starts| starts[usize::from(key.slot)]);
-        *groups.entry((sample.counts[index], start)).or_default() += 1;
-    }
-    // The number of requests before a time step.
-    let until = |step: u64| step * scenario.options.requests_per_second * step_ms / 1000;
-    // The number of requests per time step may be fractional. Round it down, and record in `has_extra_request` which
-    // steps get one more.
-    let per_step = until(1);
+    let move_steps = schedule_slots(moved_slots, scenario.options.slots_per_second, step_ms);
+    let requests_before = |step: u64| step * scenario.options.requests_per_second * step_ms / 1000;
+    // The number of requests per time step may be fractional, so some steps get one more than `per_step`.
+    let per_step = requests_before(1);
     let has_extra_request: Vec<bool> =
-        (0..u64::from(STEPS)).map(|step| until(step + 1) - until(step) > per_step).collect();
+        (0..u64::from(STEPS)).map(|step| requests_before(step + 1) - requests_before(step) > per_step).collect();
+
+    // Misses and probabilities are fixed-point numbers, in which `ONE` stands for 1.
     let mut expected = vec![0_u128; STEPS as usize];
-    // The groups are sorted by request count, so these probabilities are computed once per count. `decay` is the
-    // probability that a key gets no request in a step, without and with the extra request. `total_decay` is the same
-    // for `STEPS` steps. All are fixed-point numbers, in which `ONE` stands for 1.
-    let mut previous_count = 0;
-    let mut decay = [0; 2];
-    let mut total_decay = 0;
-    // For `total`, count each key's misses over `STEPS` time steps from its own move, even past the end of the curve.
-    // Otherwise, a family that moves keys later would appear to cause fewer misses.
     let mut total = 0;
-    for ((count, start), keys) in groups {
-        if count != previous_count {
-            previous_count = count;
-            decay = [per_step, per_step + 1].map(|per_step| cold_probability(count, sample.requests, per_step));
-            total_decay = cold_probability(count, sample.requests, until(STEPS.into()));
-        }
-        total += (ONE - total_decay) * u128::from(keys);
-        // `cold` is the probability that a key has not been requested since its move. Its decrease in a step is the
-        // probability of a miss in that step.
-        let mut cold = ONE;
-        for (step, has_extra_request) in expected.iter_mut().zip(&has_extra_request).skip(start as usize) {
-            let still = (cold * decay[usize::from(*has_extra_request)]) >> BITS;
-            *step += (cold - still) * u128::from(keys);
-            cold = still;
+    for (count, keys_by_move_step) in group_moved_keys(sample, before, after, move_steps.as_deref()) {
+        let unrequested_in_step = cold_probability(count, sample.requests, per_step);
+        let unrequested_in_longer_step = cold_probability(count, sample.requests, per_step + 1);
+        let unrequested_in_all_steps = cold_probability(count, sample.requests, requests_before(STEPS.into()));
+        for (move_step, keys) in keys_by_move_step {
+            // Count each key's misses over `STEPS` time steps from its own move, even past the end of the curve.
+            // Otherwise, a family that moves keys later would appear to cause fewer misses.
+            total += (ONE - unrequested_in_all_steps) * u128::from(keys);
+            // The probability that a key has not been requested since its move. It falls by that of a miss.
+            let mut cold = ONE;
+            for (misses, &is_longer) in expected.iter_mut().zip(&has_extra_request).skip(move_step as usize) {
+                let unrequested = if is_longer { unrequested_in_longer_step } else { unrequested_in_step };
+                let still_cold = (cold * unrequested) >> BITS;
+                *misses += (cold - still_cold) * u128::from(keys);
+                cold = still_cold;
+            }
         }
     }
     let half = ONE / 2;
@@ -99,7 +87,7 @@ pub fn curve(
 
 /// Returns the time step of the miss curve in which each slot moves, indexed by slot, or `None` if `moved_slots` is
 /// empty. A slot that moves after the end of the curve gets `STEPS`.
-fn starts(moved_slots: &[u16], slots_per_second: u64, step_ms: u64) -> Option<Vec<u32>> {
+fn schedule_slots(moved_slots: &[u16], slots_per_second: u64, step_ms: u64) -> Option<Vec<u32>> {
     if moved_slots.is_empty() {
         return None;
     }
@@ -109,6 +97,23 @@ fn starts(moved_slots: &[u16], slots_per_second: u64, step_ms: u64) -> Option<Ve
         starts[usize::from(slot)] = u32::try_from(step).unwrap_or(STEPS).min(STEPS);
     }
     Some(starts)
+}
+
+/// Counts the moved keys by their number of requests, and then by the time step in which they move.
+fn group_moved_keys(
+    sample: &KeySample,
+    before: &[u16],
+    after: &[u16],
+    move_steps: Option<&[u32]>,
+) -> BTreeMap<u64, BTreeMap<u32, u64>> {
+    let mut groups: BTreeMap<u64, BTreeMap<u32, u64>> = BTreeMap::new();
+    for (index, key) in sample.keys.iter().enumerate() {
+        if before[index] != after[index] {
+            let move_step = move_steps.map_or(0, |steps| steps[usize::from(key.slot)]);
+            *groups.entry(sample.counts[index]).or_default().entry(move_step).or_default() += 1;
+        }
+    }
+    groups
 }
 
 /// Returns the fixed-point probability that none of `requests` requests asks for a key: `(1 − count/total)^requests`.

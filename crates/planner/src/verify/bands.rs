@@ -17,36 +17,36 @@ pub(super) struct Expected {
     /// Each shard's allowed slot count after the plan.
     pub bands: Vec<RangeInclusive<u32>>,
     /// Whether the plan must assign all unassigned slots.
-    pub assigns: bool,
+    pub assigns_all: bool,
     /// True for a plan that balances by load or undoes an earlier plan. It moves specific slots, so its minimum number
     /// of moves cannot be derived from the shards' slot counts.
-    pub fixed_slots: bool,
+    pub moves_chosen_slots: bool,
 }
 
 impl Expected {
     pub fn of(goal: Goal, input: &Input<'_>, replay: &Replay, shares: &[Share], violations: &mut Violations) -> Self {
         match goal {
-            Goal::Balance { tolerance } => {
-                let bands = shares.iter().map(|share| within(share, tolerance.0)).collect();
-                Self { bands, assigns: true, fixed_slots: false }
-            }
+            Goal::Balance { tolerance } => Self::near_shares(shares, tolerance.0),
             // Exact balance is out of reach, so accept any counts here. The `budget` module checks that they are the
             // best.
             Goal::Budget { max_moves } if max_moves < exact_balance_bound(replay, shares) => {
-                Self { assigns: true, ..Self::counts(replay) }
+                Self { assigns_all: true, ..Self::counts(replay) }
             }
             // The budget of `max_moves` is enough for exact balance.
-            Goal::Budget { .. } => {
-                Self { bands: shares.iter().map(|share| within(share, 0)).collect(), assigns: true, fixed_slots: false }
-            }
+            Goal::Budget { .. } => Self::near_shares(shares, 0),
             Goal::DrainOnly => Self::drain(input, replay, violations),
             // For a load goal, check only each shard's slot count limits here. The `load` module checks the loads.
             Goal::BalanceLoad { .. } => Self {
                 bands: shares.iter().map(|share| share.bounds.clone()).collect(),
-                assigns: true,
-                fixed_slots: true,
+                assigns_all: true,
+                moves_chosen_slots: true,
             },
         }
+    }
+
+    fn near_shares(shares: &[Share], tolerance_ppm: u32) -> Self {
+        let bands = shares.iter().map(|share| within(share, tolerance_ppm)).collect();
+        Self { bands, assigns_all: true, moves_chosen_slots: false }
     }
 
     /// Returns requirements that accept whatever slot counts the plan reaches, but do not let it assign unassigned
@@ -54,8 +54,8 @@ impl Expected {
     pub fn counts(replay: &Replay) -> Self {
         Self {
             bands: replay.count_after.iter().map(|&count| count..=count).collect(),
-            assigns: false,
-            fixed_slots: false,
+            assigns_all: false,
+            moves_chosen_slots: false,
         }
     }
 
@@ -66,7 +66,8 @@ impl Expected {
         // The shares are those of the assigned slots only, because a drain leaves the unassigned slots alone.
         let owned = replay.count_before.iter().sum();
         let mut wanted = list_drain_constraints(input, replay, true);
-        if wanted.iter().map(|(_, bounds)| *bounds.start()).sum::<u32>() > owned {
+        let needed_for_minimums: u32 = wanted.iter().map(|(_, bounds)| *bounds.start()).sum();
+        if needed_for_minimums > owned {
             wanted = list_drain_constraints(input, replay, false);
         }
         let bands = match share::solve(wanted, owned) {
@@ -76,7 +77,7 @@ impl Expected {
                 Self::counts(replay).bands
             }
         };
-        Self { bands, assigns: false, fixed_slots: false }
+        Self { bands, assigns_all: false, moves_chosen_slots: false }
     }
 }
 
@@ -119,10 +120,10 @@ pub(super) fn within(share: &Share, ppm: u32) -> RangeInclusive<u32> {
     let ppm = i128::from(ppm);
     let scaled = share.den * million;
     // Negating before and after `div_euclid` rounds up instead of down.
-    let narrow = -(-share.num * (million - ppm)).div_euclid(scaled);
-    let wide = (share.num * (million + ppm)).div_euclid(scaled);
+    let lowest = -(-share.num * (million - ppm)).div_euclid(scaled);
+    let highest = (share.num * (million + ppm)).div_euclid(scaled);
     let slots = |count: i128| u32::try_from(count).expect("a slot limit is at most twice the total slot count");
-    let lo = slots(narrow).min(share.floor());
-    let hi = slots(wide).max(share.ceil());
+    let lo = slots(lowest).min(share.floor());
+    let hi = slots(highest).max(share.ceil());
     lo.max(*share.bounds.start())..=hi.min(*share.bounds.end())
 }

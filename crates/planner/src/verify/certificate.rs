@@ -44,7 +44,7 @@ pub(super) fn check(
         violations.add("certificate: the bands do not match the goal; expected one per shard, sorted by id");
     }
     let unassigned = u32::try_from(unassigned).expect("at most 16384 slots are unassigned");
-    if !expected.fixed_slots {
+    if !expected.moves_chosen_slots {
         // Every slot above a band must move. Every slot missing from one must too, unless an unassigned slot fills it.
         let bound = surplus.max(deficit.saturating_sub(unassigned));
         violations.compare("summary: lower_bound", body.summary.lower_bound, bound);
@@ -52,6 +52,6 @@ pub(super) fn check(
             violations.add(format_args!("{} slots move, but the minimum is {bound}", replay.moved));
         }
     }
-    let expected_assigned = if expected.assigns { unassigned } else { 0 };
+    let expected_assigned = if expected.assigns_all { unassigned } else { 0 };
     violations.compare("newly assigned slots", replay.assigned, expected_assigned);
 }

@@ -50,9 +50,9 @@ pub fn check(input: &Input<'_>, goal: Goal, limits: &Limits, body: &PlanBody) ->
         if let Goal::Budget { max_moves } = goal {
             budget::check(input, &replay, &shares, max_moves, &mut violations);
         }
-        if !expected.fixed_slots {
+        if !expected.moves_chosen_slots {
             // If only the counts matter, a shard that both gives and receives wastes moves.
-            for id in &replay.both {
+            for id in replay.list_giving_targets(input) {
                 violations.add(format_args!("{id} both gives and receives slots"));
             }
         }
@@ -80,7 +80,7 @@ pub fn check_scoped(input: &Input<'_>, scope: &Resizes, limits: &Limits, body: &
         // The planner returns its plan for exact balance if the scope needs every move of it. Otherwise it chooses one
         // count per shard, so that each band is a single number. `scope::check` has just verified those counts.
         let expected = if body.certificate.bands.iter().all(|band| band.lo == band.hi) {
-            Expected { assigns: true, ..Expected::counts(&replay) }
+            Expected { assigns_all: true, ..Expected::counts(&replay) }
         } else {
             Expected::of(Goal::EXACT_BALANCE, input, &replay, &shares, &mut violations)
         };
@@ -145,7 +145,7 @@ pub fn check_revert(
                 .add(format_args!("slot {slot} should have owner {expected} after the revert, but has owner {actual}"));
         }
         // A revert has no choice of slots, so its lower bound on moves equals the number of slots that it moves back.
-        let expected = Expected { fixed_slots: true, ..Expected::counts(&replay) };
+        let expected = Expected { moves_chosen_slots: true, ..Expected::counts(&replay) };
         violations.compare("summary: lower_bound", body.summary.lower_bound, replay.moved);
         certificate::check(input, &replay, &expected, body, &mut violations);
     }

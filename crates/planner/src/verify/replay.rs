@@ -1,19 +1,9 @@
 //! Applies a plan's actions to a copy of the slot table, and reports the invalid ones.
 //!
-//! This is part of the verifier, which checks each plan without calling planner code. It runs first, and the other
-//! checks use the resulting table and counts instead of trusting the plan's own figures. A slot may change its owner
-//! only once, and not at all if it is *pinned*. A *lost* shard has been declared dead, so its slots must be assigned
-//! without their keys, and all others must be moved with them.
-//!
-//! Three actions can give a slot an owner:
-//!
-//! - `MoveSlots` migrates slots with their keys.
-//! - `AssignSlots` sets the owner and copies no keys. Its source is the lost shard that owned the slots, or `None` if
-//!   they were unassigned. Slots from a lost shard count as `moved`, and the others as `assigned`.
-//! - `RepairSlot` clears a slot's `MIGRATING` or `IMPORTING` state and makes all nodes agree on its owner. It changes
-//!   the table only if the slot is unassigned there. The owner that the action names then *adopts* the slot.
+//! The verifier runs this first. Its other checks use the resulting table and counts instead of trusting the plan's own
+//! figures.
 
-use slotkeeper_core::domain::{ActionKind, Limits, PlanBody, ShardId, Slot, SlotRange, SlotSet, SlotTable};
+use slotkeeper_core::domain::{Action, ActionKind, Limits, PlanBody, ShardId, Slot, SlotRange, SlotSet, SlotTable};
 
 use super::{Input, Violations};
 
@@ -30,12 +20,11 @@ pub(super) struct Replay {
     pub assigned: u32,
     /// The number of unassigned slots that `RepairSlot` gives an owner. The plan's summary adds them to `assigned`.
     pub adopted: u32,
-    /// Shards that both give and receive slots. That wastes moves if only the slot counts matter, so only a plan that
-    /// must move particular slots, such as one that balances load or reverts another plan, may have any.
-    pub both: Vec<ShardId>,
+    /// Whether each shard is the target of an action.
+    is_target: Vec<bool>,
 }
 
-/// Whether the slot is pinned to its owner. Pins on lost shards are ignored.
+/// Whether the slot is pinned to its owner. Pins on lost shards, which were declared dead, are ignored.
 pub(super) fn pinned(input: &Input<'_>, slot: Slot) -> bool {
     // The owner index of an unassigned slot is past the last shard.
     let Some(shard) = input.shards.get(usize::from(input.table.owners()[slot.index()])) else { return false };
@@ -52,53 +41,77 @@ impl Replay {
             moved: 0,
             assigned: 0,
             adopted: 0,
-            both: Vec::new(),
+            is_target: vec![false; input.shards.len()],
         };
-        let mut visited = SlotSet::new();
-        let mut received = vec![false; input.shards.len()];
+        let mut transferred = SlotSet::new();
         for (number, action) in (1..).zip(&body.actions) {
-            let id = action.id;
             // Action IDs must be consecutive from 1. Other checks rely on that order.
-            violations.compare("action id", id.0, number);
-            if let ActionKind::RepairSlot { slot, owner } = &action.kind
-                && replay.after.owner(*slot).is_none()
-            {
-                replay.adopted += 1;
-                if let Err(reason) = replay.after.assign(SlotRange::single(*slot), Some(owner)) {
-                    violations.add(format_args!("{id}: {reason}"));
-                }
-            }
-            // Only `MoveSlots` and `AssignSlots` have a target. The other actions transfer no ranges.
-            let Some(to) = action.kind.target() else { continue };
-            let Some(target) = input.table.index_of(to) else {
-                violations.add(format_args!("{id} moves slots to {to}, which is not in the cluster"));
-                continue;
-            };
-            received[usize::from(target)] = true;
-            let slots = action.kind.slots();
-            let ranges = action.kind.ranges();
-            if slots == 0 || slots > limits.slots_per_move as usize {
-                violations.add(format_args!("{id} moves {slots} slots; 1..={} are allowed", limits.slots_per_move));
-            }
-            if !ranges.is_sorted_by(|a, b| a.last() < b.first()) {
-                violations.add(format_args!("{id}: its ranges are not ascending and disjoint"));
-            }
-            for range in ranges {
-                for slot in range.slots() {
-                    if !visited.insert(slot) {
-                        violations.add(format_args!("slot {slot} changes its owner twice, again in {id}"));
-                    } else if let Err(reason) = replay.count_transfer(input, &action.kind, slot) {
-                        violations.add(format_args!("{id}: slot {slot} {reason}"));
-                    }
-                }
-                replay.after.assign(*range, Some(to)).expect("the target shard is in the table");
-            }
+            violations.compare("action id", action.id.0, number);
+            replay.apply_repair(action, violations);
+            replay.apply_transfer(input, limits, action, &mut transferred, violations);
         }
         replay.count_after = replay.after.counts();
-        let both =
-            input.shards.iter().zip(received).zip(&replay.gave).filter(|((_, received), gave)| *received && **gave > 0);
-        replay.both = both.map(|((shard, _), _)| shard.id.clone()).collect();
         replay
+    }
+
+    /// Returns the shards that both give and receive slots. That wastes moves if only the slot counts matter.
+    pub fn list_giving_targets<'a>(&self, input: &Input<'a>) -> Vec<&'a ShardId> {
+        let mut ids = Vec::new();
+        for (index, shard) in input.shards.iter().enumerate() {
+            if self.is_target[index] && self.gave[index] > 0 {
+                ids.push(&shard.id);
+            }
+        }
+        ids
+    }
+
+    /// Applies `action` if it is a `RepairSlot`. That changes the table only if the slot is unassigned there.
+    fn apply_repair(&mut self, action: &Action, violations: &mut Violations) {
+        let ActionKind::RepairSlot { slot, owner } = &action.kind else { return };
+        if self.after.owner(*slot).is_some() {
+            return;
+        }
+        self.adopted += 1;
+        if let Err(reason) = self.after.assign(SlotRange::single(*slot), Some(owner)) {
+            violations.add(format_args!("{}: {reason}", action.id));
+        }
+    }
+
+    /// Applies `action` if it has a target: `MoveSlots`, which migrates slots with their keys, or `AssignSlots`, which
+    /// gives an owner to unassigned slots or those of a lost shard. `transferred` has the slots of earlier actions.
+    fn apply_transfer(
+        &mut self,
+        input: &Input<'_>,
+        limits: &Limits,
+        action: &Action,
+        transferred: &mut SlotSet,
+        violations: &mut Violations,
+    ) {
+        let id = action.id;
+        let Some(to) = action.kind.target() else { return };
+        let Some(target) = input.table.index_of(to) else {
+            violations.add(format_args!("{id} moves slots to {to}, which is not in the cluster"));
+            return;
+        };
+        self.is_target[usize::from(target)] = true;
+        let slots = action.kind.slots();
+        let ranges = action.kind.ranges();
+        if slots == 0 || slots > limits.slots_per_move as usize {
+            violations.add(format_args!("{id} moves {slots} slots; 1..={} are allowed", limits.slots_per_move));
+        }
+        if !ranges.is_sorted_by(|a, b| a.last() < b.first()) {
+            violations.add(format_args!("{id}: its ranges are not ascending and disjoint"));
+        }
+        for range in ranges {
+            for slot in range.slots() {
+                if !transferred.insert(slot) {
+                    violations.add(format_args!("slot {slot} changes its owner twice, again in {id}"));
+                } else if let Err(reason) = self.count_transfer(input, &action.kind, slot) {
+                    violations.add(format_args!("{id}: slot {slot} {reason}"));
+                }
+            }
+            self.after.assign(*range, Some(to)).expect("the target shard is in the table");
+        }
     }
 
     /// Counts the change of owner that the action `kind` makes to `slot`. Returns why it is not allowed, if so.
@@ -114,13 +127,16 @@ impl Replay {
         };
         self.moved += 1;
         self.gave[usize::from(input.table.index_of(from).expect("the table lists every owner"))] += 1;
+        if Some(from) == kind.target() {
+            return Err(format!("stays with {from}"));
+        }
+        if pinned(input, slot) {
+            return Err(format!("is pinned to {from}"));
+        }
+        let is_source_lost = input.lost.contains(from);
         match kind {
-            _ if Some(from) == kind.target() => Err(format!("stays with {from}")),
-            _ if pinned(input, slot) => Err(format!("is pinned to {from}")),
-            ActionKind::MoveSlots { .. } if input.lost.contains(from) => {
-                Err(format!("is read from {from}, which is lost"))
-            }
-            ActionKind::AssignSlots { .. } if !input.lost.contains(from) => {
+            ActionKind::MoveSlots { .. } if is_source_lost => Err(format!("is read from {from}, which is lost")),
+            ActionKind::AssignSlots { .. } if !is_source_lost => {
                 Err(format!("is reassigned without its keys from {from}, which is not lost"))
             }
             _ => Ok(()),

@@ -5,6 +5,9 @@
 //! breakpoint search, so this module uses another algorithm: the variable fixing method of Bitran and Hax
 //! ("Disaggregation and resource allocation using convex knapsack problems with bounded variables", 1981). It divides
 //! the slots by weight, fixes some of the shards that violate a limit at that limit, and repeats with the others.
+//!
+//! For example, three shards of equal weight divide 90 slots, and one may have at most 20. The first round gives each
+//! 30, so that shard is fixed at 20. The second round divides the other 70 slots into 35 and 35.
 
 use std::ops::RangeInclusive;
 
@@ -78,58 +81,61 @@ fn find_constraints(input: &Input<'_>, shard: &Shard, total: u32) -> (u32, Range
 /// each shard's weight and allowed slot counts.
 pub(crate) fn solve(constraints: Vec<(u32, RangeInclusive<u32>)>, total: u32) -> Result<Vec<Share>, String> {
     check_feasible(&constraints, total)?;
-    // Each share starts at the shard's minimum, which is final for a shard of weight 0. `free` has the shards whose
-    // shares are still open, and `left` the slots that they divide.
     let mut shares = Vec::with_capacity(constraints.len());
-    let mut free = Vec::new();
-    let mut left = i128::from(total);
+    let mut unfixed = Vec::new();
+    let mut slots_left = i128::from(total);
     for (shard, (weight, bounds)) in constraints.into_iter().enumerate() {
         let least = i128::from(*bounds.start());
         if weight == 0 {
-            left -= least;
+            slots_left -= least;
         } else {
-            free.push(shard);
+            unfixed.push(shard);
         }
         shares.push(Share { num: least, den: 1, weight: weight.into(), bounds });
     }
     loop {
-        // A proportional division gives a shard `left * weight / weights` slots. The amounts by which that violates its
-        // limits are multiplied by `weights`, so that they are integers.
-        let weights: i128 = free.iter().map(|&shard| shares[shard].weight).sum();
-        let mut too_low = Vec::new();
-        let mut too_high = Vec::new();
-        let mut shortfall = 0;
-        let mut excess = 0;
-        for &shard in &free {
-            let Share { weight, bounds, .. } = &shares[shard];
-            let below_minimum = i128::from(*bounds.start()) * weights - left * weight;
-            let above_maximum = left * weight - i128::from(*bounds.end()) * weights;
-            if below_minimum > 0 {
-                shortfall += below_minimum;
-                too_low.push((shard, *bounds.start()));
-            } else if above_maximum > 0 {
-                excess += above_maximum;
-                too_high.push((shard, *bounds.end()));
-            }
-        }
-        if too_low.is_empty() && too_high.is_empty() {
-            for &shard in &free {
-                shares[shard].num = left * shares[shard].weight;
-                shares[shard].den = weights;
+        let total_weight: i128 = unfixed.iter().map(|&shard| shares[shard].weight).sum();
+        let to_fix = choose_shards_to_fix(&shares, &unfixed, slots_left, total_weight);
+        if to_fix.is_empty() {
+            for &shard in &unfixed {
+                shares[shard].num = slots_left * shares[shard].weight;
+                shares[shard].den = total_weight;
             }
             return Ok(shares);
         }
-        // If the total shortfall below the minimums is at least the total excess above the maximums, the shards that
-        // fall short get exactly their minimum in the optimum. Otherwise those in excess get their maximum. Fix these
-        // shares and repeat with the rest.
         let mut is_fixed = vec![false; shares.len()];
-        for (shard, limit) in if shortfall >= excess { too_low } else { too_high } {
+        for (shard, limit) in to_fix {
             shares[shard].num = limit.into();
-            left -= i128::from(limit);
+            slots_left -= i128::from(limit);
             is_fixed[shard] = true;
         }
-        free.retain(|&shard| !is_fixed[shard]);
+        unfixed.retain(|&shard| !is_fixed[shard]);
     }
+}
+
+/// Divides `slots` among the `unfixed` shards by weight. Returns the shards that must be fixed at a limit, each with
+/// that limit, or nothing if the division violates no limit.
+fn choose_shards_to_fix(shares: &[Share], unfixed: &[usize], slots: i128, total_weight: i128) -> Vec<(usize, u32)> {
+    let mut too_low = Vec::new();
+    let mut too_high = Vec::new();
+    // All amounts are multiplied by `total_weight`, so that they are integers.
+    let mut deficit = 0;
+    let mut excess = 0;
+    for &shard in unfixed {
+        let Share { weight, bounds, .. } = &shares[shard];
+        let proportional = slots * weight;
+        let minimum = i128::from(*bounds.start()) * total_weight;
+        let maximum = i128::from(*bounds.end()) * total_weight;
+        if proportional < minimum {
+            deficit += minimum - proportional;
+            too_low.push((shard, *bounds.start()));
+        } else if proportional > maximum {
+            excess += proportional - maximum;
+            too_high.push((shard, *bounds.end()));
+        }
+    }
+    // Only the side with the larger violation is certain to be at its limits in the optimum.
+    if deficit >= excess { too_low } else { too_high }
 }
 
 /// Checks that the allowed slot counts can add up to `total`.
@@ -147,10 +153,12 @@ fn check_feasible(constraints: &[(u32, RangeInclusive<u32>)], total: u32) -> Res
 /// Returns `count - ideal count`, rounded toward zero, for the shard that is farthest from its ideal count and for any
 /// that tie with it.
 pub(super) fn farthest(shares: &[Share], counts: &[u32]) -> Vec<i64> {
-    let deviation: Vec<(i128, i128)> =
+    let deviations: Vec<(i128, i128)> =
         shares.iter().zip(counts).map(|(share, &count)| (share.deviation(count), share.den)).collect();
-    let compare_distance = |a: &(i128, i128), b: &(i128, i128)| (a.0.abs() * b.1).cmp(&(b.0.abs() * a.1));
-    let Some(most) = deviation.iter().copied().max_by(compare_distance) else { return Vec::new() };
-    let equal = deviation.iter().filter(|a| compare_distance(a, &most).is_eq());
-    equal.map(|(num, den)| i64::try_from(num / den).expect("a shard deviates by at most 16384 slots")).collect()
+    let compare_distance = |&(a_num, a_den): &(i128, i128), &(b_num, b_den): &(i128, i128)| {
+        (a_num.abs() * b_den).cmp(&(b_num.abs() * a_den))
+    };
+    let Some(largest) = deviations.iter().copied().max_by(compare_distance) else { return Vec::new() };
+    let tied = deviations.iter().filter(|deviation| compare_distance(deviation, &largest).is_eq());
+    tied.map(|(num, den)| i64::try_from(num / den).expect("a shard deviates by at most 16384 slots")).collect()
 }

@@ -41,32 +41,42 @@ pub(super) fn check(limits: &Limits, body: &PlanBody, violations: &mut Violation
                 violations.add(format_args!("wave {number} mixes actions with and without slots"));
             }
         }
-        let ends: [(_, Endpoint, _); 2] = [
-            ("leave", ActionKind::source, limits.moves_per_source),
-            ("enter", ActionKind::target, limits.moves_per_target),
-        ];
-        for (end, shard_at, limit) in ends {
-            for (shard, degree) in degrees(&kinds, shard_at).into_iter().filter(|(_, degree)| *degree > limit) {
-                violations.add(format_args!("in wave {number}, {degree} actions {end} {shard}; the limit is {limit}"));
-            }
-        }
+        check_concurrency(limits, number, &kinds, violations);
     }
 
-    // A shard with `d` actions and a limit of `l` needs at least ⌈d / l⌉ waves. The largest such number can always be
-    // reached, so any further wave is a bug. To see why, treat each action as an edge from its source to its target,
-    // and each wave as a colour. Split each shard into `l` vertices that share its edges evenly. This graph is
-    // bipartite, so by König's theorem it has an edge colouring with as many colours as its highest degree.
-    let all: Vec<&ActionKind> = body.actions.iter().map(|action| &action.kind).collect();
-    let waves_needed =
-        |end: Endpoint, limit: u32| degrees(&all, end).values().map(|d| d.div_ceil(limit.max(1))).max().unwrap_or(0);
-    let slot_waves = waves_needed(ActionKind::source, limits.moves_per_source)
-        .max(waves_needed(ActionKind::target, limits.moves_per_target));
-    let bound = slot_waves + slotless_waves;
+    let bound = count_needed_slot_waves(limits, body) + slotless_waves;
     violations.compare("summary: waves_lower_bound", body.summary.waves_lower_bound, bound);
     violations.compare("summary: waves", body.summary.waves as usize, body.waves.len());
     if body.waves.len() != bound as usize {
         violations.add(format_args!("the plan has {} waves, but the minimum is {bound}", body.waves.len()));
     }
+}
+
+/// Checks that no shard is the source or the target of too many of `kinds`, the actions of the wave `number`.
+fn check_concurrency(limits: &Limits, number: usize, kinds: &[&ActionKind], violations: &mut Violations) {
+    let ends: [(_, Endpoint, _); 2] = [
+        ("leave", ActionKind::source, limits.moves_per_source),
+        ("enter", ActionKind::target, limits.moves_per_target),
+    ];
+    for (end, shard_at, limit) in ends {
+        for (shard, degree) in degrees(kinds, shard_at).into_iter().filter(|(_, degree)| *degree > limit) {
+            violations.add(format_args!("in wave {number}, {degree} actions {end} {shard}; the limit is {limit}"));
+        }
+    }
+}
+
+/// Returns the fewest waves in which the actions that move slots can run.
+///
+/// A shard with `d` actions and a limit of `l` needs at least ⌈d / l⌉ waves. The largest such number can always be
+/// reached, so any further wave is a bug. To see why, treat each action as an edge from its source to its target,
+/// and each wave as a colour. Split each shard into `l` vertices that share its edges evenly. This graph is
+/// bipartite, so by König's theorem it has an edge colouring with as many colours as its highest degree.
+fn count_needed_slot_waves(limits: &Limits, body: &PlanBody) -> u32 {
+    let all: Vec<&ActionKind> = body.actions.iter().map(|action| &action.kind).collect();
+    let waves_needed =
+        |end: Endpoint, limit: u32| degrees(&all, end).values().map(|d| d.div_ceil(limit.max(1))).max().unwrap_or(0);
+    waves_needed(ActionKind::source, limits.moves_per_source)
+        .max(waves_needed(ActionKind::target, limits.moves_per_target))
 }
 
 /// Counts the actions per source or per target shard, which is the shard's *degree*.

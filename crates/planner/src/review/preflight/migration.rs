@@ -1,11 +1,7 @@
-//! Checks the migration method, its effects on clients, rollback support and known server bugs.
+//! Preflight checks of the migration method, its effects on clients, rollback support and known server bugs.
 //!
-//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
-//! plan's review and again at its start. A *route* is a pair of a source shard and a target shard. For each route, the
-//! driver has chosen a method (atomic, or key by key) or reported why none works.
-//!
-//! `Facts` is what the controller has read, and a `Finding` is one result for the reviewer, which can also be good
-//! news. `if_any` makes a finding from a list unless the list is empty. A *lost* shard has been declared dead.
+//! A *route* is a pair of a source shard and a target shard. For each route, the driver has chosen a method (atomic, or
+//! key by key) or reported why none works.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,8 +66,7 @@ fn replica_reads(facts: &Facts) -> Option<Finding> {
         return None;
     }
     let names = |ids: &BTreeSet<NodeId>| ids.iter().map(|id| facts.name_node(id)).collect();
-    // `Some(false)` is handled above, so a known value means that there are readers.
-    let has_readers = reads.has_readers.is_some();
+    let has_readers = reads.has_readers == Some(true);
     Some(Finding::ReplicaReads { has_readers, sources: names(&reads.sources), emptied: names(&reads.emptied) })
 }
 
@@ -124,38 +119,44 @@ fn rollback(routes: &BTreeSet<Route>, facts: &Facts) -> Vec<Finding> {
 /// 7.0.15 and 7.2.0 to 7.2.3, a delayed cluster bus message can make a node delete the keys of a slot that it has owned
 /// or imported before, and now gets back.
 fn slot_loss_bug(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
-    let mut returning = SlotSet::new();
-    // First case: a slot moves again after an aborted move, in which a node has already imported it. This does not
-    // apply to the slots of a lost shard. They were not rolled back, and their keys are gone already.
-    let reassigned = body.reassigned_slots();
-    for slot in body.moved_slots().iter() {
-        if facts.aborted_slots.contains(slot) && !reassigned.contains_key(&slot) {
-            returning.insert(slot);
-        }
-    }
-    // Second case: a node outside the slot's recorded shard says that it owns the slot (`ForeignClaim` in
-    // `facts.drift`), and a repair returns the slot to the recorded owner. Only the server version (`release`) of that
-    // owner matters, because it is the node that would delete the keys.
-    let mut repaired = SlotSet::new();
-    for action in &body.actions {
-        let ActionKind::RepairSlot { slot, owner } = &action.kind else { continue };
-        let shard = shards.iter().find(|shard| shard.id == *owner);
-        let release = shard.and_then(|shard| facts.nodes.get(&shard.primary)?.release());
-        // An unknown release counts as affected.
-        let may_have_bug = release.is_none_or(ServerVersion::has_slot_loss_bug);
-        if may_have_bug {
-            repaired.insert(*slot);
-        }
-    }
-    for drift in facts.drift.iter().filter(|drift| matches!(drift.finding, Finding::ForeignClaim { .. })) {
-        for slot in drift.slots.iter().filter(|slot| repaired.contains(*slot)) {
-            returning.insert(slot);
-        }
+    let mut returning = find_slots_moving_again(body, facts);
+    for slot in find_reclaimed_slots(body, shards, facts).iter() {
+        returning.insert(slot);
     }
     if returning.is_empty() {
         return None;
     }
     if_any(list_slot_loss_nodes(facts), |nodes| Finding::SlotLossBug { nodes, returning: returning.ranges() })
+}
+
+/// Returns the slots that move again after an aborted move, in which a node has already imported them.
+fn find_slots_moving_again(body: &PlanBody, facts: &Facts) -> SlotSet {
+    // The slots of a lost shard were not rolled back, and their keys are gone already.
+    let of_lost_shards = body.reassigned_slots();
+    let mut slots = SlotSet::new();
+    for slot in body.moved_slots().iter() {
+        if facts.aborted_slots.contains(slot) && !of_lost_shards.contains_key(&slot) {
+            slots.insert(slot);
+        }
+    }
+    slots
+}
+
+/// Returns the slots that a node of another shard claims, and that a repair returns to an owner that may have the bug.
+/// Only the owner's release matters, because it is the node that would delete the keys.
+fn find_reclaimed_slots(body: &PlanBody, shards: &[Shard], facts: &Facts) -> SlotSet {
+    let mut repaired = SlotSet::new();
+    for action in &body.actions {
+        let ActionKind::RepairSlot { slot, owner } = &action.kind else { continue };
+        let shard = shards.iter().find(|shard| shard.id == *owner);
+        let release = shard.and_then(|shard| facts.nodes.get(&shard.primary)?.release());
+        let may_have_bug = release.is_none_or(ServerVersion::has_slot_loss_bug);
+        if may_have_bug {
+            repaired.insert(*slot);
+        }
+    }
+    let claims = facts.drift.iter().filter(|drift| matches!(drift.finding, Finding::ForeignClaim { .. }));
+    claims.flat_map(|drift| drift.slots.iter()).filter(|slot| repaired.contains(*slot)).collect()
 }
 
 /// Returns the nodes whose release can drop a slot that returns to them.

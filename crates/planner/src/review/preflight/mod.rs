@@ -19,6 +19,7 @@ mod migration;
 mod promotions;
 mod readiness;
 mod repairs;
+mod replica_migration;
 mod replicas;
 mod servers;
 
@@ -81,7 +82,7 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     // A plan that only adds or removes nodes moves no slots, so it skips the checks of a migration.
     if body.changes_only_membership() {
         findings.extend(readiness::membership(body, facts));
-        findings.extend(replicas::orphaned_primaries(body, shards, facts));
+        findings.extend(replica_migration::orphaned_primaries(body, shards, facts));
         return findings;
     }
     findings.push(readiness::reachable(participants, shards, facts));
@@ -105,10 +106,9 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(capacity::memory(participants, body, facts));
     findings.extend(capacity::promotion_memory(body, facts));
     findings.extend(readiness::stray_keys(participants, facts));
-    // Redis reassigns replicas by itself if a primary has none (it is *orphaned*) or loses its last slot (it is
-    // *emptied*). Both findings warn of that, so one is enough.
-    let orphans = replicas::orphaned_primaries(body, shards, facts);
-    findings.extend(orphans.or_else(|| replicas::emptied_primaries(participants, body, facts)));
+    // Both findings warn that Redis reassigns replicas by itself, so one is enough.
+    let orphans = replica_migration::orphaned_primaries(body, shards, facts);
+    findings.extend(orphans.or_else(|| replica_migration::emptied_primaries(participants, body, facts)));
     if body.summary.slots > 0 {
         findings.extend(servers::node_timeout(participants));
     }

@@ -1,16 +1,7 @@
-//! Checks that the servers are up, agree with the slot table and accept the plan's commands.
+//! Preflight checks that the servers are up, agree with the slot table and accept the plan's commands.
 //!
-//! These are preflight checks: they compare a plan (`body` has its actions) with what the controller has read from the
-//! nodes (`facts`). They run for the plan's review and again at its start. Each returns `Finding`s for the reviewer,
-//! which can also say that all is well. `if_any(items, finding)` builds a finding from `items`, or returns `None` if
-//! there are none.
-//!
-//! *Drift* is a difference between the nodes and the recorded topology. A *lost* node has been declared dead. *Stray
-//! keys* are keys in slots that their node does not own, so clients cannot read them.
-//!
-//! A node is *unavailable*, or has an *outage*, if it does not run the controller's commands. A replica is *linked*
-//! while its connection to its primary is up. `participants.all()` has the available primaries of the shards that the
-//! plan's actions involve.
+//! A node is *unavailable*, or has an *outage*, if it does not run the controller's commands. A *lost* node has been
+//! declared dead. *Stray keys* are keys in slots that their node does not own, so clients cannot read them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,19 +59,21 @@ pub(super) fn permissions(participants: &Participants<'_>) -> Vec<Finding> {
             commands: node.denied_commands().to_vec(),
         })
         .collect();
-    let is_too_old = |node: &NodeFacts| node.release().is_some_and(ServerVersion::lacks_acl_dry_run);
     if !denied.is_empty() {
-        denied
-    } else if nodes.values().any(|node| node.denied.is_none() && !is_too_old(node)) {
-        // A server has `ACL DRYRUN`, but the controller could not use it to learn the denied commands.
-        vec![Finding::PermissionsHidden]
-    } else if nodes.values().any(|node| is_too_old(node)) {
-        // The server is too old for `ACL DRYRUN`. This is no warning, because the operator cannot change it. The start
-        // of the plan also tries a migration from each source to its targets, which reveals a missing permission.
-        vec![Finding::PermissionsUncheckable]
-    } else {
-        vec![Finding::AllPermitted]
+        return denied;
     }
+    // The controller learns the denied commands through `ACL DRYRUN`.
+    let lacks_dry_run = |node: &NodeFacts| node.release().is_some_and(ServerVersion::lacks_acl_dry_run);
+    let has_failed_dry_run = |node: &NodeFacts| node.denied.is_none() && !lacks_dry_run(node);
+    if nodes.values().any(|node| has_failed_dry_run(node)) {
+        return vec![Finding::PermissionsHidden];
+    }
+    if nodes.values().any(|node| lacks_dry_run(node)) {
+        // This is no warning, because the operator cannot change it. The start of the plan also tries a migration from
+        // each source to its targets, which reveals a missing permission.
+        return vec![Finding::PermissionsUncheckable];
+    }
+    vec![Finding::AllPermitted]
 }
 
 /// Reports whether the servers can join and leave, if the plan changes the members.
@@ -133,6 +126,7 @@ fn list_shards_with_moving_keys<'a>(body: &'a PlanBody, facts: &Facts) -> BTreeS
 
 /// Returns whether `primary` has too few linked replicas to accept writes now, but enough once `joining` have joined.
 fn gains_enough_replicas(primary: &NodeFacts, replicas: &[NodeId], joining: &BTreeSet<&NodeId>, facts: &Facts) -> bool {
+    // A replica is linked while its connection to its primary is up.
     let mut linked = 0;
     let mut arriving = 0;
     for id in replicas {

@@ -1,8 +1,4 @@
-//! Checks whether a plan that repairs a cluster could lose keys, or bring back deleted ones.
-//!
-//! These are preflight checks: they compare a plan with what the controller has read from the nodes (`Facts`), once for
-//! the plan's review and again at its start. Each returns *findings*. A check that "fails" returns one that stops the
-//! plan. Most others are risks that a reviewer must acknowledge.
+//! Preflight checks of whether a plan that repairs a cluster could lose keys, or bring back deleted ones.
 //!
 //! *Stray keys* are keys in slots that their node, the *holder*, does not own, so clients cannot read them. The action
 //! `RepairSlot` returns a slot to its recorded owner, with its keys. `RepairNode` does one of these:
@@ -10,10 +6,6 @@
 //! - `Meet` introduces a node to the other nodes, and `Forget` makes them drop it.
 //! - `Reattach` makes it replicate its shard's primary again. It then replaces its data with the primary's.
 //! - `CollectKeys` moves its stray keys to their owners, and `DiscardKeys` deletes them. Both *clear* its keys.
-//!
-//! *Drift* is a difference between what the nodes report and the recorded topology. A *lost* node has been declared
-//! dead, and a node has an *outage* if it does not run the controller's commands. The helper `if_any` builds a finding
-//! from a list unless the list is empty, and `name` labels a node for a message.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +19,7 @@ use crate::review::if_any;
 pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::from_iter(new_identities(facts));
     findings.extend(replicas_ahead(body, shards, facts));
-    findings.extend(hidden_keys(body, facts).or_else(|| stray_keys(body, facts)));
+    findings.extend(stray_keys_on_replica(body, facts).or_else(|| cleared_keys(body, facts)));
     findings.extend(keys_lost_on_promotion(body, facts));
     findings.extend(evictions(body, shards, facts));
     findings.extend(unwritable_holders(body, facts));
@@ -40,7 +32,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
 /// Before Redis 7.2, a primary that loses a slot deletes its keys without telling its replicas, which keep them. Once
 /// the slot belongs to the shard again, those keys no longer count as stray, and a failover would bring them back.
 /// `foreign_slots` has the slots in which the holder's keys count as stray.
-fn hidden_keys(body: &PlanBody, facts: &Facts) -> Option<Finding> {
+fn stray_keys_on_replica(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     for drift in facts.drift.iter().filter(|drift| drift.code() == FindingCode::StrayKeys) {
         let Some(holder) = drift.node.as_ref().and_then(|id| facts.nodes.get(id)) else { continue };
         if !holder.is_replica_with_stray_keys() {
@@ -74,14 +66,10 @@ fn replicas_ahead(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Findi
     let mut findings = Vec::new();
     for (shard, id) in shards.iter().flat_map(|shard| shard.replicas.iter().map(move |id| (shard, id))) {
         let Some((replica, primary)) = facts.nodes.get(id).zip(facts.nodes.get(&shard.primary)) else { continue };
-        let connects = |(repair, node): (NodeRepair, &NodeId)| match repair {
-            NodeRepair::Meet => node == id || *node == shard.primary,
-            NodeRepair::Reattach => node == id,
-            NodeRepair::CollectKeys | NodeRepair::DiscardKeys | NodeRepair::Forget => false,
-        };
-        if !body.node_repairs().any(connects) {
+        if !reconnects(body, id, &shard.primary) {
             continue;
         }
+        let may_have_last_copy = replica.outage().is_some() && !replica.lost && primary.is_empty();
         // The replica is disconnected and may have more keys, for example after its primary has restarted empty.
         if replica.is_ahead_of(primary) {
             findings.push(Finding::ReplicaAhead {
@@ -90,9 +78,8 @@ fn replicas_ahead(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Findi
                 primary: primary.address.clone(),
                 primary_keys: primary.keys,
             });
-        } else if replica.outage().is_some() && !replica.lost && primary.is_empty() {
-            // The replica cannot be read, but may have the last copy of the keys. It would replace that with the empty
-            // data of its primary.
+        } else if may_have_last_copy {
+            // The replica cannot be read, and would replace any keys with the empty data of its primary.
             findings
                 .push(Finding::UnreadReplica { replica: name(id, replica), empty_primary: primary.address.clone() });
         }
@@ -100,8 +87,17 @@ fn replicas_ahead(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Findi
     findings
 }
 
+/// Returns whether a repair connects `replica` to `primary`.
+fn reconnects(body: &PlanBody, replica: &NodeId, primary: &NodeId) -> bool {
+    body.node_repairs().any(|(repair, node)| match repair {
+        NodeRepair::Meet => node == replica || node == primary,
+        NodeRepair::Reattach => node == replica,
+        NodeRepair::CollectKeys | NodeRepair::DiscardKeys | NodeRepair::Forget => false,
+    })
+}
+
 /// Reports the stray keys that the plan deletes or moves to their owners.
-fn stray_keys(body: &PlanBody, facts: &Facts) -> Option<Finding> {
+fn cleared_keys(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let repairs = body.node_repairs().filter(|(repair, _)| repair.clears_keys());
     let holders: Vec<_> = repairs.filter_map(|(repair, id)| Some((repair, id, facts.nodes.get(id)?))).collect();
     // A plan either collects all stray keys or discards them all, so the first repair tells which.
@@ -163,11 +159,7 @@ fn estimate_returning_bytes(body: &PlanBody, shard: &Shard, facts: &Facts) -> u6
         let key_bytes = used_bytes(node) / node.keys.unwrap_or(0).max(1);
         bytes_by_holder.insert(id, key_bytes.saturating_mul(node.stray_keys.found()));
     }
-    let returning = body.actions.iter().filter_map(|action| match &action.kind {
-        ActionKind::RepairSlot { slot, owner } if *owner == shard.id => Some(*slot),
-        _ => None,
-    });
-    let returning: SlotSet = returning.collect();
+    let returning = list_returning_slots(body, shard);
     for drift in facts.drift.iter().filter(|drift| drift.code().affects_ownership()) {
         let Some((id, node)) = drift.node.as_ref().and_then(|id| facts.nodes.get_key_value(id)) else { continue };
         if node.may_hold_keys() && drift.slots.iter().any(|slot| returning.contains(slot)) {
@@ -178,6 +170,14 @@ fn estimate_returning_bytes(body: &PlanBody, shard: &Shard, facts: &Facts) -> u6
     // The keys that are already on the shard's primary need no more memory.
     bytes_by_holder.remove(&shard.primary);
     bytes_by_holder.into_values().fold(0, u64::saturating_add)
+}
+
+fn list_returning_slots(body: &PlanBody, shard: &Shard) -> SlotSet {
+    let slots = body.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::RepairSlot { slot, owner } if *owner == shard.id => Some(*slot),
+        _ => None,
+    });
+    slots.collect()
 }
 
 /// Fails if a node must give up its stray keys before it becomes a replica again, but cannot. Until then it is a

@@ -1,9 +1,7 @@
 //! Compares the versions, modules and settings of the servers between which keys move.
 //!
-//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
-//! plan's review and again at its start. A *source* is a primary that gives up slots, and a *target* is one that
-//! receives them. A target, or a replica that is promoted, must be able to load the keys and should serve clients as
-//! its predecessor did.
+//! A *target*, which receives slots, or a replica that is promoted, must be able to load the keys of its *source* and
+//! should serve clients as that did.
 //!
 //! A node is *available* if it runs the controller's commands, and *lost* if it has been declared dead. A *release* is
 //! a server's product (Redis or Valkey) and version, and its *series* is the major and the minor version.
