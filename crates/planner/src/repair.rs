@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{ActionKind, Limits, PlanBody, ShardId, Slot};
 
+use super::extra_waves::with_trailing_waves;
 use super::model::goal::TargetCounts;
 use super::model::index::IndexedInput;
 use super::model::targets::Bands;
-use super::revert::with_trailing_waves;
 use super::{Input, PlanError, schedule};
 
 /// Maximum number of slots repaired in one wave.

@@ -1,10 +1,6 @@
-//! Builds plans that undo another plan's slot moves, and adds actions that move no slots to any plan.
-//!
-//! The controller calls [`revert`] to take back the moves of an earlier plan. The other functions put actions such as
-//! joins, promotions and removals before or after the slot moves of a plan. They do so in whole *waves*, which are sets
-//! of actions that can run concurrently.
+//! Builds plans that undo another plan's slot moves.
 
-use slotkeeper_core::domain::{Action, ActionId, ActionKind, Limits, NodeId, PlanBody, ShardId, Slot};
+use slotkeeper_core::domain::{ActionKind, Limits, PlanBody, ShardId, Slot};
 
 use super::model::goal::TargetCounts;
 use super::model::index::IndexedInput;
@@ -25,10 +21,10 @@ pub fn revert(input: &Input<'_>, original: &PlanBody, limits: &Limits) -> Result
     limits.validate().map_err(PlanError::Limits)?;
     let indexed = IndexedInput::new(input)?;
     let mut after = indexed.owners.clone();
-    let mut moved = false;
+    let mut has_moves = false;
     for action in &original.actions {
         let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { continue };
-        moved = true;
+        has_moves = true;
         // A target that has left the cluster owns no slots to take back.
         let Some(to) = input.table.index_of(to) else { continue };
         let slots = ranges.iter().flat_map(|range| range.slots());
@@ -52,7 +48,7 @@ pub fn revert(input: &Input<'_>, original: &PlanBody, limits: &Limits) -> Result
     body.summary.lower_bound = body.summary.slots;
     if body.actions.is_empty() {
         let reason =
-            if moved { "none of the plan's moved slots is still on its target" } else { "the plan moved no slots" };
+            if has_moves { "none of the plan's moved slots is still on its target" } else { "the plan moved no slots" };
         body.no_plan_reason = Some(reason.to_owned());
     }
     Ok(body)
@@ -64,51 +60,4 @@ fn source_index(input: &Input<'_>, shard: &ShardId, slots: usize) -> Result<u16,
     let error = |reason| PlanError::CannotRevert { shard: shard.clone(), slots, reason };
     let index = input.table.index_of(shard).ok_or_else(|| error("is no longer in the cluster"))?;
     if input.lost.contains(shard) { Err(error("is lost")) } else { Ok(index) }
-}
-
-/// Prepends the non-empty waves in `leading` and renumbers the actions.
-///
-/// # Panics
-/// Panics if an action in `leading` moves slots.
-#[must_use]
-pub fn with_leading_waves(mut body: PlanBody, leading: Vec<Vec<ActionKind>>) -> PlanBody {
-    for kinds in leading.into_iter().rev().filter(|kinds| !kinds.is_empty()) {
-        assert!(kinds.iter().all(|kind| kind.slots() == 0), "cannot prepend an action that moves slots");
-        // Action IDs are consecutive from 1 in wave order, so the existing ones make room for the new wave.
-        let shift = u32::try_from(kinds.len()).expect("the number of actions in a wave fits in u32");
-        for action in &mut body.actions {
-            action.id.0 += shift;
-        }
-        for id in body.waves.iter_mut().flatten() {
-            id.0 += shift;
-        }
-        let first: Vec<Action> = (1..).zip(kinds).map(|(id, kind)| Action { id: ActionId(id), kind }).collect();
-        body.waves.insert(0, first.iter().map(|action| action.id).collect());
-        body.actions.splice(0..0, first);
-        body.summary.waves += 1;
-        body.summary.waves_lower_bound += 1;
-        body.no_plan_reason = None;
-    }
-    body
-}
-
-/// Appends one wave per node that removes it, in the given order.
-#[must_use]
-pub fn with_removals(body: PlanBody, nodes: Vec<NodeId>) -> PlanBody {
-    with_trailing_waves(body, nodes.into_iter().map(|node| vec![ActionKind::Remove { node }]).collect())
-}
-
-/// Appends waves of actions that move no slots. No wave may be empty.
-#[must_use]
-pub fn with_trailing_waves(mut body: PlanBody, trailing: Vec<Vec<ActionKind>>) -> PlanBody {
-    for kinds in trailing {
-        let first = body.actions.last().map_or(1, |last| last.id.0 + 1);
-        let actions: Vec<Action> = (first..).zip(kinds).map(|(id, kind)| Action { id: ActionId(id), kind }).collect();
-        body.waves.push(actions.iter().map(|action| action.id).collect());
-        body.actions.extend(actions);
-        body.summary.waves += 1;
-        body.summary.waves_lower_bound += 1;
-        body.no_plan_reason = None;
-    }
-    body
 }

@@ -7,8 +7,9 @@ use super::svg::{Anchor, Svg};
 use super::{Scale, group_digits, round_step};
 use crate::{Comparison, Family, MissCurve};
 
-/// Horizontal extent of the panel, in pixels.
-const PANEL: (i64, i64) = (118, 790);
+/// The x coordinates of the panel's edges, in pixels.
+const LEFT: i64 = 118;
+const RIGHT: i64 = 790;
 const HEIGHT: i64 = 220;
 /// The height of one row of the legend, in pixels.
 const LINE: i64 = 18;
@@ -22,8 +23,8 @@ type Group<'a> = Vec<(Family, &'a MissCurve)>;
 ///
 /// The first argument of each drawing call is a CSS class of the chart's stylesheet. The classes `c0`, `c1` and so on
 /// are the line styles of the groups.
-pub(super) fn curves(svg: &mut Svg, comparison: &Comparison, top: i64) {
-    let groups = groups(comparison);
+pub(super) fn draw(svg: &mut Svg, comparison: &Comparison, top: i64) {
+    let groups = group_curves(comparison);
     svg.text("head", Anchor::Start, (20, top - 44), "Cache misses sent to the backing store");
     let subtitle = format!(
         "the event starts at 0 s; slots move at {}/s, other families switch at once; nearly identical curves \
@@ -34,43 +35,56 @@ pub(super) fn curves(svg: &mut Svg, comparison: &Comparison, top: i64) {
     let bottom = top + HEIGHT;
     let all = || groups.iter().flatten();
     let max = all().map(|(_, curve)| curve.peak_per_second).max().unwrap_or(0).max(1);
-    let height = LogAxis { bottom, decades: u64::from(max.ilog10()) + 1 };
-    svg.line("grid", (PANEL.0, bottom), (PANEL.1, bottom));
-    svg.text("dim", Anchor::End, (PANEL.0 - 10, bottom + 5), "0");
-    for decade in 0..=height.decades {
+    let rate_axis = LogAxis { bottom, decades: u64::from(max.ilog10()) + 1 };
+    draw_rate_axis(svg, rate_axis, top);
+    let span_ms = all().next().map_or(1000, |(_, curve)| curve.step_ms * curve.misses.len() as u64);
+    let time_axis = Scale { from: LEFT, to: RIGHT, max: span_ms };
+    draw_time_axis(svg, time_axis, bottom);
+    for (index, group) in groups.iter().enumerate() {
+        for (_, curve) in group {
+            // Plot each time step at its middle. `LogAxis::of` takes thousandths of a miss per second.
+            let point = |(step, misses): (u64, &u64)| {
+                (
+                    time_axis.at(step * curve.step_ms + curve.step_ms / 2),
+                    rate_axis.of(misses * 1_000_000 / curve.step_ms),
+                )
+            };
+            svg.polyline(&format!("c{index}"), &(0..).zip(&curve.misses).map(point).collect::<Vec<_>>());
+        }
+    }
+    draw_legend(svg, comparison, &groups, top - 8);
+}
+
+fn draw_rate_axis(svg: &mut Svg, axis: LogAxis, top: i64) {
+    let bottom = axis.bottom;
+    svg.line("grid", (LEFT, bottom), (RIGHT, bottom));
+    svg.text("dim", Anchor::End, (LEFT - 10, bottom + 5), "0");
+    for decade in 0..=axis.decades {
         let value = 10_u64.pow(u32::try_from(decade).expect("the axis spans at most 20 powers of ten"));
-        let y = height.of(value * 1000);
-        svg.line("grid", (PANEL.0, y), (PANEL.1, y));
-        svg.text("dim", Anchor::End, (PANEL.0 - 10, y + 5), &group_digits(value));
+        let y = axis.of(value * 1000);
+        svg.line("grid", (LEFT, y), (RIGHT, y));
+        svg.text("dim", Anchor::End, (LEFT - 10, y + 5), &group_digits(value));
     }
     svg.upright("dim", (36, i64::midpoint(top, bottom)), "misses per second (log)");
-    let span_ms = all().next().map_or(1000, |(_, curve)| curve.step_ms * curve.misses.len() as u64);
-    let scale = Scale { from: PANEL.0, to: PANEL.1, top: span_ms };
+}
+
+fn draw_time_axis(svg: &mut Svg, scale: Scale, bottom: i64) {
+    let span_ms = scale.max;
     // At most eight intervals, of a round length and at least one second.
     let step = round_step(span_ms.div_ceil(8).max(1000));
     for tick in (0..=span_ms).step_by(usize::try_from(step).expect("the step fits in usize")) {
         svg.line("axis", (scale.at(tick), bottom), (scale.at(tick), bottom + 5));
         svg.text("dim", Anchor::Middle, (scale.at(tick), bottom + 22), &(tick / 1000).to_string());
     }
-    svg.line("axis", (PANEL.0, bottom), (PANEL.1, bottom));
-    svg.text("dim", Anchor::Middle, (i64::midpoint(PANEL.0, PANEL.1), bottom + 44), "seconds after the event begins");
-    for (index, group) in groups.iter().enumerate() {
-        for (_, curve) in group {
-            // Plot each time step at its middle. `LogAxis::of` takes thousandths of a miss per second.
-            let point = |(step, misses): (u64, &u64)| {
-                (scale.at(step * curve.step_ms + curve.step_ms / 2), height.of(misses * 1_000_000 / curve.step_ms))
-            };
-            svg.polyline(&format!("c{index}"), &(0..).zip(&curve.misses).map(point).collect::<Vec<_>>());
-        }
-    }
-    legend(svg, comparison, &groups, top - 8);
+    svg.line("axis", (LEFT, bottom), (RIGHT, bottom));
+    svg.text("dim", Anchor::Middle, (i64::midpoint(LEFT, RIGHT), bottom + 44), "seconds after the event begins");
 }
 
 /// Lists each family with its peak miss rate.
-fn legend(svg: &mut Svg, comparison: &Comparison, groups: &[Group], top: i64) {
+fn draw_legend(svg: &mut Svg, comparison: &Comparison, groups: &[Group], top: i64) {
     // The x coordinates of the three columns: the line sample, the name and the peak rate.
-    let line = PANEL.1 + 16;
-    let name = PANEL.1 + 46;
+    let line = RIGHT + 16;
+    let name = RIGHT + 46;
     let number = 980;
     svg.text("dim", Anchor::End, (number, top), "peak/s");
     let mut y = top;
@@ -94,7 +108,7 @@ fn legend(svg: &mut Svg, comparison: &Comparison, groups: &[Group], top: i64) {
 
 /// Groups nearly identical miss curves, so that they can share a color. In descending order of peak miss rate, each
 /// curve joins the first group whose leading curve is close to it.
-fn groups(comparison: &Comparison) -> Vec<Group<'_>> {
+fn group_curves(comparison: &Comparison) -> Vec<Group<'_>> {
     let results =
         comparison.outcomes.iter().filter_map(|outcome| Some((outcome.family, outcome.figures.as_ref().ok()?)));
     let mut all: Vec<(Family, &MissCurve)> = results.map(|(family, results)| (family, &results.misses)).collect();

@@ -11,7 +11,6 @@
 mod curves;
 mod svg;
 
-use self::curves::curves;
 use self::svg::{Anchor, Svg};
 use crate::{Comparison, FamilyMetrics, FamilyOutcome, Millionths};
 
@@ -20,9 +19,11 @@ const WIDTH: i64 = 1000;
 const ROW: i64 = 24;
 /// The y coordinate of the first row.
 const TOP: i64 = 132;
-/// Horizontal extents of the two upper panels, in pixels.
-const LEFT: (i64, i64) = (126, 508);
-const RIGHT: (i64, i64) = (600, 960);
+/// The x coordinates of the edges of the two upper panels.
+const MOVES_LEFT: i64 = 126;
+const MOVES_RIGHT: i64 = 508;
+const BALANCE_LEFT: i64 = 600;
+const BALANCE_RIGHT: i64 = 960;
 
 /// The stylesheet that [`chart()`] embeds.
 const CHART_STYLE: &str = "
@@ -68,11 +69,11 @@ pub fn chart(comparison: &Comparison) -> String {
         if row % 2 == 0 {
             svg.rect("band", 20, y, WIDTH - 40, ROW);
         }
-        svg.text("name", Anchor::End, (LEFT.0 - 10, y + 17), outcome.family.as_str());
+        svg.text("name", Anchor::End, (MOVES_LEFT - 10, y + 17), outcome.family.as_str());
     }
-    moves(&mut svg, comparison, bottom);
-    balance(&mut svg, comparison, bottom);
-    curves(&mut svg, comparison, curves_top);
+    draw_moves(&mut svg, comparison, bottom);
+    draw_balance(&mut svg, comparison, bottom);
+    curves::draw(&mut svg, comparison, curves_top);
     svg.finish()
 }
 
@@ -99,18 +100,18 @@ pub(super) fn group_digits(number: u64) -> String {
     out
 }
 
-/// Maps `0..=top` to the pixels `from..=to`.
+/// Maps `0..=max` to the pixels `from..=to`.
 #[derive(Clone, Copy)]
 pub(super) struct Scale {
     pub(super) from: i64,
     pub(super) to: i64,
-    pub(super) top: u64,
+    pub(super) max: u64,
 }
 
 impl Scale {
     pub(super) fn at(self, value: u64) -> i64 {
         let width = u128::try_from(self.to - self.from).expect("a scale's first pixel is not after its last");
-        let offset = u128::from(value.min(self.top)) * width / u128::from(self.top.max(1));
+        let offset = u128::from(value.min(self.max)) * width / u128::from(self.max.max(1));
         self.from + i64::try_from(offset).expect("the pixel offset is at most the scale's width")
     }
 }
@@ -128,21 +129,16 @@ pub(super) fn round_step(least: u64) -> u64 {
 
 /// Draws the left panel: one bar per family for its moved keys, split at the theoretical minimum. `bottom` is the lower
 /// edge of the last row.
-fn moves(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
+fn draw_moves(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
     let ppm = |keys: u64| keys * 1_000_000 / comparison.keys.max(1);
     let max = comparison.outcomes.iter().filter_map(metrics).map(|f| ppm(f.keys_moved)).max().unwrap_or(0);
     let step = round_step(max.max(1).div_ceil(5));
     // The axis has at most five intervals, and leaves 60 pixels for the label of the longest bar.
-    let scale = Scale { from: LEFT.0, to: LEFT.1 - 60, top: step * max.max(1).div_ceil(step) };
+    let scale = Scale { from: MOVES_LEFT, to: MOVES_RIGHT - 60, max: step * max.max(1).div_ceil(step) };
     svg.text("head", Anchor::Start, (20, 92), "Keys moved");
     let least = ppm(comparison.least_keys);
-    svg.rect("moved", LEFT.0, 104, 12, 12);
-    svg.text("dim", Anchor::Start, (LEFT.0 + 18, 115), "required moves");
-    svg.rect("above", LEFT.0 + 150, 104, 12, 12);
-    svg.text("dim", Anchor::Start, (LEFT.0 + 168, 115), "excess moves");
-    svg.line("least", (LEFT.0 + 278, 110), (LEFT.0 + 302, 110));
-    svg.text("dim", Anchor::Start, (LEFT.0 + 308, 115), "minimum");
-    for tick in (0..=scale.top).step_by(usize::try_from(step).expect("the step fits in usize")) {
+    draw_moves_legend(svg);
+    for tick in (0..=scale.max).step_by(usize::try_from(step).expect("the step fits in usize")) {
         let x = scale.at(tick);
         svg.line("grid", (x, TOP), (x, bottom));
         // Use one decimal if the ticks are less than 1% apart, and two below 0.1%.
@@ -150,24 +146,33 @@ fn moves(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
         svg.text("dim", Anchor::Middle, (x, bottom + 18), &percent(tick, decimals));
     }
     svg.text("dim", Anchor::Middle, (i64::midpoint(scale.from, scale.to), bottom + 38), "keys moved, % of all keys");
-    let line = scale.at(least);
+    let minimum_x = scale.at(least);
     for (row, outcome) in (0..).zip(&comparison.outcomes) {
         let y = TOP + row * ROW;
         let Some(metrics) = metrics(outcome) else {
-            svg.text("dim", Anchor::Start, (LEFT.0 + 8, y + 17), "event not supported");
+            svg.text("dim", Anchor::Start, (MOVES_LEFT + 8, y + 17), "event not supported");
             continue;
         };
         let moved = ppm(metrics.keys_moved);
         let needed = scale.at(moved.min(least));
         let end = scale.at(moved);
-        svg.rect("moved", LEFT.0, y + 5, needed - LEFT.0, ROW - 10);
+        svg.rect("moved", MOVES_LEFT, y + 5, needed - MOVES_LEFT, ROW - 10);
         svg.rect("above", needed, y + 5, end - needed, ROW - 10);
         let decimals = if moved < 100_000 { 2 } else { 1 };
         // If the label would overlap the dashed line that marks the minimum moves, place it to the right of that line.
-        let x = if (end - 2..end + 60).contains(&line) { line + 6 } else { end + 6 };
+        let x = if (end - 2..end + 60).contains(&minimum_x) { minimum_x + 6 } else { end + 6 };
         svg.text("value", Anchor::Start, (x, y + 17), &format!("{} %", percent(moved, decimals)));
     }
-    svg.line("least", (line, TOP - 4), (line, bottom));
+    svg.line("least", (minimum_x, TOP - 4), (minimum_x, bottom));
+}
+
+fn draw_moves_legend(svg: &mut Svg) {
+    svg.rect("moved", MOVES_LEFT, 104, 12, 12);
+    svg.text("dim", Anchor::Start, (MOVES_LEFT + 18, 115), "required moves");
+    svg.rect("above", MOVES_LEFT + 150, 104, 12, 12);
+    svg.text("dim", Anchor::Start, (MOVES_LEFT + 168, 115), "excess moves");
+    svg.line("least", (MOVES_LEFT + 278, 110), (MOVES_LEFT + 302, 110));
+    svg.text("dim", Anchor::Start, (MOVES_LEFT + 308, 115), "minimum");
 }
 
 /// Formats a ratio as a number of percent, without the sign.
@@ -177,7 +182,7 @@ fn percent(millionths: u64, decimals: usize) -> String {
 
 /// Draws the right panel: for each family, a line from its lightest to its heaviest node, relative to their fair
 /// shares.
-fn balance(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
+fn draw_balance(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
     let uneven = comparison.requests_are_uneven();
     let heaviest = |metrics: &FamilyMetrics| {
         if uneven { metrics.balance.heaviest.max(metrics.heaviest_requests) } else { metrics.balance.heaviest }
@@ -186,10 +191,10 @@ fn balance(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
     // The axis always includes the fair share, and ends at 100 times that.
     let max = max.clamp(1_000_000, 100_000_000);
     let step = round_step(max.div_ceil(5));
-    let scale = Scale { from: RIGHT.0, to: RIGHT.1 - 60, top: step * max.div_ceil(step) };
-    svg.text("head", Anchor::Start, (RIGHT.0 - 40, 92), "Node load after the event");
-    balance_legend(svg, uneven);
-    for tick in (0..=scale.top).step_by(usize::try_from(step).expect("the step fits in usize")) {
+    let scale = Scale { from: BALANCE_LEFT, to: BALANCE_RIGHT - 60, max: step * max.div_ceil(step) };
+    svg.text("head", Anchor::Start, (BALANCE_LEFT - 40, 92), "Node load after the event");
+    draw_balance_legend(svg, uneven);
+    for tick in (0..=scale.max).step_by(usize::try_from(step).expect("the step fits in usize")) {
         let x = scale.at(tick);
         svg.line("grid", (x, TOP), (x, bottom));
         let decimals = usize::from(step < 1_000_000) + usize::from(step < 100_000);
@@ -220,8 +225,8 @@ fn balance(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
 
 /// Draws the legend of the load panel. If requests are skewed (`uneven`), it has an extra marker, because the node with
 /// the most requests may not be the one with the most keys.
-fn balance_legend(svg: &mut Svg, uneven: bool) {
-    let x = RIGHT.0 - 34;
+fn draw_balance_legend(svg: &mut Svg, uneven: bool) {
+    let x = BALANCE_LEFT - 34;
     svg.circle("light", (x, 110), 5);
     svg.text("dim", Anchor::Start, (x + 10, 115), "lightest");
     svg.circle("heavy", (x + 82, 110), 6);
