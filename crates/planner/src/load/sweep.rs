@@ -34,6 +34,14 @@ enum Receivers {
     AdjacentOrNeediest,
 }
 
+/// A place at which a donor could start giving slots away. The least is the best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Start {
+    /// The number of slots to move, plus a penalty for new ranges.
+    cost: usize,
+    slot: usize,
+}
+
 /// The working state of the sweeps. The vectors are indexed by shard, unless they say otherwise.
 pub(super) struct Sweep<'a> {
     indexed: &'a IndexedInput<'a>,
@@ -132,11 +140,12 @@ impl<'a> Sweep<'a> {
         // At slot 0, the index wraps around to one that has no owner.
         let left = penalty(run.start.wrapping_sub(1));
         let right = penalty(run.end);
-        // `best` is `(cost, start)`, where the cost is the number of slots to move plus the penalty.
-        let mut best = (run.len() + left, run.start).min((run.len() + right, run.end));
+        let from_left_end = Start { cost: run.len() + left, slot: run.start };
+        let from_right_end = Start { cost: run.len() + right, slot: run.end };
+        let mut best = from_left_end.min(from_right_end);
         // The whole range moves anyway, so only the two ends are candidates.
         if self.must_empty(from) {
-            return best.1;
+            return best.slot;
         }
         let load = |slot: usize| if self.fixed[slot] { 0 } else { self.loads[slot] };
         // Slide a window `first..=last` over the range, and rate each window that covers the surplus. Cutting one out
@@ -147,12 +156,14 @@ impl<'a> Sweep<'a> {
             sum += load(last);
             while sum >= self.surplus[from] {
                 let penalty = if first == run.start { left } else { 2 * MOVES_PER_RANGE };
-                best = best.min((last + 1 - first + penalty, first)).min((run.end - first + right, run.end));
+                let window = Start { cost: last + 1 - first + penalty, slot: first };
+                let window_and_rest = Start { cost: run.end - first + right, slot: run.end };
+                best = best.min(window).min(window_and_rest);
                 sum -= load(first);
                 first += 1;
             }
         }
-        best.1
+        best.slot
     }
 
     /// Gives the slot to the first of the `allowed` shards that wants it, if `from` can spare it.
