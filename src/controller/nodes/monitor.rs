@@ -66,12 +66,13 @@ impl<'a> Observer<'a> {
         let expected_changes = expected_changes_between(&before, &after);
         let current = Arc::clone(&after);
         let compared = off_thread(move || {
-            // `drift` has the differences from the topology, and `problems` also the nodes that match it but are not well.
+            // `drift` has the differences from the topology, and `problems` also has the unhealthy nodes.
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
             let mut problems = drift.clone();
             problems.extend(drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift));
-            remove_planned_drift(&current, &mut drift);
+            // Whether a replica is spare depends on the health of the others, which only `problems` shows.
             remove_planned_drift(&current, &mut problems);
+            drift.retain(|item| problems.contains(item));
             let checkup = Checkup::of_survey(&current, &topology, &survey, &problems);
             let failovers = drift::failovers(&topology, &survey, &expected_changes);
             let migrations = drift::replica_migrations(&topology, &survey, &expected_changes);
