@@ -24,7 +24,8 @@ pub(super) fn count_slots(slots: &[SlotRange]) -> usize {
 }
 
 pub(super) fn list_ranges(slots: &[SlotRange]) -> String {
-    join(slots.iter().take(RANGES_MAX), ",") + only_if(slots.len() > RANGES_MAX, ",…")
+    let listed = join(slots.iter().take(RANGES_MAX), ",");
+    if slots.len() > RANGES_MAX { listed + ",…" } else { listed }
 }
 
 pub(super) fn list(names: impl IntoIterator<Item: Display>) -> String {
