@@ -112,7 +112,7 @@ fn hide_passwords(mut error: clap::Error) -> clap::Error {
 
 /// Verifies a snapshot file, and returns its summary in the form that the CLI prints.
 fn inspect(file: &Path) -> Result<SnapshotSummary, cli::SnapshotError> {
-    let snapshot = app::inspect(file).map_err(|error| (error.exit_code(), error.to_string()))?;
+    let snapshot = app::verify_snapshot(file).map_err(|error| (error.exit_code(), error.to_string()))?;
     Ok(SnapshotSummary {
         written_by: snapshot.written_by,
         group_id: snapshot.group_id,

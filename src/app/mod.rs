@@ -49,7 +49,7 @@ pub use args::{DevArgs, LogFormat, LogLevel, ServeArgs};
 pub use config::Config;
 pub use group_options::JoinConfig;
 pub use local::HOOKS as LOCAL_HOOKS;
-pub use recovery::{ForceNewGroupArgs, RestoreArgs, force_new_group, inspect, restore};
+pub use recovery::{ForceNewGroupArgs, RestoreArgs, force_new_group, restore, verify_snapshot};
 pub use redis::RedisTable;
 pub use run::{dev, serve};
 pub use validation::ConfigError;

@@ -67,8 +67,9 @@ pub struct AuditArgs {
     pub by: PrincipalName,
 }
 
-/// Maximum difference between `--at` and the current time. Token expiry and the new *generation* of each cluster, which
-/// is the major part of its topology version, are computed from `--at`. The effects of a wrong time cannot be undone.
+/// Maximum difference between `--at` and the current time. The effects of a wrong time cannot be undone: `--at` decides
+/// token expiry, and each cluster's new *generation*. That number rises with a restore, so that clients accept the
+/// restored slot map as newer than the one that they have.
 const MAX_CLOCK_OFFSET_MS: u64 = 24 * 3600 * 1000;
 
 impl AuditArgs {
@@ -90,11 +91,11 @@ impl AuditArgs {
     }
 }
 
-/// Verifies a snapshot file and returns its summary.
+/// Verifies a snapshot file and returns its summary, for `slotkeeper snapshot verify` and `snapshot save`.
 ///
 /// # Errors
 /// Returns [`OpenError`] if the file is corrupt or has another format.
-pub fn inspect(file: &Path) -> Result<SnapshotContents, OpenError> {
+pub fn verify_snapshot(file: &Path) -> Result<SnapshotContents, OpenError> {
     raft::inspect(file)
 }
 

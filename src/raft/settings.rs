@@ -51,12 +51,17 @@ impl MemberConfig {
 
     /// Collects the membership information needed at startup. A member that joined an existing group gets no initial
     /// members, so that it never initializes a new group.
+    ///
+    /// `self.join` is the group's response to a join request at this start. `identity.joined` is stored on disk, so it
+    /// still tells after a restart that the member once joined.
     pub(super) fn bootstrap(&self, identity: &StoreIdentity) -> Bootstrap {
+        // These addresses let a new member reach its peers before it has received the membership through the log.
         let addresses = self.join.iter().flat_map(|join| &join.members);
         let listed_at_join = addresses.map(|(id, address)| (*id, BasicNode::new(address))).collect();
         if identity.joined {
             return Bootstrap { members: BTreeMap::new(), listed_at_join, own_address: None };
         }
+        // As the leader, this member records its configured address in the membership if needed (`reconcile`).
         let own_address = OwnAddress {
             address: self.peer_address.clone(),
             is_from_initial_members: !self.initial_members.is_empty(),
@@ -105,9 +110,9 @@ impl MemberConfig {
             enable_pre_vote: Some(true),
             // A restarted leader uses a pre-vote like any other member, so that it cannot disrupt its successor.
             enable_leader_restore: Some(false),
-            // A leader without a quorum must pause its heartbeats, so that its followers can vote for another. This
-            // setting would also pause log entries, which on slow disks ends every term. `HeartbeatPause` does the job
-            // instead.
+            // `None` turns off openraft's way to silence a leader that has lost its quorum, so that its followers can
+            // elect another. It holds back log entries as well as heartbeats, which on slow disks ends every term.
+            // `HeartbeatPause` replaces it, and holds back only heartbeats.
             quorum_loss_probe_interval: None,
             // The delay between attempts to reach a peer doubles up to 500 ms.
             backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),

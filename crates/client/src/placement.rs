@@ -4,6 +4,9 @@
 //! For a while after a slot has moved, its values can still be on the previous owner. They can also be at an *adopted*
 //! location, where the application's former client library has put them. A client that finds a value at such a *source*
 //! moves it to the owner. Meanwhile it holds the *move lock*, a key with a TTL, so that no other client does the same.
+//!
+//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
+//! to hide values which may be outdated.
 
 use slotkeeper_core::domain::{Address, Node, TopologyShard};
 

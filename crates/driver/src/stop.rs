@@ -1,14 +1,16 @@
 //! The signal with which the executor stops a move before all of its slots have moved.
 //!
-//! The executor requests a stop for a pause, an abort or an urgent plan. The driver then begins no further *turn*,
-//! which is a group of slots in a key-by-key migration, and no further *transfer* of an atomic migration.
+//! The executor requests a stop for a pause, an abort or an urgent plan. A *classic* migration, which moves keys with
+//! `MIGRATE`, then begins no further *turn* (a group of slots). An *atomic* migration, in which the servers move whole
+//! slots themselves, begins no further *transfer*.
 
 use tokio::sync::watch;
 
 /// What a stop does with an atomic transfer that is running. A classic migration always finishes its open slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StopMode {
-    /// The transfer runs to its end. A stop that recurs would otherwise keep a long transfer from ever ending.
+    /// The transfer runs to its end. This is for reasons that can recur, such as overload: a long transfer that was
+    /// cancelled each time would never complete.
     FinishTransfer,
     /// The transfer is cancelled unless it ends within a short time.
     CancelTransfer,

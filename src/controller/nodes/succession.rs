@@ -7,6 +7,9 @@
 //! The old group may have changed the cluster after the export. The state machine therefore raises the generation, so
 //! that clients accept the new topology, and the ownership numbers, which hides old values and fences old workers. A
 //! cache with plain keys has no such numbers, so its clients could read outdated values (`can_revive_values`).
+//!
+//! An *ownership number* is a counter that rises when a slot gets a new owner. Cache clients put it in front of their
+//! keys, and workers use it as a fencing token.
 
 use std::collections::BTreeMap;
 

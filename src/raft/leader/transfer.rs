@@ -1,7 +1,7 @@
 //! Hands the leadership over to another voter.
 //!
-//! A transfer stops writes and heartbeats, so the leader first makes sure that the successor is reachable and has
-//! caught up.
+//! A transfer stops writes and heartbeats, so the leader first makes sure that the successor is reachable, and gives it
+//! one election timeout to catch up. `Winner` decides what happens if it is still behind then.
 
 use std::time::Duration;
 
@@ -23,11 +23,16 @@ pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Who must become the leader for a transfer to succeed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Winner {
+    /// An operator has named the successor. The transfer does not start while that member is behind.
     Target,
+    /// The leader is stopping or being removed, so any successor will do. The transfer starts even if the target is
+    /// behind, because another voter can win the election.
     AnyOtherVoter,
 }
 
 /// Transfers leadership to the voter `to`. `metrics` are from the start of this attempt.
+///
+/// Also returns `Done` if this member's Raft stops during the wait for the election, whose result is then unknown.
 pub(super) async fn transfer(core: &Core, metrics: &RaftMetrics<Types>, to: MemberId, winner: Winner) -> ChangeOutcome {
     if to == metrics.id {
         return ChangeOutcome::Done;

@@ -3,6 +3,9 @@
 //! The request names one of three sources: the output of `CLUSTER NODES`, a *seed* node that the controller asks for
 //! that output, or a topology that another controller group has published. The body is either JSON with options, or
 //! plain text with the options in the query.
+//!
+//! An *ownership number* is a counter of a slot that rises when the slot gets a new owner. Cache clients put it in
+//! front of their keys, so that they never read an earlier owner's values.
 
 use axum::Json;
 use axum::extract::State;

@@ -2,6 +2,9 @@
 //!
 //! A new cluster must not be mistaken for a deleted one of the same name. Its generation and its *revisions*, which the
 //! API returns as `ETag`s, therefore start above `State::generation_high` and `State::revision_high`.
+//!
+//! An *ownership number* is a counter of a slot that rises when the slot gets a new owner. Cache clients put it in
+//! front of their keys, so that they never read an earlier owner's values.
 
 use std::sync::Arc;
 

@@ -83,8 +83,9 @@ fn check_driver_change(cluster: &Cluster, new_driver: DriverKind) -> Result<(), 
     let name = &cluster.name;
     let old = cluster.driver.capabilities();
     let new = new_driver.capabilities();
-    // After a change to `none`, slots would move without their data. After a change from it, the ownership numbers
-    // would fall, and a database that refuses lower numbers would refuse the rightful owner.
+    // After a change to `none`, slots would move without their data. After a change from it, the *ownership numbers*
+    // would fall. Those counters rise with each new owner of a slot, so a database that refuses lower numbers would
+    // refuse the rightful owner.
     let changes_to_or_from_none = new.fences_owners != old.fences_owners;
     if changes_to_or_from_none && !cluster.nodes.is_empty() {
         return Err(Rejection::conflict(format!(

@@ -2,6 +2,9 @@
 //!
 //! memcached has no replication, so clients write to a shard's primary and to its replicas. A replica that has missed
 //! writes gets a new number, and is then in effect empty. The leader fills it by copying the values of the primary.
+//!
+//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
+//! to hide values which may be outdated.
 
 use slotkeeper_core::domain::{FillState, NodeId, ValueHandling};
 

@@ -1,4 +1,7 @@
 //! Turns the ownership numbers and the overlaps into what clients see in the topology.
+//!
+//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
+//! to hide values which may be outdated.
 
 use slotkeeper_core::domain::{KeyLayout, Moving, Serving, SlotNumbers, SlotRange};
 

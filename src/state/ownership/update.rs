@@ -3,6 +3,9 @@
 //! A *moved* slot belongs to another shard than before. It keeps its former number as its previous one, so that cache
 //! clients can still read its values on the previous owner. An *emptied* slot has values that cannot be trusted, so it
 //! gets no previous number.
+//!
+//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
+//! to hide values which may be outdated.
 
 use slotkeeper_core::domain::{SlotNumbers, SlotRange, SlotSet};
 

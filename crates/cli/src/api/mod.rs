@@ -112,7 +112,7 @@ impl Api {
     }
 
     /// Returns settings whose messages name the current nodes of the selected cluster by address.
-    pub fn name_servers(&self, settings: &Settings) -> Settings {
+    pub fn add_node_addresses(&self, settings: &Settings) -> Settings {
         settings.with_addresses(self.addresses(&self.cluster))
     }
 

@@ -82,7 +82,7 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
             let node = api.call(cluster.node(&api.node(&args.node)?))?;
             let request = PlanRequest { undrain: vec![node.id.clone().into()], ..PlanRequest::default() };
             let response = api.call_while(PLANNING, cluster.propose(&request, false))?;
-            let settings = &api.name_servers(settings);
+            let settings = &api.add_node_addresses(settings);
             proposal::print(&response, &format!("{} is active again", describe_node(&node, settings)), settings)
         }
         NodeCommand::List => list(&api.call(cluster.nodes())?, settings),
@@ -108,7 +108,7 @@ fn remove(args: &NodeRemoveArgs, api: &Api, settings: &Settings) -> Result<(), C
         )));
     }
     confirm(settings, &format!("Remove node {} from cluster {}?", prompt_label(&node), settings.cluster))?;
-    let settings = &api.name_servers(settings);
+    let settings = &api.add_node_addresses(settings);
     let request = DrainRequest { reason: args.reason.text()?, ..DrainRequest::default() };
     let response = api.call_while(PLANNING, api.cluster.drain_node(&node.id, &request))?;
     let effect = match response.plan {
@@ -134,7 +134,7 @@ fn set(args: &NodeSetArgs, api: &Api, settings: &Settings) -> Result<(), CliErro
     if !settings.output.is_human_readable() {
         return settings.output.json(&node);
     }
-    let settings = &api.name_servers(settings);
+    let settings = &api.add_node_addresses(settings);
     settings.prose(&format!("{} updated.\n", describe_node(&node, settings)))
 }
 

@@ -126,7 +126,7 @@ fn set(args: &ShardSetArgs, api: &Api, settings: &Settings) -> Result<(), CliErr
     }
     // `false` means that this is no dry run.
     let response = api.call_while(PLANNING, api.cluster.propose(&request, false))?;
-    proposal::print(&response, &format!("Shard {shard} is updated"), &api.name_servers(settings))
+    proposal::print(&response, &format!("Shard {shard} is updated"), &api.add_node_addresses(settings))
 }
 
 /// Returns the number of slots that a flag gives, or `None` if it removes the bound.

@@ -79,8 +79,8 @@ fn show(slot: Slot, settings: &Settings) -> Result<(), CliError> {
     // of servers that it will add. If the plan cannot be read, those servers are shown by ID.
     let plan = explained.plan.and_then(|id| api.call(api.cluster.plan(&id).show()).ok());
     let with_planned = settings.with_addresses(plan.as_ref().map(Addresses::of_plan).unwrap_or_default());
-    // `name_servers` adds the addresses of the cluster's current nodes.
-    output.text(&format_explanation(&lines, output, api.name_servers(&with_planned).addresses))
+    // `add_node_addresses` adds the addresses of the cluster's current nodes.
+    output.text(&format_explanation(&lines, output, api.add_node_addresses(&with_planned).addresses))
 }
 
 /// Prints one line per key, with the slot and the key. For a single key argument, prints only the slot.

@@ -57,8 +57,8 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
         let _ = writeln!(text, "warning: {}", escape(warning));
     }
     // Below the table of clusters, `list` says why a plan's execution is stalled. Those messages name Redis servers by
-    // their 40-digit node IDs. `name_servers` fetches the addresses, so that the output shows `HOST:PORT` instead.
-    let settings_with_addresses = cluster::name_servers(&api, &clusters, settings);
+    // their 40-digit node IDs. `add_node_addresses` fetches the addresses, so that the output shows `HOST:PORT`.
+    let settings_with_addresses = cluster::add_node_addresses(&api, &clusters, settings);
     text += &cluster::list(&clusters, &status, &settings_with_addresses);
     settings.output.text(&text)
 }

@@ -7,6 +7,9 @@
 //! A client changes the primary first, and then the replica. A copy that arrives after both could bring back a deleted
 //! value. The job therefore stores each value provisionally, with a short TTL, and then reads the primary again. Only a
 //! value that is unchanged gets its real TTL. If the job ends in between, the provisional values expire.
+//!
+//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
+//! to hide values which may be outdated.
 
 use std::time::Duration;
 

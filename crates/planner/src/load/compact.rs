@@ -38,8 +38,8 @@ pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBand
     }
     let compacted = ranges::choose(&initial, |slot| stays.contains(Slot::at(slot)), &transfers);
 
-    // `schedule::ranges` counts the contiguous slot ranges.
-    if schedule::ranges(&compacted, indexed.no_owner) >= schedule::ranges(&after, indexed.no_owner) {
+    // `schedule::count_ranges` counts the contiguous slot ranges.
+    if schedule::count_ranges(&compacted, indexed.no_owner) >= schedule::count_ranges(&after, indexed.no_owner) {
         return after;
     }
     if sum_load_outside(indexed, loads, bands, &compacted) > sum_load_outside(indexed, loads, bands, &after) {

@@ -64,7 +64,7 @@ pub(super) fn cost(indexed: &IndexedInput<'_>, after: &[u16]) -> LoadCost {
     let moves = indexed.owners.iter().zip(after).filter(|(from, to)| from != to && **from != indexed.no_owner);
     LoadCost {
         slots: u32::try_from(moves.count()).expect("a slot count is at most 16384"),
-        ranges: schedule::ranges(after, indexed.no_owner),
+        ranges: schedule::count_ranges(after, indexed.no_owner),
         keys: schedule::moved(indexed, after, LoadMetric::Keys),
         bytes: schedule::moved(indexed, after, LoadMetric::Bytes),
     }

@@ -1,7 +1,8 @@
 //! Reviews what a plan does to the values of a cache cluster.
 //!
 //! A cache server keeps the values of a slot that it loses. If the slot returns, they are outdated. Cache clients
-//! therefore put an ownership number into each key. *Plain keys* lack that number, so a client can find such a value.
+//! therefore put an *ownership number* into each key, a counter that rises when the key's slot gets a new owner. *Plain
+//! keys* lack that number, so a client can find such a value.
 
 use std::collections::BTreeSet;
 

@@ -53,7 +53,8 @@ pub struct ReviewInput<'a> {
     pub limits: &'a Limits,
     /// Whether the plan reverts another plan.
     pub reverts: bool,
-    /// Whether the clients of a cache cluster store keys without ownership numbers.
+    /// Whether the clients of a cache cluster store keys without ownership numbers, the prefixes that rise with each
+    /// new owner of a slot and so hide outdated values.
     pub plain_keys: bool,
     /// The kind of health check. For a cache, it also tells the controller which protocol the servers speak, and so
     /// whether it can copy their values.

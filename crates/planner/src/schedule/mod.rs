@@ -1,4 +1,5 @@
-//! Builds the body of a plan, once the planner has decided the new owner of every slot.
+//! Turns the slot counts that the planner has chosen into a plan. `owners` picks a new owner for every slot.
+//! `build_body` takes such a list, from `owners` or from another part of the planner, and builds the plan's body:
 //!
 //! 1. `actions` splits the changes of owner into *steps*, batches of slots between two shards, and orders them.
 //! 2. `waves` groups the steps into *waves*. The steps of one wave can run concurrently. Each step becomes an action.
@@ -66,7 +67,7 @@ pub(crate) fn body_from_steps(
     limits: &Limits,
 ) -> PlanBody {
     let (actions, waves) = schedule(indexed, steps, limits);
-    let bound = desired.bands.lower_bound(&indexed.counts, indexed.unassigned);
+    let fewest = desired.bands.lower_bound(&indexed.counts, indexed.unassigned);
     let mut moved_slots = 0;
     let mut assigned_slots = 0;
     for step in steps {
@@ -80,9 +81,9 @@ pub(crate) fn body_from_steps(
     let summary = Summary {
         slots: moved_slots,
         assigned: assigned_slots,
-        ranges_before: ranges(&indexed.owners, indexed.no_owner),
-        ranges_after: ranges(after, indexed.no_owner),
-        lower_bound: bound.moves,
+        ranges_before: count_ranges(&indexed.owners, indexed.no_owner),
+        ranges_after: count_ranges(after, indexed.no_owner),
+        lower_bound: fewest.moves,
         waves: u32::try_from(waves.len()).expect("a plan has at most one wave per slot"),
         // `colour` always finds the fewest waves, so their number is also the lower bound.
         waves_lower_bound: u32::try_from(waves.len()).expect("a plan has at most one wave per slot"),
@@ -104,12 +105,13 @@ pub(crate) fn body_from_steps(
         quota,
         before: indexed.counts[i],
         after: desired.targets[i],
+        // The limits that are configured for the shard, as opposed to its band, which follows from the goal.
         bounds: shard.into(),
         memory: None,
     };
     let certificate = Certificate {
-        surplus: bound.surplus,
-        deficit: bound.deficit,
+        surplus: fewest.surplus,
+        deficit: fewest.deficit,
         unassigned: indexed.unassigned,
         bands: indexed.shards.iter().enumerate().map(band).collect(),
     };
@@ -122,9 +124,10 @@ pub(crate) fn body_from_steps(
 /// Returns the steps from the current owners to `after`, the most useful first. Slots that no node serves come first,
 /// then those of shards that are being emptied, and then the steps that improve the balance most.
 fn ordered_steps(indexed: &IndexedInput<'_>, after: &[u16], limits: &Limits) -> Vec<Step> {
-    let weights: Vec<u32> = indexed.bounds.iter().map(|b| b.weight.max(1)).collect();
+    let weights: Vec<u32> = indexed.bounds.iter().map(|shard| shard.weight.max(1)).collect();
     let mut urgency: Vec<Urgency> = (0..indexed.shards.len()).map(|shard| indexed.urgency(shard)).collect();
-    // These two extra entries stand for the unassigned slots, at index `no_owner`.
+    // The unassigned slots act as one more shard, at index `no_owner`, so `urgency` and `counts` each get an entry for
+    // them.
     urgency.push(Urgency::Unserved);
     let mut counts = indexed.counts.clone();
     counts.push(indexed.unassigned);
@@ -157,18 +160,18 @@ fn action(indexed: &IndexedInput<'_>, step: &Step) -> ActionKind {
     let range = |&Span { first, last }: &Span| {
         SlotRange::new(slot(first), slot(last)).expect("a step's slot ranges are not empty")
     };
-    let ranges = step.spans.iter().map(range).collect();
+    let slot_ranges = step.spans.iter().map(range).collect();
     let from = indexed.shards.get(usize::from(step.from)).map(|shard| shard.id.clone());
     let to = indexed.shards[usize::from(step.to)].id.clone();
     match from {
-        Some(from) if !indexed.lost[usize::from(step.from)] => ActionKind::MoveSlots { from, to, ranges },
+        Some(from) if !indexed.lost[usize::from(step.from)] => ActionKind::MoveSlots { from, to, ranges: slot_ranges },
         // The slots are unassigned or their shard is lost, so there are no keys to migrate.
-        from => ActionKind::AssignSlots { from, to, ranges },
+        from => ActionKind::AssignSlots { from, to, ranges: slot_ranges },
     }
 }
 
 /// Counts the contiguous ranges of assigned slots.
-pub(crate) fn ranges(owners: &[u16], no_owner: u16) -> u32 {
+pub(crate) fn count_ranges(owners: &[u16], no_owner: u16) -> u32 {
     // Branch-free 16-bit arithmetic lets the compiler vectorize this loop.
     let begins = |(before, owner): (&u16, &u16)| u16::from(before != owner && *owner != no_owner);
     let first = owners.first().is_some_and(|owner| *owner != no_owner);

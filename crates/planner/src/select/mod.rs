@@ -35,7 +35,8 @@ pub(super) fn choose_owners(indexed: &IndexedInput<'_>, desired: &TargetCounts) 
     // Select again, but allow only the smallest slots to move.
     let moving = mark_smallest_slots(indexed, &desired.targets, bytes);
     let few_bytes = schedule::owners(indexed, desired, |slot| moving[slot]);
-    let adds_ranges = schedule::ranges(&few_bytes, indexed.no_owner) > schedule::ranges(&few_ranges, indexed.no_owner);
+    let adds_ranges =
+        schedule::count_ranges(&few_bytes, indexed.no_owner) > schedule::count_ranges(&few_ranges, indexed.no_owner);
     let saves_bytes = schedule::moved(indexed, &few_bytes, LoadMetric::Bytes)
         < schedule::moved(indexed, &few_ranges, LoadMetric::Bytes);
     if saves_bytes && !adds_ranges { few_bytes } else { few_ranges }

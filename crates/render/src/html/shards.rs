@@ -163,11 +163,14 @@ impl<'a> ShardIndex<'a> {
         // Messages refer to shards by ID, so show the ID next to the address, unless the ID is too long.
         let has_alias = id.as_str().len() <= 20 && self.name(id) != id.as_str();
         let alias = if has_alias { format!(r#" <span class="muted wide">{title}</span>"#) } else { String::new() };
-        let content = format!(r#"class="chip" title="{title}"><i class="swatch {class}"></i>{name}{alias}"#);
+        let attributes = format!(r#"class="chip" title="{title}""#);
+        let content = format!(r#"<i class="swatch {class}"></i>{name}{alias}"#);
         Markup(match self.selection {
-            Selection::Unsupported => format!("<span {content}</span>"),
-            Selection::Shard(_) if self.is_selected(id) => format!(r#"<a href="?#map" {content}</a>"#),
-            Selection::Shard(_) | Selection::Empty => format!(r#"<a href="?shard={title}#map" {content}</a>"#),
+            Selection::Unsupported => format!("<span {attributes}>{content}</span>"),
+            Selection::Shard(_) if self.is_selected(id) => format!(r#"<a href="?#map" {attributes}>{content}</a>"#),
+            Selection::Shard(_) | Selection::Empty => {
+                format!(r#"<a href="?shard={title}#map" {attributes}>{content}</a>"#)
+            }
         })
     }
 

@@ -7,6 +7,9 @@
 //!
 //! Each node and shard has a *revision*, which the API shows as its `ETag`. If a change has an `if_match`, that must be
 //! the current revision.
+//!
+//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
+//! to hide values which may be outdated.
 
 mod removal;
 mod shards;

@@ -95,7 +95,7 @@ impl Apply<'_> {
             |outcome: &OutcomeView| outcome.plan.starts_on_approval && outcome.plan.state == PlanState::Approved;
         let outcome = wait_in_queue(api, handle, "stopping the unfinished rollout", settings, is_queued)?;
         // Before a start, the shortfalls say why the plan cannot run. After it, the rollout reports its own result.
-        let reason = describe_shortfalls(&outcome.shortfalls, &api.name_servers(settings));
+        let reason = describe_shortfalls(&outcome.shortfalls, &api.add_node_addresses(settings));
         match reason {
             Some(reason) if !has_started(outcome.plan.state) => Err(CliError::conflict(reason)),
             _ => api.call(api.cluster.plan(&outcome.plan.id).show()),
@@ -134,7 +134,7 @@ impl Apply<'_> {
                 && (outcome.plan.starts_on_approval || outcome.status == RequestStatus::AwaitingApproval)
         };
         let outcome = wait_in_queue(self.api, handle, &activity, self.settings, is_waiting)?;
-        let reason = describe_shortfalls(&outcome.shortfalls, &self.api.name_servers(self.settings));
+        let reason = describe_shortfalls(&outcome.shortfalls, &self.api.add_node_addresses(self.settings));
         match reason {
             Some(reason) if !has_started(outcome.plan.state) => Err(CliError::conflict(reason)),
             _ => Ok(outcome),

@@ -47,7 +47,7 @@ impl Apply<'_> {
         begin()?;
         // Messages name servers by address. The addresses are read after `begin`, because the start adds the new nodes
         // to the cluster.
-        let mut settings = self.api.name_servers(self.settings);
+        let mut settings = self.api.add_node_addresses(self.settings);
         // A hint to continue the rollout must repeat the flags of this command.
         settings.request_flags = self.args.request_flags();
         let settings = &settings;

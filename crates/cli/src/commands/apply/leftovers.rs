@@ -84,7 +84,7 @@ impl Apply<'_> {
         let Ok(health) = HealthSummary::read(self.api) else { return };
         let has_open_slots = health.drift_items().iter().any(|item| item.code == FindingCode::OpenSlot);
         if has_open_slots {
-            warn_line(health.format_problems(&health.name_servers(self.settings)).trim_end());
+            warn_line(health.format_problems(&health.add_node_addresses(self.settings)).trim_end());
         }
     }
 }

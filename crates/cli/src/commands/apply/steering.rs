@@ -22,7 +22,7 @@ impl Apply<'_> {
     /// Prints the status of the rollout, and returns the rollout.
     pub(super) fn show_unfinished(&self, handle: &PlanHandle) -> Result<RolloutView, CliError> {
         let Self { api, .. } = *self;
-        let settings = &api.name_servers(self.settings);
+        let settings = &api.add_node_addresses(self.settings);
         let rollout = api.call(handle.rollout())?;
         self.report.borrow_mut().rollout = Some(rollout.clone());
         if !settings.output.is_human_readable() {

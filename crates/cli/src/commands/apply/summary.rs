@@ -29,7 +29,7 @@ impl Apply<'_> {
         }
         let health = self.read_final_health(changed)?;
         // With these settings, messages show addresses instead of node IDs.
-        let settings = &health.name_servers(self.settings);
+        let settings = &health.add_node_addresses(self.settings);
         let shortfall = describe_shortfalls(&self.report.borrow().shortfalls, settings);
         if !matches!(settings.output.format, OutputFormat::Json | OutputFormat::Jsonl) {
             let headline = self.choose_headline(no_plan_reason, shortfall.as_deref(), settings);

@@ -116,7 +116,7 @@ impl Apply<'_> {
         seed: &Address,
     ) -> Result<(), CliError> {
         let Self { api, settings, .. } = *self;
-        let change = escape(&api.name_servers(settings).describe(&change.message));
+        let change = escape(&api.add_node_addresses(settings).describe(&change.message));
         settings.output.note(&format!("The cluster has changed since: {change}."));
         settings.output.note("A new plan replaces the rest of this rollout.");
         let rollout = self.carry_out(Decision::Abort, handle)?;

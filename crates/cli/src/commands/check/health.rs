@@ -140,7 +140,7 @@ impl HealthSummary {
     }
 
     /// Returns `settings` with which messages name the nodes and shards of this cluster by address instead of by ID.
-    pub fn name_servers(&self, settings: &Settings) -> Settings {
+    pub fn add_node_addresses(&self, settings: &Settings) -> Settings {
         settings.with_addresses(Addresses::of_topology(&self.topology))
     }
 

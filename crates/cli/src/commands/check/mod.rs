@@ -33,7 +33,7 @@ pub fn run(args: &CheckArgs, settings: &Settings, start: StartLocal) -> Result<(
         // The users of a controller group have `node list` instead.
         node_table = Some(nodes::read_nodes(&session.api)?);
     }
-    report::print(&health, node_table.as_deref(), &health.name_servers(&session.settings))?;
+    report::print(&health, node_table.as_deref(), &health.add_node_addresses(&session.settings))?;
     if health.is_ok() { Ok(()) } else { Err(CliError::Exit(Exit::Conflict, String::new())) }
 }
 

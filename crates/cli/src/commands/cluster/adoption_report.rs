@@ -32,7 +32,7 @@ pub fn report(response: &AdoptResponse, source: ImportSource, api: &Api, setting
         return settings.output.json(response);
     }
     // With these settings, messages show nodes by address instead of by ID.
-    let settings = &api.name_servers(settings);
+    let settings = &api.add_node_addresses(settings);
     let cluster = &response.cluster;
     let mut text = format!(
         "Cluster {} adopted: {} in {}, {} unassigned; epoch {}.\n",

@@ -88,7 +88,7 @@ pub(super) fn format_stall(cluster: &ClusterView, settings: &Settings) -> String
 /// Returns `settings` with the node addresses of `clusters`, so that the output shows `10.0.0.1:6379` in place of a
 /// 40-digit node ID. Such IDs occur in a stalled rollout's *cause*, the message that says what it waits for. The
 /// addresses take one request per cluster, so clusters whose cause has no ID are skipped.
-pub fn name_servers(api: &Api, clusters: &[ClusterView], settings: &Settings) -> Settings {
+pub fn add_node_addresses(api: &Api, clusters: &[ClusterView], settings: &Settings) -> Settings {
     let mut settings = settings.clone();
     for cluster in clusters {
         let cause = cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref());

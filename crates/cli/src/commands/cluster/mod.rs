@@ -14,7 +14,7 @@ use slotkeeper_core::domain::ClusterName;
 use slotkeeper_core::wire::ClusterCreate;
 
 use self::adopt::AdoptArgs;
-pub use self::list::{list, name_servers};
+pub use self::list::{add_node_addresses, list};
 use self::show::show;
 use self::stats::StatsArgs;
 use crate::api::{Api, select_cluster};
@@ -119,14 +119,14 @@ pub fn run(command: ClusterCommand, settings: &Settings, local: LocalHooks) -> R
             let clusters = api.call(api.client.clusters())?;
             if settings.output.is_human_readable() {
                 let status = api.call(api.client.status())?;
-                settings.output.text(&list(&clusters, &status, &name_servers(&api, &clusters, settings)))
+                settings.output.text(&list(&clusters, &status, &add_node_addresses(&api, &clusters, settings)))
             } else {
                 settings.output.json_list(&clusters)
             }
         }
         ClusterCommand::Show(args) => {
             let cluster = api.call(select(args.name).show())?;
-            show(&cluster, &name_servers(&api, std::slice::from_ref(&cluster), settings))
+            show(&cluster, &add_node_addresses(&api, std::slice::from_ref(&cluster), settings))
         }
         ClusterCommand::Set(args) => set::set(&args, &select(args.name.clone()), &api, settings),
         ClusterCommand::Stats(args) => stats::stats(&args, &select(args.name.clone()), &api, settings),

@@ -171,7 +171,7 @@ fn begin(args: &BeginArgs, session: &Session) -> Result<(), CliError> {
 fn end(args: &MaintenanceEndArgs, session: &Session) -> Result<(), CliError> {
     let requests = SwitchoverSession::prepare(session, &args.acks.ack)?;
     let target = args.target.resolve(&session.api)?;
-    let title = session.api.name_servers(&session.settings).describe(&target.to_string());
+    let title = session.api.add_node_addresses(&session.settings).describe(&target.to_string());
     let request = MaintenanceEnd {
         target: find_begun_target(&session.api, target)?.into(),
         restore: args.restore,

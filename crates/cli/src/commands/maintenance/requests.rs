@@ -162,11 +162,11 @@ impl<'a> SwitchoverSession<'a> {
                 _ => false,
             };
             if !may_wait {
-                return Err(self.name_servers(error.into()));
+                return Err(self.replace_ids_in_error(error.into()));
             }
             if started.elapsed() >= timeout {
                 let gave_up = format!("still waiting after {} s", started.elapsed().as_secs());
-                return Err(self.name_servers(CliError::from(error).context(gave_up)));
+                return Err(self.replace_ids_in_error(CliError::from(error).context(gave_up)));
             }
             api.pause(RETRY_INTERVAL);
 
@@ -182,7 +182,7 @@ impl<'a> SwitchoverSession<'a> {
                 }
             }
             if let Some(heading) = report.update(&reason, Instant::now()) {
-                let reason = api.name_servers(settings).describe(&reason);
+                let reason = api.add_node_addresses(settings).describe(&reason);
                 settings.output.note(&format!("{heading}: {}", escape(&reason)));
             }
         }
@@ -225,7 +225,7 @@ impl<'a> SwitchoverSession<'a> {
                 Err(CliError::conflict(format!("{reason}: {}\n  {again}", plan_title(plan))))
             }
             PlanState::Running if is_stopped && policy == WaitPolicy::Switchovers => {
-                Err(self.name_servers(CliError::Exit(Exit::RolloutStopped, format!("{reason}\n  {again}"))))
+                Err(self.replace_ids_in_error(CliError::Exit(Exit::RolloutStopped, format!("{reason}\n  {again}"))))
             }
             // A plan is no longer fresh if the cluster has changed since it was made. No reviewer can approve it then.
             PlanState::Proposed if plan.freshness.fresh => Ok(Review::AwaitsReviewer),
@@ -249,7 +249,7 @@ impl<'a> SwitchoverSession<'a> {
     }
 
     /// Replaces the node IDs in the message of `error` by addresses.
-    fn name_servers(&self, error: CliError) -> CliError {
+    fn replace_ids_in_error(&self, error: CliError) -> CliError {
         let CliError::Exit(exit, message) = error else { return error };
         CliError::Exit(exit, self.session.api.addresses(&self.session.api.cluster).replace_ids(&message))
     }

@@ -163,7 +163,7 @@ fn show_response(
         return settings.output.text(&describe_changes(&response.changes));
     }
     let message = response.no_plan_reason.as_deref().unwrap_or("no slots need to move");
-    api.name_servers(settings).prose(&format!("No plan is needed: {}.", escape(message)))
+    api.add_node_addresses(settings).prose(&format!("No plan is needed: {}.", escape(message)))
 }
 
 /// Fails if the plan cannot be approved, or if the request is not fulfilled although no plan can do more.

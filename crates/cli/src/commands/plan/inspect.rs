@@ -81,7 +81,7 @@ pub fn show_one(args: &PlanShowArgs, settings: &Settings) -> Result<(), CliError
         if !settings.output.is_human_readable() {
             return settings.output.json(&response);
         }
-        let addresses = api.name_servers(&settings.with_addresses(Addresses::of_plan(&plan))).addresses;
+        let addresses = api.add_node_addresses(&settings.with_addresses(Addresses::of_plan(&plan))).addresses;
         return settings.output.text(&format_explanation(&response.explanation, settings.output, addresses));
     }
     if settings.output.format == OutputFormat::Html {

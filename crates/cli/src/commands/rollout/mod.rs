@@ -130,7 +130,7 @@ fn run_show(api: &Api, args: RolloutShowArgs, settings: &Settings) -> Result<(),
     // Only the plan has the addresses of the nodes that the rollout has removed.
     let needs_plan = args.full && settings.output.is_human_readable();
     let planned = if needs_plan { Addresses::of_plan(&api.call(handle.show())?) } else { Addresses::default() };
-    print_rollout(&rollout, detail, &api.name_servers(&settings.with_addresses(planned)))
+    print_rollout(&rollout, detail, &api.add_node_addresses(&settings.with_addresses(planned)))
 }
 
 fn run_watch(api: &Api, args: RolloutArgs, settings: &Settings) -> Result<(), CliError> {
@@ -159,7 +159,7 @@ fn run_throttle(api: &Api, args: ThrottleArgs, settings: &Settings) -> Result<()
     let body = ThrottleRequest { slots_per_second: args.slots_per_second.0, reason };
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
     let response = api.call(find_active_plan(api, args.plan)?.throttle(&body))?;
-    print_response(&response, &api.name_servers(settings))
+    print_response(&response, &api.add_node_addresses(settings))
 }
 
 /// Returns a handle to `plan`, or to the cluster's active plan.

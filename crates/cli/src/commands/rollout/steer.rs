@@ -30,7 +30,7 @@ pub(super) fn confirm_and_send(
             None => return Err(steer_error(error, verb, plan, settings)),
         },
     };
-    print_response(&response, &api.name_servers(settings))?;
+    print_response(&response, &api.add_node_addresses(settings))?;
     if matches!(verb, Steer::Abort) && settings.output.is_human_readable() {
         let flags = settings.global_flags();
         settings.output.text(&format!("To continue later: slotkeeper{flags} plan refresh {plan}"))?;

@@ -28,7 +28,7 @@ const FAST_POLL_PERIOD: Duration = Duration::from_secs(1);
 /// if no controller responds for a minute.
 pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), CliError> {
     // With these settings, messages show addresses in place of node IDs.
-    let settings = &api.name_servers(settings);
+    let settings = &api.add_node_addresses(settings);
     let rollout = api.wait(async {
         tokio::select! {
             ended = follow(handle, settings) => ended,

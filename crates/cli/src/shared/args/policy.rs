@@ -2,6 +2,9 @@
 //!
 //! They become a *patch*, in which `None` keeps a setting. The flag value `none` becomes `Some(None)`, which removes a
 //! limit.
+//!
+//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
+//! to hide values which may be outdated.
 
 use std::time::Duration;
 

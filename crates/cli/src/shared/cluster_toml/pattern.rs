@@ -1,7 +1,7 @@
 //! Expands the address patterns of a cluster file, such as `valkey-{0..7}.valkey:6379`, so that the user need not list
 //! each server.
 
-use slotkeeper_core::domain::{Address, is_plain_number};
+use slotkeeper_core::domain::Address;
 use slotkeeper_core::wire::DESIRED_NODES_MAX;
 
 /// Returns the addresses that `text` stands for, in order. Expands each `{FIRST..LAST}` as a shell does: both ends are
@@ -32,7 +32,8 @@ fn parse_range(text: &str) -> Option<(u16, u16, usize)> {
     if !first.bytes().chain(last.bytes()).all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    let width = if is_plain_number(first) { 0 } else { first.len() };
+    let has_leading_zero = first.len() > 1 && first.starts_with('0');
+    let width = if has_leading_zero { first.len() } else { 0 };
     let (first, last) = (first.parse().ok()?, last.parse().ok()?);
     (first <= last).then_some((first, last, width))
 }

@@ -6,6 +6,9 @@
 //!
 //! Slots move from a *source* to a *target*, and are *open* while they are marked `MIGRATING` or `IMPORTING`. A node is
 //! *lost* once an operator has declared it dead. *Stray keys* are keys in slots that their node does not own.
+//!
+//! An *ownership number* is a counter of a slot that rises when the slot gets a new owner. Cache clients put it in
+//! front of their keys, so that they never read an earlier owner's values.
 
 mod blocking;
 mod classes;

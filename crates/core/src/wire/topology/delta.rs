@@ -3,6 +3,9 @@
 //! A *topology* is the slot table with the addresses of the nodes, and its *epoch* rises with each change. A large
 //! cluster changes many times during a rollout, so a client can ask for only what is new. The server builds that with
 //! [`TopologyDelta::new`], and the client uses [`TopologyDelta::apply`].
+//!
+//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
+//! to hide values which may be outdated.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,16 @@
 //! Converts the JSON form of a topology, and checks that it describes a complete and consistent slot table.
 //!
-//! The JSON has an ownership number next to each slot range, node and move. A `Topology` collects them in `keys`, as
-//! `numbers`, `nodes` and `previous`. A cluster with plain keys has none for its slots.
+//! An *ownership number* is a counter that a cache client puts in front of each key: it stores `user:7` as `10:user:7`.
+//! Raising the number hides the values stored so far. A slot's number rises when the slot gets a new owner, so a server
+//! that regains the slot does not serve outdated values. A node has a number too, because it can miss writes while its
+//! slots stay in place. That number rises when the node returns after an outage. A cluster has *plain keys* if its
+//! clients add no prefix. Its slots then have no numbers.
+//!
+//! The JSON has each number next to its slot range, node or move. A `Topology` collects them in its `KeyLayout`, which
+//! describes how clients form the stored keys: `numbers` for slots, `nodes` for nodes, and `previous` for the numbers
+//! that moved slots had on their former owner.
+//!
+//! A *delta* lists only what has changed since an earlier topology. The module `delta` shares the parsers here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -18,25 +27,26 @@ impl TryFrom<TopologyBody> for Topology {
     fn try_from(body: TopologyBody) -> Result<Self, Invalid> {
         expect_same("slots", body.slots, 16384)?;
         expect_same("key_hash", body.key_hash.as_str(), KEY_HASH)?;
-        let mut keys = KeyLayout { hash_tags: !body.hash_tag.is_empty(), ..KeyLayout::default() };
-        if keys.hash_tags {
+        let mut layout = KeyLayout { hash_tags: !body.hash_tag.is_empty(), ..KeyLayout::default() };
+        if layout.hash_tags {
             expect_same("hash_tag", body.hash_tag.as_str(), HASH_TAG)?;
         }
-        keys.numbers = parse_numbers(&body.ownership)?;
+        layout.numbers = parse_slot_numbers(&body.ownership)?;
         let mut shards = Vec::with_capacity(body.shards.len());
         let mut ranges = Vec::with_capacity(body.shards.len());
         for shard in body.shards {
             ranges.push(shard.ranges.iter().map(|&bounds| parse_range(bounds)).collect::<Result<Vec<_>, _>>()?);
+            // `ShardChangeBody` is a shard without its slot ranges, which is the form that a delta has too.
             let TopologyShardBody { id, weight, state, primary, replicas, .. } = shard;
-            shards.push(parse_shard(ShardChangeBody { id, weight, state, primary, replicas }, &mut keys.nodes)?);
+            shards.push(parse_shard(ShardChangeBody { id, weight, state, primary, replicas }, &mut layout.nodes)?);
         }
         let unassigned = body.unassigned.iter().map(|&bounds| parse_range(bounds)).collect::<Result<Vec<_>, _>>()?;
         check_distinct_nodes(&shards)?;
         let table = build_table(&shards, &ranges, unassigned)?;
         shards.sort_by(|a, b| a.id.cmp(&b.id));
-        let moving = parse_moving_ranges(body.moving, &table, &mut keys)?;
+        let moving = parse_moving_ranges(body.moving, &table, &mut layout)?;
         let version = Version { generation: Generation(body.generation), epoch: Epoch(body.epoch) };
-        Ok(Self { cluster_id: ClusterId::new(&body.cluster_id)?, version, shards, table, moving, keys })
+        Ok(Self { cluster_id: ClusterId::new(&body.cluster_id)?, version, shards, table, moving, keys: layout })
     }
 }
 
@@ -48,8 +58,8 @@ fn expect_same<T: PartialEq + Debug + Copy>(field: &'static str, actual: T, expe
     }
 }
 
-/// Parses the ownership numbers, which must cover all slots in ascending order, or none.
-fn parse_numbers(triples: &[[u64; 3]]) -> Result<SlotNumbers, Invalid> {
+/// Parses the slots' ownership numbers, which must cover all slots in ascending order, or none.
+fn parse_slot_numbers(triples: &[[u64; 3]]) -> Result<SlotNumbers, Invalid> {
     let runs = triples.iter().copied().map(parse_run).collect::<Result<Vec<_>, _>>()?;
     let covered: usize = runs.iter().map(|(range, _)| range.count()).sum();
     let is_ascending = runs.is_sorted_by(|(one, _), (next, _)| one.last() < next.first());
@@ -73,17 +83,17 @@ pub(super) fn parse_range([first, last]: [u16; 2]) -> Result<SlotRange, Invalid>
     SlotRange::new(Slot::new(first)?, Slot::new(last)?)
 }
 
-/// Parses a shard, and sets or removes the ownership numbers of its nodes in `numbers`. The removal matters for a
-/// delta, which updates the numbers of an earlier topology.
+/// Parses a shard, and records the ownership numbers of its nodes in `node_numbers`. With a delta, that map starts with
+/// the numbers of the earlier topology, so the entry of a node that no longer has a number is removed.
 pub(super) fn parse_shard(
     body: ShardChangeBody,
-    numbers: &mut BTreeMap<NodeId, u64>,
+    node_numbers: &mut BTreeMap<NodeId, u64>,
 ) -> Result<TopologyShard, Invalid> {
     let mut parse = |body: TopologyNodeBody| {
         let number = body.ownership;
         let node = parse_node(body)?;
-        numbers.remove(&node.id);
-        numbers.extend(number.map(|number| (node.id.clone(), number)));
+        node_numbers.remove(&node.id);
+        node_numbers.extend(number.map(|number| (node.id.clone(), number)));
         Ok::<_, Invalid>(node)
     };
     Ok(TopologyShard {
@@ -140,21 +150,23 @@ fn build_table(
     Ok(table)
 }
 
-/// Parses the moving ranges, which must be sorted and disjoint, and replaces `keys.previous`.
+/// Parses the moving ranges, which must be sorted and disjoint, and replaces `layout.previous`.
 pub(super) fn parse_moving_ranges(
     bodies: Vec<MovingBody>,
     table: &SlotTable,
-    keys: &mut KeyLayout,
+    layout: &mut KeyLayout,
 ) -> Result<Vec<Moving>, Invalid> {
-    keys.previous = SlotNumbers::default();
+    layout.previous = SlotNumbers::default();
     let mut moving = Vec::with_capacity(bodies.len());
     for body in bodies {
-        let number = body.ownership.filter(|number| *number > 0);
+        let number_on_source = body.ownership.filter(|number| *number > 0);
         let parsed = parse_moving_range(body, table)?;
-        // The target serves the range already, so clients need the former number to find values on the source.
-        if parsed.serving == Serving::To && !keys.is_plain() {
+        // `Serving::To` means that the move's target already serves the range, under a new ownership number. After a
+        // miss there, a client tries the source, whose keys still start with the former number. The move must therefore
+        // state that number, unless keys are plain.
+        if parsed.serving == Serving::To && !layout.is_plain() {
             let missing = || Invalid::new("moving", format!("{} has no ownership number", parsed.range));
-            keys.previous.set(parsed.range, number.ok_or_else(missing)?);
+            layout.previous.set(parsed.range, number_on_source.ok_or_else(missing)?);
         }
         moving.push(parsed);
     }

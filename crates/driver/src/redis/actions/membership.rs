@@ -68,8 +68,8 @@ pub(in crate::redis) async fn join(
         // The rollout is being aborted or rolled back, so undo the join. That involves the present nodes and the new
         // one, but no other node that the plan adds.
         JoinProgress::Known if job.is_ending() => {
-            let members = Topology::clone(&job.planned)
-                .without(|id| id != node && job.topology.nodes().all(|member| member.id != *id));
+            let is_involved = |id: &NodeId| id == node || job.topology.nodes().any(|member| member.id == *id);
+            let members = Topology::clone(&job.planned).without(|id| !is_involved(id));
             if let Err(error) = leave(servers, job, members, node).await {
                 job.warn(&format!("the other nodes still know node {node}: {error}; check the cluster"));
             }
@@ -88,8 +88,8 @@ async fn try_join(
     replica_of: Option<&ShardId>,
 ) -> Result<(), DriverError> {
     // A former node can come back with a new ID and its old keys, for example after it has lost its `nodes.conf`. An
-    // ordinary join would refuse it. Only `Risk::NewIdentity` in the plan's checks marks such a server. `job.acks`
-    // would miss an empty one, for which the operator has nothing to accept.
+    // ordinary join would refuse it. The plan's checks mark every such server with `Risk::NewIdentity`. `job.acks` is
+    // no substitute: if the server is empty, the operator has no risk to accept, so it is not listed there.
     if job.checks.iter().any(|check| check.risks.contains(&Risk::NewIdentity(node.clone()))) {
         // Later actions decide what becomes of its keys and which role it gets.
         servers.join_with_keys(&guard(job), &job.topology, &job.planned, node).await?;
@@ -104,8 +104,9 @@ async fn try_join(
     // Wait for the first sync. `set_replica_of` looks the node up in the topology, so give it one that has the node.
     let joined = Job { topology: Arc::clone(&job.planned), ..job.clone() };
     roles::set_replica_of(pool, &joined, node, shard).await?;
-    // A new primary needs the cluster's Redis functions before it gets slots. With `min-replicas-to-write`, it refuses
-    // `FUNCTION` writes until it has replicas, so its own join may have left them for now.
+    // A shard without slots is new, and needs the cluster's Redis functions before it gets any. They are normally
+    // copied when its primary joins. With `min-replicas-to-write`, a primary refuses that write until it has enough
+    // replicas, so try the copy now that it has one more.
     if job.topology.table.count_of(&shard.id) == 0 {
         servers.copy_deferred_functions(&guard(job), &job.planned, shard).await?;
     }
@@ -119,9 +120,9 @@ pub(in crate::redis) async fn meet(servers: &Servers, job: &Job, node: &NodeId) 
     let mut timer = PollTimer::start(MEET_INTERVAL);
     let mut last_attempt = None::<Instant>;
     loop {
-        // `reintroduce` sends `CLUSTER MEET` wherever one side does not know the other, and returns whether none was
-        // needed. The repair is done when none has been needed for `MEET_SETTLE_TIME`, or from the start.
-        if !servers.reintroduce(&guard, &job.topology, node).await? {
+        // The repair is done when no `CLUSTER MEET` has been needed for `MEET_SETTLE_TIME`, or from the start.
+        let all_had_met = servers.check_or_meet_peers(&guard, &job.topology, node).await?;
+        if !all_had_met {
             last_attempt = Some(Instant::now());
             let reason =
                 Reason::from(format!("not all nodes know node {node}; they ignore a forgotten node for a minute"));
@@ -212,7 +213,8 @@ async fn reset_and_forget(
     // down. Unless `job.shutdown` stops it anyway, `imitate_outage` disconnects them for a few seconds. The other nodes
     // forget the node meanwhile, so that the new map does not list it.
     //
-    // This cannot wait until after `CLUSTER FORGET`: if the action were interrupted then, no retry would follow.
+    // Look for those clients before `CLUSTER FORGET`. Once the node is forgotten, the removal counts as done, so an
+    // interrupted action would not be repeated and the clients would stay stranded.
     let stranded = match server {
         Some(server) if !job.shutdown => clients::report_stranded(pool, job, server).await,
         _ => None,
@@ -232,8 +234,9 @@ async fn reset_and_forget(
     Ok(warnings)
 }
 
-/// Returns the advice for the operator if a node is down: start it, or declare it lost. Every node must forget the
-/// removed one, so no removal succeeds until then. Returns `None` if all nodes run.
+/// Returns the advice for the operator if a node is down: start it, or declare it lost, which makes the removal skip
+/// it. Every other node must forget the removed one, so no removal succeeds until then. Returns `None` if all nodes
+/// run.
 async fn advise_on_dead_node(servers: &Servers, topology: &Topology) -> Option<Remedy> {
     let survey = servers.survey_cluster(topology, Depth::Views).await;
     let runs = runs(topology, &survey);

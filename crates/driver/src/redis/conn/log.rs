@@ -102,25 +102,33 @@ impl Changes {
         // example, `EVAL <script> 0 <deadline> CLUSTER FAILOVER` is logged as `CLUSTER FAILOVER`. The parameters are
         // numbers, node IDs and empty strings, so the command begins at the first word with a capital letter. If there
         // is none, a bare `EVAL` is logged, so that an unrecognized change still shows.
-        if script.contains("call(unpack(ARGV") {
+        let is_wrapper = script.contains("call(unpack(ARGV");
+        if is_wrapper {
             let start = arguments.iter().position(|word| word.first().is_some_and(u8::is_ascii_uppercase));
             return self.add(start.map_or(&[b"EVAL"], |start| &arguments[start..]));
         }
-        // Any other script names its commands in single quotes, as in `redis.call('CLUSTER', 'SETSLOT', ARGV[1])`.
-        let before = self.commands.len();
-        let mut names_keys = false;
+        let count_before = self.commands.len();
+        let mut all_are_keyless = true;
+        // Any other script spells out its commands. Each piece of this split starts with the parameters of one call.
         for call in script.split("call(").skip(1) {
-            let parameters = call.split(')').next().unwrap_or_default();
-            // After a split at the quotes, every second piece is a quoted word: `CLUSTER` and `SETSLOT` in the example.
-            let literals: Vec<&[u8]> = parameters.split('\'').skip(1).step_by(2).map(str::as_bytes).collect();
-            names_keys |= !matches!(literals[..], [b"CLUSTER" | b"INFO" | b"TIME", ..]);
-            self.add(if literals.is_empty() { &[b"EVAL"] } else { &literals });
+            let words = quoted_words(call);
+            let is_keyless = matches!(words[..], [b"CLUSTER" | b"INFO" | b"TIME", ..]);
+            all_are_keyless &= is_keyless;
+            self.add(if words.is_empty() { &[b"EVAL"] } else { &words });
         }
+        let has_changes = self.commands.len() > count_before;
         // The arguments are safe to show if the script runs only commands that take no keys.
-        if self.commands.len() > before && !names_keys {
+        if has_changes && all_are_keyless {
             self.commands.push(format!("ARGV {}", String::from_utf8_lossy(&arguments.join(&b' '))));
         }
     }
+}
+
+/// Returns the single-quoted words before the first `)`: `CLUSTER` and `SETSLOT` for `'CLUSTER', 'SETSLOT', ARGV[1])`.
+fn quoted_words(call: &str) -> Vec<&[u8]> {
+    let parameters = call.split(')').next().unwrap_or_default();
+    // After a split at the quotes, every second piece is a quoted word.
+    parameters.split('\'').skip(1).step_by(2).map(str::as_bytes).collect()
 }
 
 /// Returns whether a command changes nothing but its own connection.

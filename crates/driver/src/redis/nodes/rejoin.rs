@@ -4,7 +4,7 @@
 //! A repair calls these methods, one for each kind of fault:
 //!
 //! - `join_with_keys`: a server has lost its `nodes.conf`, and runs with its data under a new node ID.
-//! - `reintroduce`: a node has kept its ID, but `CLUSTER RESET SOFT` or `CLUSTER FORGET` has cut it off from peers.
+//! - `check_or_meet_peers`: a node has kept its ID, but `CLUSTER RESET SOFT` or `CLUSTER FORGET` has isolated it.
 //! - `confirm_reattachment`: a replica has been pointed at its primary again, which may not know that yet.
 //!
 //! `topology` is slotkeeper's own record of the shards and nodes. A `Reading` (or *report*) is one node's parsed
@@ -67,7 +67,7 @@ impl Servers {
 
     /// Sends `CLUSTER MEET` once to each peer that has forgotten `node` or that `node` has forgotten. Returns `true` if
     /// `node` has replied and there was no such peer. The caller repeats the call until then.
-    pub(in crate::redis) async fn reintroduce(
+    pub(in crate::redis) async fn check_or_meet_peers(
         &self,
         guard: &LeaseGuard,
         topology: &Topology,
