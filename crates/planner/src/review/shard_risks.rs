@@ -104,7 +104,6 @@ impl<'a> RiskRules<'a> {
     fn find_lockouts(&self, shard: &ShardLayout<'_>) -> Vec<Finding> {
         let Some(primary) = self.facts.get(shard.primary) else { return Vec::new() };
         let replicas = shard.copies.iter().filter(|id| **id != shard.primary);
-        // The flags say that the old primary stays as a replica (`true`), and that no plan promotes this one (`false`).
         replicas.filter_map(|id| find_lockout(primary, self.facts.get_key_value(*id)?, Succession::Failover)).collect()
     }
 
