@@ -272,7 +272,7 @@ mod tests {
         // Simulate another caller hashing a later state first.
         *applied_state.hash.lock() = Some((7, "later".to_owned()));
         assert_eq!(applied_state.state_hash(), (7, "later".to_owned()));
-        applied_state.applied.send_replace(8);
+        applied_state.applied_index.send_replace(8);
         assert_eq!(applied_state.state_hash(), (0, hash), "an outdated hash is recomputed");
     }
 }

@@ -61,7 +61,7 @@ pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
 
     let mut updates = Vec::new();
     for node in topology.nodes() {
-        let updated = if let Some(reading) = members.get(&node.id) {
+        let relocated = if let Some(reading) = members.get(&node.id) {
             let address = survey.nodes[&node.id].address.clone();
             let announced = announced_address(node, reading, &address);
             Node { host: address.host, port: address.port, announced, ..node.clone() }
@@ -73,8 +73,8 @@ pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
             let Some(Address { host, port }) = vacated.next() else { continue };
             Node { host, port, ..node.clone() }
         };
-        if updated != *node {
-            updates.push(updated);
+        if relocated != *node {
+            updates.push(relocated);
         }
     }
     updates
