@@ -10,7 +10,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use reqwest::header::CONTENT_TYPE;
-use reqwest::{Response, StatusCode, Url, redirect};
+use reqwest::{Response, Url, redirect};
 use ring::hmac;
 use slotkeeper_core::domain::Instant;
 use tokio::time::sleep;
@@ -125,7 +125,7 @@ impl Webhook {
                     counters.webhook_delivered.fetch_add(1, Relaxed);
                     return debug!(id, "webhook notification delivered");
                 }
-                Ok(status) => (format!("the receiver responded with {status}"), rejects_payload(status)),
+                Ok(status) => (format!("the receiver responded with {status}"), rejects_payload(status.as_u16())),
                 Err(error) => (format!("{:#}", anyhow::Error::new(error.without_url())), false),
             };
             counters.webhook_failures.fetch_add(1, Relaxed);
@@ -174,8 +174,10 @@ async fn load_cursor(controller: &Controller, term: u64, started: Instant) -> u6
 }
 
 /// Returns whether the receiver rejects the payload itself, so that a retry would only delay later notifications.
-fn rejects_payload(status: StatusCode) -> bool {
-    status == StatusCode::PAYLOAD_TOO_LARGE || status == StatusCode::UNPROCESSABLE_ENTITY
+const fn rejects_payload(http_status: u16) -> bool {
+    const CONTENT_TOO_LARGE: u16 = 413;
+    const UNPROCESSABLE_CONTENT: u16 = 422;
+    matches!(http_status, CONTENT_TOO_LARGE | UNPROCESSABLE_CONTENT)
 }
 
 /// Records that the transitions up to `seq` are handled. Retries until that is committed, or the caller's task is
