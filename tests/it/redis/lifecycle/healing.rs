@@ -453,6 +453,8 @@ async fn nearly_full_shard_gets_a_rebalance_and_a_full_cache_raises_nothing() {
     let plan = read_plan(&fixture, &expect_next(&mut receiver, "plan.awaiting_review").await).await;
     fixture.approve(&plan).await;
     accept_until(&mut receiver, "problem.ended").await;
+    // Thousands of slots move, which takes minutes on a busy machine.
+    fixture.wait_for_success(&format!("{}/rollout", plan["href"].as_str().unwrap())).await;
     assert_eq!(wait_for_outcome(&fixture, &plan).await["status"], "done");
     assert_eq!(find_warning().await, None);
 }
