@@ -124,6 +124,7 @@ mod tests {
     /// Returns the remedies that have steps, each with its number of choices.
     fn remedies() -> Vec<(Remedy, usize)> {
         let address = |text: &str| text.parse::<Address>().unwrap();
+        let unknown = address(&format!("{}.invalid:1", "ab".repeat(20)));
         vec![
             (Remedy::Repair, 1),
             (Remedy::Cover, 1),
@@ -132,11 +133,7 @@ mod tests {
             (Remedy::CollectKeys, 2),
             (Remedy::Forget, 1),
             (
-                Remedy::GiveUp {
-                    nodes: vec![address("h:2"), address("n.invalid:1")],
-                    may_have_moved: true,
-                    may_have_successor: true,
-                },
+                Remedy::GiveUp { nodes: vec![address("h:2"), unknown], may_have_moved: true, may_have_successor: true },
                 1,
             ),
             (Remedy::Import(address("h:2")), 1),

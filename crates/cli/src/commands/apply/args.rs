@@ -5,8 +5,8 @@
 //! removed. The doc comments of the fields are the command's help text.
 
 use clap::{Args, ValueEnum as _};
-use slotkeeper_core::domain::{Ack, Address, DriverKind, Pace};
-use slotkeeper_core::wire::{DesiredState, NodeRef, NodeSpec, PlanRequest, ShardRef};
+use slotkeeper_core::domain::{Ack, Address, DriverKind, Invalid, Pace, is_redis_id};
+use slotkeeper_core::wire::{DesiredState, NodeRef, NodeSpec, NodeView, PlanRequest, ShardRef};
 
 use crate::error::CliError;
 use crate::shared::args::{LimitArgs, MoveArgs, ReasonArgs, limits_patch};
@@ -22,8 +22,8 @@ pub struct ApplyArgs {
     #[arg(long, value_name = "SPEC", num_args = 1..)]
     add: Vec<String>,
     /// Drain and remove a node; a replica takes over if its shard has one
-    #[arg(long, value_name = "HOST:PORT", num_args = 1..)]
-    pub drain: Vec<Address>,
+    #[arg(long, value_name = "HOST:PORT", num_args = 1.., value_parser = parse_node)]
+    pub drain: Vec<NodeRef>,
     /// Drain and remove a primary and its replicas
     #[arg(long, value_name = "HOST:PORT", num_args = 1..)]
     drain_shard: Vec<Address>,
@@ -97,7 +97,7 @@ impl ApplyArgs {
         self.validate_lost()?;
         Ok(PlanRequest {
             add,
-            drain: self.drain.iter().cloned().map(NodeRef::Address).collect(),
+            drain: self.drain.clone(),
             drain_shards: self.drain_shard.iter().cloned().map(ShardRef::Address).collect(),
             lost: self.lost,
             discard_stray_keys: self.discard_stray_keys,
@@ -129,7 +129,7 @@ impl ApplyArgs {
             // With `--repair`, the two flags can mean different servers: a lost node, and the one that has its address
             // now.
             if let Some(address) = &spec.address
-                && self.drain.contains(address)
+                && self.drain.contains(&NodeRef::Address(address.clone()))
                 && !self.repair
             {
                 return Err(CliError::invalid(format!("--add: {address} cannot be both added and drained")));
@@ -150,6 +150,25 @@ impl ApplyArgs {
         Ok(())
     }
 
+    /// Returns the addresses that `--drain` names.
+    pub fn list_drained_addresses(&self) -> Vec<Address> {
+        let mut addresses = Vec::new();
+        for node in &self.drain {
+            if let NodeRef::Address(address) = node {
+                addresses.push(address.clone());
+            }
+        }
+        addresses
+    }
+
+    /// Returns whether `--drain` names `node`.
+    pub fn drains(&self, node: &NodeView) -> bool {
+        self.drain.iter().any(|drained| match drained {
+            NodeRef::Id(id) => *id == node.id,
+            NodeRef::Address(address) => *address == node.address,
+        })
+    }
+
     /// Returns whether the command names no change. It then only finishes what an earlier one has left.
     pub fn asks_for_nothing(&self) -> bool {
         self.add.is_empty()
@@ -166,7 +185,7 @@ impl ApplyArgs {
     /// that continues an interrupted run.
     pub fn request_flags(&self) -> String {
         let mut flags: Vec<String> = self.add.iter().map(|spec| format!(" --add {spec}")).collect();
-        flags.extend(self.drain.iter().map(|address| format!(" --drain {address}")));
+        flags.extend(self.drain.iter().map(|node| format!(" --drain {}", String::from(node.clone()))));
         flags.extend(self.drain_shard.iter().map(|address| format!(" --drain-shard {address}")));
         // The flags are pasted into a shell, so the path is quoted.
         if let Some(path) = &self.file
@@ -207,4 +226,9 @@ impl ApplyArgs {
             Pace::Fast => 8,
         })
     }
+}
+
+/// Parses `HOST:PORT` or a Redis node ID. Hints use the ID for a node whose address the cluster has forgotten.
+fn parse_node(text: &str) -> Result<NodeRef, Invalid> {
+    if is_redis_id(text) { text.parse().map(NodeRef::Id) } else { text.parse().map(NodeRef::Address) }
 }

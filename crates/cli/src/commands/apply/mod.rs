@@ -137,7 +137,7 @@ fn open_session(
     // These fields guide a local controller when it reads the topology. It must keep the dead nodes that the plan is to
     // remove. For a repair, it also asks the servers of `--add`, to which the seed may not lead.
     if args.lost {
-        session.lost.clone_from(&args.drain);
+        session.lost = args.list_drained_addresses();
     }
     if args.repair {
         session.named.extend(request.add.iter().filter_map(|spec| spec.address.clone()));

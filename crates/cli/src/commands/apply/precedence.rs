@@ -103,6 +103,6 @@ impl Apply<'_> {
         }
         let nodes = self.api.call(self.api.cluster.nodes())?;
         let mut primaries = nodes.iter().filter(|node| node.role == NodeRole::Primary);
-        Ok(!request.drain_shards.is_empty() || primaries.any(|node| self.args.drain.contains(&node.address)))
+        Ok(!request.drain_shards.is_empty() || primaries.any(|node| self.args.drains(node)))
     }
 }
