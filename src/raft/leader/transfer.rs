@@ -31,8 +31,6 @@ pub(super) enum Winner {
 }
 
 /// Transfers leadership to the voter `to`. `metrics` are from the start of this attempt.
-///
-/// Also returns `Done` if this member's Raft stops during the wait for the election, whose result is then unknown.
 pub(super) async fn transfer(core: &Core, metrics: &RaftMetrics<Types>, to: MemberId, winner: Winner) -> ChangeOutcome {
     if to == metrics.id {
         return ChangeOutcome::Done;
@@ -59,7 +57,7 @@ pub(super) async fn transfer(core: &Core, metrics: &RaftMetrics<Types>, to: Memb
         !is_behind
     });
     let election_timeout = Duration::from_millis(core.config().election_timeout_min);
-    let has_caught_up = timeout(election_timeout, caught_up).await.is_ok();
+    let has_caught_up = timeout(election_timeout, caught_up).await == Ok(true);
     if !has_caught_up && winner == Winner::Target {
         return ChangeOutcome::Retry(format!("member {to} is replicating too slowly to become leader"));
     }
@@ -72,16 +70,18 @@ pub(super) async fn transfer(core: &Core, metrics: &RaftMetrics<Types>, to: Memb
         (None, _) => false,
     });
     match timeout(TRANSFER_TIMEOUT, leader_changed).await {
-        Ok(()) => ChangeOutcome::Done,
+        Ok(true) => ChangeOutcome::Done,
+        Ok(false) => ChangeOutcome::Retry(format!("member {} stopped before a new leader was elected", metrics.id)),
         Err(_) => ChangeOutcome::Retry(format!("timed out waiting for member {to} to become leader")),
     }
 }
 
-/// Waits until the metrics satisfy `condition`, or Raft has stopped.
-async fn wait_until(metrics: &mut Metrics, condition: impl Fn(&RaftMetrics<Types>) -> bool) {
+/// Waits until the metrics satisfy `condition`. Returns `false` if Raft stops first.
+async fn wait_until(metrics: &mut Metrics, condition: impl Fn(&RaftMetrics<Types>) -> bool) -> bool {
     while !condition(&metrics.borrow_watched()) {
         if metrics.changed().await.is_err() {
-            return;
+            return false;
         }
     }
+    true
 }

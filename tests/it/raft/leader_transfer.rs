@@ -1,4 +1,9 @@
-//! Leadership transfer to a stopped member.
+//! Leadership transfers during which a member is stopped.
+
+use std::time::Duration;
+
+use slotkeeper::raft::{GroupChange, GroupError, RaftError, Tuning};
+use tokio::time::sleep;
 
 use super::simulated::Group;
 use super::{create, eventually, fast_tuning, must_submit};
@@ -19,5 +24,28 @@ async fn failed_transfer_steps_down_and_elects_a_new_leader() {
         group.members.iter().any(|member| member.raft.leading().borrow().is_some_and(|now| now > term))
     })
     .await;
+    group.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_fails_if_the_leader_stops_before_its_successor_is_elected() {
+    let group = Group::start(3, 1, Tuning::default()).await;
+    group.wait_for_same_state().await;
+    // The next heartbeat shows the leader that the successor has caught up.
+    sleep(Duration::from_secs(1)).await;
+    let leader = group.leading().unwrap();
+    let successor = group.follower();
+    group.network.disconnect(successor);
+
+    let transfer = GroupChange::Transfer { to: successor.raft.status().id, or_another: false };
+    let stop_leader = async {
+        sleep(Duration::from_millis(50)).await;
+        assert_eq!(*leader.raft.leading().borrow(), None, "the transfer must have started");
+        leader.stop().await;
+    };
+    let (result, ()) = tokio::join!(leader.raft.change_group(transfer), stop_leader);
+
+    assert_eq!(*successor.raft.leading().borrow(), None);
+    assert!(matches!(result, Err(GroupError::Raft(RaftError::Fatal(_)))), "{result:?}");
     group.stop().await;
 }
