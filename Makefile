@@ -196,6 +196,7 @@ bench-hung-node: python-client memcached build ## Compare the reads that the Pyt
 
 .PHONY: test-cache
 test-cache: export PYTHONPATH := clients/python/tests
+test-cache: JOBS ?= 4
 test-cache: python-client memcached redis-server build ## Test that caches keep their values in rolls and random changes (ONLY, JOBS)
 	$(PYTHON_CLIENT)/pytest -q -p no:cacheprovider tests/cache
 	$(PYTHON_CLIENT)/python tests/cache/seeds.py --jobs $(JOBS) $(ONLY)
