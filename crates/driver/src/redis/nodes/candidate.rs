@@ -11,7 +11,7 @@ use slotkeeper_core::domain::{Address, Condition, NodeFacts, NodeId, Topology, p
 use super::client::to_nodes_error;
 use super::introduction::check_primaries;
 use super::members::{address_of, live_shards, members};
-use super::{Servers, nodes_of};
+use super::{Servers, announced_port, nodes_of};
 use crate::nodes::{Candidate, Depth, NodesError, Survey};
 use crate::reading::Reading;
 use crate::redis::method;
@@ -43,6 +43,7 @@ pub(super) async fn inspect(
         }
     }
     let (id, has_peers) = check_candidate(address, &reading, &members, &newcomers)?;
+    announced_port::check(servers, address, &reading).await?;
     let facts = &reading.facts;
     let mut notes = compare_with_cluster(servers, topology, address, facts).await;
     if !facts.denied_commands().is_empty() {
@@ -74,6 +75,7 @@ pub(super) async fn check(
             "{address} cannot join: it reports node ID {found}, but was added as {id}; remove it and add it again"
         )));
     }
+    announced_port::check(servers, &address, &reading).await?;
     let replica_of = planned.shards.iter().find(|shard| shard.replicas.iter().any(|replica| replica.id == *id));
     let joins_as_primary = replica_of.is_none();
     if joins_as_primary && let Some(primary) = reading.followed_primary() {

@@ -3,6 +3,7 @@
 //! [`Servers`] implements [`NodeAdmin`], mostly by calling one submodule for each task, such as `discover`, `join`,
 //! `leave` and `sample`. The trait documents those methods.
 
+mod announced_port;
 mod candidate;
 mod client;
 mod condition;

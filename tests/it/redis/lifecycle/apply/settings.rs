@@ -1,10 +1,10 @@
 //! New servers that need a replica to accept writes, or that the user reaches at another address than their peers do.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 
-use slotkeeper_test_support::{Flavor, test_on};
+use slotkeeper_test_support::{Flavor, free_port, test_on};
 
 use super::{User, assert_contains, options};
 use crate::redis::resp::Reply;
@@ -29,9 +29,9 @@ async fn shard_that_needs_a_replica_joins_with_it(flavor: Flavor) {
 }
 test_on!(shard_that_needs_a_replica_joins_with_it: redis7, redis8; matrix: valkey);
 
-/// Forwards a port on another IP address to the client port of `server`, but not to its cluster bus.
-fn publish(server: SocketAddr) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.77:0").unwrap();
+/// Forwards a port of `ip` to the client port of `server`, but not to its cluster bus.
+fn publish(ip: IpAddr, server: SocketAddr) -> SocketAddr {
+    let listener = TcpListener::bind((ip, 0)).unwrap();
     let published = listener.local_addr().unwrap();
     thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
@@ -53,7 +53,8 @@ fn peers_use_the_address_that_a_server_announces() {
     let (source, new) = (&user.cluster.servers[0], &user.cluster.servers[3]);
     new.query(&["CONFIG", "SET", "cluster-announce-ip", &new.ip.to_string()]);
     source.query(&["CONFIG", "SET", "slowlog-log-slower-than", "0", "slowlog-max-len", "1000000"]);
-    user.run(&format!("apply --seed {} --add {},weight=1 --yes", user.address(0), publish(new.address())), 0);
+    let published = publish(IpAddr::from([127, 0, 0, 77]), new.address());
+    user.run(&format!("apply --seed {} --add {published},weight=1 --yes", user.address(0)), 0);
     user.assert_intact();
     let entries = source.query(&["SLOWLOG", "GET", "-1"]).array().into_iter();
     let commands = entries.map(|entry| entry.array().remove(3).array().into_iter().take(3).map(Reply::text));
@@ -63,3 +64,31 @@ fn peers_use_the_address_that_a_server_announces() {
     destinations.dedup();
     assert_eq!(destinations, [["MIGRATE".to_owned(), new.ip.to_string(), new.port.to_string()]]);
 }
+
+/// Clients are redirected to the announced port, so a wrong one would make every moved slot unavailable.
+async fn server_joins_only_if_its_announced_port_leads_to_it(flavor: Flavor) {
+    let mut user = User::with_cluster(3, 0, &options(flavor));
+    let address = user.add_server();
+    let (member, new) = (&user.cluster.servers[0], &user.cluster.servers[3]);
+    let announce = |port: u16| new.query(&["CONFIG", "SET", "cluster-announce-port", &port.to_string()]);
+    let ip = new.address().ip();
+    let seed = user.address(0);
+    let add_shard = format!("apply --seed {seed} --add {address},weight=1 --yes");
+    let add_replica = format!("apply --seed {seed} --add {address},replica-of={seed} --yes");
+
+    let closed_port = free_port();
+    let port_of_member = publish(ip, member.address()).port();
+    for port in [closed_port, port_of_member] {
+        announce(port);
+        for line in [&add_shard, &add_replica] {
+            assert_contains(&user.run(line, 3), &format!("{ip}:{port}"));
+            assert_eq!(user.cluster.view(0).len(), 3, "the server must not have joined");
+        }
+    }
+
+    announce(publish(ip, new.address()).port());
+    user.run(&add_shard, 0);
+    assert_eq!(user.layout(0), [(4096, 0); 4]);
+    user.assert_intact();
+}
+test_on!(server_joins_only_if_its_announced_port_leads_to_it: redis7; matrix: redis8, valkey);
