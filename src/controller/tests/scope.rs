@@ -43,3 +43,25 @@ async fn replacing_the_only_node_of_a_shard_moves_no_slot() {
     assert_eq!(record.plan.body.summary.slots, 0);
     assert_eq!(record.plan.requested_goal(), None);
 }
+
+#[tokio::test]
+async fn draining_a_node_of_a_shard_that_a_revert_has_emptied_moves_no_slot() {
+    for drained in ["node-d", "replica"] {
+        let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+        let changes = vec![
+            add("d", 7100),
+            Change::AddNode { node: node("replica", 7101), place: Place::ReplicaOf { shard: id("d") } },
+        ];
+        let addition = fixture.change(changes, balance()).await.unwrap().plan.unwrap();
+        fixture.execute(&addition).await;
+        let revert = submit(RequestKind::Revert(addition.plan.id.clone()));
+        let revert = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();
+        fixture.execute(&revert).await;
+        assert_eq!(fixture.cluster().table.count_of(&id("d")), 0);
+
+        let drain = vec![Change::DrainNode { node: id(drained), lost: false }];
+        let plan = fixture.change(drain, balance()).await.unwrap().plan;
+        let moved_slots = plan.map_or(0, |record| record.plan.body.summary.slots);
+        assert_eq!(moved_slots, 0, "drain of {drained}");
+    }
+}

@@ -14,7 +14,7 @@
 mod former;
 mod unfinished;
 
-use slotkeeper_core::domain::{Goal, Resize, Resizes, ShardId, ShardState};
+use slotkeeper_core::domain::{Goal, NodeId, NodeState, Resize, Resizes, ShardId, ShardState};
 use slotkeeper_planner::{self as planner, Input, PlanError};
 
 use self::former::list_former_shards;
@@ -117,8 +117,15 @@ fn leaves_unfinished_shards_alone(cluster: &Cluster, input: &Input<'_>, task: &T
         if is_finished {
             continue;
         }
+        let mut named_nodes = shard.nodes().filter(|id| named.contains(*id));
+        let is_requested = if wants_slots {
+            // A user who drains a node of an empty shard does not ask for that shard to be filled.
+            named_nodes.any(|id| is_active_node(cluster, id))
+        } else {
+            named_nodes.next().is_some()
+        };
         // No node serves the slots of a lost shard, so they also concern every request.
-        if input.lost.contains(&shard.id) || shard.nodes().any(|id| named.contains(id)) {
+        if is_requested || input.lost.contains(&shard.id) {
             return false;
         }
         has_unfinished_shard = true;
@@ -147,4 +154,8 @@ fn merge_resizes(cluster: &Cluster, mut requested: Resizes, mut continued: Resiz
 
 fn is_active(cluster: &Cluster, shard: &ShardId) -> bool {
     cluster.shards[shard].value.state == ShardState::Active
+}
+
+fn is_active_node(cluster: &Cluster, node: &NodeId) -> bool {
+    cluster.nodes[node].value.state == NodeState::Active
 }
