@@ -10,7 +10,7 @@ use slotkeeper_core::domain::{PlanState, RolloutState};
 use slotkeeper_core::wire::{ReasonRequest, RolloutView};
 
 use super::Apply;
-use super::interrupts::Deferral;
+use super::interrupts::DeferredSignals;
 use crate::commands::rollout;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
@@ -42,8 +42,8 @@ impl Apply<'_> {
         handle: &PlanHandle,
         begin: impl FnOnce() -> Result<(), CliError>,
     ) -> Result<RolloutView, CliError> {
-        // While `deferral` lives, a signal is only recorded. It is taken before `begin`, which can set slots in motion.
-        let deferral = self.interrupts.defer();
+        // While `signals` lives, a signal is only recorded. It is taken before `begin`, which can set slots in motion.
+        let signals = self.interrupts.defer();
         begin()?;
         // Messages name servers by address. The addresses are read after `begin`, because the start adds the new nodes
         // to the cluster.
@@ -53,9 +53,9 @@ impl Apply<'_> {
         let settings = &settings;
         self.report.borrow_mut().changed = true;
         let rollout = if let Some(local) = &self.session.local {
-            self.execute_locally(local.as_ref(), handle, &deferral, settings)?
+            self.execute_locally(local.as_ref(), handle, &signals, settings)?
         } else {
-            self.watch(handle, &deferral, settings)?
+            self.watch(handle, &signals, settings)?
         };
         self.report.borrow_mut().rollout = Some(rollout.clone());
         if self.interrupts.is_received() || matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused) {
@@ -71,13 +71,13 @@ impl Apply<'_> {
     pub(super) fn watch(
         &self,
         handle: &PlanHandle,
-        deferral: &Deferral<'_>,
+        signals: &DeferredSignals<'_>,
         settings: &Settings,
     ) -> Result<RolloutView, CliError> {
         self.api.wait(async {
             tokio::select! {
                 biased;
-                () = deferral.wait() => Err(rollout::stopped_watching(handle, settings)),
+                () = signals.wait() => Err(rollout::stopped_watching(handle, settings)),
                 followed = rollout::follow(handle, settings) => followed,
             }
         })

@@ -1,8 +1,8 @@
 //! Signal handling for `slotkeeper apply`.
 //!
 //! With `--seed`, this process moves the slots itself, and an immediate exit would leave them half moved. While the
-//! command follows a rollout, it therefore holds a [`Deferral`]. A signal is then only recorded, so that the command
-//! can pause the rollout and finish the moves in flight. At any other time, a signal ends the process at once.
+//! command follows a rollout, it therefore holds [`DeferredSignals`]. A signal is then only recorded, so that the
+//! command can pause the rollout and finish the moves in flight. At any other time, a signal ends the process at once.
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use crate::error::{CliError, Exit};
 /// Receives SIGINT, SIGTERM and SIGHUP on a thread of its own, because a prompt blocks the main thread. A signal ends
 /// the process at once, unless it is deferred.
 pub struct Interrupts {
-    /// Whether a `Deferral` exists.
+    /// Whether a `DeferredSignals` exists.
     is_deferred: Arc<AtomicBool>,
     /// Becomes true with the first signal, and stays true.
     is_received: watch::Receiver<bool>,
 }
 
 /// Defers signals until it is dropped. A second Ctrl-C still ends the process.
-pub struct Deferral<'a>(&'a Interrupts);
+pub struct DeferredSignals<'a>(&'a Interrupts);
 
 impl Interrupts {
     pub fn listen() -> Result<Self, CliError> {
@@ -57,9 +57,9 @@ impl Interrupts {
         Ok(Self { is_deferred, is_received })
     }
 
-    pub fn defer(&self) -> Deferral<'_> {
+    pub fn defer(&self) -> DeferredSignals<'_> {
         self.is_deferred.store(true, Ordering::SeqCst);
-        Deferral(self)
+        DeferredSignals(self)
     }
 
     pub fn is_received(&self) -> bool {
@@ -67,14 +67,14 @@ impl Interrupts {
     }
 }
 
-impl Deferral<'_> {
+impl DeferredSignals<'_> {
     /// Waits until a signal has arrived.
     pub async fn wait(&self) {
         drop(self.0.is_received.clone().wait_for(|is_received| *is_received).await);
     }
 }
 
-impl Drop for Deferral<'_> {
+impl Drop for DeferredSignals<'_> {
     fn drop(&mut self) {
         self.0.is_deferred.store(false, Ordering::SeqCst);
     }

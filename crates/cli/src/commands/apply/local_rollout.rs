@@ -11,7 +11,7 @@ use slotkeeper_core::domain::{CauseCode, RolloutState};
 use slotkeeper_core::wire::{RolloutView, SteerRequest};
 
 use super::Apply;
-use super::interrupts::Deferral;
+use super::interrupts::DeferredSignals;
 use super::obstacles::is_ending;
 use crate::commands::rollout;
 use crate::error::CliError;
@@ -34,12 +34,12 @@ impl Apply<'_> {
         &self,
         local: &dyn LocalController,
         handle: &PlanHandle,
-        deferral: &Deferral<'_>,
+        signals: &DeferredSignals<'_>,
         settings: &Settings,
     ) -> Result<RolloutView, CliError> {
         // The executor is the task that sends the commands to the servers.
         local.start_executor();
-        let rollout = self.follow_locally(local, handle, deferral, settings)?;
+        let rollout = self.follow_locally(local, handle, signals, settings)?;
         // A rollout is complete if every action is done. Any other one can have left settings changed.
         if !rollout.state.is_complete() {
             restore_settings_and_list_changes(local, &rollout, settings);
@@ -53,13 +53,13 @@ impl Apply<'_> {
         &self,
         local: &dyn LocalController,
         handle: &PlanHandle,
-        deferral: &Deferral<'_>,
+        signals: &DeferredSignals<'_>,
         settings: &Settings,
     ) -> Result<RolloutView, CliError> {
         let api = self.api;
         loop {
             // The watch fails after a signal, and also if the output is closed, as it is after a lost SSH connection.
-            let Ok(watched) = self.watch(handle, deferral, settings) else {
+            let Ok(watched) = self.watch(handle, signals, settings) else {
                 self.pause(handle);
                 let rollout = api.wait(wait_until_idle(handle, settings))?;
                 warn_about_new_data_loss(&rollout, 0, settings);

@@ -9,7 +9,7 @@ use slotkeeper_core::domain::{ClusterName, DriverKind, Host, NodeId};
 use slotkeeper_core::wire::{AdoptRequest, AdoptResponse, ClusterCreate, ClusterView, DesiredState, NodeView};
 
 use super::adoption_report::{ImportSource, add_withdrawal_hint, report};
-use super::placement::Placement;
+use super::placement::ZonesAndWeights;
 use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::local::{LocalRecord, ReadLocal};
@@ -144,14 +144,14 @@ fn adopt_with_placement(
 ) -> Result<AdoptResponse, CliError> {
     let preview = AdoptRequest { dry_run: true, ..request.clone() };
     let nodes = api.call_while(ADOPTING, api.cluster.adopt(&preview))?.nodes;
-    let mut placement = Placement::default();
+    let mut placement = ZonesAndWeights::default();
     // The order sets the precedence: each source only fills in what is still missing. The nodes of the dry run already
     // have the zones from `--zones` and `--zone-pattern`.
     placement.add_file(file, &nodes);
     if let Some(record) = read_apply_state(args, &nodes, read_local)? {
         placement.add_record(&record, &nodes);
     }
-    let Placement { zones, weights, notes } = placement;
+    let ZonesAndWeights { zones, weights, notes } = placement;
     let zones = request.zones.clone().into_iter().chain(zones).collect();
     let request = AdoptRequest { zones, weights, ..request };
     let mut response = api.call_while(ADOPTING, api.cluster.adopt(&request))?;

@@ -14,7 +14,7 @@ use crate::term::output::plural;
 
 /// The zones and weights that an adoption takes over.
 #[derive(Default)]
-pub struct Placement {
+pub struct ZonesAndWeights {
     /// By node ID.
     pub zones: BTreeMap<String, Zone>,
     /// By the ID of any node of the shard.
@@ -23,7 +23,7 @@ pub struct Placement {
     pub notes: Vec<String>,
 }
 
-impl Placement {
+impl ZonesAndWeights {
     /// Adds the weights of a cluster file, and its zones for the nodes that have none yet.
     pub fn add_file(&mut self, file: &DesiredState, nodes: &[NodeView]) {
         let mut ids_without_zone = BTreeMap::new();
