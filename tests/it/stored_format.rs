@@ -31,7 +31,19 @@ const ROOT_TYPES: &[&str] =
     &["AuditRecord", "BootHistory", "Command", "Envelope", "Header", "Marker", "PeerRecord", "State", "StoreIdentity"];
 
 /// Types that may gain a variant without a new version, because older members keep an unknown one as a `NewerName`.
-const OPEN_TYPES: &[&str] = &["CauseCode"];
+const OPEN_TYPES: &[&str] = &["CauseCode", "FindingCode"];
+
+/// Types that are stored as one string, which `name_type!` generates.
+const NAME_TYPES: &[&str] =
+    &["ClusterId", "ClusterName", "NodeId", "PlanId", "PrincipalName", "ShardId", "TokenId", "Zone"];
+
+/// Types and traits of the standard library and of other crates.
+const FOREIGN_TYPES: &[&str] =
+    &["Arc", "BTreeMap", "BTreeSet", "Box", "IpAddr", "Not", "OnceLock", "Option", "Self", "String", "Value", "Vec"];
+
+/// Types whose fields do not decide the encoding. `SharedMap` is stored as a map, and the owners of the others are
+/// converted to another type before they are stored.
+const UNSTORED_TYPES: &[&str] = &["ByShard", "SharedMap", "Standing"];
 
 /// One script of `tests/scripts/`, as a member would store it.
 #[derive(Serialize, Deserialize)]
@@ -91,27 +103,44 @@ fn strip_declaration(item: &str) -> String {
     stripped
 }
 
-/// Returns the name and the declaration of each type in `source` that derives a serde trait. This relies on rustfmt,
-/// which starts the first and the last line of an item in the first column.
+/// Returns whether `item` derives `Serialize` or `Deserialize`. The list of traits can span several lines.
+fn derives_serde(item: &str) -> bool {
+    for attribute in item.split("\n#[derive(").skip(1) {
+        let (traits, _) = attribute.split_once(")]").unwrap();
+        if split_words(traits).any(|name| matches!(name, "Serialize" | "Deserialize")) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Returns the name and the declaration of each type alias in `source`, and of each type that derives a serde trait.
+/// This relies on rustfmt, which starts the first and the last line of an item in the first column.
 fn find_declarations(source: &str) -> Vec<(String, String)> {
     let mut declarations = Vec::new();
     let mut item = String::new();
     for line in source.lines() {
-        item += line;
         item.push('\n');
+        item += line;
         let ends_item = !line.starts_with([' ', '/']) && line.ends_with(['}', ';']);
         if !ends_item {
             continue;
         }
-        let derives_serde = item.lines().any(|line| line.starts_with("#[derive(") && line.contains("erialize"));
-        if derives_serde {
-            let declaration = strip_declaration(&item);
-            let name = split_words(&declaration).skip_while(|word| !matches!(*word, "struct" | "enum")).nth(1);
+        let declaration = strip_declaration(&item);
+        // An alias of an openraft type can share its name with the type that is stored in its place.
+        let is_own_alias = declaration.starts_with("type ") && !declaration.contains("openraft::");
+        if is_own_alias || derives_serde(&item) {
+            let name = split_words(&declaration).skip_while(|word| !matches!(*word, "struct" | "enum" | "type")).nth(1);
             declarations.push((name.unwrap().to_owned(), declaration.clone()));
         }
         item.clear();
     }
     declarations
+}
+
+/// Returns whether `word` has the form of a type's name, and not that of a constant or a type parameter.
+fn is_type_name(word: &str) -> bool {
+    word.starts_with(char::is_uppercase) && word.contains(char::is_lowercase)
 }
 
 /// Returns the database schema, followed by the stored types in alphabetical order.
@@ -125,16 +154,21 @@ fn describe_format() -> String {
         }
     }
 
+    let exempt_types = [OPEN_TYPES, NAME_TYPES, FOREIGN_TYPES, UNSTORED_TYPES].concat();
     let mut stored = BTreeSet::new();
     let mut pending = ROOT_TYPES.to_vec();
     while let Some(name) = pending.pop() {
-        if OPEN_TYPES.contains(&name) || !stored.insert(name) {
+        if exempt_types.contains(&name) || !stored.insert(name) {
             continue;
         }
-        for line in declarations[name].iter().flat_map(|declaration| declaration.lines()) {
+        // Skipping a type here would let its encoding change unnoticed.
+        let Some(found) = declarations.get(name) else {
+            panic!("the stored type {name} has no declaration in {SOURCE_DIRS:?} that derives a serde trait");
+        };
+        for line in found.iter().flat_map(|declaration| declaration.lines()) {
             // The first word names a field or a variant, and a variant can have the name of an unrelated type.
             let words = split_words(line).skip(1);
-            pending.extend(words.filter(|word| declarations.contains_key(*word)));
+            pending.extend(words.filter(|word| is_type_name(word)));
         }
     }
 
@@ -185,6 +219,15 @@ fn declaration_keeps_only_what_decides_the_encoding() {
                   pub(crate) count: u8,\n}\n\n#[derive(Clone)]\nstruct Ignored;\n";
     let expected = "#[serde(tag = \"kind\")]\nstruct Kept {\n    #[serde(default)]\n    count: u8,\n}\n";
     assert_eq!(find_declarations(source), [("Kept".to_owned(), expected.to_owned())]);
+}
+
+#[test]
+fn wrapped_derives_and_aliases_are_declarations() {
+    let source = "#[derive(\n    Clone, Serialize,\n)]\npub enum Wrapped {\n    One,\n}\n\n\
+                  /// A comment.\npub type Alias = Vec<Wrapped>;\n";
+    let wrapped = ("Wrapped".to_owned(), "enum Wrapped {\n    One,\n}\n".to_owned());
+    let alias = ("Alias".to_owned(), "type Alias = Vec<Wrapped>;\n".to_owned());
+    assert_eq!(find_declarations(source), [wrapped, alias]);
 }
 
 /// Applies `command`, and returns enough of the state's hash to notice a change.
