@@ -360,6 +360,7 @@ impl Redis {
                 let exclusive = repair_lock.lock().await;
                 self.servers.confirm_reattachment(&guard, &job.topology, replica, &shard.primary).await?;
                 drop(exclusive);
+                self.servers.wait_until_role_is_known(&job.topology, replica, &shard.primary).await;
                 // Clear any `MIGRATING` or `IMPORTING` flag that the replica has and its primary does not.
                 Ok(close_on_replica(&self.pool, job, replica, &shard.primary, |_| true).await?)
             }

@@ -6,6 +6,7 @@
 //! - `join_with_keys`: a server has lost its `nodes.conf`, and runs with its data under a new node ID.
 //! - `check_or_meet_peers`: a node has kept its ID, but `CLUSTER RESET SOFT` or `CLUSTER FORGET` has isolated it.
 //! - `confirm_reattachment`: a replica has been pointed at its primary again, which may not know that yet.
+//!   `wait_until_role_is_known` then waits for the other members.
 //!
 //! `topology` is slotkeeper's own record of the shards and nodes. A `Reading` (or *report*) is one node's parsed
 //! `CLUSTER NODES` output, and a *survey* has those of all nodes. A *member* is a recorded node that replies with its
@@ -24,7 +25,7 @@ use crate::nodes::{Candidate, Depth, LeaseGuard, NodesError, Survey};
 use crate::reading::Reading;
 use crate::redis::wait::{Interval, PollTimer};
 
-/// The time between two polls while a primary has not heard of its replica.
+/// The time between two polls while a member has not heard of a replica's role.
 const GOSSIP_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(300));
 /// After this time, `confirm_reattachment` ends without an error. The regular comparison of the servers with the
 /// topology (*drift detection*) then reports that the primary has the wrong role for its replica.
@@ -32,6 +33,8 @@ const GOSSIP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long `confirm_reattachment` waits for the members to agree on the primary's slots. A longer dispute needs
 /// another repair, which this wait would hold up.
 const DISPUTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long `wait_until_role_is_known` waits. With the default node timeout, a node pings each peer within 7.5 s.
+const ROLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Servers {
     /// Joins a server that was a node under another ID, as a primary without slots. Later actions of the repair decide
@@ -132,6 +135,28 @@ impl Servers {
             self.refresh(&mut survey, &to_read_again).await;
         }
         Ok(())
+    }
+
+    /// Waits until no reachable member lists `replica` in another role than as a replica of `primary`. Such a member
+    /// would not vote for the replica in a failover.
+    ///
+    /// The replica is already attached, so a timeout is not an error. Drift detection reports what remains.
+    pub(in crate::redis) async fn wait_until_role_is_known(&self, topology: &Topology, replica: &Node, primary: &Node) {
+        let mut timer = PollTimer::start(GOSSIP_INTERVAL);
+        let mut survey = self.survey_cluster(topology, Depth::Views).await;
+        loop {
+            let mut unaware = Vec::new();
+            for (id, report) in members(topology, &survey) {
+                if report.entry(&replica.id).is_some_and(|entry| !entry.follows(&primary.id)) {
+                    unaware.push(id.clone());
+                }
+            }
+            if unaware.is_empty() || timer.has_lasted(ROLE_TIMEOUT) {
+                return;
+            }
+            timer.pause().await;
+            self.refresh(&mut survey, &unaware).await;
+        }
     }
 
     /// Sends `CLUSTER ADDSLOTS` or `CLUSTER DELSLOTS`, as `verb` says.
