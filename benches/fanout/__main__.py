@@ -4,10 +4,12 @@ import argparse
 import resource
 import sys
 
+import change
 import compare
 import scale_out
 
-SCENARIOS = "polls", "streams", "polls-tls", "streams-tls", "group", "group-tls"
+COMPARISONS = "polls", "streams", "polls-tls", "streams-tls"
+SCENARIOS = *COMPARISONS, "change", "group", "group-tls"
 
 parser = argparse.ArgumentParser(prog="benches/fanout", description=__doc__)
 parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"{', '.join(SCENARIOS)} (default: all)")
@@ -19,12 +21,14 @@ if unknown := set(arguments.scenarios) - set(SCENARIOS):
 resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 
 selected = [name for name in SCENARIOS if name in (arguments.scenarios or SCENARIOS)]
-if not selected[0].startswith("group"):
+if selected[0] in COMPARISONS:
     compare.print_header()
 for name in selected:
-    if not name.startswith("group"):
+    if name in COMPARISONS:
         compare.report(arguments.clients, name.startswith("streams"), name.endswith("-tls"))
         continue
     print(f"\n{name}:")
-    if not scale_out.run(arguments.group_clients, name.endswith("-tls")):
+    if name == "change":
+        change.report(arguments.clients)
+    elif not scale_out.run(arguments.group_clients, name.endswith("-tls")):
         sys.exit(1)

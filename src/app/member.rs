@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::select_all;
-use slotkeeper_core::domain::DriverKind;
 use slotkeeper_driver::health::Prober;
 use slotkeeper_driver::redis::{ConnectionPool, Redis};
 use slotkeeper_driver::{Driver, Manual, TableOnly};
@@ -171,9 +170,10 @@ fn raft_config(config: &Config, join: Option<raft::Join>) -> raft::MemberConfig 
 }
 
 /// Returns a driver for each kind of cluster. A driver performs the actions of a plan on that kind of server.
-fn list_drivers(redis: Redis) -> [Arc<dyn Driver>; 4] {
-    // `Manual` leaves the actions to the user's own programs. `TableOnly` changes only the slot table.
-    [Arc::new(redis), Arc::new(Manual), Arc::new(TableOnly(DriverKind::Cache)), Arc::new(TableOnly(DriverKind::None))]
+fn list_drivers(redis: Redis) -> [Arc<dyn Driver>; 3] {
+    // `Manual` leaves the actions to the user's own programs. `TableOnly` changes only the slot table of a cache. The
+    // driver `none` needs no entry, because the state machine runs its plans.
+    [Arc::new(redis), Arc::new(Manual), Arc::new(TableOnly)]
 }
 
 /// Spawns the tasks that work with the managed servers. They have a `runtime` of their own, with a lower priority.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Instant, PlanState, TokenId};
+use slotkeeper_core::domain::{Instant, TokenId};
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -64,9 +64,7 @@ pub(super) async fn expiry_loop(controller: &Controller) {
 /// - An *idempotency record*, which remembers a request so that a client's retry does not run it twice.
 fn has_expired_records(state: &State, now: Instant) -> bool {
     let mut plans = state.clusters.values().flat_map(|cluster| cluster.plans.values());
-    let has_expired_plan = plans.any(|record| {
-        matches!(record.state, PlanState::Proposed | PlanState::Approved) && record.plan.expires_at <= now
-    });
+    let has_expired_plan = plans.any(|record| record.is_open() && record.has_expired(now));
     has_expired_plan
         || state.clusters.values().any(|cluster| cluster.has_expired_moves(now))
         || state.idempotency.oldest().is_some_and(|(at, _)| at.plus_ms(IDEMPOTENCY_TTL_MS) <= now)

@@ -24,7 +24,8 @@ use crate::raft::off_thread;
 use crate::state::Cluster;
 
 /// Bounds of the rest after a publication. Within them, the rest is as long as it took to serve the clients. If that
-/// took 200 ms, the next 200 ms are free for new connections and other clusters.
+/// took 200 ms, the next 200 ms are free for new connections and other clusters. The minimum does not apply to a plain
+/// table, which has no versions in between to skip.
 const REST_MIN: Duration = Duration::from_millis(50);
 const REST_MAX: Duration = Duration::from_millis(1500);
 /// Minimum time between two checks for changes, because most log entries change no topology.
@@ -86,6 +87,7 @@ async fn wait_for_entries(applied: &mut watch::Receiver<u64>) -> Result<(), watc
 /// Publishes a cluster, and returns its name once the next version may follow.
 async fn publish_and_rest(controller: &Controller, cluster: Arc<Cluster>) -> ClusterName {
     let name = cluster.name.clone();
+    let rest_min = if cluster.driver.capabilities().runs_at_once { Duration::ZERO } else { REST_MIN };
     let publisher = controller.publisher().clone();
     let rendering = off_thread(move || {
         publisher.publish(&cluster.name, hide_replaced_replicas(cluster.topology()));
@@ -95,7 +97,13 @@ async fn publish_and_rest(controller: &Controller, cluster: Arc<Cluster>) -> Clu
         tokio::spawn(async move { published_at.elapsed() })
     });
     let serving_time = rendering.await.expect("rendering a topology does not fail");
-    let rest = async { sleep(serving_time.await.unwrap_or_default().clamp(REST_MIN, REST_MAX)).await };
+    let rest = async {
+        let duration = serving_time.await.unwrap_or_default().clamp(rest_min, REST_MAX);
+        // Any sleep lasts until the next tick of the timer.
+        if duration >= CHECK_INTERVAL {
+            sleep(duration).await;
+        }
+    };
     tokio::select! {
         biased;
         () = rest => {}

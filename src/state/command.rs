@@ -37,7 +37,7 @@ use super::{Credential, Derivation, Precondition, ProblemSubject, Request, Sourc
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
-pub const BASE_VERSION: u16 = 14;
+pub const BASE_VERSION: u16 = 15;
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = BASE_VERSION;
@@ -790,6 +790,15 @@ pub enum SteerVerb {
     RollBack,
 }
 
+/// A probe that a node has failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedProbe {
+    /// When the probe failed.
+    pub at: Instant,
+    /// Why it failed.
+    pub error: String,
+}
+
 /// A change to a cluster's desired state. Only `Import` changes slot ownership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "change")]
@@ -836,6 +845,13 @@ pub enum Change {
         node: NodeId,
         /// Whether to mark the node as lost instead of draining. Plans do not migrate data from a lost node.
         lost: bool,
+    },
+    /// Mark a listed worker that fails its probe as lost, until it is healthy.
+    EjectNode {
+        /// The node id.
+        node: NodeId,
+        /// The evidence.
+        probe: FailedProbe,
     },
     /// Mark a draining or lost node as active.
     UndrainNode {
@@ -1157,6 +1173,7 @@ impl Change {
             Self::AddNode { .. } => "node.add",
             Self::SetNode { .. } => "node.set",
             Self::DrainNode { .. } => "node.drain",
+            Self::EjectNode { .. } => "node.eject",
             Self::UndrainNode { .. } => "node.undrain",
             Self::RemoveNode { .. } => "node.remove",
             Self::SetShard { .. } => "shard.set",

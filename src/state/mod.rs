@@ -39,8 +39,9 @@ pub use cluster::{
     NODES_MAX, NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token, Verdict,
 };
 pub use command::{
-    AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, ClaimReport, Command, Failover, HealthReport, Idempotency,
-    MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, ReplicaMigration, StateVersion, SteerVerb,
+    AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, ClaimReport, Command, FailedProbe, Failover, HealthReport,
+    Idempotency, MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, ReplicaMigration,
+    StateVersion, SteerVerb,
 };
 pub use event::{Applied, CommandReceipt, Event};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};

@@ -370,6 +370,7 @@ impl Patch {
                 }
                 Change::Import { .. }
                 | Change::SetNode { .. }
+                | Change::EjectNode { .. }
                 | Change::RemoveNode { .. }
                 | Change::UndrainShard { .. } => {}
             }

@@ -4,7 +4,9 @@
 //!
 //! The queries of `Cluster` here read its *undo log*, which lists the nodes and shards that a plan adds or changes.
 
-use slotkeeper_core::domain::{ActionKind, ActionState, NodeId, NodeState, PlanBody, Shard, ShardState, Window};
+use slotkeeper_core::domain::{
+    ActionKind, ActionState, Instant, NodeId, NodeState, PlanBody, Shard, ShardState, Window, opens_at,
+};
 
 use super::{Cluster, PlanRecord};
 
@@ -102,5 +104,19 @@ impl PlanRecord {
     #[must_use]
     pub fn windows(&self) -> &[Window] {
         if self.has_urgent_work() { &[] } else { &self.plan.limits.windows }
+    }
+
+    /// Returns when the next time window opens, if the plan runs at once and cannot start before then.
+    #[must_use]
+    pub fn find_start_window(&self, now: Instant) -> Option<Instant> {
+        if self.plan.driver.capabilities().runs_at_once { opens_at(self.windows(), now) } else { None }
+    }
+
+    /// Returns whether the time in which this open plan had to start is over. A plan that is queued for its time window
+    /// does not expire, just like a rollout that waits for one.
+    #[must_use]
+    pub fn has_expired(&self, now: Instant) -> bool {
+        let starts_in_window = self.plan.driver.capabilities().runs_at_once && !self.windows().is_empty();
+        now >= self.plan.expires_at && !(starts_in_window && self.is_queued())
     }
 }

@@ -46,7 +46,7 @@ impl Member {
         let serving = tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
         let controller = Controller::new(raft.clone());
         let (stop, stopping) = watch::channel(false);
-        let drivers = executor::drivers([Arc::new(TableOnly(DriverKind::Cache)) as Arc<dyn Driver>]);
+        let drivers = executor::drivers([Arc::new(TableOnly) as Arc<dyn Driver>]);
         let executing = executor::spawn(controller.clone(), drivers, stopping.clone());
         let tasks = vec![controller.spawn_background(stopping), executing];
         Self { raft, controller, stop, tasks, serving }

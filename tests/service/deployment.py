@@ -148,6 +148,9 @@ class Deployment(Processes):
 
     def note(self, event, detail=""):
         self.counts[event] += 1
+        self.log(event, detail)
+
+    def log(self, event, detail=""):
         with (self.directory / "events.log").open("a") as log:
             print(time.strftime("%H:%M:%S", time.gmtime()), event, detail, file=log)
 

@@ -3,11 +3,14 @@
 import re
 import subprocess
 import tempfile
+import time
 import unittest
 from pathlib import Path
 
 from deployment import BINARY, CLUSTER, ROOT, TIMEOUT, Deployment, RefusedError, eventually, free_port, send
-from workers import Workers, WrongCountError
+from workers import Workers, WrongCountError, build_list_request
+
+OUTAGE_SECONDS = 15
 
 
 class WorkersTest(unittest.TestCase):
@@ -60,23 +63,52 @@ class WorkersTest(unittest.TestCase):
         service.settle()
         self.assertEqual(service.count_slots()[address], 8192)
 
-    def abort_addition(self, service):
+    def add_partly(self, service):
         """Returns a new worker that has got only some of its slots."""
         address = service.start_worker()
-        plan = service.request(add=[address], limits={"slots_per_second": 16, "slots_per_move": 16})
-        eventually(lambda: service.count_slots()[address])
-        service.call("POST", f"{plan}/rollout/abort", {})
-        service.finish(plan, "failed")
+        service.request(add=[address], rebalance={"by": "slots", "max_moves": 16})
+        self.assertEqual(service.count_slots()[address], 16)
         return address
 
     def test_partly_filled_worker_gets_its_share_and_can_take_over(self):
         service = self.start(1)
-        second = self.abort_addition(service)
+        second = self.add_partly(service)
         service.workers.pop(next(iter(service.workers))).kill()
         eventually(lambda: service.count_slots()[second] == 16384)
-        self.abort_addition(service)
+        self.add_partly(service)
         service.settle()
         self.assertEqual(list(service.count_slots().values()), [8192, 8192])
+
+    def test_one_of_three_zones_fails_over_without_a_list(self):
+        service = self.start(5)
+        zone = list(service.workers)[::3]
+        for address in zone:
+            self.enterContext(service.workers[address].stopped())
+        eventually(lambda: sorted(service.count_slots().values()) == [0, 0, 5461, 5461, 5462], "the failover")
+
+    def test_job_runs_once_although_two_workers_own_its_slot(self):
+        service = self.start(2)
+        former = next(iter(service.workers))
+        name = service.find_name(former)
+        with service.former_owner(former, name):
+            self.assertEqual(send(former, "PUT", f"/jobs/{name}"), (200, b"ran\n"))
+            owner = str(service.cache.route(name))
+            eventually(lambda: send(owner, "PUT", f"/jobs/{name}") == (200, b"already claimed\n"))
+        self.assertEqual(sum(worker.log.read_text().count("running job") for worker in service.workers.values()), 1)
+
+    def test_outage_of_the_controller_moves_no_slots(self):
+        service = self.start(6, health={})
+        before = service.read_topology()
+        service.processes[1].kill()
+        # The workers' polls now back off for up to 10 s, and their topologies are no longer current.
+        time.sleep(OUTAGE_SECONDS)
+        self.assertEqual({send(address, "GET", "/")[0] for address in service.workers}, {503})
+        self.assertEqual({send(address, "GET", "/ready")[0] for address in service.workers}, {200})
+        service.processes[1].start()
+        for _ in range(OUTAGE_SECONDS):
+            service.try_post(f"{CLUSTER}/plans", build_list_request(service.workers))
+            time.sleep(1)
+        self.assertEqual(service.read_topology(), before)
 
     def test_worker_under_another_name_is_refused(self):
         service = self.start(1)

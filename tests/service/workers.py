@@ -23,6 +23,10 @@ FAST_PROBES = {"interval": "300ms", "recovery": "100ms"}
 REMOVE_FENCING = "CREATE OR REPLACE FUNCTION check_fence(held integer, load bigint) RETURNS void LANGUAGE sql AS ''"
 
 
+def build_list_request(addresses):
+    return {"desired": {"nodes": list(addresses), "prune": True}, "rebalance": {"by": "slots"}, "start": True}
+
+
 class WrongCountError(AssertionError):
     """An acknowledged increment was lost or doubled."""
 
@@ -47,14 +51,15 @@ class Workers(Deployment):
         self.settle()
 
     def start_worker(self, *options):
+        """Starts and lists a worker whose link to the controllers can be cut."""
         address = f"127.0.0.1:{free_port()}"
         self.links[address] = self.create_link(self.endpoints)
-        endpoints = format_urls(self.links[address].addresses)
-        self.workers[address] = self.spawn(
-            address.replace(".", "-"), COUNTER, address, "--endpoint", endpoints, *options
-        )
+        self.workers[address] = self.spawn_worker(address, self.links[address].addresses, *options)
         self.wait_until_healthy(address)
         return address
+
+    def spawn_worker(self, address, endpoints, *options):
+        return self.spawn(address.replace(".", "-"), COUNTER, address, "--endpoint", format_urls(endpoints), *options)
 
     def wait_until_healthy(self, address):
         eventually(lambda: send(address, "GET", "/")[0] == 200, f"the worker {address}")
@@ -73,18 +78,19 @@ class Workers(Deployment):
             counts[address] = sum(last - first + 1 for first, last in shard["ranges"])
         return counts
 
-    def settle(self):
-        """Posts the list of workers, as a platform does, until exactly those are healthy and have equal shares."""
+    def is_settled(self):
+        """Returns whether the cluster has exactly the listed workers, which are healthy and have equal shares."""
+        if self.call("GET", CLUSTER)["health"]["status"] != "healthy":
+            return False
+        counts = self.count_slots()
+        return counts.keys() == self.workers.keys() and max(counts.values()) - min(counts.values()) <= 1
 
-        request = {"desired": {"nodes": list(self.workers), "prune": True}, "rebalance": {"by": "slots"}, "start": True}
+    def settle(self):
+        """Posts the list of workers, as a platform does, until the cluster has settled."""
 
         def poll():
-            self.try_post(f"{CLUSTER}/plans", request)
-            cluster = self.call("GET", CLUSTER)
-            if cluster.get("active_plan") or cluster["health"]["status"] != "healthy":
-                return False
-            counts = self.count_slots()
-            return counts.keys() == self.workers.keys() and max(counts.values()) - min(counts.values()) <= 1
+            self.try_post(f"{CLUSTER}/plans", build_list_request(self.workers))
+            return self.is_settled()
 
         eventually(poll, "equal shares on the listed workers")
         topology = self.read_topology()
@@ -134,13 +140,12 @@ class Workers(Deployment):
             for client in clients:
                 client.result()
 
-    def outlive_ownership(self, address):
-        """Sends a request to a worker that is cut off, and does not know that another one has its slot."""
-        name = self.find_name(address)
+    @contextmanager
+    def former_owner(self, address, name):
+        """Cuts the worker at `address` off, so that it does not learn that another one gets the slot of `name`."""
         slot = self.cache.topology.slot_of(name)
         target = next(other for other in self.workers if other != address)
         move = {"move_slots": {"ranges": [[slot, slot]], "to": target}, "start": True}
-        self.increment(name)
 
         def has_moved():
             self.try_post(f"{CLUSTER}/plans", move)
@@ -148,6 +153,13 @@ class Workers(Deployment):
 
         with self.links[address].cut():
             eventually(has_moved, f"the move of slot {slot}")
+            yield
+
+    def outlive_ownership(self, address):
+        """Sends a request to a worker that does not know that another one has its slot."""
+        name = self.find_name(address)
+        self.increment(name)
+        with self.former_owner(address, name):
             self.increment(name)
             self.increment(name, first_address=address)
 

@@ -162,3 +162,18 @@ def test_https_probe_verifies_the_node_and_presents_a_certificate(fleet):
     eventually(lambda: fleet.cli("cluster", "show")["health"]["status"] == "healthy")
     with pytest.raises(CommandError, match="certificate"):
         fleet.cli("plan", "create", f"--add={unknown}")
+
+
+def test_probe_ends_the_backoff_after_an_outage(fleet, monkeypatch):
+    start(fleet)
+    fleet.assign(A, B)
+    worker = Worker(fleet.cache(wait=1), A)
+    assert worker.check_health(str(A)) is None
+    # After a failed poll, the next one comes only after the test has timed out.
+    monkeypatch.setattr("slotkeeper._cache.MIN_DELAY", 4 * TIMEOUT)
+    monkeypatch.setattr("slotkeeper._cache.MAX_DELAY", 4 * TIMEOUT)
+    monkeypatch.setattr("slotkeeper._cache.RECONNECT_SPREAD", 0)
+    fleet.members[0].kill()
+    eventually(lambda: worker.check_health(None) and worker._cache.error)
+    fleet.members[0].start()
+    eventually(lambda: worker.check_health(str(A)) is None)

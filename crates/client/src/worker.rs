@@ -87,6 +87,9 @@ impl Worker {
     /// Checks whether the worker can take slots. Call this in the handler of the controller's probe, and pass the
     /// request's header `Slotkeeper-Node` as `listed_as`.
     ///
+    /// Do not call it for the platform's readiness or liveness probe. It fails on all workers while the controllers are
+    /// down, although they keep serving their slots.
+    ///
     /// # Errors
     /// Returns the reason, which the handler should send with status 503.
     pub fn check_health(&self, listed_as: Option<&str>) -> Result<(), Unhealthy> {
@@ -97,6 +100,11 @@ impl Worker {
             return Err(Unhealthy::Stopping);
         }
         if !self.cache.is_current(self.cache.heartbeat_interval() * HEARTBEATS_MIN) {
+            // The probe shows that a controller runs. After its outage, the poller can back off for so long that the
+            // next probes would fail too, and the worker would lose its slots.
+            if listed_as.is_some() {
+                self.cache.request_confirmation();
+            }
             let reason = match self.cache.status().error {
                 Some(error) => error.to_string(),
                 None => "no up-to-date controller has responded".to_owned(),

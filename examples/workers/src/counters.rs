@@ -4,8 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use deadpool_postgres::tokio_postgres::NoTls;
-use deadpool_postgres::{Client, Manager, Pool};
+use deadpool_postgres::{Client, Pool};
 use slotkeeper_client::domain::{SLOT_COUNT, Slot};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -26,10 +25,9 @@ struct LoadedSlot {
 }
 
 impl Counters {
-    pub fn new(database_url: &str) -> Result<Self> {
-        let database = Pool::builder(Manager::new(database_url.parse()?, NoTls)).build()?;
+    pub fn new(database: Pool) -> Self {
         let slots = (0..SLOT_COUNT).map(|_| Mutex::default()).collect();
-        Ok(Self { database, slots })
+        Self { database, slots }
     }
 
     pub async fn check_database(&self) -> Result<()> {

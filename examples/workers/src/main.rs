@@ -1,6 +1,7 @@
-//! A worker that serves the counters of its slots. See `docs/how-to/workers.md`.
+//! A worker that serves the counters of its slots, and runs their jobs. See `docs/how-to/workers.md`.
 
 mod counters;
+mod jobs;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,8 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{get, put};
 use clap::Parser;
+use deadpool_postgres::tokio_postgres::NoTls;
+use deadpool_postgres::{Manager, Pool};
 use slotkeeper_client::domain::{Address, ClusterName};
 use slotkeeper_client::{CacheOptions, Client, TopologyCache, Worker};
 use tokio::net::TcpListener;
@@ -45,6 +48,7 @@ struct Options {
 struct App {
     worker: Worker,
     counters: Counters,
+    database: Pool,
 }
 
 type Reply = Result<String, (StatusCode, String)>;
@@ -61,7 +65,8 @@ async fn main() -> Result<()> {
     if let Some(limit) = options.release_after {
         worker = worker.release_after(limit)?;
     }
-    let app = Arc::new(App { worker: worker.clone(), counters: Counters::new(&options.database)? });
+    let database = Pool::builder(Manager::new(options.database.parse()?, NoTls)).build()?;
+    let app = Arc::new(App { worker: worker.clone(), counters: Counters::new(database.clone()), database });
     tokio::spawn(forget_lost_slots(Arc::clone(&app)));
 
     let mut terminate = signal(SignalKind::terminate())?;
@@ -71,7 +76,12 @@ async fn main() -> Result<()> {
             eprintln!("stopping, although no other worker has taken the slots");
         }
     };
-    let router = Router::new().route("/", get(check_health)).route("/counters/{name}/{request}", put(increment));
+    let router = Router::new()
+        .route("/", get(check_health))
+        // The platform's readiness probe must not depend on the controllers, as `check_health` does.
+        .route("/ready", get("ok\n"))
+        .route("/counters/{name}/{request}", put(increment))
+        .route("/jobs/{name}", put(run_job));
     axum::serve(listener, router.with_state(app)).with_graceful_shutdown(stopped).await?;
     Ok(())
 }
@@ -94,6 +104,16 @@ async fn increment(State(app): State<Arc<App>>, Path((name, request)): Path<(Str
     };
     let value = app.counters.increment(slot, ownership, &name, &request).await.map_err(refuse)?;
     Ok(format!("{value}\n"))
+}
+
+async fn run_job(State(app): State<Arc<App>>, Path(name): Path<String>) -> Reply {
+    if app.worker.find_ownership(name.as_bytes()).is_none() {
+        return Err((StatusCode::MISDIRECTED_REQUEST, "this worker does not own the job\n".to_owned()));
+    }
+    // The job gets its own task, because a client that disconnects would otherwise cancel it after its claim.
+    let job = tokio::spawn(async move { jobs::run_once(&app.database, &name).await });
+    let has_run = job.await.map_err(refuse)?.map_err(refuse)?;
+    Ok(if has_run { "ran\n" } else { "already claimed\n" }.to_owned())
 }
 
 async fn check_health(State(app): State<Arc<App>>, headers: HeaderMap) -> Reply {

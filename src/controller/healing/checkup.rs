@@ -46,19 +46,9 @@ impl Checkup {
             // that the leader has taken out of service (`ejected`) is expected to come back. `may_be_down` is true for
             // a node in maintenance that serves no slots.
             let is_wanted = node.state == NodeState::Active || health.ejected || cluster.serves_slots(id);
-            if health.status != HealthStatus::Unhealthy || !is_wanted || cluster.may_be_down(id) {
-                continue;
+            if health.status.is_in_outage() && is_wanted && !cluster.may_be_down(id) {
+                findings.insert(ProblemSubject::Node(id.clone()), describe_outage(cluster, node));
             }
-            let mut text = format!("{node} fails its health checks: {}", health.error.as_deref().unwrap_or("no reply"));
-            if cluster.is_failover_suspended() {
-                text.push_str("; failover is suspended, because too many nodes are down at once");
-            }
-            let finding = Check {
-                nodes: vec![id.to_string()],
-                remedy: Some(Box::new(Remedy::Treat(Condition::Unreachable))),
-                ..Check::fail(FindingCode::Unreachable, text)
-            };
-            findings.insert(ProblemSubject::Node(id.clone()), finding);
         }
         Self { findings, restraint: None }
     }
@@ -110,6 +100,23 @@ impl Checkup {
         }
         Self { findings, restraint: find_restraint(cluster, drift) }
     }
+}
+
+/// Describes a node that is unhealthy or recovering. The problem lasts through the recovery, so that a node which keeps
+/// failing is announced only once.
+fn describe_outage(cluster: &Cluster, node: &Node) -> Check {
+    let nodes = vec![node.id.to_string()];
+    let health = &cluster.health[&node.id];
+    if health.status == HealthStatus::Recovering {
+        let text = format!("{node} has failed its health checks, and is recovering");
+        return Check { nodes, ..Check::fail(FindingCode::Unreachable, text) };
+    }
+    let mut text = format!("{node} fails its health checks: {}", health.error.as_deref().unwrap_or("no reply"));
+    if cluster.is_failover_suspended() {
+        text.push_str("; failover is suspended, because too many nodes are down at once");
+    }
+    let remedy = Some(Box::new(Remedy::Treat(Condition::Unreachable)));
+    Check { nodes, remedy, ..Check::fail(FindingCode::Unreachable, text) }
 }
 
 /// Returns why the leader must not propose a repair by itself, if there is a reason. A repair ends all drift at once

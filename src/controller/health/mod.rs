@@ -102,7 +102,7 @@ impl HealthChecker {
                 if let Some(error) = &report.error {
                     warn!(%cluster, %node, %address, status = report.status.as_str(), error, "health check failed");
                 } else {
-                    info!(%cluster, %node, %address, "node is healthy");
+                    info!(%cluster, %node, %address, "node is {}", report.status.as_str());
                 }
             }
         }

@@ -18,7 +18,7 @@ impl HealthChecker {
     ///
     /// Such a node gets an inconclusive result even if it replies, and so does a Redis replica that may have missed
     /// writes. Its health then becomes unknown, so a failover does not promote it.
-    pub(super) async fn probe_nodes(
+    pub(in crate::controller) async fn probe_nodes(
         &self,
         cluster: &Cluster,
         mut errors: BTreeMap<NodeId, ProbeError>,

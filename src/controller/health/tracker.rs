@@ -6,7 +6,8 @@
 //! single lost packet must not cause a failover:
 //!
 //! - A node is unhealthy after as many failed probes in a row as the policy's `failures` says.
-//! - It is healthy again once it has passed all probes for its recovery time, which grows if the node keeps failing.
+//! - It is recovering from its next successful probe, and healthy again once it has passed all probes for its recovery
+//!   time. That time grows if the node keeps failing.
 //! - Its health is unknown after an inconclusive probe, such as one with a wrong password.
 //!
 //! The tracker also says which nodes may be *ejected*, that is, taken out of service. It lives in the leader's memory,
@@ -58,9 +59,11 @@ impl HealthTracker {
                 self.streaks.insert(address.clone(), streak);
             }
             let recovery_ms = recovery_time_ms(policy.recovery_ms, recorded.map_or(0, |health| health.outages));
+            let was_unhealthy = cluster.health_status(&node.id) == HealthStatus::Unhealthy;
             let status = match streak {
                 None => HealthStatus::Unknown,
                 Some(Streak::Passing { since_ms }) if now_ms >= since_ms + recovery_ms => HealthStatus::Healthy,
+                Some(Streak::Passing { .. }) if was_unhealthy => HealthStatus::Recovering,
                 Some(Streak::Failing { probes }) if probes >= policy.failures => HealthStatus::Unhealthy,
                 // The streak is still too short to change the recorded status.
                 Some(_) => continue,
@@ -86,6 +89,12 @@ impl HealthTracker {
         }
         let nodes = cluster.nodes.values().map(|node| &node.value);
         nodes.filter(|node| self.failures(node) >= required).map(|node| node.id.clone()).collect()
+    }
+
+    /// Returns the nodes that have failed their last probe.
+    pub fn list_failing(&self, cluster: &Cluster) -> BTreeSet<NodeId> {
+        let nodes = cluster.nodes.values().map(|node| &node.value);
+        nodes.filter(|node| self.failures(node) > 0).map(|node| node.id.clone()).collect()
     }
 
     /// Returns the node's number of consecutive failed probes.

@@ -3,8 +3,10 @@
 //! The probe is the same small request as in a health check, so a cluster without health checks is not probed. Nor is
 //! anything probed in a process that has not started its health checks, and therefore has no `prober`.
 
+use std::collections::BTreeMap;
+
 use futures::{StreamExt as _, future, stream};
-use slotkeeper_core::domain::{Node, NodeState, ProbeKind, ShardId};
+use slotkeeper_core::domain::{HealthStatus, Node, NodeId, NodeState, ProbeKind, ShardId};
 use slotkeeper_driver::health::{Prober, Protocol};
 
 use super::fitness::{CONCURRENT_PROBES_MAX, ServerRole, check_servers};
@@ -18,7 +20,9 @@ impl NodeQueries<'_> {
         cluster: &Cluster,
         changes: &[Change],
     ) -> Result<(), ControlError> {
-        let nodes: Vec<_> = changes.iter().filter_map(|change| find_new_address(cluster, changes, change)).collect();
+        let mut nodes: Vec<_> =
+            changes.iter().filter_map(|change| find_new_address(cluster, changes, change)).collect();
+        nodes.retain(|(node, _)| !is_ejected(changes, node));
         if !cluster.policy.health.is_enabled() || nodes.is_empty() {
             return Ok(());
         }
@@ -30,6 +34,39 @@ impl NodeQueries<'_> {
         }
         Ok(())
     }
+
+    /// Returns the error of each of `workers` that fails its probe. The caller must have authorized new addresses.
+    ///
+    /// An unhealthy worker is not probed, because a silent address would delay every request by the timeout. The leader
+    /// records its first successful probe at once.
+    pub(in crate::controller) async fn probe_workers(
+        self,
+        cluster: &Cluster,
+        workers: &[Node],
+    ) -> BTreeMap<NodeId, String> {
+        let mut errors = BTreeMap::new();
+        let mut servers = Vec::new();
+        for worker in workers {
+            match cluster.health.get(&worker.id) {
+                Some(health) if health.status == HealthStatus::Unhealthy => {
+                    errors.insert(worker.id.clone(), health.error.clone().unwrap_or_default());
+                }
+                _ => servers.push((worker, ServerRole::of(cluster, worker))),
+            }
+        }
+        let Some(prober) = self.access.prober.get() else { return errors };
+        for (worker, result) in check_servers(prober, cluster, servers, None).await {
+            if let Err(error) = result {
+                errors.insert(worker.id.clone(), error.to_string());
+            }
+        }
+        errors
+    }
+}
+
+/// Returns whether `changes` keep `worker` out of service until it passes its probes.
+fn is_ejected(changes: &[Change], worker: &Node) -> bool {
+    changes.iter().any(|change| matches!(change, Change::EjectNode { node, .. } if *node == worker.id))
 }
 
 /// Returns the node that `change` adds or gives another address. An import only records what already exists.

@@ -86,6 +86,8 @@ pub struct Difference {
     /// Set if the task repairs faults that an earlier rollout of the request has left. It holds the conditions that
     /// were checked after that rollout, such as which nodes must be running. They must be true after the repair.
     pub unmet_expectation: Option<Expectation>,
+    /// The nodes that have just failed a probe. Their shards get no further slots.
+    pub failing: BTreeSet<NodeId>,
     /// Warnings for the user.
     pub notes: Vec<String>,
 }

@@ -133,6 +133,7 @@ impl Attempt<'_> {
     async fn compare(self, cluster: &Cluster, patch: &Patch) -> Result<Difference, ControlError> {
         let mut difference = Box::pin(self.controller.nodes().compare(self.caller, cluster, patch)).await?;
         set_departure(cluster, &mut difference, patch.departure)?;
+        Box::pin(self.fit_to_health(cluster, &mut difference)).await?;
         Ok(difference)
     }
 

@@ -6,7 +6,7 @@
 //! | Step | Module |
 //! |---|---|
 //! | Replace the request's addresses with IDs, once | `resolve` |
-//! | Derive the *task*: what remains to be done in the present cluster, and how to plan it | `derive` |
+//! | Derive the *task*: what remains to be done in the present cluster, and how to plan it | `derive`, `workers` |
 //! | Compare the request with the other plans of its cluster | `replace`, `relate`, `follow_up` |
 //! | If a rollout is unfinished, decide whether to interrupt it or to wait | `turn` |
 //! | Commit the plan, or apply the changes at once if they need no action | `proposal`, `reuse`, `immediate` |
@@ -40,6 +40,7 @@ mod status;
 mod turn;
 mod verdict;
 mod wait;
+mod workers;
 
 use std::sync::Arc;
 

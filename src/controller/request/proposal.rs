@@ -14,7 +14,7 @@ use crate::controller::nodes::membership;
 use crate::controller::planning::draft::{self, Draft};
 use crate::controller::planning::inputs::Observations;
 use crate::controller::planning::task::Task;
-use crate::controller::{Cluster, ControlError, Derivation, Op, PlanRecord, Previous};
+use crate::controller::{Change, Cluster, ControlError, Derivation, Op, PlanRecord, Previous};
 
 /// Maximum number of times that a plan is recomputed because the state changed before the plan was committed.
 const REPLANS_MAX: u32 = 3;
@@ -25,7 +25,7 @@ impl Attempt<'_> {
     pub(super) async fn propose(self, initial: &Cluster, task: Task) -> Result<ChangeResult, ControlError> {
         let Self { controller, caller, .. } = self;
         // Authorize first, because the checks can send a password to the servers that the changes name.
-        self.authorize_changes(initial, &task)?;
+        self.authorize_changes(initial, &task.difference.changes)?;
         self.check_new_servers(initial, &task).await?;
         let observations = controller.nodes().observe_for_plan(caller, initial, &task).await;
 
@@ -43,13 +43,12 @@ impl Attempt<'_> {
         }
     }
 
-    /// Checks that the task's changes are valid, and that the caller may make them.
-    fn authorize_changes(self, cluster: &Cluster, task: &Task) -> Result<(), Rejection> {
-        let changes = &task.difference.changes;
+    /// Checks that `changes` are valid, and that the caller may make them.
+    pub(super) fn authorize_changes(self, cluster: &Cluster, changes: &[Change]) -> Result<(), Rejection> {
         if changes.is_empty() {
             return Ok(());
         }
-        let op = Op::Change { cluster: cluster.name.clone(), changes: changes.clone() };
+        let op = Op::Change { cluster: cluster.name.clone(), changes: changes.to_vec() };
         match self.controller.dry_run_op(self.caller, op) {
             // A rollout is no obstacle, because the changes take effect only when their plan starts.
             Ok(_) | Err(Rejection::RolloutActive { .. }) => Ok(()),
@@ -62,7 +61,9 @@ impl Attempt<'_> {
         let changes = &task.difference.changes;
         let at_start = &cluster.at_plan_start(task.follows_rollout);
         self.controller.nodes().refuse_duplicate_servers(at_start, changes).await?;
-        self.controller.nodes().probe_new_addresses(at_start, changes).await?;
+        if !self.probes_list(cluster) {
+            self.controller.nodes().probe_new_addresses(at_start, changes).await?;
+        }
         membership::check_request(self.controller, cluster, &task.difference).await?;
         Ok(())
     }
@@ -94,7 +95,9 @@ impl Attempt<'_> {
             return Ok(ChangeResult::without_plan(cluster, no_plan_reason.unwrap_or_default()));
         };
         let actions: Vec<_> = plan.body.actions.iter().collect();
-        if let Some(reason) = controller.nodes().probe_targets(&planned, &plan.body, &actions).await {
+        if !self.probes_list(&cluster)
+            && let Some(reason) = controller.nodes().probe_targets(&planned, &plan.body, &actions).await
+        {
             return Err(ControlError::NodeUnreachable(reason));
         }
 

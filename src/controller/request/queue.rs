@@ -10,17 +10,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection};
+use slotkeeper_core::domain::{self, ClusterName, PlanId, PlanState, Rejection};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::Commit;
+use super::workers::lists_workers;
 use crate::controller::rollouts::StartFailure;
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord};
 
 /// The minimum time between two looks at the plans.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
+/// The time between two looks at the plans while one waits for its time window, which opens without a log entry.
+const WINDOW_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest delay before a failed step is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -49,8 +52,10 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
     let mut under_way = BTreeSet::new();
     loop {
         let clusters = if leading.borrow_and_update().is_some() { controller.clusters() } else { Vec::new() };
+        let now = controller.now();
+        let awaits_window = clusters.iter().any(|cluster| has_plan_before_window(cluster, now));
         for cluster in clusters {
-            for (step, record) in list_due_steps(&cluster) {
+            for (step, record) in list_due_steps(&cluster, now) {
                 let key = (cluster.name.clone(), record.plan.id.clone(), step);
                 let is_new = under_way.insert(key.clone());
                 if is_new {
@@ -70,14 +75,19 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
             },
             Ok(()) = applied.changed() => {}
             Ok(()) = leading.changed() => {}
+            () = sleep(WINDOW_CHECK_INTERVAL), if awaits_window => {}
             // The channels are closed, so no more work can arrive.
             else => return std::future::pending().await,
         }
     }
 }
 
+fn has_plan_before_window(cluster: &Cluster, now: domain::Instant) -> bool {
+    cluster.open_plans().any(|open| open.is_queued() && open.find_start_window(now).is_some())
+}
+
 /// Returns the steps that are due.
-fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
+fn list_due_steps(cluster: &Cluster, now: domain::Instant) -> Vec<(Step, &Arc<PlanRecord>)> {
     let mut steps = Vec::new();
     for record in cluster.plans.values().filter(|record| record.awaits_verdict()) {
         // A follow-up is planned only when no other rollout is changing the cluster.
@@ -96,11 +106,13 @@ fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
         if !is_next && !may_refresh_before_turn(cluster, open) {
             continue;
         }
-        if let Some(step) = choose_start_or_refresh(cluster, open) {
+        if let Some(step) = choose_start_or_refresh(cluster, open, now) {
             steps.push((step, open));
         }
-        // The plans behind this one would be stale as soon as it starts.
-        if is_next && !steps.is_empty() {
+        // The plans behind this one would be stale as soon as it starts. But a slot table must not stand still because
+        // one plan waits for a worker.
+        let lets_others_pass = cluster.driver.capabilities().runs_at_once && open.start_delay.is_some();
+        if is_next && !steps.is_empty() && !lets_others_pass {
             break;
         }
     }
@@ -117,18 +129,19 @@ fn may_refresh_before_turn(cluster: &Cluster, open: &PlanRecord) -> bool {
     open.state == PlanState::Proposed && (open.is_urgent || cluster.interrupted.is_empty())
 }
 
-fn choose_start_or_refresh(cluster: &Cluster, open: &PlanRecord) -> Option<Step> {
+fn choose_start_or_refresh(cluster: &Cluster, open: &PlanRecord, now: domain::Instant) -> Option<Step> {
     let is_stale = !cluster.stale_reasons(open).is_empty();
     if !is_stale {
-        return open.is_queued().then_some(Step::Start);
+        let may_start = open.is_queued() && open.find_start_window(now).is_none();
+        return may_start.then_some(Step::Start);
     }
     // A primary that was switched over for maintenance can become the primary again afterwards, which makes the plan
     // current without a refresh.
     if cluster.awaits_former_primary(open) { None } else { Some(Step::Refresh) }
 }
 
-fn is_due(cluster: &Cluster, step: Step, plan: &PlanId) -> bool {
-    list_due_steps(cluster).iter().any(|(due, record)| *due == step && record.plan.id == *plan)
+fn is_due(controller: &Controller, cluster: &Cluster, step: Step, plan: &PlanId) -> bool {
+    list_due_steps(cluster, controller.now()).iter().any(|(due, record)| *due == step && record.plan.id == *plan)
 }
 
 /// Takes one step, and tries again for as long as it is due and its failure can pass.
@@ -140,7 +153,7 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
         let Ok(cluster) = controller.cluster(name) else { return };
         // The loop takes the step again if it is still due once this task has ended. The delay keeps that from
         // spinning.
-        if step == Step::Conclude || !is_due(&cluster, step, plan) {
+        if step == Step::Conclude || !is_due(controller, &cluster, step, plan) {
             return sleep(RETRY_DELAY).await;
         }
         let reason = failure.error.to_string();
@@ -166,7 +179,7 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
         // The checks put load on the servers, so they become rarer.
         sleep((started.elapsed() / 4).clamp(RETRY_DELAY, RETRY_DELAY_MAX)).await;
         let is_leader = controller.leading().borrow().is_some();
-        if !is_leader || !controller.cluster(name).is_ok_and(|cluster| is_due(&cluster, step, plan)) {
+        if !is_leader || !controller.cluster(name).is_ok_and(|cluster| is_due(controller, &cluster, step, plan)) {
             return;
         }
     }
@@ -209,8 +222,16 @@ async fn try_step(
         (Step::Conclude, _) => Ok(Box::pin(controller.requests().conclude(&system, name, record)).await?),
         (Step::Start, Some(actor)) => {
             // The plan starts in the name of the user who has asked for that.
-            let caller = Caller { actor, ..system };
-            Box::pin(controller.rollouts().try_start(&caller, name, &record.plan.id)).await.map(drop)
+            let caller = Caller { actor, ..system.clone() };
+            match Box::pin(controller.rollouts().try_start(&caller, name, &record.plan.id)).await {
+                // A worker has failed since the list was planned. A new plan gives it no slots.
+                Err(StartFailure { error: ControlError::NodeUnreachable(_), .. })
+                    if lists_workers(record.plan.driver, &record.request) =>
+                {
+                    Box::pin(refresh(controller, &system, name, record)).await
+                }
+                result => result.map(drop),
+            }
         }
         (Step::Start | Step::Refresh, _) => Box::pin(refresh(controller, &system, name, record)).await,
     }

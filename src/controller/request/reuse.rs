@@ -39,8 +39,7 @@ pub(super) fn is_as_good(
     observations: Option<&Observations>,
     now: Instant,
 ) -> bool {
-    let has_expired = now >= old.plan.expires_at;
-    if has_expired || new.plan.has_risks_beyond(&old.plan) {
+    if old.has_expired(now) || new.plan.has_risks_beyond(&old.plan) {
         return false;
     }
     let does_the_same =

@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    ClusterName, Drift, Finding, FindingCode, HealthStatus, NodeId, Remedy, Shortfall, ShortfallCode, WrongRole,
+    ClusterName, Drift, Finding, FindingCode, HealthStatus, NodeId, Remedy, SHORTFALLS_MAX, Shortfall, ShortfallCode,
+    WrongRole,
 };
 use slotkeeper_driver::nodes::Depth;
 
@@ -19,8 +20,7 @@ pub(super) const GOSSIP_TIMEOUT: Duration = Duration::from_secs(10);
 const NODE_TIMEOUT_WAIT_MAX: Duration = Duration::from_secs(120);
 /// How long the first probes of a new cache node may take.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The most shortfalls that a verdict lists.
-const SHORTFALLS_MAX: usize = 16;
+
 /// Which drift keeps a request from being fulfilled.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DriftScope {
@@ -129,11 +129,8 @@ fn find_outages(cluster: &Cluster, expectation: &Expectation, drift: &[Drift]) -
         shortfalls.push(ShortfallCode::NotServing.with("the cluster does not serve all of its slots"));
     }
     for id in &expectation.nodes {
-        if is_down(cluster, drift, id)
-            && let Some(node) = cluster.nodes.get(id)
-        {
-            let message = format!("the request lists {}, but that node is down", node.value);
-            shortfalls.push(ShortfallCode::NodeDown.with(message));
+        if is_down(cluster, drift, id) {
+            shortfalls.extend(cluster.describe_listed_outage(id));
         }
     }
     // Another plan may have removed a requested node. That is no shortfall if a new node has its address.

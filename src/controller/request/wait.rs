@@ -15,13 +15,13 @@ impl Cluster {
     pub fn find_wait(&self, record: &PlanRecord, now: Instant) -> Option<Wait> {
         match (record.state, &record.rollout) {
             (PlanState::Running, Some(rollout)) => self.find_rollout_wait(record, rollout, now),
-            (PlanState::Proposed | PlanState::Approved, _) => self.find_start_wait(record),
+            (PlanState::Proposed | PlanState::Approved, _) => self.find_start_wait(record, now),
             _ => None,
         }
     }
 
     /// Returns the first thing that keeps an open plan from starting.
-    fn find_start_wait(&self, record: &PlanRecord) -> Option<Wait> {
+    fn find_start_wait(&self, record: &PlanRecord, now: Instant) -> Option<Wait> {
         if record.start_failure.is_some() || !record.plan.list_failures().is_empty() {
             return Some(WaitKind::Operator.with("an operator, because the plan cannot start as it is"));
         }
@@ -32,6 +32,9 @@ impl Cluster {
         // The plan is approved, but neither the leader nor a maintenance has been asked to start it.
         if !self.is_ready(record) {
             return Some(WaitKind::Operator.with("an operator to start it"));
+        }
+        if let Some(opens_at) = record.find_start_window(now) {
+            return Some(wait_for_window(opens_at, now));
         }
         // An urgent plan waits only for the rollout that is acting now. Others also wait for the interrupted ones.
         let running = if record.is_urgent { self.active_plan() } else { self.first_rollout() };
@@ -94,8 +97,7 @@ impl Cluster {
             return None;
         }
         // `opens_at` returns `None` while a window is open, and the rollout then waits for nothing.
-        let minutes = opens_at(record.windows(), now)?.since_ms(now).div_ceil(60_000);
-        Some(WaitKind::Window.with(format!("its time window, which opens in {}h {:02}m", minutes / 60, minutes % 60)))
+        Some(wait_for_window(opens_at(record.windows(), now)?, now))
     }
 
     fn wait_for_maintenance(&self, maintenance: &Maintenance) -> Wait {
@@ -109,4 +111,9 @@ impl Cluster {
 
 fn wait_for_plan(record: &PlanRecord, message: &str) -> Wait {
     Wait { plan: Some(record.plan.id.clone()), ..WaitKind::Request.with(message) }
+}
+
+fn wait_for_window(opens_at: Instant, now: Instant) -> Wait {
+    let minutes = opens_at.since_ms(now).div_ceil(60_000);
+    WaitKind::Window.with(format!("its time window, which opens in {}h {:02}m", minutes / 60, minutes % 60))
 }

@@ -96,6 +96,15 @@ impl Rollouts<'_> {
         {
             // `derivation.changes` are the changes of the topology that the start applies, such as added nodes.
             nodes.probe_new_addresses(&current, &record.derivation.changes).await?;
+            // The executor probes the targets before each action, but it never sees a plan that runs at once.
+            if current.driver.capabilities().runs_at_once {
+                let body = &record.plan.body;
+                let actions: Vec<_> = body.actions.iter().collect();
+                let planned = current.with_plan(record).map_err(ControlError::from)?;
+                if let Some(reason) = nodes.probe_targets(&planned, body, &actions).await {
+                    return Err(ControlError::NodeUnreachable(reason).into());
+                }
+            }
             if nodes.inspector(current.driver).is_some() {
                 // The checks take the *hold*, a lock that keeps any other slotkeeper from changing the servers. Keep
                 // the guard until the start is committed. From then on, the rollout keeps the lock.
@@ -136,6 +145,8 @@ impl Rollouts<'_> {
             self.controller.submit(caller, Op::ScheduleStart { cluster: name.clone(), plan: id.clone(), failure: None })
         };
         let result = match record.state {
+            // The request is a repetition, which a platform may send every few seconds, and needs no log entry.
+            _ if record.is_open() && record.start_by.as_ref() == Some(&caller.actor) => return Ok(Arc::clone(record)),
             // Start now, unless that would overtake the plans which wait for the leader to start them.
             PlanState::Approved if !cluster.open_plans().any(|open| open.is_queued()) => {
                 match self.try_start(caller, name, id).await {

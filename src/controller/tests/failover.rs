@@ -78,9 +78,51 @@ async fn partition_with_staggered_start_and_end_ejects_no_node() {
     let mut fleet = Fleet::new(HealingMode::Automatic).await;
     fleet.probe(2, &["node-a"]).await;
     assert!(fleet.probe(9, &["node-a", "node-b", "node-c"]).await.is_failover_suspended());
-    fleet.probe(5, &["node-c"]).await;
+    fleet.probe(3, &["node-c"]).await;
     let after = fleet.probe(20, &[]).await;
     assert!(after.plans.is_empty() && !after.is_failover_suspended());
+}
+
+#[tokio::test]
+async fn nodes_that_pass_their_probes_again_do_not_suspend_failover() {
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
+    assert!(fleet.probe(5, &["node-a", "node-b", "node-c"]).await.is_failover_suspended());
+    let returned = fleet.probe(1, &["node-c"]).await;
+    let health = &returned.health[&id::<NodeId>("node-a")];
+    assert_eq!((health.status, &health.error), (HealthStatus::Recovering, &None));
+    assert!(!returned.is_failover_suspended());
+    assert_eq!(fleet.probe(3, &["node-c"]).await.table.counts(), [8192, 8192, 0]);
+}
+
+#[tokio::test]
+async fn relapse_during_the_recovery_is_no_further_outage() {
+    let mut fleet = Fleet::new(HealingMode::Report).await;
+    fleet.probe(3, &["node-a"]).await;
+    fleet.probe(2, &[]).await;
+    let health = fleet.probe(3, &["node-a"]).await.health[&id::<NodeId>("node-a")].clone();
+    assert_eq!((health.status, health.outages), (HealthStatus::Unhealthy, 1));
+}
+
+#[tokio::test]
+async fn loss_of_one_of_three_zones_fails_over() {
+    for count in 2..=20_u16 {
+        let mut fleet = Fleet::with_driver(DriverKind::None, HealingMode::Automatic).await;
+        let mut changes: Vec<_> = (0..count).map(|index| add(&format!("w{index}"), 9000 + index)).collect();
+        changes.extend(["a", "b", "c"].map(|shard| Change::DrainShard { shard: id(shard) }));
+        fleet.fixture.begin(&fleet.fixture.change(changes, balance()).await.unwrap().plan.unwrap(), 0).await;
+        let zone: Vec<_> = (0..count).step_by(3).map(|index| format!("node-w{index}")).collect();
+        let after = fleet.probe(3, &zone.iter().map(String::as_str).collect::<Vec<_>>()).await;
+        assert!(zone.iter().all(|node| !after.serves_slots(&id(node))), "{count} workers");
+    }
+}
+
+#[tokio::test]
+async fn failover_gives_no_slots_to_a_node_that_has_begun_to_fail() {
+    let mut fleet = Fleet::with_driver(DriverKind::None, HealingMode::Automatic).await;
+    let added = fleet.fixture.change(vec![add("d", 9001)], balance()).await.unwrap();
+    fleet.fixture.begin(&added.plan.unwrap(), 0).await;
+    fleet.probe(2, &["node-a"]).await;
+    assert_eq!(fleet.probe(1, &["node-a", "node-b"]).await.table.counts(), [0, 4096, 6144, 6144]);
 }
 
 #[tokio::test]
@@ -109,7 +151,7 @@ async fn replicas_that_died_earlier_do_not_suspend_failover() {
 
 #[tokio::test]
 async fn target_that_dies_before_its_first_move_ends_the_rollout() {
-    let mut fleet = Fleet::with_driver(DriverKind::None, HealingMode::Automatic).await;
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
     fleet.probe(3, &["node-a"]).await;
     assert!(fleet.probe(11, &[]).await.active.is_some());
     fleet.probe(3, &["node-a"]).await;
@@ -124,7 +166,7 @@ async fn recovery_time_doubles_until_the_node_is_stable() {
     for (stable_ms, seconds) in [(0, 10), (0, 20), (0, 40), (600_000, 10)] {
         fleet.fixture.advance_ms(stable_ms);
         fleet.probe(3, &["node-a"]).await;
-        assert_eq!(fleet.probe(seconds, &[]).await.health_status(&id("node-a")), HealthStatus::Unhealthy);
+        assert_eq!(fleet.probe(seconds, &[]).await.health_status(&id("node-a")), HealthStatus::Recovering);
         assert_eq!(fleet.probe(1, &[]).await.health_status(&id("node-a")), HealthStatus::Healthy);
     }
     assert!(fleet.fixture.cluster().plans.is_empty());
@@ -204,6 +246,17 @@ async fn return_is_proposed_once_beside_other_plans() {
     assert!(record.plan.checks.iter().any(|check| check.name.as_str() == "stale-cache" && check.needs_ack));
     fleet.fixture.submit(Op::Reject { cluster: main(), plan: record.plan.id.clone() }).await.unwrap();
     assert!(fleet.probe(5, &[]).await.is_idle());
+}
+
+#[tokio::test]
+async fn failover_of_a_worker_does_not_continue_a_partial_drain() {
+    let mut fleet = Fleet::with_driver(DriverKind::None, HealingMode::Automatic).await;
+    let budget = rebalance(Goal::Budget { max_moves: 62 });
+    let drain = fleet.fixture.change(vec![Change::DrainShard { shard: id("b") }], budget).await.unwrap();
+    fleet.fixture.begin(&drain.plan.unwrap(), 0).await;
+    let after = fleet.probe(3, &["node-a"]).await;
+    assert_eq!(after.table.counts(), [0, 5400, 10_984]);
+    assert!(after.is_idle());
 }
 
 #[tokio::test]

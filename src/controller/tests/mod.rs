@@ -7,6 +7,7 @@ mod interleaving;
 mod maintenance;
 mod requests;
 mod placement;
+mod plain_table;
 mod review;
 mod preflight;
 mod scope;

@@ -203,7 +203,7 @@ fn gated() -> (Scripted, Arc<Semaphore>) {
 
 #[tokio::test(start_paused = true)]
 async fn cache_completes_in_batches() {
-    let fixture = Fixture::start(Arc::new(TableOnly(DriverKind::Cache)), 16, |_| {}).await;
+    let fixture = Fixture::start(Arc::new(TableOnly), 16, |_| {}).await;
     fixture.until_rollout(RolloutState::Succeeded).await;
     let cluster = fixture.cluster();
     assert_eq!(cluster.table.count_of(&id("c")), 160);
@@ -218,9 +218,7 @@ async fn cache_completes_in_batches() {
 #[tokio::test(start_paused = true)]
 async fn rate_limit_is_never_exceeded() {
     let (slots, rate) = (4, 80);
-    let fixture =
-        Fixture::start(Arc::new(TableOnly(DriverKind::Cache)), slots, |limits| limits.slots_per_second = Some(rate))
-            .await;
+    let fixture = Fixture::start(Arc::new(TableOnly), slots, |limits| limits.slots_per_second = Some(rate)).await;
     let started = fixture.rollout().started_at.0;
     fixture.until_rollout(RolloutState::Succeeded).await;
     let mut total = 0;
@@ -237,8 +235,7 @@ async fn rate_limit_is_never_exceeded() {
 #[tokio::test(start_paused = true)]
 async fn cache_lists_slots_as_moving_during_the_overlap() {
     let overlap_ms = 120;
-    let fixture =
-        Fixture::start(Arc::new(TableOnly(DriverKind::Cache)), 8, |limits| limits.overlap_ms = overlap_ms).await;
+    let fixture = Fixture::start(Arc::new(TableOnly), 8, |limits| limits.overlap_ms = overlap_ms).await;
     fixture.until("moving", |cluster| !cluster.moving.is_empty()).await;
     let cluster = fixture.cluster();
     assert!(cluster.moving.iter().all(|moving| moving.serving == Serving::To));
@@ -403,8 +400,7 @@ async fn rollback_restores_the_table_in_reverse_order() {
 
 #[tokio::test(start_paused = true)]
 async fn abort_does_not_wait_for_the_overlap_of_a_cache_move() {
-    let fixture =
-        Fixture::start(Arc::new(TableOnly(DriverKind::Cache)), 8, |limits| limits.overlap_ms = 3_600_000).await;
+    let fixture = Fixture::start(Arc::new(TableOnly), 8, |limits| limits.overlap_ms = 3_600_000).await;
     fixture.until("all moved", |cluster| cluster.table.count_of(&id("c")) == 80).await;
     let overlaps = fixture.cluster().topology().moving;
     fixture.steer(SteerVerb::Abort, &[]).await;
@@ -414,8 +410,7 @@ async fn abort_does_not_wait_for_the_overlap_of_a_cache_move() {
 
 #[tokio::test(start_paused = true)]
 async fn cache_rolls_back() {
-    let fixture =
-        Fixture::start(Arc::new(TableOnly(DriverKind::Cache)), 8, |limits| limits.slots_per_second = Some(80)).await;
+    let fixture = Fixture::start(Arc::new(TableOnly), 8, |limits| limits.slots_per_second = Some(80)).await;
     fixture.until("two done", |cluster| done_count(cluster) >= 2).await;
     fixture.steer(SteerVerb::RollBack, &[]).await;
     fixture.until_rollout(RolloutState::RolledBack).await;
@@ -480,7 +475,7 @@ async fn missing_driver_blocks_the_rollout() {
     for command in fixture.group.log().into_iter().filter(|command| command.by != Actor::system("executor")) {
         group.submit(command).await.unwrap();
     }
-    let other = Fixture::with_group(group, controller, [Arc::new(TableOnly(DriverKind::Cache))]);
+    let other = Fixture::with_group(group, controller, [Arc::new(TableOnly)]);
     other.until_rollout(RolloutState::Blocked).await;
     let cause = Cause::new(CauseCode::DriverUnavailable, "the manual driver is not available on the leader");
     assert_eq!(other.rollout().cause, Some(cause));

@@ -87,8 +87,23 @@ impl App {
         self.controller.linearize().await?;
         let submission = requests::read(body, &self.controller.cluster(name)?.policy.limits)?;
         match Box::pin(self.controller.requests().submit(caller, name, submission, dry_run)).await {
-            Ok(result) => Ok(self.respond_with_proposal(result)),
+            Ok(result) => {
+                if let Some(record) = &result.plan {
+                    self.await_topology_of(name, record).await;
+                }
+                Ok(self.respond_with_proposal(result))
+            }
             Err(error) => Err(self.locate_request_error(name, body, error)),
+        }
+    }
+
+    /// Waits until this member serves the result of a plan that has just run at once, so that the caller reads no older
+    /// topology afterwards. The plan has run even if the wait fails, so that is no error.
+    pub(super) async fn await_topology_of(&self, name: &ClusterName, record: &PlanRecord) {
+        if record.state.is_complete()
+            && let Ok(cluster) = self.controller.cluster(name)
+        {
+            _ = self.wait_for_version(name, cluster.version()).await;
         }
     }
 

@@ -135,7 +135,8 @@ pub struct StartQuery {
 /// Start a plan.
 ///
 /// The plan must be approved, unless `on_approval` is set. During another rollout, the plan starts in its turn. An urgent
-/// plan makes that rollout stop first, and any other plan waits for its end.
+/// plan makes that rollout stop first, and any other plan waits for its end. With the driver `none`, the plan has succeeded
+/// when this call returns, unless it waits for its time window.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, StartQuery, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(
@@ -161,6 +162,12 @@ pub async fn start_rollout(
     }
     // The receipt is `None` if the plan had already started, which counts as a success.
     let receipt = app.accept_repetition(&caller, &path, &op, result)?;
+    let (_, record) = app.plan(&path)?;
+    // A plan that runs at once has been queued for its time window.
+    if record.is_queued() {
+        return Ok(StatusCode::ACCEPTED.into_response());
+    }
+    app.await_topology_of(&path.cluster, &record).await;
     let response = app.respond_with_rollout(&path, receipt.as_ref(), |action| ActionFilter::Open.matches(action))?;
     let status = if receipt.is_some() { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, Json(response)).into_response())

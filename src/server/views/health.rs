@@ -11,10 +11,10 @@ const NODES_SHOWN: usize = 10;
 
 /// Summarizes the results of the health probes, with one sentence for each problem.
 pub(super) fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
-    // A node in maintenance may be down, and does not count. Unhealthy nodes come before those of unknown health.
+    // A node in maintenance may be down, and does not count. The worst status comes first.
     let mut failing: Vec<_> = cluster.nodes.keys().map(|id| (id, cluster.health_status(id))).collect();
     failing.retain(|(id, status)| *status != HealthStatus::Healthy && !cluster.may_be_down(id));
-    failing.sort_by_key(|(_, status)| *status != HealthStatus::Unhealthy);
+    failing.sort_by_key(|(_, status)| (*status != HealthStatus::Unhealthy, *status != HealthStatus::Recovering));
     let worst_status = failing.first().map_or(HealthStatus::Healthy, |(_, status)| *status);
 
     let mut problems = Vec::new();
@@ -27,6 +27,10 @@ pub(super) fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
         ));
     }
     for (id, status) in failing.iter().take(NODES_SHOWN) {
+        if *status == HealthStatus::Recovering {
+            problems.push(format!("node {} is recovering: it passes its probes again", cluster.nodes[*id].value));
+            continue;
+        }
         let error = cluster.health.get(*id).and_then(|health| health.error.as_deref()).unwrap_or("no result yet");
         let state = if *status == HealthStatus::Unhealthy { "is unhealthy" } else { "has unknown health" };
         problems.push(format!("node {} {state}: {error}", cluster.nodes[*id].value));

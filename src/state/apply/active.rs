@@ -9,8 +9,9 @@
 //!
 //! - `redis` migrates keys. It alone can query the servers (the capability `observes_nodes`).
 //! - `manual` lets external programs move the data. It and `redis` have the capability `moves_data`.
-//! - `cache` and `none` change a slot's owner as soon as the action starts. The action then stays in flight for the
-//!   *overlap*, a period in which cache clients also read from the previous owner.
+//! - `cache` changes a slot's owner as soon as the action starts. The action then stays in flight for the *overlap*, a
+//!   period in which cache clients also read from the previous owner.
+//! - `none` ends a rollout in the command that starts it.
 //!
 //! `RolloutVerb` and `PlanVerb` name state transitions. `state.after(verb)` returns the next state, or `None` if the
 //! transition is not allowed.

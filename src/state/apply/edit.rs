@@ -9,7 +9,7 @@
 
 use slotkeeper_core::domain::{Rejection, SLOT_COUNT, Shard, ShardState};
 
-use super::{ChangeLog, import, nodes};
+use super::{ChangeLog, health, import, nodes};
 use crate::state::cluster::{NODES_MAX, SHARDS_MAX};
 use crate::state::{Change, Cluster, UndoLog};
 
@@ -42,6 +42,10 @@ pub(super) fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result
                 nodes::set(cluster, node, *if_match, host.as_ref(), *port, zone.as_ref(), &mut log)?;
             }
             Change::DrainNode { node, lost } => nodes::drain(cluster, node, *lost, &mut log)?,
+            Change::EjectNode { node, probe } => {
+                nodes::drain(cluster, node, true, &mut log)?;
+                health::note_ejection(cluster, node, probe);
+            }
             Change::UndrainNode { node } => nodes::undrain(cluster, node, &mut log)?,
             Change::RemoveNode { node, if_match } => {
                 // A server that has joined a Redis cluster must also be reset and forgotten by its peers, which only a
@@ -82,7 +86,10 @@ fn check_size_limits(cluster: &Cluster) -> Result<(), Rejection> {
 fn check_weights(cluster: &Cluster, changes: &[Change]) -> Result<(), Rejection> {
     for change in changes {
         match change {
-            Change::DrainNode { .. } | Change::DrainShard { .. } | Change::RemoveNode { .. } => {
+            Change::DrainNode { .. }
+            | Change::EjectNode { .. }
+            | Change::DrainShard { .. }
+            | Change::RemoveNode { .. } => {
                 check_some_active(cluster)?;
                 check_some_weight(cluster)?;
             }

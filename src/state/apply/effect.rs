@@ -6,7 +6,7 @@
 //! | Driver | Owner after the start | Owner after the success |
 //! |---|---|---|
 //! | `redis` and `manual`, which move data | A | B |
-//! | `cache` and `none` | B | B |
+//! | `cache` | B | B |
 //!
 //! In between, `Cluster::moving` lists the slots. For a cache, that time is the *overlap*, in which clients can still
 //! fetch values from A.

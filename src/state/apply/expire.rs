@@ -78,7 +78,7 @@ impl State {
         let mut outcome = Outcome::default();
         let mut expired = Vec::new();
         for (name, cluster) in &self.clusters {
-            for record in cluster.open_plans().filter(|record| record.plan.expires_at <= now) {
+            for record in cluster.open_plans().filter(|record| record.has_expired(now)) {
                 expired.push((name.clone(), record.plan.id.clone()));
             }
         }

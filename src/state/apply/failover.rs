@@ -114,8 +114,8 @@ fn fail_over_at_once(cluster: &mut Cluster, context: &Context<'_>, plan: &Plan) 
     if cluster.ensure_turn(record).is_err() || !cluster.stale_reasons(record).is_empty() {
         return Ok(outcome);
     }
-    outcome.append(rollout::start(cluster, context, id)?);
-    // A failover only changes the slot table and the primaries, so the start has completed all its actions. The plan
+    outcome.append(rollout::open_rollout(cluster, context, id)?);
+    // A failover only changes the slot table and the primaries, so that step has completed all its actions. The plan
     // can have others too, because it also empties the shards that were already draining. Automatic failover may not
     // approve those, so it aborts the rollout. An abort keeps the completed actions.
     let done = active::active_rollout(cluster, id, "complete")?.in_state(&[ActionState::Done]).count();
@@ -205,8 +205,8 @@ impl Cluster {
             && self.exceeds_ejection_limit(|_| false)
     }
 
-    /// Whether so many nodes are down at the same time that failover must be suspended. A node is down if it is lost or
-    /// unhealthy, or if `is_failing` returns true for it.
+    /// Whether so many nodes are down at the same time that failover must be suspended. A node is down if it is
+    /// unhealthy, or if `is_failing` returns true for it. A node that passes its probes again is not.
     ///
     /// Nodes that are already out of service are not counted, so that failures one after another do not add up.
     #[must_use]
@@ -223,7 +223,7 @@ impl Cluster {
                     continue;
                 }
                 total += 1;
-                if state == NodeState::Lost || is_unhealthy || is_failing(id) {
+                if is_unhealthy || is_failing(id) {
                     down += 1;
                 }
             }

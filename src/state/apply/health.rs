@@ -7,11 +7,12 @@
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Address, HealingMode, HealthStatus, Instant, Node, NodeId, NodeState, ProbeKind, Rejection, SharedMap,
+    Address, HealingMode, HealthStatus, Instant, Node, NodeId, NodeState, PlanId, ProbeKind, Rejection, SharedMap,
+    Shortfall, ShortfallCode,
 };
 
 use super::{Context, Outcome, rollout};
-use crate::state::{AuditEvent, Cluster, HealthReport, NodeHealth};
+use crate::state::{AuditEvent, Cluster, Edit, FailedProbe, HealthReport, NodeHealth};
 
 /// After a node has been healthy for this many milliseconds, its earlier outages no longer count as flapping.
 const STABLE_MS: u64 = 600_000;
@@ -31,7 +32,8 @@ pub(super) fn report_health(
         }
         // A node that keeps failing must pass its probes for longer before it counts as healthy again.
         let mut outages = old.map_or(0, |old| count_recent_outages(old, context.now));
-        if status == HealthStatus::Unhealthy {
+        let continues_outage = old.is_some_and(|old| old.status.is_in_outage());
+        if status == HealthStatus::Unhealthy && !continues_outage {
             outages = outages.saturating_add(1);
         }
         let ejected = old.is_some_and(|old| old.ejected);
@@ -55,6 +57,37 @@ pub(super) fn report_health(
     Ok(outcome)
 }
 
+/// Records the workers that plan `id` has added as healthy. The controller has probed them just before the start, and
+/// has ejected those that failed.
+pub(super) fn record_new_workers(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) {
+    if !cluster.policy.health.is_enabled() {
+        return;
+    }
+    let edits = Arc::clone(&cluster.plans[id].edits);
+    for edit in edits.iter() {
+        if let Edit::AddNode { node, .. } = edit
+            && !cluster.health.contains_key(node)
+        {
+            cluster.health.insert(node.clone(), first_record(HealthStatus::Healthy, None, context.now));
+        }
+    }
+}
+
+/// Notes that `node`, which has just been marked as lost, returns to service once it is healthy. If it has no health
+/// yet, records its failed probe.
+pub(super) fn note_ejection(cluster: &mut Cluster, node: &NodeId, probe: &FailedProbe) {
+    if !cluster.policy.health.is_enabled() {
+        return;
+    }
+    let known = cluster.health.get(node).cloned();
+    let health = known.unwrap_or_else(|| first_record(HealthStatus::Unhealthy, Some(probe.error.clone()), probe.at));
+    cluster.health.insert(node.clone(), NodeHealth { ejected: true, ..health });
+}
+
+const fn first_record(status: HealthStatus, error: Option<String>, since: Instant) -> NodeHealth {
+    NodeHealth { status, since, error, outages: 0, ejected: false, is_declined: false, run_id: None }
+}
+
 /// Returns the node's earlier outages, or 0 if it has been healthy for `STABLE_MS`.
 fn count_recent_outages(health: &NodeHealth, now: Instant) -> u8 {
     let is_stable = health.status == HealthStatus::Healthy && now.since_ms(health.since) >= STABLE_MS;
@@ -68,10 +101,26 @@ impl Cluster {
         self.health.get(node).map_or(HealthStatus::Unknown, |health| health.status)
     }
 
+    /// Returns the shortfall of a request that lists a node which is down, or `None` if there is no such node.
+    #[must_use]
+    pub fn describe_listed_outage(&self, id: &NodeId) -> Option<Shortfall> {
+        let mut message = format!("the request lists {}, but that node is down", self.nodes.get(id)?.value);
+        if let Some(error) = self.health.get(id).and_then(|health| health.error.as_ref()) {
+            message = format!("{message}: {error}");
+        }
+        Some(ShortfallCode::NodeDown.with(message))
+    }
+
     /// Returns whether a person has refused the ejection of `node` during its present outage.
     #[must_use]
     pub fn is_ejection_declined(&self, node: &NodeId) -> bool {
         self.health.get(node).is_some_and(|health| health.is_declined)
+    }
+
+    /// Returns whether the nodes are workers with health checks.
+    #[must_use]
+    pub fn probes_workers(&self) -> bool {
+        self.driver.capabilities().fences_owners && self.policy.health.is_enabled()
     }
 
     /// Whether the leader checks and changes the replication of the nodes, which it does only for Redis caches.
@@ -91,7 +140,9 @@ impl Cluster {
             return;
         }
         for (id, old, new) in before.nodes.differences(&self.nodes, Arc::ptr_eq) {
-            if let (Some(old), Some(new)) = (old, new)
+            // A new node has a record only if the command that has added it had the result of a probe.
+            let Some(old) = old else { continue };
+            if let Some(new) = new
                 && !self.invalidates_health(&old.value, &new.value)
                 && let Some(health) = self.health.get_mut(id)
             {
@@ -99,7 +150,7 @@ impl Cluster {
                 // service.
                 health.ejected &= new.value.state == NodeState::Lost;
             } else {
-                // The node is new or removed, or its earlier probes say nothing about it any more.
+                // The node is removed, or its earlier probes say nothing about it any more.
                 self.health.remove(id);
             }
         }

@@ -31,10 +31,10 @@ pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> O
     let is_follow_up = !old.is_open();
     if is_follow_up {
         inherit_scheduled_start(new, old);
-    } else if now < old.plan.expires_at {
+    } else if !old.has_expired(now) {
         // Nothing that anyone has agreed to outlives the expiry of an open plan.
         inherit_scheduled_start(new, old);
-        inherit_approvals_and_expiry(new, old);
+        inherit_approvals_and_expiry(new, old, now);
     }
     if new.approvals.is_empty() {
         return None;
@@ -58,14 +58,16 @@ fn inherit_scheduled_start(new: &mut PlanRecord, old: &PlanRecord) {
     }
 }
 
-fn inherit_approvals_and_expiry(new: &mut PlanRecord, old: &PlanRecord) {
+fn inherit_approvals_and_expiry(new: &mut PlanRecord, old: &PlanRecord, now: Instant) {
     if is_covered_by(new, old) {
         // Keep only the approvals that the review rules of the new plan accept.
         new.approvals = select_approvals(&new.plan, &old.approvals);
     }
     // The new plan expires with the old one. Repeated refreshes could otherwise keep an approval or a scheduled start
-    // valid forever.
-    if new.start_by.is_some() || !new.approvals.is_empty() {
+    // valid forever. A plan that has waited for its time window can be past that time, and its successor may still need
+    // a review.
+    let has_inherited = new.start_by.is_some() || !new.approvals.is_empty();
+    if has_inherited && now < old.plan.expires_at {
         Arc::make_mut(&mut new.plan).expires_at = new.plan.expires_at.min(old.plan.expires_at);
     }
 }

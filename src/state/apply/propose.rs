@@ -17,7 +17,7 @@ use super::inherit::inherit;
 use super::policy::check_policy;
 use super::staleness::invalid_plan_state;
 use super::structure::check_actions;
-use super::{Context, Outcome, change, healing};
+use super::{Context, Outcome, change, healing, rollout};
 use crate::state::{
     AuditEvent, Change, Cluster, CommandReceipt, Derivation, PlanRecord, Previous, ProposedPlan, Request, Verdict,
 };
@@ -25,7 +25,8 @@ use crate::state::{
 /// Maximum number of open plans that one principal has in a cluster.
 const OPEN_PLANS_MAX: usize = 16;
 
-/// Validates and stores a plan. The nodes, the shards and the epoch stay as they are.
+/// Validates and stores a plan. The nodes, the shards and the epoch stay as they are, unless the plan also runs in this
+/// command (`starts_with_proposal`).
 pub(super) fn propose(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -81,10 +82,22 @@ pub(super) fn propose(
     cluster.plans_proposed += 1;
     cluster.plans.insert(plan.id.clone(), Arc::new(record));
     outcome.events.push(cluster.plan_changed(&plan.id));
+    if starts_with_proposal(cluster, &plan.id) {
+        outcome.append(rollout::start(cluster, context, &plan.id)?);
+    }
     outcome.subject = Some(plan.id.to_string());
     outcome.receipt =
         CommandReceipt { plan: Some(plan.id.clone()), node: log.node, shard: log.shard, ..CommandReceipt::default() };
     Ok(outcome)
+}
+
+/// Returns whether the new plan `id` runs at once, needs no review, and is to start on approval. A later plan of a
+/// request is left to the leader, which starts it in the name of the user who has asked for that.
+fn starts_with_proposal(cluster: &Cluster, id: &PlanId) -> bool {
+    let record = &cluster.plans[id];
+    let is_first_plan = matches!(record.derivation.previous, None | Some(Previous::Amended(_)));
+    let is_wanted = record.state == PlanState::Approved && record.derivation.starts_follow_up;
+    cluster.driver.capabilities().runs_at_once && is_first_plan && is_wanted
 }
 
 /// Like [`propose`], for the plan of a failover or a maintenance. No user has written a request for it, so one is

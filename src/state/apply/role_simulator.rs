@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{HealthStatus, NodeId, NodeState, ShardId, ShardState};
+use slotkeeper_core::domain::{NodeId, NodeState, ShardId, ShardState};
 
 use crate::state::Cluster;
 
@@ -45,9 +45,7 @@ impl<'a> RoleSimulator<'a> {
         if self.cluster.nodes[to].value.state == NodeState::Lost {
             return Some(format!("node {to} is lost"));
         }
-        if self.cluster.driver.capabilities().external_movers
-            && self.cluster.health_status(to) == HealthStatus::Unhealthy
-        {
+        if self.cluster.driver.capabilities().external_movers && self.cluster.health_status(to).is_in_outage() {
             return Some(format!("node {to} is unhealthy, and may lack the data of shard {shard}"));
         }
         self.primary.insert(shard, to);

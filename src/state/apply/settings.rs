@@ -16,11 +16,11 @@ pub(super) fn configure(
 ) -> Result<Outcome, Rejection> {
     check_revision("cluster", &cluster.name, cluster.revision, if_match)?;
     let new_driver = driver.unwrap_or(cluster.driver);
-    let mut new_policy = policy.unwrap_or(&cluster.policy).clone();
-    if policy.is_none() {
-        // The default healing mode of one driver can be invalid for another, so it follows the driver.
-        new_policy.healing = cluster.policy.clone().with_driver(cluster.driver, new_driver).healing;
-    }
+    let new_policy = match policy {
+        Some(policy) => policy.clone(),
+        // The defaults of one driver can be invalid for another, so they follow the driver.
+        None => cluster.policy.clone().with_driver(cluster.driver, new_driver),
+    };
     validate_policy(&new_policy, new_driver)?;
     let mut changes = Vec::new();
     if new_driver != cluster.driver {
@@ -63,7 +63,7 @@ pub(super) fn validate_policy(policy: &Policy, driver: DriverKind) -> Result<(),
         return Err(Rejection::invalid("policy.plain_keys", &"must be false with the driver none"));
     }
     check_backoff_support(policy, driver)?;
-    let limits = policy.limits.validate();
+    let limits = policy.limits.validate().and(policy.limits.check_support(driver));
     limits.map_err(|invalid| Rejection::invalid(&format!("policy.limits.{}", invalid.what), &invalid.reason))?;
     policy.validate().map_err(|invalid| Rejection::invalid(&format!("policy.{}", invalid.what), &invalid.reason))
 }

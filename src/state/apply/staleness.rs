@@ -226,7 +226,7 @@ pub(super) fn check_startable(
     verb: &str,
 ) -> Result<(), Rejection> {
     let plan = &record.plan;
-    if now >= plan.expires_at {
+    if record.has_expired(now) {
         return Err(invalid_plan_state(&plan.id, PlanState::Expired, verb));
     }
     let changes = cluster.stale_reasons(record);

@@ -133,7 +133,7 @@ impl Cluster {
     /// Whether the node is neither marked as lost nor failing its probes. A node of unknown health counts as in
     /// service.
     pub(super) fn is_in_service(&self, id: &NodeId) -> bool {
-        self.nodes[id].value.state != NodeState::Lost && self.health_status(id) != HealthStatus::Unhealthy
+        self.nodes[id].value.state != NodeState::Lost && !self.health_status(id).is_in_outage()
     }
 
     /// Whether nothing has changed since `before` on which the numbers of the nodes depend. It compares pointers, so it

@@ -50,8 +50,7 @@ impl Cluster {
 
         if self.driver.capabilities().fences_owners {
             // The numbers are the fencing tokens of workers, and must only rise, so no slot may return to a former one.
-            // Workers have no values to fetch either, so the overlaps and the previous numbers are dropped.
-            self.ownership.overlaps.clear();
+            // Workers have no values to fetch either, so the previous numbers are dropped.
             return;
         }
         if !starts_afresh && !renewed.is_empty() {

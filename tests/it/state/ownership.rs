@@ -79,7 +79,7 @@ impl Controller {
             (0, _) => format!("change main node {node} port={}", rng.random_range(6379..6381)),
             (1, _) => format!("change main drain {node} lost"),
             (2 | 3, _) => format!("change main undrain {node}"),
-            (4, _) => format!("health main {node} {}", ["healthy", "unhealthy"].choose(rng).unwrap()),
+            (4, _) => format!("health main {node} {}", ["healthy", "unhealthy", "recovering"].choose(rng).unwrap()),
             (5, _) => "expire".to_owned(),
             (6, _) if rng.random_ratio(1, 4) => format!("configure main hash_tags={}", rng.random::<bool>()),
             (7..10, Some(members)) if !members.replicas.is_empty() => {
@@ -253,7 +253,7 @@ fn workers_number_rises_with_each_owner_also_across_restores() {
     };
     let mut new_owners = 0;
     for seed in 0..slotkeeper_test_support::cases(20).into() {
-        let create = "create main driver=none approvals=0 overlap=20000 probe=memcached";
+        let create = "create main driver=none approvals=0 probe=memcached";
         let mut controller = Controller::new(&[create, "change main import a=0-99+r1 b=100-199+r2 c=200-16383"]);
         let backup = controller.state.clone();
         let mut rng = StdRng::seed_from_u64(seed);

@@ -540,8 +540,7 @@ fn observed_addresses(words: &[&str]) -> Vec<ObservedAddress> {
 
 /// As in the API, a new driver brings its own default for `healing`, because that of another driver can be invalid.
 fn changed_policy(words: &Words<'_>, cluster: &Cluster, driver: Option<DriverKind>) -> Policy {
-    let mut base = cluster.policy.clone();
-    base.healing = base.clone().with_driver(cluster.driver, driver.unwrap_or(cluster.driver)).healing;
+    let base = cluster.policy.clone().with_driver(cluster.driver, driver.unwrap_or(cluster.driver));
     policy(words, &base)
 }
 

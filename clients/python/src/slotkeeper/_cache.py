@@ -122,6 +122,8 @@ class _BaseCache:
     def _start(self) -> None:
         self._lock = threading.RLock()
         self._watchers: set[Callable[[], None]] = set()
+        self._controller_found = threading.Event()
+        self._confirming: set[str] = set()
         self._endpoints = [Endpoint(url.strip(), self._token, self._ssl_context) for url in self._urls]
         self._reshuffle(self._endpoints)
         # `Thread.start` waits for the thread. With gevent, that would run other greenlets in the middle of a fork.
@@ -153,7 +155,8 @@ class _BaseCache:
             # Once every endpoint has failed, a member that has lost its leader is better than none.
             require_fresh = failures < count
             try:
-                changed = self._poll(endpoint, require_fresh)
+                wait = self._wait if require_fresh else min(self._wait, STALE_POLL_WAIT)
+                changed = self._poll(endpoint, require_fresh, wait)
                 self.error, failures, backoff = None, 0, MIN_DELAY
                 # A proxy or a member that is shutting down may end each long poll at once.
                 delay = 0 if changed else started + MIN_DELAY - time.monotonic()
@@ -171,8 +174,32 @@ class _BaseCache:
                     backoff = min(backoff * 2, MAX_DELAY)
                     retry_after = error.retry_after if isinstance(error, ResponseError) else 0
                     delay = max(backoff * _random.uniform(0.5, 1), min(retry_after, MAX_DELAY))
-            time.sleep(max(delay, 0))
+            if self._controller_found.wait(max(delay, 0)):
+                self._controller_found.clear()
         endpoints[index].disconnect()
+
+    def _request_confirmation(self) -> None:
+        """Asks the controllers to confirm the topology now, in the background, even if the polls are backing off.
+
+        Each endpoint gets a thread, so that a silent one causes no delay.
+        """
+        with self._lock:
+            urls = set() if self._closed else set(self._urls) - self._confirming
+            self._confirming |= urls
+        for url in urls:
+            _thread.start_new_thread(self._confirm, (url,))
+
+    def _confirm(self, url: str) -> None:
+        endpoint = Endpoint(url.strip(), self._token, self._ssl_context)
+        try:
+            self._poll(endpoint, require_fresh=True, wait=0)
+            self._controller_found.set()
+        except Exception as error:  # The polling thread reports the errors of the endpoints.
+            log.debug("%s has not confirmed the topology: %s", endpoint.url, error)
+        finally:
+            endpoint.disconnect()
+            with self._lock:
+                self._confirming.discard(url)
 
     def _follow_stream(self, endpoint: Endpoint, is_active: Callable[[], bool]) -> float:
         """Waits for changes on a stream, which costs the member less than long polls. Returns the seconds to pause.
@@ -210,10 +237,9 @@ class _BaseCache:
             endpoint.disconnect()
         return 0
 
-    def _poll(self, endpoint: Endpoint, require_fresh: bool, delta: bool = True) -> bool:
+    def _poll(self, endpoint: Endpoint, require_fresh: bool, wait: float, delta: bool = True) -> bool:
         """Returns whether a newer topology arrived."""
         base = self._topology
-        wait = self._wait if require_fresh else min(self._wait, STALE_POLL_WAIT)
         query = {"max_stale": "10s"} if require_fresh else {}
         if base:
             query.update(after=str(base.version), wait=f"{round(wait * 1000)}ms", delta="true" if delta else "false")
@@ -227,10 +253,15 @@ class _BaseCache:
             try:
                 topology = base.apply(body)
             except InvalidTopologyError:
-                return self._poll(endpoint, require_fresh, delta=False)
+                return self._poll(endpoint, require_fresh, wait, delta=False)
         else:
             topology = Topology(body)
-        self._store(topology, polled_at)
+        # A confirmation and a poll can fetch the same version at the same time.
+        cached = self._topology
+        if cached and cached is not base and cached.version >= topology.version:
+            self._polled_at = polled_at
+        else:
+            self._store(topology, polled_at)
         return True
 
     def _store(self, topology: Topology, polled_at: float | None) -> None:

@@ -84,12 +84,19 @@ class Worker:
         """Returns why the worker cannot take slots, or `None`. Send the reason with status 503 to the probe.
 
         `listed_as` is the request's header `Slotkeeper-Node`. Under another address, the worker would find no slots.
+
+        Do not call this for the platform's readiness or liveness probe. It fails on all workers while the controllers
+        are down, although they keep serving their slots.
         """
         if listed_as is not None and listed_as != str(self.address):
             return f"the address of this worker is {self.address}"
         if self._is_stopping:
             return "the worker is stopping"
         if not self._is_current(self._current_seconds):
+            # The probe shows that a controller runs. After its outage, the cache can back off for so long that the next
+            # probes would fail too, and the worker would lose its slots.
+            if listed_as is not None:
+                self._cache._request_confirmation()
             reason = self._cache.error or "no up-to-date controller has responded"
             return f"the worker has no current topology: {reason}"
         if not self._cache.topology.ownership(0):

@@ -16,7 +16,7 @@ use std::time::Duration;
 pub use current::CacheError;
 use current::{CurrentTopology, OfferOutcome};
 use slotkeeper_core::domain::{ClusterId, ClusterName, Node, Version};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -47,9 +47,12 @@ impl TopologyCache {
             wait: options.wait,
             fresh_confirmed_at: parking_lot::Mutex::default(),
             refresh: Mutex::default(),
+            confirmation_wanted: Notify::new(),
+            controller_found: Notify::new(),
         });
         let save = disk::save_updates(Arc::clone(&shared), options.file.clone());
-        let task = tokio::spawn(futures::future::join(poller::run(Arc::clone(&shared), options), save));
+        let confirm = poller::confirm_on_request(Arc::clone(&shared));
+        let task = tokio::spawn(futures::future::join3(poller::run(Arc::clone(&shared), options), confirm, save));
         Self { shared, _task: Arc::new(AbortOnDrop(task.abort_handle())) }
     }
 
@@ -112,6 +115,11 @@ impl TopologyCache {
     /// Returns whether an up-to-date member has confirmed the cached topology within `age_max`.
     pub(crate) fn is_current(&self, age_max: Duration) -> bool {
         self.shared.fresh_confirmed_at.lock().is_some_and(|at| at.elapsed() < age_max)
+    }
+
+    /// Asks the controllers to confirm the cached topology now, in the background, even if the poller is backing off.
+    pub(crate) fn request_confirmation(&self) {
+        self.shared.confirmation_wanted.notify_waiters();
     }
 
     /// Fetches the topology now, for example after a `MOVED` reply.
@@ -228,6 +236,10 @@ struct Shared {
     /// The most recent request made by `TopologyCache::refresh`. The lock is held during a request, so that concurrent
     /// callers wait for it.
     refresh: Mutex<Option<LastRefresh>>,
+    /// Wakes `poller::confirm_on_request`.
+    confirmation_wanted: Notify,
+    /// Ends the poller's backoff, because a controller has replied to another request.
+    controller_found: Notify,
 }
 
 /// A completed refresh.

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::current::{CacheError, OfferOutcome};
 use super::rotation::{CONNECTED_THRESHOLD, EndpointRotation, Update};
 use super::{CacheOptions, Shared};
-use crate::http::{Failure, StreamEnd};
+use crate::http::{Failure, LongPoll, StreamEnd};
 use crate::{PollResponse, Routes};
 
 /// The clients of a member whose streams have closed wait for a random part of this time, so that they do not all reach
@@ -51,9 +51,34 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
         if rotation.has_every_endpoint_failed() {
             shared.current.fall_back_to_saved();
         }
-        // Sleep for `delay`, but wake early if `TopologyCache::refresh` stores a new topology meanwhile.
-        let _ = tokio::time::timeout(delay, versions.changed()).await;
+        // Sleep for `delay`, but wake early if another request reaches a controller meanwhile.
+        tokio::select! {
+            biased;
+            _ = tokio::time::timeout(delay, versions.changed()) => {}
+            () = shared.controller_found.notified() => {}
+        }
     }
+}
+
+/// Answers each `TopologyCache::request_confirmation` until the task is aborted. It asks all endpoints at once, so that
+/// a silent one causes no delay.
+pub(super) async fn confirm_on_request(shared: Arc<Shared>) {
+    loop {
+        shared.confirmation_wanted.notified().await;
+        let requests = (0..shared.endpoints.len()).map(|endpoint| Box::pin(confirm(&shared, endpoint)));
+        if futures::future::select_ok(requests).await.is_ok() {
+            shared.record_fresh_confirmation();
+            shared.controller_found.notify_one();
+        }
+    }
+}
+
+/// Brings the cache up to date from one endpoint, which must be in contact with its leader, without waiting for a change.
+async fn confirm(shared: &Shared, endpoint: usize) -> Result<Update, CacheError> {
+    let request = LongPoll { endpoint, wait: Duration::ZERO, requires_fresh: true };
+    let cached = shared.current.routes();
+    let response = shared.cluster.poll_delta(request, cached.as_deref().map(Routes::topology)).await;
+    apply_response(shared, endpoint, cached.map(|routes| routes.version()), response)
 }
 
 /// Sends one long poll to the current endpoint, and records its outcome.

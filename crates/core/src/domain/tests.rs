@@ -184,6 +184,26 @@ proptest! {
         prop_assert_eq!((emptied == SlotSet::new(), emptied == set), (true, numbers.is_empty()));
         prop_assert!(emptied.is_empty() && emptied.iter().next().is_none());
     }
+
+    /// The slots lie in a few words of the bitmap, so that ranges often begin or end at the edge of one.
+    #[test]
+    fn operations_on_whole_sets_match_those_of_a_tree(
+        ends in prop::array::uniform4(prop_oneof![0_u16..200, 16_300_u16..16_384]),
+    ) {
+        let build = |one: u16, other: u16| {
+            let range = SlotRange::new(slot(one.min(other)), slot(one.max(other))).unwrap();
+            let mut set = SlotSet::new();
+            set.insert_range(range);
+            (set, range.slots().collect::<std::collections::BTreeSet<_>>())
+        };
+        let ((a, a_tree), (b, b_tree)) = (build(ends[0], ends[1]), build(ends[2], ends[3]));
+        let (mut union, mut difference) = (a.clone(), a.clone());
+        union.insert_all(&b);
+        difference.remove_all(&b);
+        prop_assert!(union.iter().eq(a_tree.union(&b_tree).copied()));
+        prop_assert!(difference.iter().eq(a_tree.difference(&b_tree).copied()));
+        prop_assert!(a.intersection(&b).iter().eq(a_tree.intersection(&b_tree).copied()));
+    }
 }
 
 proptest! {

@@ -114,7 +114,7 @@ pub struct NodeHealthView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ClusterHealthView {
-    /// The worst status of any node. From worst to best: `unhealthy`, `unknown`, `healthy`.
+    /// The worst status of any node. From worst to best: `unhealthy`, `recovering`, `unknown`, `healthy`.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::health_status))]
     pub status: HealthStatus,
     /// Whether failover is suspended because more than `max_ejected_percent` of the nodes are down at once.

@@ -130,7 +130,7 @@ pub fn maintenance_state() -> Object {
 /// The schema that lists the serialized values of [`crate::domain::HealthStatus`].
 #[must_use]
 pub fn health_status() -> Object {
-    one_of(["healthy", "unhealthy", "unknown"])
+    one_of(["healthy", "unhealthy", "recovering", "unknown"])
 }
 
 /// The schema that lists the serialized values of [`crate::domain::CheckLevel`].

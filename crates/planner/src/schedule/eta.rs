@@ -75,7 +75,7 @@ pub(crate) fn check_distance(input: &EtaInput<'_>) -> Option<Finding> {
 
 fn estimate_seconds(input: &EtaInput<'_>, location: Location) -> Option<(u64, u64)> {
     let EtaInput { body, limits, driver, .. } = *input;
-    // Such a plan only assigns cache slots that no node serves. It ignores the rate limits, and ends at once.
+    // Such a plan ends in the log entry that starts it.
     if body.is_unpaced(driver) {
         return Some((0, 1));
     }

@@ -25,17 +25,26 @@ impl OwnerHistory {
     /// A to B and back to A, then B held it only temporarily and the slot has no previous owner. The same applies to a
     /// longer trip that ends at A.
     pub fn record_move(&mut self, from: &ShardId, to: &ShardId, ranges: &[SlotRange]) {
-        for slot in ranges.iter().flat_map(|range| range.slots()) {
-            let is_latest_move = self.recorded.insert(slot);
-            if is_latest_move {
-                self.previous_owner.entry(from.clone()).or_default().insert(slot);
-                self.latest_target.entry(to.clone()).or_default().insert(slot);
-            } else if !self.reassigned.contains(slot)
-                && self.latest_target.get(from).is_some_and(|slots| slots.contains(slot))
-            {
-                // This older move took the slot from the shard to which its latest move has returned it.
-                self.previous_owner.values_mut().for_each(|slots| _ = slots.remove(slot));
+        let mut moved = SlotSet::new();
+        for range in ranges {
+            moved.insert_range(*range);
+        }
+        if let Some(returned) = self.latest_target.get(from) {
+            // This older move took these slots from the shard to which their latest move has returned them.
+            let mut round_trips = moved.intersection(returned);
+            round_trips.remove_all(&self.reassigned);
+            if !round_trips.is_empty() {
+                for slots in self.previous_owner.values_mut() {
+                    slots.remove_all(&round_trips);
+                }
             }
+        }
+        // For the slots without a record, this is the latest move.
+        moved.remove_all(&self.recorded);
+        if !moved.is_empty() {
+            self.recorded.insert_all(&moved);
+            self.previous_owner.entry(from.clone()).or_default().insert_all(&moved);
+            self.latest_target.entry(to.clone()).or_default().insert_all(&moved);
         }
     }
 

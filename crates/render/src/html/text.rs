@@ -95,6 +95,7 @@ impl Words for str {
             | "aborting"
             | "rolling_back"
             | "draining"
+            | "recovering"
             | "unknown"
             | "no-replica"
             | "one-zone"

@@ -9,7 +9,7 @@ mod readmit;
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{HealingMode, HealthStatus, NodeId, Plan};
+use slotkeeper_core::domain::{HealingMode, NodeId, Plan};
 
 use super::HealthChecker;
 use crate::controller::planning::draft::draft;
@@ -31,7 +31,7 @@ impl HealthChecker {
 
         let cluster = self.controller.cluster(&self.cluster)?;
         // The next outage of a node that has recovered gets a new proposal.
-        self.proposed_failovers.retain(|node| cluster.health_status(node) == HealthStatus::Unhealthy);
+        self.proposed_failovers.retain(|node| cluster.health_status(node).is_in_outage());
         let mut failed = self.tracker.failed_nodes(&cluster);
         // If a person has rejected a node's failover, that holds for the whole outage.
         failed.retain(|node| !cluster.is_ejection_declined(node));
@@ -55,6 +55,7 @@ impl HealthChecker {
         strategy: Strategy,
     ) -> Result<Option<Arc<Plan>>, ControlError> {
         let mut task = Task::new(strategy, changes.to_vec());
+        task.difference.failing = self.tracker.list_failing(after);
         task.reason = caller.reason.clone().unwrap_or_default();
         let now = self.controller.now();
         let random = &|| self.controller.random().bits();

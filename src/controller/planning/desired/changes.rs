@@ -42,6 +42,8 @@ impl Comparison<'_> {
                 }
                 // `undrain_nodes` has already added the change.
                 NodeState::Lost if self.patch.undrain.contains(id) => {}
+                // `request::workers` says why a listed worker has no slots.
+                NodeState::Lost if self.patch.layout.is_some() && self.cluster.probes_workers() => {}
                 NodeState::Lost => result.notes.push(format!("{address} is marked as lost, and stays so")),
             }
             if let Some(zone) = self.zone_at(address).filter(|zone| node.zone.as_ref() != Some(zone)) {

@@ -11,7 +11,8 @@ mod review;
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    Base, Goal, Instant, Intent, Invalid, NodeId, Plan, PlanBody, PlanId, Rejection, Shard, ShardId, Statistics, Weight,
+    Base, Goal, Instant, Intent, Invalid, NodeId, Plan, PlanBody, PlanId, Rejection, Shard, ShardBounds, ShardId,
+    ShardState, Statistics, Weight,
 };
 use slotkeeper_planner::Input;
 
@@ -55,10 +56,13 @@ pub fn draft(
 ) -> Result<Draft, ControlError> {
     let mut limits = task.limits.clone().unwrap_or_else(|| cluster.policy.limits.clone());
     limits.validate().map_err(|invalid| Rejection::invalid("limits", &invalid))?;
+    let support = limits.check_support(cluster.driver);
+    support.map_err(|invalid| Rejection::invalid(&format!("limits.{}", invalid.what), &invalid.reason))?;
     let statistics = task.statistics.as_deref();
     check_statistics_age(statistics, now)?;
     let lost = lost_shards(cluster);
-    let shards = list_shards(cluster, &task.strategy, &lost);
+    let mut shards = list_shards(cluster, &task.strategy, &lost);
+    cap_failing_shards(cluster, &mut shards, &task.difference.failing);
     let input = Input { table: &cluster.table, shards: &shards, lost: &lost, statistics };
     let facts = observations.map(|observations| &observations.facts);
     let scope = find_scope(cluster, &input, task)?;
@@ -84,6 +88,7 @@ pub fn draft(
 
     add_estimates(&mut body, cluster, &shards, &limits, facts);
     let checks = run_checks(cluster, input, task, &scope, &body, &limits, facts);
+    restore_bounds(cluster, &mut body);
 
     // A plan that continues a request keeps the author of that request, whoever has asked for the new plan.
     let author = match cluster.find_predecessor(task.previous.as_ref()) {
@@ -142,6 +147,31 @@ fn list_shards(cluster: &Cluster, strategy: &Strategy, lost: &BTreeSet<ShardId>)
         }
     }
     shards
+}
+
+/// Limits each shard whose primary is `failing` to the slots that it has. One failed probe is no reason to take slots
+/// away, but new ones might not be served. Does nothing if no other shard could take them.
+fn cap_failing_shards(cluster: &Cluster, shards: &mut [Shard], failing: &BTreeSet<NodeId>) {
+    let mut receivers = shards.iter().filter(|shard| shard.state == ShardState::Active && shard.weight.get() > 0);
+    let has_unlimited_receiver = receivers.any(|shard| !failing.contains(&shard.primary) && shard.max_slots.is_none());
+    if !has_unlimited_receiver {
+        return;
+    }
+    for shard in shards {
+        // If the primary is leaving, the plan promotes a replica or empties the shard.
+        if failing.contains(&shard.primary) && !cluster.is_drained(&shard.primary) {
+            let slots = u16::try_from(cluster.table.count_of(&shard.id)).expect("a shard has at most 16,384 slots");
+            shard.max_slots = Some(shard.max_slots.map_or(slots, |max| max.min(slots)));
+            shard.min_slots = shard.min_slots.min(shard.max_slots);
+        }
+    }
+}
+
+/// Replaces the limits of `cap_failing_shards` with the shards' own, from which the plan must not differ at its start.
+fn restore_bounds(cluster: &Cluster, body: &mut PlanBody) {
+    for change in &mut body.shards {
+        change.bounds = ShardBounds::from(&cluster.shards[&change.id].value);
+    }
 }
 
 /// Returns whether the interrupted rollout has yet to add `shard` to the cluster, or its rollback is about to remove

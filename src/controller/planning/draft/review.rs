@@ -43,7 +43,8 @@ pub(super) fn run_checks(
         // Uneven and half-drained shards are the work that the interrupted rollout has left to do.
         checks.retain(|check| !matches!(check.name, FindingCode::OffBalance | FindingCode::NotEmptied));
     }
-    let ignores_time_windows = !task.follows_rollout && cluster.is_urgent(body) && !body.has_moves();
+    let has_later_moves = body.has_moves() && !cluster.driver.capabilities().runs_at_once;
+    let ignores_time_windows = !task.follows_rollout && cluster.is_urgent(body) && !has_later_moves;
     if ignores_time_windows {
         checks.retain(|check| check.name != FindingCode::TimeWindows);
     }

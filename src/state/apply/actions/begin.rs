@@ -64,7 +64,7 @@ pub(in crate::state::apply) fn begin(
         if is_own_job {
             in_flight.admit(action, direction)?;
         }
-        // With `cache` and `none`, an action that has no overlap to wait for is complete as soon as it has begun.
+        // In a cache, an action that has no overlap to wait for is complete as soon as it has begun.
         let is_immediate = apply_start(cluster, action, direction, overlap_ms);
         set_progress(cluster, context, id, action.id, direction.in_flight_state(), |progress| {
             if direction == Direction::Forward {

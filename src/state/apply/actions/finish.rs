@@ -186,11 +186,37 @@ pub(in crate::state::apply) fn restore_service(
     };
     let urgent: Vec<_> = plan.body.actions.iter().filter(is_urgent).collect();
     for action in &urgent {
-        apply_success(cluster, action, Direction::Forward, None);
-        set_progress(cluster, context, id, action.id, ActionState::Done, |progress| {
-            progress.attempts = 1;
-            progress.by = Some(context.by.principal.id());
-        })?;
+        finish_at_once(cluster, context, id, action)?;
     }
     Ok((!urgent.is_empty()).then(|| AuditEvent::ActionsFinished(ActionBatch::new(&urgent, false))))
+}
+
+/// Completes all actions that have not begun, in the order of the plan. The driver must run its plans at once.
+pub(in crate::state::apply) fn finish_pending(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+) -> Result<Vec<AuditEvent>, Rejection> {
+    let plan = Arc::clone(&cluster.plans[id].plan);
+    let rollout = active_rollout(cluster, id, "finish")?;
+    let pending: Vec<_> = plan.body.actions.iter().filter(|action| rollout.is_pending(action.id)).collect();
+    if pending.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut audit = vec![AuditEvent::ActionsFinished(ActionBatch::new(&pending, false))];
+    for action in pending {
+        audit.extend(membership_event(cluster, action, Direction::Forward));
+        finish_at_once(cluster, context, id, action)?;
+    }
+    Ok(audit)
+}
+
+/// Applies an action that has not begun and needs no command, and marks it as done.
+fn finish_at_once(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, action: &Action) -> Result<(), Rejection> {
+    let came_from = apply_success(cluster, action, Direction::Forward, None);
+    set_progress(cluster, context, id, action.id, ActionState::Done, |progress| {
+        progress.attempts = 1;
+        progress.by = Some(context.by.principal.id());
+        progress.came_from = came_from;
+    })
 }

@@ -26,7 +26,7 @@ use slotkeeper_core::domain::{
 
 pub(super) use self::begin::{begin, begin_merged};
 pub(super) use self::fail::fail;
-pub(super) use self::finish::{finish, finish_early, restore_service};
+pub(super) use self::finish::{finish, finish_early, finish_pending, restore_service};
 pub(super) use self::stop::stop;
 use super::active::active_rollout_mut;
 use super::effect::Direction;

@@ -65,7 +65,7 @@ fn check_all_done(cluster: &Cluster, plan: &Plan, rollout: &Rollout) -> Result<(
     Ok(())
 }
 
-/// Aborts the active rollout of a cache cluster, if any, within this log entry. An automatic failover uses this to drop
+/// Aborts the active rollout of a cluster that moves no data, if any, within this log entry. An automatic failover uses this to drop
 /// the actions of its plan that go beyond the failover.
 ///
 /// Moves in flight count as finished. Clients can still fetch their values from the previous owners for the usual time.

@@ -1,24 +1,66 @@
-//! Starts the execution of a plan: applies its changes to nodes and shards, and creates its *rollout*.
+//! Starts the execution of a plan: applies its changes to nodes and shards, and creates its rollout.
+//!
+//! With the driver `none`, the same command also runs all actions and gives the verdict. Clients therefore see only the
+//! slot table before the plan and the one after it.
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{PlanId, PlanVerb, Rejection, Rollout};
+use slotkeeper_core::domain::{HealthStatus, PlanId, PlanVerb, Rejection, Rollout, SHORTFALLS_MAX};
 
+use super::complete;
 use crate::state::apply::active::rollout_outcome;
 use crate::state::apply::edit::apply_changes;
 use crate::state::apply::policy::check_policy;
 use crate::state::apply::staleness::{check_startable, invalid_plan_state};
-use crate::state::apply::{Context, Outcome, actions, roll};
+use crate::state::apply::{Context, Outcome, actions, health, review, roll};
 use crate::state::{AuditEvent, Cluster};
 
 /// Starts the rollout of an approved plan. This is the first command with which the plan changes the cluster.
+///
+/// A plan that runs at once cannot wait for its time window in a rollout. Outside the window, it is queued instead.
 pub(in crate::state::apply) fn start(
     cluster: &mut Cluster,
     context: &Context<'_>,
     id: &PlanId,
 ) -> Result<Outcome, Rejection> {
+    if !cluster.driver.capabilities().runs_at_once {
+        return open_rollout(cluster, context, id);
+    }
     let record = cluster.record(id)?;
-    let state = record.state.after(PlanVerb::Start).ok_or_else(|| invalid_plan_state(id, record.state, "start"))?;
+    if record.find_start_window(context.now).is_some() {
+        check_may_start(cluster, context, id)?;
+        return review::schedule_start(cluster, context, id, None);
+    }
+    let mut outcome = open_rollout(cluster, context, id)?;
+    outcome.audit.extend(actions::finish_pending(cluster, context, id)?);
+    outcome.append(complete(cluster, context, id)?);
+    health::record_new_workers(cluster, context, id);
+    outcome.audit.extend(conclude_at_once(cluster, context, id)?);
+    Ok(outcome)
+}
+
+/// Gives the verdict on a plan that has just run at once, from the recorded health of the nodes that its request lists.
+/// A request that needs a follow-up is left to the leader.
+fn conclude_at_once(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Vec<AuditEvent>, Rejection> {
+    let record = cluster.record(id)?;
+    let Some(expectation) = &record.derivation.expectation else { return Ok(Vec::new()) };
+    if expectation.follow_up.is_some() {
+        return Ok(Vec::new());
+    }
+    let mut shortfalls = Vec::new();
+    for node in expectation.nodes.iter().filter(|node| cluster.health_status(node) == HealthStatus::Unhealthy) {
+        shortfalls.extend(cluster.describe_listed_outage(node));
+    }
+    shortfalls.truncate(SHORTFALLS_MAX);
+    Ok(review::conclude(cluster, context, id, &shortfalls)?.audit)
+}
+
+/// Checks that the plan is approved and current, and that it has its turn.
+fn check_may_start(cluster: &Cluster, context: &Context<'_>, id: &PlanId) -> Result<(), Rejection> {
+    let record = cluster.record(id)?;
+    if record.state.after(PlanVerb::Start).is_none() {
+        return Err(invalid_plan_state(id, record.state, "start"));
+    }
     // No other rollout may be active. Only an urgent plan may start while others are interrupted.
     cluster.ensure_turn(record)?;
     check_startable(cluster, record, context.now, "start")?;
@@ -28,15 +70,24 @@ pub(in crate::state::apply) fn start(
         let reason = "it was approved automatically, but the policy now requires an approval";
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes: vec![reason.to_owned()] });
     }
+    Ok(())
+}
 
+/// Applies the changes of an approved plan and creates its rollout, which is active afterwards.
+pub(in crate::state::apply) fn open_rollout(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+) -> Result<Outcome, Rejection> {
+    check_may_start(cluster, context, id)?;
     // `derivation` has what the controller has derived from the user's request, such as the nodes to add or to drain.
-    let derivation = Arc::clone(&record.derivation);
+    let derivation = Arc::clone(&cluster.record(id)?.derivation);
     let mut audit = apply_changes(cluster, &derivation.changes)?.audit;
     // If the leader has proposed this plan to fail dead nodes over, note that they should return to service when they
     // recover.
     cluster.mark_ejected(id);
     let record = cluster.record_mut(id)?;
-    record.state = state;
+    record.state = record.state.after(PlanVerb::Start).expect("`check_may_start` has checked the transition");
     // Some requests need a further plan after this one. The leader starts that in the name of the user who has started
     // this one, which `start_by` stores from here on.
     record.start_by = derivation.starts_follow_up.then(|| context.by.clone());

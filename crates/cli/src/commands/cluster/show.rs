@@ -18,7 +18,6 @@ pub(super) fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), Cli
     }
     let policy = &cluster.policy;
     let limits = &cluster.policy.limits;
-    let optional = |number: Option<u64>| number.map_or_else(|| "none".to_owned(), |number| number.to_string());
     let rows = [
         ("cluster", format!("{} (id {}, revision {})", cluster.name, cluster.id, cluster.revision)),
         ("version", format!("generation {}, epoch {}", cluster.generation, cluster.epoch)),
@@ -39,23 +38,11 @@ pub(super) fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), Cli
                 plural(policy.approvals, "approval"),
                 policy.author_may_approve,
                 policy.tokens_may_approve,
-                optional(policy.auto_approve_max_slots.map(u64::from)),
+                format_optional(policy.auto_approve_max_slots.map(u64::from)),
                 policy.ttl_ms / 1000
             ),
         ),
-        (
-            "limits",
-            format!(
-                "slots/s {}, bytes/s {}, {} per move, {} per source, {} per target, overlap {} ms, pace {}",
-                optional(limits.slots_per_second.map(u64::from)),
-                optional(limits.bytes_per_second),
-                plural(limits.slots_per_move, "slot"),
-                plural(limits.moves_per_source, "move"),
-                limits.moves_per_target,
-                limits.overlap_ms,
-                limits.pace.as_str()
-            ),
-        ),
+        ("limits", format_limits(cluster)),
         ("windows", format_windows(&limits.windows)),
         ("healing", policy.healing.as_str().to_owned()),
         ("probes", format_probes(&policy.health)),
@@ -64,6 +51,27 @@ pub(super) fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), Cli
     let text: Vec<String> =
         rows.iter().chain([&driver_settings(cluster)]).map(|(name, value)| format!("{name:<9}{value}\n")).collect();
     settings.output.text(&(text.concat() + &format_problems(cluster) + &format_stall(cluster, settings)))
+}
+
+fn format_limits(cluster: &ClusterView) -> String {
+    if cluster.driver.capabilities().runs_at_once {
+        return "none: each plan runs in one step".to_owned();
+    }
+    let limits = &cluster.policy.limits;
+    format!(
+        "slots/s {}, bytes/s {}, {} per move, {} per source, {} per target, overlap {} ms, pace {}",
+        format_optional(limits.slots_per_second.map(u64::from)),
+        format_optional(limits.bytes_per_second),
+        plural(limits.slots_per_move, "slot"),
+        plural(limits.moves_per_source, "move"),
+        limits.moves_per_target,
+        limits.overlap_ms,
+        limits.pace.as_str()
+    )
+}
+
+fn format_optional(number: Option<u64>) -> String {
+    number.map_or_else(|| "none".to_owned(), |number| number.to_string())
 }
 
 fn format_windows(windows: &[Window]) -> String {

@@ -35,6 +35,9 @@ pub struct Capabilities {
     /// If true, actions copy data, and slots change owner when the action finishes. If false, slots change owner when
     /// the action starts.
     pub moves_data: bool,
+    /// A plan only changes the slot table, so the log entry that starts it also completes it. The cluster never has an
+    /// unfinished rollout, and a plan waits for its time window before it starts.
+    pub runs_at_once: bool,
     /// The nodes are memcached or Redis servers, which keep the values of the slots that they have lost.
     pub caches_values: bool,
     /// Each slot has a counter, its *ownership number*, which rises whenever another node serves the slot. The nodes
@@ -61,6 +64,7 @@ impl DriverKind {
         match self {
             Self::Cache | Self::None => Capabilities {
                 moves_data: false,
+                runs_at_once: matches!(self, Self::None),
                 caches_values: matches!(self, Self::Cache),
                 fences_owners: matches!(self, Self::None),
                 external_movers: false,
@@ -71,6 +75,7 @@ impl DriverKind {
             },
             Self::Manual => Capabilities {
                 moves_data: true,
+                runs_at_once: false,
                 caches_values: false,
                 fences_owners: false,
                 external_movers: true,
@@ -81,6 +86,7 @@ impl DriverKind {
             },
             Self::Redis => Capabilities {
                 moves_data: true,
+                runs_at_once: false,
                 caches_values: false,
                 fences_owners: false,
                 external_movers: false,
@@ -130,6 +136,7 @@ impl DriverKind {
                 pace: Pace::Normal,
                 windows: Vec::new(),
             },
+            // `Limits::check_support` refuses any other values, except for the windows.
             Self::None => Limits {
                 moves_per_source: 1024,
                 moves_per_target: 1024,

@@ -47,8 +47,8 @@ pub struct HealthPolicy {
     /// five times.
     pub recovery_ms: u64,
     /// Failover (*ejection* of a node) is suspended while more than this percentage of the nodes fail at once, because
-    /// the leader itself may be cut off. The default of 34 lets a third of them fail. If only one node is affected,
-    /// failover proceeds regardless of the percentage.
+    /// the leader itself may be cut off. The default of 50 covers the loss of one of three zones, even if that has 2 of
+    /// 4 nodes. If only one node is affected, failover proceeds regardless of the percentage.
     pub max_ejected_percent: u8,
     /// Whether the leader deletes all cached values on a recovered node before returning it to service after a
     /// failover.
@@ -62,8 +62,10 @@ pub struct HealthPolicy {
 pub enum HealthStatus {
     /// The node passes its probes.
     Healthy,
-    /// The node has failed and has not yet passed its probes for long enough to count as recovered.
+    /// The node fails its probes.
     Unhealthy,
+    /// The node passes its probes again, but has not done so for long enough to count as healthy.
+    Recovering,
     /// The node was not probed yet, the controller's configuration prevents a probe, or the node runs but cannot serve
     /// in its role. An example is a Redis replica whose replication link is down.
     Unknown,
@@ -78,6 +80,12 @@ impl ProbeKind {
 }
 
 impl HealthStatus {
+    /// Returns whether the node has failed, and is not healthy again yet.
+    #[must_use]
+    pub const fn is_in_outage(self) -> bool {
+        matches!(self, Self::Unhealthy | Self::Recovering)
+    }
+
     /// Returns the name used in the API.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -94,7 +102,7 @@ impl Default for HealthPolicy {
             timeout_ms: 1000,
             failures: 3,
             recovery_ms: 10_000,
-            max_ejected_percent: 34,
+            max_ejected_percent: 50,
             flush_on_return: false,
         }
     }

@@ -85,6 +85,33 @@ impl Limits {
             count => Err(Invalid::new("windows", format!("{count} windows given; at most {WINDOWS_MAX} are allowed"))),
         }
     }
+
+    /// Checks that `driver` has a use for these limits. If its plans run at once, only the time windows can be set.
+    ///
+    /// # Errors
+    /// Returns [`Invalid`] for the first other field that differs from the driver's default.
+    pub fn check_support(&self, driver: DriverKind) -> Result<(), Invalid> {
+        if !driver.capabilities().runs_at_once {
+            return Ok(());
+        }
+        let default = driver.default_limits();
+        for (field, is_set) in [
+            ("slots_per_second", self.slots_per_second != default.slots_per_second),
+            ("bytes_per_second", self.bytes_per_second != default.bytes_per_second),
+            ("moves_per_source", self.moves_per_source != default.moves_per_source),
+            ("moves_per_target", self.moves_per_target != default.moves_per_target),
+            ("slots_per_move", self.slots_per_move != default.slots_per_move),
+            ("overlap", self.overlap_ms != default.overlap_ms),
+            ("pace", self.pace != default.pace),
+        ] {
+            if is_set {
+                let driver = driver.as_str();
+                let reason = format!("cannot be set with the driver {driver}, which changes all slots in one step");
+                return Err(Invalid::new(field, reason));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The trade-off between the speed of a classic migration and its effect on clients, from the slowest to the fastest.
@@ -158,11 +185,12 @@ impl Pace {
 }
 
 impl PlanBody {
-    /// Whether the plan is exempt from rollout limits because it only assigns cache slots that no node serves. Such
-    /// slots have no cached values, so assigning them slowly would prevent no misses.
+    /// Whether the plan is exempt from rollout limits: its driver runs it at once, or it only assigns cache slots that
+    /// no node serves. Such slots have no cached values, so assigning them slowly would prevent no misses.
     #[must_use]
     pub fn is_unpaced(&self, driver: DriverKind) -> bool {
-        !driver.capabilities().moves_data && self.has_assignments() && !self.has_moves()
+        let capabilities = driver.capabilities();
+        capabilities.runs_at_once || (!capabilities.moves_data && self.has_assignments() && !self.has_moves())
     }
 
     /// Whether an action may contain more slots than the policy's `slots_per_move`. This is allowed in two cases. One

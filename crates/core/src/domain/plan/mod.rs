@@ -27,7 +27,7 @@ pub use effects::PairMove;
 pub use goal::{Goal, Intent, LoadMetric, Resize, Resizes, SlotMove, Tolerance};
 pub use limits::{Limits, Pace};
 pub use metrics::{HotSlot, LoadReport, PlanMetrics, ShardLoad};
-pub use outcome::{RequestStatus, Shortfall, ShortfallCode, Wait, WaitKind};
+pub use outcome::{RequestStatus, SHORTFALLS_MAX, Shortfall, ShortfallCode, Wait, WaitKind};
 pub use rollback::Rollback;
 pub use shard_change::{Quota, ShardBounds, ShardChange, ShardMemory};
 pub use state::{PlanState, PlanVerb};

@@ -77,6 +77,9 @@ impl WaitKind {
     }
 }
 
+/// The most shortfalls that a verdict lists.
+pub const SHORTFALLS_MAX: usize = 16;
+
 /// One reason why a request is not fulfilled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shortfall {

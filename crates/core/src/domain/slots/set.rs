@@ -53,9 +53,41 @@ impl SlotSet {
 
     /// Adds every slot of a range.
     pub fn insert_range(&mut self, range: SlotRange) {
-        for slot in range.slots() {
-            self.insert(slot);
+        let (first_word, first_bit) = locate(range.first());
+        let (last_word, last_bit) = locate(range.last());
+        let words = self.words.get_or_insert_with(|| Box::new([0; WORDS]));
+        for index in first_word..=last_word {
+            let from_first = if index == first_word { !(first_bit - 1) } else { u64::MAX };
+            let up_to_last = if index == last_word { last_bit | (last_bit - 1) } else { u64::MAX };
+            words[index] |= from_first & up_to_last;
         }
+    }
+
+    /// Adds every slot of `other`.
+    pub fn insert_all(&mut self, other: &Self) {
+        let Some(added) = &other.words else { return };
+        let words = self.words.get_or_insert_with(|| Box::new([0; WORDS]));
+        for (word, added) in words.iter_mut().zip(added.iter()) {
+            *word |= added;
+        }
+    }
+
+    /// Removes every slot of `other`.
+    pub fn remove_all(&mut self, other: &Self) {
+        let (Some(words), Some(removed)) = (&mut self.words, &other.words) else { return };
+        for (word, removed) in words.iter_mut().zip(removed.iter()) {
+            *word &= !removed;
+        }
+    }
+
+    /// Returns the slots that are in both sets.
+    #[must_use]
+    pub fn intersection(&self, other: &Self) -> Self {
+        let (Some(mut words), Some(others)) = (self.words.clone(), &other.words) else { return Self::new() };
+        for (word, other) in words.iter_mut().zip(others.iter()) {
+            *word &= other;
+        }
+        Self { words: Some(words) }
     }
 
     /// Removes a slot. Returns `false` if it was absent.

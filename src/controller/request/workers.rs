@@ -1,0 +1,160 @@
+//! Fits a list of workers to their health, so that one failing worker never keeps the rest of the list from taking
+//! effect. A platform sends such a list every few seconds, and during a deploy it always has workers that start or stop.
+//!
+//! | A listed worker that | Is |
+//! |---|---|
+//! | Is new and fails its probe, or is unhealthy | Ejected: it has no slots until it is healthy |
+//! | Has only begun to fail its probes | Left with its slots, but gets no further ones |
+//! | Was ejected and is still recovering | Left without slots, unless no other worker passes its probe |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{DriverKind, HealthStatus, Instant, Node, NodeId};
+
+use super::Attempt;
+use crate::controller::planning::task::Difference;
+use crate::controller::{Change, Cluster, ControlError, Request};
+use crate::state::FailedProbe;
+
+/// The most workers for which a response has a note.
+const NOTES_MAX: usize = 10;
+
+/// Returns whether `request` has a list of all workers of a cluster.
+pub(super) fn lists_workers(driver: DriverKind, request: &Request) -> bool {
+    driver.capabilities().fences_owners && request.patch().is_some_and(|patch| patch.layout.is_some())
+}
+
+impl Attempt<'_> {
+    /// Returns whether [`Self::fit_to_health`] probes the nodes of this request, so that no later step has to.
+    pub(super) fn probes_list(self, cluster: &Cluster) -> bool {
+        cluster.probes_workers() && lists_workers(cluster.driver, &self.submission.request)
+    }
+
+    /// Probes the workers that the request lists, and changes `difference` so that those which fail get no slots. Does
+    /// nothing for any other request.
+    ///
+    /// # Errors
+    /// Fails if no listed worker passes its probe.
+    pub(super) async fn fit_to_health(
+        self,
+        cluster: &Cluster,
+        difference: &mut Difference,
+    ) -> Result<(), ControlError> {
+        if !self.probes_list(cluster) {
+            return Ok(());
+        }
+        // Authorize first, because a probe can send a password to a new address.
+        let mut additions = difference.changes.clone();
+        additions.retain(|change| matches!(change, Change::AddNode { .. }));
+        self.authorize_changes(cluster, &additions)?;
+
+        let mut workers: Vec<Node> = additions.iter().flat_map(Change::new_nodes).cloned().collect();
+        workers.extend(difference.listed.iter().filter_map(|id| Some(cluster.nodes.get(id)?.value.clone())));
+        let errors = self.controller.nodes().probe_workers(cluster, &workers).await;
+        check_some_pass(&workers, &errors)?;
+        // A probe can take its whole timeout, in which the leader may have found more workers unhealthy.
+        let latest = self.controller.cluster(&cluster.name)?;
+        let fitting = Fitting { cluster, latest: &latest, errors: &errors, now: self.controller.now() };
+        fitting.apply(&workers, difference);
+        Ok(())
+    }
+}
+
+/// Refuses a list in which every worker has an error. The fault may then be in the controller's own network.
+fn check_some_pass(workers: &[Node], errors: &BTreeMap<NodeId, String>) -> Result<(), ControlError> {
+    if workers.iter().any(|worker| !errors.contains_key(&worker.id)) {
+        return Ok(());
+    }
+    let Some(first) = workers.first() else { return Ok(()) };
+    let error = &errors[&first.id];
+    let reason = format!("nothing was changed, because no listed worker passes its probe; {first} fails with: {error}");
+    Err(ControlError::NodeUnreachable(reason))
+}
+
+/// What is known about the health of the listed workers.
+struct Fitting<'a> {
+    /// The cluster with which the list was compared.
+    cluster: &'a Cluster,
+    /// The cluster after the probes, which has the most recent health.
+    latest: &'a Cluster,
+    /// The error of each listed worker that fails its probe.
+    errors: &'a BTreeMap<NodeId, String>,
+    now: Instant,
+}
+
+impl Fitting<'_> {
+    fn apply(&self, workers: &[Node], difference: &mut Difference) {
+        difference.failing = self.errors.keys().cloned().collect();
+        difference.changes.retain(|change| match change {
+            Change::UndrainNode { node } => !(self.cluster.is_lost(node) && self.errors.contains_key(node)),
+            _ => true,
+        });
+        for change in &mut difference.changes {
+            // No worker serves the slots of an unhealthy one. As a loss, its removal does not wait for a time window.
+            if let Change::DrainNode { node, lost } = change {
+                *lost |= self.latest.health_status(node) == HealthStatus::Unhealthy;
+            }
+        }
+
+        let mut notes = Vec::new();
+        let mut recovering = Vec::new();
+        let mut has_ready_worker = false;
+        for worker in workers {
+            let return_to_service = Change::UndrainNode { node: worker.id.clone() };
+            match self.errors.get(&worker.id) {
+                Some(error) => notes.push(self.exclude(worker, error, &mut difference.changes)),
+                None if self.cluster.is_lost(&worker.id) && !difference.changes.contains(&return_to_service) => {
+                    recovering.push((worker, return_to_service));
+                }
+                None => has_ready_worker = true,
+            }
+        }
+        for (worker, return_to_service) in recovering {
+            if has_ready_worker {
+                notes.push(format!("{worker} is recovering, and gets slots once it has passed its probes for longer"));
+            } else {
+                difference.changes.push(return_to_service);
+            }
+        }
+        let omitted = notes.len().saturating_sub(NOTES_MAX);
+        difference.notes.extend(notes.into_iter().take(NOTES_MAX));
+        if omitted > 0 {
+            difference.notes.push(format!("the same applies to {omitted} more of the listed workers"));
+        }
+    }
+
+    /// Ejects a failing worker, unless it has only begun to fail. Returns the note for the user.
+    fn exclude(&self, worker: &Node, error: &str, changes: &mut Vec<Change>) -> String {
+        let id = &worker.id;
+        let is_new = !self.cluster.nodes.contains_key(id);
+        let is_down = self.latest.health_status(id) == HealthStatus::Unhealthy && !self.latest.is_ejection_declined(id);
+        if !self.cluster.is_lost(id) {
+            if !is_new && !is_down {
+                return format!("{worker} gets no further slots until it passes its probe: {error}");
+            }
+            let probe = FailedProbe { at: self.now, error: error.to_owned() };
+            changes.push(Change::EjectNode { node: id.clone(), probe });
+        }
+        format!("{worker} gets no slots until it passes its probe: {error}")
+    }
+}
+
+/// Splits `changes` into those that concern no ejected worker, and the new workers that they would add and eject.
+pub(super) fn omit_ejections(changes: &[Change]) -> (Vec<Change>, Vec<&Node>) {
+    let mut ejected = BTreeSet::new();
+    for change in changes {
+        if let Change::EjectNode { node, .. } = change {
+            ejected.insert(node);
+        }
+    }
+    let mut remaining = Vec::new();
+    let mut omitted = Vec::new();
+    for change in changes {
+        match change {
+            Change::AddNode { node, .. } if ejected.contains(&node.id) => omitted.push(node),
+            Change::EjectNode { .. } => {}
+            _ => remaining.push(change.clone()),
+        }
+    }
+    (remaining, omitted)
+}
