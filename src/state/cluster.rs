@@ -203,6 +203,10 @@ pub struct NodeHealth {
     /// this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_declined: bool,
+    /// Whether the share of this lost node comes from a change that has had no review, although the policy requires
+    /// one. Its return then needs the approvals of an ordinary plan.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unreviewed_share: bool,
     /// Identifies the server process that last replied, so that a restart can be noticed. The leader reads it only from
     /// the memcached servers of shards with replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -5,10 +5,10 @@
 //! The queries of `Cluster` here read its *undo log*, which lists the nodes and shards that a plan adds or changes.
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, Instant, NodeId, NodeState, PlanBody, Shard, ShardState, Window, opens_at,
+    ActionKind, ActionState, HealthStatus, Instant, NodeId, NodeState, PlanBody, Shard, ShardState, Window, opens_at,
 };
 
-use super::{Cluster, PlanRecord};
+use super::{Cluster, Edit, PlanRecord};
 
 impl Cluster {
     /// Returns whether a plan restores service or redundancy, or changes a primary. The cluster must have the changes
@@ -72,6 +72,12 @@ impl Cluster {
         self.undo.added.contains_key(node) || self.undo.states.contains_key(node)
     }
 
+    /// Returns whether the edits in the undo log add the node, or change the settings of any shard.
+    #[must_use]
+    pub fn changes_share_of(&self, node: &NodeId) -> bool {
+        self.undo.added.contains_key(node) || !self.undo.settings.is_empty()
+    }
+
     /// Returns whether the node was active before the edits in the undo log.
     fn was_active(&self, node: &NodeId) -> bool {
         let state = self.undo.states.get(node).copied().unwrap_or(self.nodes[node].value.state);
@@ -83,9 +89,32 @@ impl Cluster {
     pub fn is_lost(&self, node: &NodeId) -> bool {
         self.nodes.get(node).is_some_and(|node| node.value.state == NodeState::Lost)
     }
+
+    /// Returns when the next time window opens, if the plan of `record` runs at once and cannot start before then.
+    #[must_use]
+    pub fn find_start_window(&self, record: &PlanRecord, now: Instant) -> Option<Instant> {
+        if !self.driver.capabilities().runs_at_once {
+            return None;
+        }
+        let opens_at = opens_at(record.windows(), now)?;
+        // The failover of an unhealthy owner may need the nodes that wait for their return.
+        let is_needed_for_failover = record.is_return() && self.has_unhealthy_owner();
+        if is_needed_for_failover { None } else { Some(opens_at) }
+    }
+
+    fn has_unhealthy_owner(&self) -> bool {
+        let mut shards = self.shards.values().zip(self.table.counts());
+        shards.any(|(shard, slots)| slots > 0 && self.health_status(&shard.value.primary) == HealthStatus::Unhealthy)
+    }
 }
 
 impl PlanRecord {
+    /// Returns whether this is a plan with which the leader returns lost nodes to service.
+    fn is_return(&self) -> bool {
+        let returns_node = |edit: &Edit| matches!(edit, Edit::SetState { from: NodeState::Lost, .. });
+        self.plan.author.is_system() && self.edits.iter().any(returns_node)
+    }
+
     /// Returns whether the plan is urgent, and has not yet done what makes it so. The slot moves that a plan has
     /// besides its assignments and repairs are ordinary work.
     #[must_use]
@@ -104,12 +133,6 @@ impl PlanRecord {
     #[must_use]
     pub fn windows(&self) -> &[Window] {
         if self.has_urgent_work() { &[] } else { &self.plan.limits.windows }
-    }
-
-    /// Returns when the next time window opens, if the plan runs at once and cannot start before then.
-    #[must_use]
-    pub fn find_start_window(&self, now: Instant) -> Option<Instant> {
-        if self.plan.driver.capabilities().runs_at_once { opens_at(self.windows(), now) } else { None }
     }
 
     /// Returns whether the time in which this open plan had to start is over. A plan that is queued for its time window

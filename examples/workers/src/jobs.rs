@@ -1,7 +1,7 @@
 //! Runs a job whose effect lies outside the database, such as sending an invoice, at most once.
 //!
-//! Whenever a slot changes its owner, two workers can believe for a moment that they own it. Both would run its jobs, so
-//! each first claims the job in the database.
+//! Whenever a slot changes its owner, two workers can believe for a moment that they own it. Both would run its jobs,
+//! so each first claims the job in the database.
 
 use anyhow::Result;
 use deadpool_postgres::Pool;

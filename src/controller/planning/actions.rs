@@ -111,7 +111,7 @@ fn plan_slot_moves(
 /// repair needs.
 fn list_promotions(cluster: &Cluster, task: &Task, facts: Option<&Facts>) -> Vec<ActionKind> {
     let NodeActions { replica_moves, primaries, .. } = &task.difference.node_actions;
-    let mut promotions = choose_promotions(cluster, facts, replica_moves);
+    let mut promotions = choose_promotions(cluster, facts, replica_moves, &task.difference.failing);
     promote_placed(&mut promotions, cluster, facts, primaries);
     if let Some(facts) = facts
         && task.strategy.repairs()

@@ -4,7 +4,7 @@
 //! `cluster` already has the changes of the request. `facts` is what the servers have just reported, or `None` if they
 //! were not queried.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{ActionKind, HealthStatus, NodeFacts, NodeId, NodeState, Shard, ShardId};
 use slotkeeper_planner::Facts;
@@ -12,11 +12,13 @@ use slotkeeper_planner::Facts;
 use super::roles::{Rank, rank, will_join};
 use crate::controller::Cluster;
 
-/// Returns a promotion for each shard that has a replica of a higher [`Rank`] than its primary.
+/// Returns a promotion for each shard that has a replica of a higher [`Rank`] than its primary. Of equally
+/// ranked replicas, one that is `failing` its probe is the last choice.
 pub fn choose_promotions(
     cluster: &Cluster,
     facts: Option<&Facts>,
     replica_moves: &[(NodeId, ShardId)],
+    failing: &BTreeSet<NodeId>,
 ) -> Vec<ActionKind> {
     let mut promotions = Vec::new();
     for shard in cluster.shards.values().map(|shard| &shard.value) {
@@ -32,7 +34,9 @@ pub fn choose_promotions(
             }
         }
         // `max_by_key` returns the last of equal candidates, so the reversal makes the first replica win a tie.
-        let best = candidates.into_iter().rev().max_by_key(|replica| rate_candidate(cluster, facts, shard, replica));
+        let best = candidates.into_iter().rev().max_by_key(|replica| {
+            (rank(cluster, replica), !failing.contains(*replica), rate_candidate(cluster, facts, shard, replica))
+        });
         if let Some(best) = best
             && rank(cluster, best) > rank(cluster, &shard.primary)
         {
@@ -57,7 +61,7 @@ fn will_have_data(cluster: &Cluster, facts: Option<&Facts>, shard: &Shard, repli
     can_sync && will_join(cluster, replica)
 }
 
-/// Rates `replica` as the next primary of `shard`. A greater value is better.
+/// Rates `replica` as the next primary of `shard`, among replicas of the same rank. A greater value is better.
 fn rate_candidate(cluster: &Cluster, facts: Option<&Facts>, shard: &Shard, replica: &NodeId) -> impl Ord + use<> {
     let is_outside_maintenance = !cluster.is_reserved(replica);
     let is_healthy = cluster.health_status(replica) == HealthStatus::Healthy;
@@ -74,16 +78,7 @@ fn rate_candidate(cluster: &Cluster, facts: Option<&Facts>, shard: &Shard, repli
     let runs_as_replica = observed.map(NodeFacts::is_replica);
 
     // The criteria, from the most important to the least.
-    (
-        rank(cluster, replica),
-        is_outside_maintenance,
-        is_healthy,
-        is_ready,
-        catches_up,
-        has_keys,
-        runs_as_replica,
-        offset,
-    )
+    (is_outside_maintenance, is_healthy, is_ready, catches_up, has_keys, runs_as_replica, offset)
 }
 
 /// Adds a promotion for each of `primaries`, in place of any other promotion in the same shard.
@@ -161,7 +156,7 @@ mod tests {
         let facts = Facts { nodes, ..Facts::default() };
         for (lost, expected) in [(true, &current), (false, &cut_off)] {
             let drained = cluster.with_changes(&[Change::DrainNode { node: old.clone(), lost }]).unwrap();
-            assert_eq!(choose_promotions(&drained, Some(&facts), &[])[0].nodes(), [&old, expected]);
+            assert_eq!(choose_promotions(&drained, Some(&facts), &[], &[].into())[0].nodes(), [&old, expected]);
         }
     }
 }

@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{ClusterName, Goal, Node, NodeId, Rejection, Shortfall, ShortfallCode};
+use slotkeeper_core::domain::{ClusterName, Goal, NodeId, Rejection};
 
 use super::expectation::derive_expectation;
 use super::shortfalls::DriftScope;
@@ -110,13 +110,9 @@ impl Attempt<'_> {
         }
         let ChangeResult { cluster, no_plan_reason, .. } = drafted;
         // A failing worker is kept from getting slots on purpose, so it does not show that a move is due.
-        let (without_ejections, failing_additions) = omit_ejections(&task.difference.changes);
+        let changes = task.difference.changes.clone();
         let reason = no_plan_reason.as_deref().unwrap_or_default();
-        check_no_move_is_due(&cluster.with_changes(&without_ejections)?, task, reason)?;
-        // An ejected worker gets slots without a review once it is healthy. If plans need a review, only a plan may
-        // therefore add one.
-        let needs_review = cluster.policy.approvals > 0;
-        let changes = if needs_review { without_ejections } else { task.difference.changes.clone() };
+        check_no_move_is_due(&cluster.with_changes(&omit_ejections(&changes))?, task, reason)?;
         let after = cluster.with_changes(&changes)?;
         let nodes = list_removable(&after, task);
         // Try the changes and the removals on a copy. The resulting `edits` show the user what really differs.
@@ -138,9 +134,6 @@ impl Attempt<'_> {
         }
         result.no_plan_reason = no_plan_reason;
         result.edits = edits;
-        if needs_review {
-            result.shortfalls.extend(failing_additions.into_iter().map(describe_omitted_worker));
-        }
         if self.controller.nodes().is_local() {
             omit_local_settings(&mut result);
         }
@@ -192,11 +185,6 @@ impl Attempt<'_> {
         };
         self.controller.submit(&self.caller.for_later_command(), op).await.map(drop)
     }
-}
-
-fn describe_omitted_worker(worker: &Node) -> Shortfall {
-    let message = format!("{worker} was not added, because it fails its probe; send the list again when it passes");
-    ShortfallCode::NodeDown.with(message)
 }
 
 /// Refuses changes that need slots to move, when the plan was empty only because something forbade the moves: the

@@ -83,7 +83,7 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
 }
 
 fn has_plan_before_window(cluster: &Cluster, now: domain::Instant) -> bool {
-    cluster.open_plans().any(|open| open.is_queued() && open.find_start_window(now).is_some())
+    cluster.open_plans().any(|open| open.is_queued() && cluster.find_start_window(open, now).is_some())
 }
 
 /// Returns the steps that are due.
@@ -132,7 +132,7 @@ fn may_refresh_before_turn(cluster: &Cluster, open: &PlanRecord) -> bool {
 fn choose_start_or_refresh(cluster: &Cluster, open: &PlanRecord, now: domain::Instant) -> Option<Step> {
     let is_stale = !cluster.stale_reasons(open).is_empty();
     if !is_stale {
-        let may_start = open.is_queued() && open.find_start_window(now).is_none();
+        let may_start = open.is_queued() && cluster.find_start_window(open, now).is_none();
         return may_start.then_some(Step::Start);
     }
     // A primary that was switched over for maintenance can become the primary again afterwards, which makes the plan

@@ -33,7 +33,7 @@ impl Cluster {
         if !self.is_ready(record) {
             return Some(WaitKind::Operator.with("an operator to start it"));
         }
-        if let Some(opens_at) = record.find_start_window(now) {
+        if let Some(opens_at) = self.find_start_window(record, now) {
             return Some(wait_for_window(opens_at, now));
         }
         // An urgent plan waits only for the rollout that is acting now. Others also wait for the interrupted ones.

@@ -1,5 +1,6 @@
 //! Fits a list of workers to their health, so that one failing worker never keeps the rest of the list from taking
-//! effect. A platform sends such a list every few seconds, and during a deploy it always has workers that start or stop.
+//! effect. A platform sends such a list every few seconds, and during a deploy it always has workers that start or
+//! stop.
 //!
 //! | A listed worker that | Is |
 //! |---|---|
@@ -127,9 +128,14 @@ impl Fitting<'_> {
     fn exclude(&self, worker: &Node, error: &str, changes: &mut Vec<Change>) -> String {
         let id = &worker.id;
         let is_new = !self.cluster.nodes.contains_key(id);
-        let is_down = self.latest.health_status(id) == HealthStatus::Unhealthy && !self.latest.is_ejection_declined(id);
         if !self.cluster.is_lost(id) {
-            if !is_new && !is_down {
+            if self.latest.is_ejection_declined(id) {
+                return format!(
+                    "{worker} fails its probe, but keeps its slots because a person has rejected its failover; to move \
+                     them, leave it out of the list"
+                );
+            }
+            if !is_new && self.latest.health_status(id) != HealthStatus::Unhealthy {
                 return format!("{worker} gets no further slots until it passes its probe: {error}");
             }
             let probe = FailedProbe { at: self.now, error: error.to_owned() };
@@ -139,8 +145,8 @@ impl Fitting<'_> {
     }
 }
 
-/// Splits `changes` into those that concern no ejected worker, and the new workers that they would add and eject.
-pub(super) fn omit_ejections(changes: &[Change]) -> (Vec<Change>, Vec<&Node>) {
+/// Returns `changes` without those that eject a worker, or add one that they eject.
+pub(super) fn omit_ejections(changes: &[Change]) -> Vec<Change> {
     let mut ejected = BTreeSet::new();
     for change in changes {
         if let Change::EjectNode { node, .. } = change {
@@ -148,13 +154,12 @@ pub(super) fn omit_ejections(changes: &[Change]) -> (Vec<Change>, Vec<&Node>) {
         }
     }
     let mut remaining = Vec::new();
-    let mut omitted = Vec::new();
     for change in changes {
         match change {
-            Change::AddNode { node, .. } if ejected.contains(&node.id) => omitted.push(node),
+            Change::AddNode { node, .. } if ejected.contains(&node.id) => {}
             Change::EjectNode { .. } => {}
             _ => remaining.push(change.clone()),
         }
     }
-    (remaining, omitted)
+    remaining
 }

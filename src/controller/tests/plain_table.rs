@@ -185,10 +185,26 @@ impl Workers {
 
     async fn list(&self, workers: &[usize]) -> Result<ChangeResult, ControlError> {
         let nodes = workers.iter().map(|worker| self.addresses[*worker].clone()).collect();
-        let layout = Layout { members: DesiredNodes::Pool { nodes, replicas: 0 }, zones: [].into(), prune: true };
-        let patch = Patch { layout: Some(layout), ..Patch::default() };
-        let kind = RequestKind::Rebalance { patch, goal: Goal::EXACT_BALANCE, statistics_sha256: None };
+        self.list_members(DesiredNodes::Pool { nodes, replicas: 0 }).await
+    }
+
+    async fn list_one_shard(&self, workers: &[usize]) {
+        let nodes = workers.iter().map(|worker| self.addresses[*worker].clone()).collect();
+        self.list_members(DesiredNodes::Shards(vec![RequestedShard { nodes, weight: None }])).await.unwrap();
+    }
+
+    async fn list_members(&self, members: DesiredNodes) -> Result<ChangeResult, ControlError> {
+        let patch = Patch { layout: Some(Layout { members, zones: [].into(), prune: true }), ..Patch::default() };
+        self.request(RequestKind::Rebalance { patch, goal: Goal::EXACT_BALANCE, statistics_sha256: None }).await
+    }
+
+    async fn request(&self, kind: RequestKind) -> Result<ChangeResult, ControlError> {
         self.fixture.controller.requests().plan(&admin(), &main(), &started(submit(kind)), false).await
+    }
+
+    fn shard_of(&self, worker: usize) -> ShardId {
+        let cluster = self.fixture.cluster();
+        cluster.shards.containing(cluster.find_at(&self.addresses[worker]).unwrap()).unwrap().clone()
     }
 
     /// Lets the leader probe the workers `rounds` times, one second apart.
@@ -283,18 +299,89 @@ async fn recovering_worker_gets_slots_only_if_no_other_passes() {
 
 /// The leader returns an ejected worker without a review, so recording one must not avoid the review of its addition.
 #[tokio::test]
-async fn failing_worker_is_not_recorded_without_a_required_review() {
-    for (approvals, recorded, revived) in [(0, Some(0), Some(5461)), (1, None, None)] {
-        let mut workers = Workers::start(3).await;
-        workers.fixture.configure(|policy| policy.approvals = approvals).await.unwrap();
-        workers.kill(2);
-        let result = workers.list(&[0, 1, 2]).await.unwrap();
-        assert!(result.plan.is_none());
-        assert_eq!((result.shortfalls[0].code, workers.count_slots()[2]), (ShortfallCode::NodeDown, recorded));
-        workers.revive(2).await;
+async fn new_worker_that_fails_does_not_avoid_a_required_review() {
+    // With an uneven slot, the list has a plan of one move, which the policy approves as small.
+    for uneven_slots in [0, 1] {
+        let mut workers = Workers::start(4).await;
+        if uneven_slots > 0 {
+            let owner = workers.fixture.cluster().table.owner(Slot::new(0).unwrap()).unwrap().clone();
+            let to = workers.shard_of(usize::from(owner == workers.shard_of(0))).into();
+            let kind = RequestKind::MoveSlots { patch: Patch::default(), ranges: vec![id("0")], to };
+            workers.request(kind).await.unwrap();
+        }
+        let policy = |policy: &mut Policy| (policy.approvals, policy.auto_approve_max_slots) = (1, Some(1));
+        workers.fixture.configure(policy).await.unwrap();
+        workers.kill(3);
+        let result = workers.list(&[0, 1, 3]).await.unwrap();
+        assert_eq!(result.plan.map_or(0, |record| record.plan.body.touched()), uneven_slots);
+        workers.revive(3).await;
         workers.probe(3).await;
-        assert_eq!(workers.count_slots()[2], revived);
+        assert_eq!(workers.count_slots()[3], Some(0));
+        let proposed = Arc::clone(workers.fixture.cluster().open_failover().unwrap());
+        workers.fixture.approve_plan(&proposed).await;
+        workers.fixture.await_outcome(&proposed).await;
+        assert_eq!(workers.count_slots()[3], Some(5461));
     }
+}
+
+#[tokio::test]
+async fn weight_that_changes_during_an_outage_does_not_avoid_a_required_review() {
+    for (weight, unreviewed_slots) in [(1, 8192), (3, 0)] {
+        let mut workers = Workers::start(2).await;
+        workers.fixture.configure(|policy| policy.approvals = 1).await.unwrap();
+        workers.kill(1);
+        workers.probe(3).await;
+        let weights = [(workers.shard_of(1), Weight::try_from(weight).unwrap())].into();
+        let kind = RequestKind::Change(Patch { weights, ..Patch::default() });
+        assert!(workers.request(kind).await.unwrap().plan.is_none());
+        workers.revive(1).await;
+        workers.probe(11).await;
+        assert_eq!(workers.count_slots()[1], Some(unreviewed_slots));
+    }
+}
+
+/// Returns two workers and a closed window, for which the return of the first worker waits.
+async fn start_with_waiting_return() -> Workers {
+    let mut workers = Workers::start(2).await;
+    workers.fixture.configure(|policy| policy.limits.windows = vec![id(WEEKEND)]).await.unwrap();
+    workers.kill(0);
+    workers.probe(3).await;
+    workers.revive(0).await;
+    workers.probe(11).await;
+    assert_eq!(workers.count_slots(), [Some(0), Some(16_384)]);
+    workers
+}
+
+#[tokio::test]
+async fn return_does_not_wait_for_its_window_if_a_failover_needs_it() {
+    let mut workers = start_with_waiting_return().await;
+    let waiting = Arc::clone(workers.fixture.cluster().open_failover().unwrap());
+    workers.kill(1);
+    workers.probe(3).await;
+    workers.fixture.await_outcome(&waiting).await;
+    workers.probe(3).await;
+    assert_eq!(workers.count_slots(), [Some(16_384), Some(0)]);
+}
+
+#[tokio::test]
+async fn return_is_withdrawn_when_a_list_has_done_it() {
+    let mut workers = start_with_waiting_return().await;
+    workers.fixture.configure(|policy| policy.limits.windows.clear()).await.unwrap();
+    workers.list(&[0, 1]).await.unwrap();
+    workers.probe(1).await;
+    assert_eq!((workers.count_slots(), workers.fixture.cluster().is_idle()), (vec![Some(8192); 2], true));
+}
+
+#[tokio::test]
+async fn list_promotes_the_replica_that_passes_its_probe() {
+    let mut workers = Workers::start(3).await;
+    workers.list(&[0]).await.unwrap();
+    workers.list_one_shard(&[0, 1]).await;
+    workers.probe(1).await;
+    workers.kill(1);
+    workers.list_one_shard(&[1, 2]).await;
+    let cluster = workers.fixture.cluster();
+    assert!(cluster.is_primary(cluster.find_at(&workers.addresses[2]).unwrap()));
 }
 
 #[tokio::test]

@@ -135,8 +135,8 @@ pub struct StartQuery {
 /// Start a plan.
 ///
 /// The plan must be approved, unless `on_approval` is set. During another rollout, the plan starts in its turn. An urgent
-/// plan makes that rollout stop first, and any other plan waits for its end. With the driver `none`, the plan has succeeded
-/// when this call returns, unless it waits for its time window.
+/// plan makes that rollout stop first, and any other plan waits for its end. With the driver `none`, the plan has
+/// succeeded when this call returns, unless it waits for its time window.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, StartQuery, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(

@@ -11,7 +11,7 @@
 use slotkeeper_core::domain::{NodeId, Permission, Rejection, ShardId};
 
 use super::edit::apply_changes;
-use super::{ChangeLog, Context, Outcome, actions, remainder};
+use super::{ChangeLog, Context, Outcome, actions, health, remainder};
 use crate::state::{Change, Cluster, CommandReceipt, PlanRecord};
 
 /// Applies `changes` that need no plan.
@@ -42,6 +42,7 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
     if cluster.changes_shares() {
         cluster.ensure_no_rollout()?;
     }
+    health::note_unreviewed_shares(cluster, 0);
     cluster.undo = undo;
 
     // The audit record names a node or a shard only if the command has a single change.

@@ -178,6 +178,9 @@ fn is_harmless_return(cluster: &Cluster, nodes: &[NodeId], plan: &Plan, flushed:
     if may_serve_old_values || plan.checks.iter().any(|check| check.needs_ack) {
         return false;
     }
+    if cluster.policy.approvals > 0 && nodes.iter().any(|node| cluster.health[node].has_unreviewed_share) {
+        return false;
+    }
     plan.body.actions.iter().all(|action| match &action.kind {
         ActionKind::Join { node, .. } => nodes.contains(node),
         kind => kind.target().is_some_and(|to| nodes.contains(&cluster.shards[to].value.primary)),

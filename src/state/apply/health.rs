@@ -36,12 +36,14 @@ pub(super) fn report_health(
         if status == HealthStatus::Unhealthy && !continues_outage {
             outages = outages.saturating_add(1);
         }
-        let ejected = old.is_some_and(|old| old.ejected);
-        let run_id = old.and_then(|old| old.run_id.clone());
         // A person's refusal to eject the node lasts until the node is healthy. An inconclusive probe does not end it.
         let is_declined = status != HealthStatus::Healthy && cluster.is_ejection_declined(&node);
-        let since = context.now;
-        let health = NodeHealth { status, since, error: error.clone(), outages, ejected, is_declined, run_id };
+        let mut health = NodeHealth { outages, is_declined, ..first_record(status, error.clone(), context.now) };
+        if let Some(old) = old {
+            health.ejected = old.ejected;
+            health.has_unreviewed_share = old.has_unreviewed_share;
+            health.run_id.clone_from(&old.run_id);
+        }
         cluster.health.insert(node.clone(), health);
         outcome.audit.push(AuditEvent::NodeHealthChanged { node, status, error });
     }
@@ -85,7 +87,33 @@ pub(super) fn note_ejection(cluster: &mut Cluster, node: &NodeId, probe: &Failed
 }
 
 const fn first_record(status: HealthStatus, error: Option<String>, since: Instant) -> NodeHealth {
-    NodeHealth { status, since, error, outages: 0, ejected: false, is_declined: false, run_id: None }
+    NodeHealth {
+        status,
+        since,
+        error,
+        outages: 0,
+        ejected: false,
+        is_declined: false,
+        has_unreviewed_share: false,
+        run_id: None,
+    }
+}
+
+/// Marks the lost nodes whose share depends on the changes in the undo log, if these have had fewer `approvals` than
+/// the policy requires. Such changes move few slots or none, but the automatic return of the node could move them all.
+pub(super) fn note_unreviewed_shares(cluster: &mut Cluster, approvals: usize) {
+    if approvals >= usize::from(cluster.policy.approvals) {
+        return;
+    }
+    let mut affected = Vec::new();
+    for id in cluster.health.keys() {
+        if cluster.is_lost(id) && cluster.changes_share_of(id) {
+            affected.push(id.clone());
+        }
+    }
+    for id in &affected {
+        cluster.health.get_mut(id).expect("the node has a health record").has_unreviewed_share = true;
+    }
 }
 
 /// Returns the node's earlier outages, or 0 if it has been healthy for `STABLE_MS`.
@@ -148,7 +176,9 @@ impl Cluster {
             {
                 // The node has changed, but its record still applies. If it is no longer lost, it needs no return to
                 // service.
-                health.ejected &= new.value.state == NodeState::Lost;
+                let is_lost = new.value.state == NodeState::Lost;
+                health.ejected &= is_lost;
+                health.has_unreviewed_share &= is_lost;
             } else {
                 // The node is removed, or its earlier probes say nothing about it any more.
                 self.health.remove(id);

@@ -73,7 +73,7 @@ pub(super) async fn confirm_on_request(shared: Arc<Shared>) {
     }
 }
 
-/// Brings the cache up to date from one endpoint, which must be in contact with its leader, without waiting for a change.
+/// Brings the cache up to date without waiting for a change. The endpoint must be in contact with its leader.
 async fn confirm(shared: &Shared, endpoint: usize) -> Result<Update, CacheError> {
     let request = LongPoll { endpoint, wait: Duration::ZERO, requires_fresh: true };
     let cached = shared.current.routes();

@@ -20,7 +20,7 @@ impl Screen<'_> {
         if let Some(undo) = self.undo() {
             let _ = writeln!(text, "{undo}");
         }
-        if self.plan.starts_on_approval {
+        if self.plan.starts_on_approval && self.plan.state == PlanState::Proposed {
             text += "The rollout starts as soon as the plan is approved.\n";
         }
         // The first line already shows the missing approvals.

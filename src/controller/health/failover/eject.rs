@@ -60,13 +60,14 @@ impl HealthChecker {
         Ok(Op::Eject { cluster: self.cluster.clone(), plan, nodes })
     }
 
-    /// Withdraws a proposed failover whose nodes have all recovered.
+    /// Withdraws a proposed failover whose nodes have all recovered, or a return that another plan has done.
     pub(super) async fn withdraw_if_recovered(&self, cluster: &Cluster) -> Result<(), ControlError> {
         let Some(open) = cluster.open_failover() else {
             return Ok(());
         };
         let has_recovered = |change: &Edit| match change {
             Edit::SetState { node, to: NodeState::Lost, .. } => cluster.health_status(node) == HealthStatus::Healthy,
+            Edit::SetState { node, from: NodeState::Lost, .. } => !cluster.is_lost(node),
             _ => false,
         };
         if !open.edits.iter().all(has_recovered) {

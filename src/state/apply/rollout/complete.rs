@@ -65,8 +65,8 @@ fn check_all_done(cluster: &Cluster, plan: &Plan, rollout: &Rollout) -> Result<(
     Ok(())
 }
 
-/// Aborts the active rollout of a cluster that moves no data, if any, within this log entry. An automatic failover uses this to drop
-/// the actions of its plan that go beyond the failover.
+/// Aborts the active rollout of a cluster that moves no data, if any, within this log entry. An automatic failover uses
+/// this to drop the actions of its plan that go beyond the failover.
 ///
 /// Moves in flight count as finished. Clients can still fetch their values from the previous owners for the usual time.
 pub(in crate::state::apply) fn abort_at_once(

@@ -27,7 +27,7 @@ pub(in crate::state::apply) fn start(
         return open_rollout(cluster, context, id);
     }
     let record = cluster.record(id)?;
-    if record.find_start_window(context.now).is_some() {
+    if cluster.find_start_window(record, context.now).is_some() {
         check_may_start(cluster, context, id)?;
         return review::schedule_start(cluster, context, id, None);
     }
@@ -86,6 +86,8 @@ pub(in crate::state::apply) fn open_rollout(
     // If the leader has proposed this plan to fail dead nodes over, note that they should return to service when they
     // recover.
     cluster.mark_ejected(id);
+    let approvals = cluster.record(id)?.approvals.len();
+    health::note_unreviewed_shares(cluster, approvals);
     let record = cluster.record_mut(id)?;
     record.state = record.state.after(PlanVerb::Start).expect("`check_may_start` has checked the transition");
     // Some requests need a further plan after this one. The leader starts that in the name of the user who has started

@@ -44,7 +44,7 @@ pub async fn poll_outcome(
 }
 
 /// Waits while `is_waiting` holds for the outcome, and shows `activity` beside a spinner. Until the plan starts, prints
-/// a note each time that it begins to wait for other work or for a server.
+/// a note each time that it begins to wait for other work, a server or a time window.
 pub fn wait_in_queue(
     api: &Api,
     handle: &PlanHandle,
@@ -56,10 +56,13 @@ pub fn wait_in_queue(
     let is_still_waiting = |outcome: &OutcomeView| {
         // `is_for_turn` means that another request or a maintenance goes first. The other kinds of wait, such as for an
         // approval, get no note.
-        let wait = outcome.waiting_for.as_ref().filter(|wait| wait.is_for_turn() || wait.code == WaitKind::Server);
+        let wait = outcome.waiting_for.as_ref();
+        let wait = wait.filter(|wait| wait.is_for_turn() || matches!(wait.code, WaitKind::Server | WaitKind::Window));
         let previous = last_wait.replace(wait.cloned());
+        // The message of a window has the remaining time, so it keeps changing.
+        let is_same_window = previous.iter().zip(wait).any(|(old, new)| [old.code, new.code] == [WaitKind::Window; 2]);
         // A plan has a `rollout_state` once it has started.
-        let is_news = previous.as_ref() != wait && outcome.plan.rollout_state.is_none();
+        let is_news = previous.as_ref() != wait && !is_same_window && outcome.plan.rollout_state.is_none();
         if is_news && let Some(wait) = wait {
             settings.output.note(&format!("Plan {} waits for {}.", outcome.plan.id, escape(&wait.message)));
         }
