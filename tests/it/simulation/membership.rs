@@ -32,8 +32,9 @@ impl Client {
         let mut outcomes_known = true;
         let mut first = true;
         while !self.shared.healed() {
-            let choice = if std::mem::take(&mut first) { 0 } else { self.rng.random_range(0..10) };
-            outcomes_known &= match choice {
+            // Most runs have time for only one change, so the first is an addition or a removal.
+            let choices = if std::mem::take(&mut first) { 0..7 } else { 0..10 };
+            outcomes_known &= match self.rng.random_range(choices) {
                 0..4 => self.add_voter(&mut spare).await,
                 4..7 => self.remove_random().await,
                 7..9 if outcomes_known && !spare.is_empty() => self.replace(&mut spare).await,
