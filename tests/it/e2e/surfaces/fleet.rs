@@ -30,6 +30,12 @@ pub enum Effect {
     Plan { request: Value, actions: Value, changes: Value },
 }
 
+impl Effect {
+    pub const fn is_refusal(&self) -> bool {
+        matches!(self, Self::Invalid | Self::NotFound | Self::Conflict)
+    }
+}
+
 pub struct Answer {
     pub effect: Effect,
     /// The plan, or null.

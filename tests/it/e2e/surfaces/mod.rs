@@ -24,7 +24,7 @@ use self::request::{ClusterFile, Kind, Request, Surface, address};
 use super::{set_limits, wait_for_slots_done, wait_for_state};
 
 /// Each seed runs the binary about a hundred times. `SLOTKEEPER_SEED` selects another one.
-const SEEDS: u32 = 3;
+const SEEDS: u32 = 8;
 /// The cluster starts with more shards than the requests of a seed can drain.
 const SHARDS: u16 = 7;
 const OPEN_PLANS_KEPT: usize = 2;
@@ -55,6 +55,11 @@ const KINDS: [Kind; 17] = [
 
 /// Each seed begins with one of these in turn and aborts it. They always move enough slots for that.
 const FIRST_KINDS: [Kind; 3] = [Kind::Add, Kind::DrainShard, Kind::SetWeight];
+
+/// After the rollout of such a request, the similar request needs no action. Only a plan can wait for a rollout, so the
+/// similar request is refused with `rollout-active` meanwhile. For any other kind, a refusal is a fault.
+const KINDS_THAT_COVER_THE_SIMILAR_REQUEST: [Kind; 6] =
+    [Kind::AddAndDrain, Kind::AddAndRebalance, Kind::Drain, Kind::DrainAndKeep, Kind::DrainShard, Kind::FileWithPrune];
 
 /// What the test must have met for its success to mean anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -156,7 +161,7 @@ impl Trial {
 
     async fn check_refusal(&mut self, request: &Request, before: &Layout) {
         let expected = self.preview(request).await;
-        assert!(matches!(expected, Effect::Invalid | Effect::NotFound | Effect::Conflict), "{expected:?}");
+        assert!(expected.is_refusal(), "{expected:?}");
         for surface in request.list_surfaces() {
             assert_eq!(self.fleet.send(request, surface, Mode::Real).await.effect, expected, "{surface:?}");
         }
@@ -196,7 +201,13 @@ impl Trial {
         // `apply` would wait for the end of the rollout.
         for surface in request.list_surfaces().into_iter().filter(|surface| *surface != Surface::Apply) {
             assert_eq!(fleet.send(request, surface, Mode::Real).await.plan["id"], plan["id"], "{surface:?}");
-            assert_ne!(fleet.send(&similar, surface, Mode::DryRun).await.plan["id"], plan["id"], "{surface:?}");
+            let other = fleet.send(&similar, surface, Mode::DryRun).await;
+            if KINDS_THAT_COVER_THE_SIMILAR_REQUEST.contains(&kind) {
+                assert_eq!(other.effect, Effect::Conflict, "{surface:?}: {similar:?}");
+            } else {
+                assert!(!other.effect.is_refusal(), "{surface:?} refuses {similar:?}: {:?}", other.effect);
+            }
+            assert_ne!(other.plan["id"], plan["id"], "{surface:?}");
         }
 
         fleet.post_to_plan(&plan, "rollout/abort", json!({})).await;
@@ -269,7 +280,7 @@ async fn random_requests_mean_the_same_on_every_surface() {
         return;
     }
     let mut seen = BTreeSet::new();
-    for seed in 0..SEEDS {
+    for seed in 0..slotkeeper_test_support::cases(SEEDS) {
         seen.extend(Box::pin(Trial::run(seed)).await);
     }
     let mut expected = BTreeSet::from([
