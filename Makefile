@@ -89,10 +89,11 @@ test: build-tests ## Run the main test suite, which includes moves and crashes o
 	scripts/run-tests standard
 
 .PHONY: test-redis
-test-redis: servers build-tests ## What `make test` omits: the other Redis and Valkey scenarios, and one long property test
+test-redis: TIER ?= remaining
+test-redis: servers build-tests ## The Redis and Valkey scenarios and the long property test that `make test` omits (TIER=ci for fewer)
 	@scripts/provide ss
 	-@scripts/install-tools $(TOOLS) redis6
-	scripts/run-tests remaining
+	scripts/run-tests $(TIER)
 
 .PHONY: test-matrix
 test-matrix: servers build-tests ## All scenarios on the server versions that test-redis omits
@@ -154,7 +155,7 @@ test-service: python-client postgres build-service ## Test both examples under r
 	printf '%s\n' tables workers | xargs -P 2 -I EXAMPLE \
 	  $(PYTHON_CLIENT)/python tests/service/seeds.py EXAMPLE --jobs $(JOBS) $(ONLY)
 
-# .ci/run runs the same targets, except for test-matrix, test-cache and test-upgrade, and with fewer seeds and cases.
+# .ci/run runs the same targets, except for test-matrix, test-cache and test-upgrade, with fewer seeds and scenarios.
 .PHONY: test-full
 test-full: export SLOTKEEPER_TEST_FULL := 1
 test-full: test test-redis test-matrix test-python test-generated-clients test-console test-monitoring test-fuzz
