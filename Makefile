@@ -90,7 +90,7 @@ test: build-tests ## Run the main test suite, which includes moves and crashes o
 
 .PHONY: test-redis
 test-redis: TIER ?= remaining
-test-redis: servers build-tests ## The Redis and Valkey scenarios and the long property test that `make test` omits (TIER=ci for fewer)
+test-redis: servers build-tests ## The real-server scenarios and the long property test that `make test` omits (TIER=ci)
 	@scripts/provide ss
 	-@scripts/install-tools $(TOOLS) redis6
 	scripts/run-tests $(TIER)

@@ -109,8 +109,8 @@ fn list_due_steps(cluster: &Cluster, now: domain::Instant) -> Vec<(Step, &Arc<Pl
         if let Some(step) = choose_start_or_refresh(cluster, open, now) {
             steps.push((step, open));
         }
-        // The plans behind this one would be stale as soon as it starts. But a slot table must not stand still because
-        // one plan waits for a worker.
+        // The plans behind this one would be stale as soon as it starts. But a plan that waits for a worker must not
+        // block all changes of a plain table.
         let lets_others_pass = cluster.driver.capabilities().runs_at_once && open.start_delay.is_some();
         if is_next && !steps.is_empty() && !lets_others_pass {
             break;
