@@ -9,7 +9,7 @@ use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, TestRunner};
 use slotkeeper::state::{Applied, AuditHead, Cluster, Command, Event, Op, State, UndoLog};
 use slotkeeper_core::domain::{
-    ClusterName, Instant, PlanId, PlanState, PlanVerb, RolloutState, RolloutVerb, SLOT_COUNT, Serving, Slot,
+    ClusterName, Instant, PlanId, PlanState, PlanVerb, Rejection, RolloutState, RolloutVerb, SLOT_COUNT, Serving, Slot,
 };
 use slotkeeper_test_support::cases;
 
@@ -263,6 +263,18 @@ fn check_table(cluster: &Cluster) {
         let serving = if moving.serving == Serving::To { &moving.to } else { &moving.from };
         assert!(moving.range.slots().all(|slot| cluster.table.owner(slot) == Some(serving)));
     }
+}
+
+#[test]
+fn plain_table_refuses_to_promote_a_node_that_has_not_joined() {
+    let mut state = State::default();
+    let mut apply = |line: &str| state.apply(&command(&state, line, Instant(1000))).outcome;
+    apply("create main driver=none approvals=0").unwrap();
+    apply("change main import a=0-99 b=100-199").unwrap();
+    apply("change main add r1 replica=b").unwrap();
+    apply("change main => p-0 promote:b:node-b:r1").unwrap();
+    let error = apply("start main p-0").unwrap_err();
+    assert!(matches!(error, Rejection::ActionRefused { .. }), "{error:?}");
 }
 
 proptest! {

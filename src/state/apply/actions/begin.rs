@@ -188,7 +188,12 @@ fn finish_overtaken(
 }
 
 /// Checks that the nodes of `action` have joined, and have the roles that it needs.
-fn check_roles(cluster: &Cluster, id: &PlanId, action: &Action, direction: Direction) -> Result<(), Rejection> {
+pub(super) fn check_roles(
+    cluster: &Cluster,
+    id: &PlanId,
+    action: &Action,
+    direction: Direction,
+) -> Result<(), Rejection> {
     let record = &cluster.plans[id];
     let rollout = record.rollout.as_ref().expect("`resolve` checked that the plan has a rollout");
     match find_blocker(cluster, &record.plan.body, rollout, action, direction) {

@@ -10,6 +10,7 @@ use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, ActionState, Address, Arrival, NodeId, NodeState, PlanId, Rejection, Rollout, SlotSet,
 };
 
+use super::begin::check_roles;
 use super::{direction_in_flight, is_in, reject, resolve, set_progress, unchanged, with_merged};
 use crate::state::apply::active::{active_rollout, active_rollout_mut, end_when_idle};
 use crate::state::apply::effect::{Direction, apply_success};
@@ -205,6 +206,7 @@ pub(in crate::state::apply) fn finish_pending(
     }
     let mut audit = vec![AuditEvent::ActionsFinished(ActionBatch::new(&pending, false))];
     for action in pending {
+        check_roles(cluster, id, action, Direction::Forward)?;
         audit.extend(membership_event(cluster, action, Direction::Forward));
         finish_at_once(cluster, context, id, action)?;
     }
