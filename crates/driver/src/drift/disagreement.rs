@@ -13,6 +13,8 @@ use crate::reading::Reading;
 
 /// The number that stands for no node.
 const NO_OWNER: u32 = 0;
+/// Nearly all owners are equal, so they are first compared in blocks of this many slots.
+const BLOCK_SLOTS: usize = 128;
 
 /// Returns one item for each primary that has a wrong owner for some slots.
 pub(super) fn find(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
@@ -21,8 +23,8 @@ pub(super) fn find(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) 
     let mut found = Vec::new();
     for (observer, reading) in index.primaries().filter(|(node, _)| !index.is_alone(node)) {
         let reported = list_reported_owners(reading, &numbers);
-        let differs = |slot: &Slot| actual[slot.index()] != NO_OWNER && actual[slot.index()] != reported[slot.index()];
-        let slots: SlotSet = Slot::all().filter(differs).filter(|slot| can_know_owner(index, reading, *slot)).collect();
+        let differing = list_differing_slots(&actual, &reported).into_iter();
+        let slots: SlotSet = differing.filter(|slot| can_know_owner(index, reading, *slot)).collect();
         if !slots.is_empty() {
             let is_down = index.reports_cluster_down(observer);
             let finding = Finding::StaleView { slots: slots.ranges(), node: index.name(observer), is_down };
@@ -69,6 +71,18 @@ fn list_reported_owners(reading: &Reading, numbers: &BTreeMap<&NodeId, u32>) -> 
         }
     }
     owners
+}
+
+/// Returns the slots that have an `actual` owner, and another `reported` one.
+fn list_differing_slots(actual: &[u32], reported: &[u32]) -> Vec<Slot> {
+    let mut slots = Vec::new();
+    for first in (0..SLOT_COUNT).step_by(BLOCK_SLOTS) {
+        let block = first..first + BLOCK_SLOTS;
+        if actual[block.clone()] != reported[block.clone()] {
+            slots.extend(block.filter(|at| actual[*at] != NO_OWNER && actual[*at] != reported[*at]).map(Slot::at));
+        }
+    }
+    slots
 }
 
 /// A server learns a claim only from the node that makes it. A server that has just joined therefore cannot know the

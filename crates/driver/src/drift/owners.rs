@@ -19,10 +19,10 @@ pub(super) fn find_wrong_owners(index: &SurveyIndex<'_>, expected_changes: &Expe
     // A run is a range of slots with the same claimants. `runs_in` splits it further by recorded owner.
     for (run, claimants) in index.claims.runs() {
         for (owner, part) in index.topology.table.runs_in(run) {
-            let slots = part.slots().filter(|slot| !expected_changes.busy.contains_key(slot));
             let group = groups.entry((claimants, owner)).or_default();
-            for slot in slots {
-                group.insert(slot);
+            group.insert_range(part);
+            for (slot, _) in expected_changes.busy.range(part.first()..=part.last()) {
+                group.remove(*slot);
             }
         }
     }

@@ -121,7 +121,9 @@ pub fn stretch_over_windows(windows: &[Window], now: Instant, work_ms: u64) -> u
 /// Whether `outer` is open whenever `inner` is.
 #[must_use]
 pub fn are_within(inner: &[Window], outer: &[Window]) -> bool {
-    (0..WEEK_MINUTES).all(|minute| !is_open_in_minute(inner, minute) || is_open_in_minute(outer, minute))
+    // Most plans have the windows of their policy.
+    inner == outer
+        || (0..WEEK_MINUTES).all(|minute| !is_open_in_minute(inner, minute) || is_open_in_minute(outer, minute))
 }
 
 /// Minutes since Monday 00:00 UTC.

@@ -33,11 +33,11 @@ impl SlotSet {
     pub fn from_ranges(ranges: impl IntoIterator<Item = SlotRange>) -> Result<Self, Invalid> {
         let mut set = Self::new();
         for range in ranges {
-            for slot in range.slots() {
-                if !set.insert(slot) {
-                    return Err(Invalid::new("slot ranges", format!("slot {slot} is listed twice (again in {range})")));
-                }
+            if set.overlaps(range) {
+                let slot = range.slots().find(|slot| set.contains(*slot)).expect("the range overlaps the set");
+                return Err(Invalid::new("slot ranges", format!("slot {slot} is listed twice (again in {range})")));
             }
+            set.insert_range(range);
         }
         Ok(set)
     }
@@ -53,13 +53,9 @@ impl SlotSet {
 
     /// Adds every slot of a range.
     pub fn insert_range(&mut self, range: SlotRange) {
-        let (first_word, first_bit) = locate(range.first());
-        let (last_word, last_bit) = locate(range.last());
         let words = self.words.get_or_insert_with(|| Box::new([0; WORDS]));
-        for index in first_word..=last_word {
-            let from_first = if index == first_word { !(first_bit - 1) } else { u64::MAX };
-            let up_to_last = if index == last_word { last_bit | (last_bit - 1) } else { u64::MAX };
-            words[index] |= from_first & up_to_last;
+        for (index, mask) in list_masks(range) {
+            words[index] |= mask;
         }
     }
 
@@ -109,7 +105,7 @@ impl SlotSet {
     /// Whether a slot of `range` is in the set.
     #[must_use]
     pub fn overlaps(&self, range: SlotRange) -> bool {
-        self.words.is_some() && range.slots().any(|slot| self.contains(slot))
+        self.words.as_ref().is_some_and(|words| list_masks(range).any(|(index, mask)| words[index] & mask != 0))
     }
 
     /// Whether every slot of this set is in `other`.
@@ -144,13 +140,40 @@ impl SlotSet {
     /// Returns the slots as ascending ranges, with adjacent slots merged.
     #[must_use]
     pub fn ranges(&self) -> Vec<SlotRange> {
-        if self.words.is_none() { Vec::new() } else { ranges_of(self.iter()) }
+        let mut ranges = Vec::new();
+        let mut first = None;
+        let mut previous_word = 0;
+        // The empty word at the end closes a range that reaches the last slot.
+        for (index, &word) in self.words().iter().chain(&[0]).enumerate() {
+            // These bits differ from the bit before them, so a range begins there or has just ended.
+            let edges = word ^ (word << 1 | previous_word >> 63);
+            for bit in set_bits(edges) {
+                let edge = index * 64 + bit;
+                match first.take() {
+                    None => first = Some(Slot::at(edge)),
+                    Some(first) => ranges.push(SlotRange::new(first, Slot::at(edge - 1)).expect("the edges ascend")),
+                }
+            }
+            previous_word = word;
+        }
+        ranges
     }
 }
 
 /// Returns the index of the word that has `slot`, and the mask of its bit. Slot 130 is bit 2 of word 2.
 const fn locate(slot: Slot) -> (usize, u64) {
     (slot.index() / 64, 1 << (slot.index() % 64))
+}
+
+/// Returns the index of each word that has slots of `range`, and the mask of those slots.
+fn list_masks(range: SlotRange) -> impl Iterator<Item = (usize, u64)> {
+    let (first_word, first_bit) = locate(range.first());
+    let (last_word, last_bit) = locate(range.last());
+    (first_word..=last_word).map(move |index| {
+        let from_first = if index == first_word { !(first_bit - 1) } else { u64::MAX };
+        let up_to_last = if index == last_word { last_bit | (last_bit - 1) } else { u64::MAX };
+        (index, from_first & up_to_last)
+    })
 }
 
 /// Returns the positions of the set bits, lowest first. `0b1010` gives 1 and 3.

@@ -177,8 +177,8 @@ impl SlotTable {
     #[must_use]
     pub fn counts(&self) -> Vec<u32> {
         let mut counts = vec![0; self.shards.len()];
-        for &owner in self.owners.iter().filter(|&&o| o != UNASSIGNED) {
-            counts[usize::from(owner)] += 1;
+        for (owner, run) in owner_runs(&self.owners).filter(|(owner, _)| *owner != UNASSIGNED) {
+            counts[usize::from(owner)] += u32::try_from(run.len()).expect("a run has at most 16384 slots");
         }
         counts
     }
