@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::select_all;
-use slotkeeper_driver::health::Prober;
+use slotkeeper_driver::health::{NetworkProber, Prober};
 use slotkeeper_driver::redis::{ConnectionPool, Redis};
 use slotkeeper_driver::{Driver, Manual, TableOnly};
 use tokio::runtime::Runtime;
@@ -61,7 +61,7 @@ pub(super) async fn run_controller(
     let redis = config.redis.load(own_addresses).map_err(|error| OpenError::Config(error.to_string()))?;
     let observe_every = config.redis.observe_every().map_err(|error| OpenError::Config(error.to_string()))?;
     // The prober runs the health checks, and the pool has the driver's connections to Redis servers.
-    let prober = Arc::new(Prober::new(redis.clone()));
+    let prober = Arc::new(NetworkProber::new(redis.clone()));
     let pool = Arc::new(ConnectionPool::new(redis));
     // Raise the open file limit, and derive the limits on connections from it.
     let capacity = Capacity::claim(config.max_clients).map_err(|error| OpenError::Config(error.to_string()))?;
@@ -181,7 +181,7 @@ fn spawn_executor(
     runtime: &Runtime,
     controller: &Controller,
     drivers: Drivers,
-    prober: Arc<Prober>,
+    prober: Arc<dyn Prober>,
     observe_every: Duration,
     config: &Config,
     stopping: &watch::Receiver<bool>,

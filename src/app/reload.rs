@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ArgMatches;
-use slotkeeper_driver::health::Prober;
+use slotkeeper_driver::health::NetworkProber;
 use slotkeeper_driver::redis::{ConnectionPool, RedisSettings};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::spawn_blocking;
@@ -73,11 +73,11 @@ pub(super) struct Reloader {
     /// The connections of the driver.
     pool: Arc<ConnectionPool>,
     /// The health checks, which have connections of their own.
-    prober: Arc<Prober>,
+    prober: Arc<NetworkProber>,
 }
 
 impl Reloader {
-    pub fn new(config: &Config, controller: Controller, pool: Arc<ConnectionPool>, prober: Arc<Prober>) -> Self {
+    pub fn new(config: &Config, controller: Controller, pool: Arc<ConnectionPool>, prober: Arc<NetworkProber>) -> Self {
         Self {
             redis: config.redis.clone(),
             oidc: config.oidc.clone(),

@@ -31,6 +31,7 @@ struct Inner {
     leading: watch::Sender<Option<u64>>,
     recovered: AtomicBool,
     stale_ms: AtomicU64,
+    commit_ms: AtomicU64,
     leader_call_handler: OnceLock<LeaderCallFn>,
     clock: OnceLock<ClockFn>,
 }
@@ -81,6 +82,7 @@ impl InMemoryGroup {
                 leading,
                 recovered,
                 stale_ms,
+                commit_ms: AtomicU64::new(0),
                 leader_call_handler: OnceLock::new(),
                 clock: OnceLock::new(),
             }),
@@ -100,6 +102,11 @@ impl InMemoryGroup {
     /// Sets the time since the member's last contact with a quorum.
     pub fn set_stale_ms(&self, stale_ms: u64) {
         self.inner.stale_ms.store(stale_ms, Ordering::Relaxed);
+    }
+
+    /// Makes each commit take this long, so that other tasks run between a decision and its log entry.
+    pub fn set_commit_ms(&self, commit_ms: u64) {
+        self.inner.commit_ms.store(commit_ms, Ordering::Relaxed);
     }
 
     /// Simulates a concurrent write by applying `command` just before the next submitted command.
@@ -122,6 +129,10 @@ impl InMemoryGroup {
 impl Group for InMemoryGroup {
     fn submit(&self, command: Command) -> BoxFuture<'_, Result<Committed, RaftError>> {
         Box::pin(async move {
+            let commit_ms = self.inner.commit_ms.load(Ordering::Relaxed);
+            if commit_ms > 0 {
+                tokio::time::sleep(Duration::from_millis(commit_ms)).await;
+            }
             if self.inner.leading.borrow().is_none() {
                 return Err(RaftError::NoLeader);
             }

@@ -20,7 +20,11 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Checks cache nodes while this member is the leader, until `stop` becomes true or its sender is dropped.
 #[must_use = "the handle is awaited at shutdown"]
-pub fn check_health(controller: Controller, prober: Arc<Prober>, mut stop: watch::Receiver<bool>) -> JoinHandle<()> {
+pub fn check_health(
+    controller: Controller,
+    prober: Arc<dyn Prober>,
+    mut stop: watch::Receiver<bool>,
+) -> JoinHandle<()> {
     controller.nodes().set_prober(Arc::clone(&prober));
     tokio::spawn(async move {
         tokio::select! {
@@ -31,7 +35,7 @@ pub fn check_health(controller: Controller, prober: Arc<Prober>, mut stop: watch
 }
 
 /// Runs one health checker for each cluster that has probes enabled, and restarts it when the health policy changes.
-async fn run_term(controller: &Controller, prober: &Arc<Prober>, term: u64) {
+async fn run_term(controller: &Controller, prober: &Arc<dyn Prober>, term: u64) {
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::<ClusterId, (HealthPolicy, AbortHandle)>::new();
     loop {

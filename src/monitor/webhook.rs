@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Response, Url, redirect};
 use ring::hmac;
+use slotkeeper_client::Transport;
 use slotkeeper_core::domain::Instant;
 use tokio::time::sleep;
 use tokio_rustls::rustls::crypto::ring::default_provider;
@@ -67,6 +68,8 @@ pub struct Webhook {
     config: WebhookConfig,
     public_url: String,
     client: reqwest::Client,
+    /// Replaces the network, as it does for the SDK's client.
+    transport: Option<Transport>,
 }
 
 impl Webhook {
@@ -85,7 +88,13 @@ impl Webhook {
             // Plain HTTP must also work on a system without CA certificates.
             builder = builder.tls_certs_only([]);
         }
-        Ok(Self { config, public_url, client: builder.build()? })
+        Ok(Self { config, public_url, client: builder.build()?, transport: None })
+    }
+
+    /// Passes each request to `transport` instead of sending it over the network.
+    #[must_use]
+    pub fn with_transport(self, transport: Transport) -> Self {
+        Self { transport: Some(transport), ..self }
     }
 
     /// Delivers notifications while this member is the leader of `term`.
@@ -153,7 +162,11 @@ impl Webhook {
             .header("webhook-id", id)
             .header("webhook-timestamp", timestamp)
             .header("webhook-signature", signatures.join(" "));
-        request.body(body.clone()).send().await
+        let request = request.body(body.clone()).build()?;
+        match &self.transport {
+            Some(transport) => Ok(transport(request).await),
+            None => self.client.execute(request).await,
+        }
     }
 }
 

@@ -36,7 +36,7 @@ type ProbedNode = (Node, Result<(), ProbeError>);
 /// Probes the nodes of one cluster and fails over the unhealthy ones. Runs on the leader for one Raft term.
 pub struct HealthChecker {
     controller: Controller,
-    prober: Arc<Prober>,
+    prober: Arc<dyn Prober>,
     cluster: ClusterName,
     term: u64,
     tracker: HealthTracker,
@@ -48,7 +48,7 @@ pub struct HealthChecker {
 impl HealthChecker {
     /// Creates a checker that commits only in `term`.
     #[must_use]
-    pub fn new(controller: Controller, prober: Arc<Prober>, cluster: ClusterName, term: u64) -> Self {
+    pub fn new(controller: Controller, prober: Arc<dyn Prober>, cluster: ClusterName, term: u64) -> Self {
         Self {
             controller,
             prober,

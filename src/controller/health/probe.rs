@@ -35,7 +35,7 @@ impl HealthChecker {
             let is_suspect = cluster.health_status(&node.id) != HealthStatus::Healthy;
             (is_suspect, self.tracker.failures(node))
         });
-        let results = check_servers(&self.prober, cluster, servers, None).await;
+        let results = check_servers(self.prober.as_ref(), cluster, servers, None).await;
         let mut results: Vec<_> = results.into_iter().map(|(node, result)| (node.clone(), result)).collect();
 
         let passed: BTreeSet<&NodeId> = list_passed(&results).map(|node| &node.id).collect();

@@ -38,7 +38,7 @@ impl ServerRole<'_> {
 /// Probes `servers` concurrently, and returns their results in the same order. Cache servers must have the protocol of
 /// `example`, or else that of the first server that passes.
 pub async fn check_servers<'a>(
-    prober: &Prober,
+    prober: &dyn Prober,
     cluster: &Cluster,
     servers: Vec<(&'a Node, ServerRole<'a>)>,
     mut example: Option<(&'a Node, Protocol)>,
@@ -73,7 +73,7 @@ fn check_same_protocol(protocol: Protocol, (example, expected): (&Node, Protocol
 /// Probes `node`, and checks that a cache server accepts writes in `role`, or can be made to. Returns its protocol, if
 /// the probe shows one.
 async fn check_server(
-    prober: &Prober,
+    prober: &dyn Prober,
     cluster: &Cluster,
     node: &Node,
     role: ServerRole<'_>,

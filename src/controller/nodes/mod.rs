@@ -64,7 +64,7 @@ pub struct NodeQueries<'a> {
 #[derive(Default)]
 pub(super) struct NodeAccess {
     drivers: OnceLock<Drivers>,
-    prober: OnceLock<Arc<Prober>>,
+    prober: OnceLock<Arc<dyn Prober>>,
     is_local: AtomicBool,
 }
 
@@ -85,7 +85,7 @@ impl NodeQueries<'_> {
     }
 
     /// Sets the prober with which requests check new cache servers. Only the first call has an effect.
-    pub fn set_prober(self, prober: Arc<Prober>) {
+    pub fn set_prober(self, prober: Arc<dyn Prober>) {
         _ = self.access.prober.set(prober);
     }
 

@@ -28,8 +28,8 @@ impl NodeQueries<'_> {
         }
         let Some(prober) = self.access.prober.get() else { return Ok(()) };
         let servers = nodes.iter().map(|(node, role)| (node, *role)).collect();
-        let example = find_protocol(prober, cluster).await;
-        for (node, result) in check_servers(prober, cluster, servers, example).await {
+        let example = find_protocol(prober.as_ref(), cluster).await;
+        for (node, result) in check_servers(prober.as_ref(), cluster, servers, example).await {
             result.map_err(|error| ControlError::NodeUnreachable(format!("cannot use {node}: {error}")))?;
         }
         Ok(())
@@ -55,7 +55,7 @@ impl NodeQueries<'_> {
             }
         }
         let Some(prober) = self.access.prober.get() else { return errors };
-        for (worker, result) in check_servers(prober, cluster, servers, None).await {
+        for (worker, result) in check_servers(prober.as_ref(), cluster, servers, None).await {
             if let Err(error) = result {
                 errors.insert(worker.id.clone(), error.to_string());
             }
@@ -109,7 +109,7 @@ fn find_remaining_primary<'a>(cluster: &'a Cluster, changes: &'a [Change], shard
 
 /// Returns the first node of `cluster` that replies, with the protocol that new servers must share. Only the `auto`
 /// probe needs this, because it accepts both memcached and Redis.
-async fn find_protocol<'a>(prober: &Prober, cluster: &'a Cluster) -> Option<(&'a Node, Protocol)> {
+async fn find_protocol<'a>(prober: &dyn Prober, cluster: &'a Cluster) -> Option<(&'a Node, Protocol)> {
     let policy = &cluster.policy.health;
     if policy.probe != ProbeKind::Auto {
         return None;

@@ -20,7 +20,7 @@ impl NodeQueries<'_> {
             return None;
         }
         let prober = self.access.prober.get()?;
-        let results = check_servers(prober, cluster, list_targets(cluster, plan, actions), None).await;
+        let results = check_servers(prober.as_ref(), cluster, list_targets(cluster, plan, actions), None).await;
         let (node, error) = results.into_iter().find_map(|(node, result)| Some((node, result.err()?)))?;
         Some(match error {
             ProbeError::Failed(_) => format!(

@@ -1,7 +1,7 @@
 //! Lost cache nodes and failover, with scripted probe results.
 
 use slotkeeper_core::domain::{HealingMode, HealthPolicy, HealthStatus, PlanState, ProbeKind, RolloutState};
-use slotkeeper_driver::health::{ProbeError, Prober};
+use slotkeeper_driver::health::{NetworkProber, ProbeError, Prober};
 use slotkeeper_driver::redis::RedisSettings;
 
 use super::*;
@@ -22,7 +22,7 @@ impl Fleet {
         let policy = Some(Policy { healing, health, ..fixture.cluster().policy.clone() });
         fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
         let term = fixture.controller.leading().borrow().unwrap();
-        let prober = Arc::new(Prober::new(RedisSettings::default()));
+        let prober: Arc<dyn Prober> = Arc::new(NetworkProber::new(RedisSettings::default()));
         Self { checker: HealthChecker::new(fixture.controller.clone(), prober, main(), term), fixture }
     }
 
@@ -198,7 +198,7 @@ async fn rejected_ejection_is_remembered_until_the_node_recovers() {
 
     // A new leader has only the replicated state.
     let term = fleet.fixture.controller.leading().borrow().unwrap();
-    let prober = Arc::new(Prober::new(RedisSettings::default()));
+    let prober: Arc<dyn Prober> = Arc::new(NetworkProber::new(RedisSettings::default()));
     fleet.checker = HealthChecker::new(fleet.fixture.controller.clone(), prober, main(), term);
     let after = fleet.probe(5, &["node-a"]).await;
     assert_eq!((after.table.counts(), after.plans.len()), (vec![5461, 5462, 5461], 1));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use slotkeeper_core::domain::{
     HealingMode, HealthPolicy, HealthStatus, Limits, Pace, PlanState, ProbeKind, RequestStatus, ShortfallCode, WaitKind,
 };
-use slotkeeper_driver::health::Prober;
+use slotkeeper_driver::health::{NetworkProber, Prober};
 use slotkeeper_driver::redis::RedisSettings;
 use tokio::net::TcpListener;
 
@@ -161,7 +161,7 @@ impl Workers {
         let policy = Policy { approvals: 0, author_may_approve: true, healing, health, ..Policy::default_for(driver) };
         let create = Op::CreateCluster { name: main(), id: fixture.controller.random().cluster_id(), driver, policy };
         fixture.submit(create).await.unwrap();
-        let prober = Arc::new(Prober::new(RedisSettings::default()));
+        let prober: Arc<dyn Prober> = Arc::new(NetworkProber::new(RedisSettings::default()));
         fixture.controller.nodes().set_prober(Arc::clone(&prober));
         let term = fixture.controller.leading().borrow().unwrap();
         let checker = HealthChecker::new(fixture.controller.clone(), prober, main(), term);

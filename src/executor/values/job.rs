@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{Address, Instant as WallTime, Node, SlotSet};
-use slotkeeper_driver::cache::{self, CacheAccess, Remainder, ValueError, ValueJob};
+use slotkeeper_driver::cache::{Remainder, ValueError, ValueJob, ValueMover};
 use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -36,7 +36,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// One job with all that it needs.
 pub(super) struct JobRunner {
     pub controller: Controller,
-    pub prober: Arc<Prober>,
+    pub prober: Arc<dyn Prober>,
     /// The cluster when the job was started.
     pub cluster: Arc<Cluster>,
     /// What the driver needs: the current slot owners (`routes`), the stop signal, the byte limit and the counters.
@@ -87,7 +87,7 @@ impl JobRunner {
         let mut restarted = Vec::new();
         for server in servers {
             let period = Duration::from_millis(self.controller.now().since_ms(rollout_started));
-            if cache::has_restarted(&access, &server, period).await == Ok(true) {
+            if access.has_restarted(&server, period).await == Ok(true) {
                 restarted.push(server);
             }
         }
@@ -120,7 +120,7 @@ impl JobRunner {
             self.sleep(delay).await?;
             let _permit = self.permits.acquire().await;
             let access = self.find_access(source).await?;
-            Ok(cache::move_values(&self.job, &access, &Address::from(source), slots).await)
+            Ok(access.move_values(&self.job, &Address::from(source), slots).await)
         };
         attempt.await.unwrap_or_else(|error| vec![Remainder { slots: slots.clone(), error }])
     }
@@ -143,7 +143,7 @@ impl JobRunner {
         self.sleep(LEARNING_TIME).await?;
         let _permit = self.permits.acquire().await;
         let access = self.find_access(primary).await?;
-        cache::fill_replica(&self.job, &access, &Address::from(primary), &Address::from(replica)).await
+        access.fill_replica(&self.job, &Address::from(primary), &Address::from(replica)).await
     }
 
     /// Sleeps, but fails as soon as the job is asked to stop.
@@ -164,7 +164,7 @@ impl JobRunner {
     }
 
     /// Returns how to reach the servers, if the job may read the values on `source`.
-    async fn find_access(&self, source: &Node) -> Result<CacheAccess, ValueError> {
+    async fn find_access(&self, source: &Node) -> Result<Box<dyn ValueMover>, ValueError> {
         let policy = &self.cluster.policy.health;
         // Callers retry only `Unavailable`. An inconclusive probe means a wrong setting, such as a password, which a
         // retry does not fix.

@@ -52,7 +52,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[must_use = "the handle is awaited at shutdown"]
 pub fn move_values(
     controller: Controller,
-    prober: Arc<Prober>,
+    prober: Arc<dyn Prober>,
     directory: PathBuf,
     mut stop: watch::Receiver<bool>,
 ) -> JoinHandle<()> {
@@ -66,7 +66,7 @@ pub fn move_values(
 
 /// Runs one supervisor for each cache that has work. This future is dropped when the Raft term ends, and dropping
 /// `tasks` then aborts all supervisors.
-async fn run_term(controller: &Controller, prober: &Arc<Prober>, directory: &Path, term: u64) {
+async fn run_term(controller: &Controller, prober: &Arc<dyn Prober>, directory: &Path, term: u64) {
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::<ClusterId, AbortHandle>::new();
     loop {

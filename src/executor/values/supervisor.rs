@@ -38,7 +38,7 @@ const CONCURRENT_JOBS_MAX: usize = 4;
 /// Runs on the leader for as long as one cache has work.
 pub(super) struct Supervisor {
     controller: Controller,
-    prober: Arc<Prober>,
+    prober: Arc<dyn Prober>,
     /// Where a job keeps the keys that its scan has found.
     directory: PathBuf,
     id: ClusterId,
@@ -60,7 +60,13 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    pub fn new(controller: Controller, prober: Arc<Prober>, directory: &Path, cluster: &Cluster, term: u64) -> Self {
+    pub fn new(
+        controller: Controller,
+        prober: Arc<dyn Prober>,
+        directory: &Path,
+        cluster: &Cluster,
+        term: u64,
+    ) -> Self {
         Self {
             controller,
             prober,

@@ -30,12 +30,8 @@ const SCANS_MAX: usize = 3;
 /// because a replica of the same size as a full primary evicts just before it has all values.
 const FULL_PERCENT_MIN: u64 = 90;
 
-/// Copies the values that `replica` lacks from `primary`. Returns `None` if nothing was left out. Otherwise, returns
-/// the reason why a few values are missing.
-///
-/// # Errors
-/// Fails if a server does not reply or refuses a command, or if the replica has no room for most of the values.
-pub async fn fill_replica(
+/// See [`super::ValueMover::fill_replica`].
+pub(super) async fn fill_replica(
     job: &ValueJob,
     access: &CacheAccess,
     primary: &Address,

@@ -57,7 +57,7 @@ impl fmt::Display for Protocol {
 
 /// How the controller connects to the servers of one cache.
 #[derive(Debug)]
-pub struct CacheAccess {
+pub(crate) struct CacheAccess {
     pub(super) protocol: Protocol,
     pub(super) settings: RedisSettings,
 }

@@ -1,9 +1,9 @@
 //! Moves the values of a cache to their new owners, and copies them to new memcached replicas. See decision 0020.
 //!
 //! A *job* is one such move or copy. It acts as one more client of `docs/reference/cache-protocol.md`, and is safe to
-//! repeat or to cancel. [`move_values`] returns a [`Remainder`] for the slots that it could not finish, with the error.
+//! repeat or to cancel. [`ValueMover`] runs the jobs.
 //!
-//! A cache server loses its values when it restarts, and two functions detect that. [`has_restarted`] compares the
+//! A cache server loses its values when it restarts, and two functions detect that. `has_restarted` compares the
 //! server's uptime with a given period. `read_run_id` returns the process ID and start time of a memcached server,
 //! which change with each restart.
 //!
@@ -24,8 +24,63 @@ mod moves;
 mod redis;
 mod server;
 
-pub use self::fill::fill_replica;
-pub use self::job::{CacheAccess, Protocol, ValueJob};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use slotkeeper_core::domain::{Address, SlotSet};
+
+pub(crate) use self::job::CacheAccess;
+pub use self::job::{Protocol, ValueJob};
 pub(crate) use self::memcached::read_run_id;
-pub use self::moves::{Remainder, has_restarted, move_values};
+pub use self::moves::Remainder;
 pub use self::server::ValueError;
+
+/// Runs jobs on the servers of one cache.
+pub trait ValueMover: Send + Sync {
+    /// Moves the values of `slots` from `source`, their previous owner. Returns the slots that it could not complete.
+    fn move_values<'a>(
+        &'a self,
+        job: &'a ValueJob,
+        source: &'a Address,
+        slots: &'a SlotSet,
+    ) -> BoxFuture<'a, Vec<Remainder>>;
+
+    /// Copies the values that `replica` lacks from `primary`. Returns `None` if nothing was left out, and otherwise the
+    /// reason why a few values are missing.
+    ///
+    /// Fails if a server does not reply or refuses a command, or if the replica has no room for most of the values.
+    fn fill_replica<'a>(
+        &'a self,
+        job: &'a ValueJob,
+        primary: &'a Address,
+        replica: &'a Address,
+    ) -> BoxFuture<'a, Result<Option<String>, ValueError>>;
+
+    /// Returns whether the server at `address` has certainly started within the last `period`. Fails if the server does
+    /// not report its uptime.
+    fn has_restarted<'a>(&'a self, address: &'a Address, period: Duration) -> BoxFuture<'a, Result<bool, ValueError>>;
+}
+
+impl ValueMover for CacheAccess {
+    fn move_values<'a>(
+        &'a self,
+        job: &'a ValueJob,
+        source: &'a Address,
+        slots: &'a SlotSet,
+    ) -> BoxFuture<'a, Vec<Remainder>> {
+        Box::pin(moves::move_values(job, self, source, slots))
+    }
+
+    fn fill_replica<'a>(
+        &'a self,
+        job: &'a ValueJob,
+        primary: &'a Address,
+        replica: &'a Address,
+    ) -> BoxFuture<'a, Result<Option<String>, ValueError>> {
+        Box::pin(fill::fill_replica(job, self, primary, replica))
+    }
+
+    fn has_restarted<'a>(&'a self, address: &'a Address, period: Duration) -> BoxFuture<'a, Result<bool, ValueError>> {
+        Box::pin(moves::has_restarted(self, address, period))
+    }
+}

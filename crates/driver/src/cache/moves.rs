@@ -38,8 +38,13 @@ pub struct Remainder {
     pub error: ValueError,
 }
 
-/// Moves the values of `slots` from `source`, their previous owner. Returns the slots that it could not complete.
-pub async fn move_values(job: &ValueJob, access: &CacheAccess, source: &Address, slots: &SlotSet) -> Vec<Remainder> {
+/// See [`super::ValueMover::move_values`].
+pub(super) async fn move_values(
+    job: &ValueJob,
+    access: &CacheAccess,
+    source: &Address,
+    slots: &SlotSet,
+) -> Vec<Remainder> {
     let mut mover = Mover { job, access, source, slots, failed_targets: BTreeMap::new() };
     let result = match access.protocol {
         Protocol::Memcached => mover.move_all::<Memcached>().await,
@@ -61,11 +66,12 @@ pub async fn move_values(job: &ValueJob, access: &CacheAccess, source: &Address,
     remainders
 }
 
-/// Returns whether the server at `address` has certainly started within the last `period`.
-///
-/// # Errors
-/// Fails if the server does not report its uptime.
-pub async fn has_restarted(access: &CacheAccess, address: &Address, period: Duration) -> Result<bool, ValueError> {
+/// See [`super::ValueMover::has_restarted`].
+pub(super) async fn has_restarted(
+    access: &CacheAccess,
+    address: &Address,
+    period: Duration,
+) -> Result<bool, ValueError> {
     let uptime = match access.protocol {
         Protocol::Memcached => Memcached::connect(&access.settings, address, 0).await?.read_uptime().await?,
         Protocol::Redis => Redis::connect(&access.settings, address, 0).await?.read_uptime().await?,

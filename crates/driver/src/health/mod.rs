@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use futures::future::BoxFuture;
 use redis::Value;
 use slotkeeper_core::domain::{Condition, HealthPolicy, Node, ProbeKind};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -20,9 +21,9 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-pub use self::replication::{contains_server, lookup_ips};
+pub use self::replication::{ReplicationSource, contains_server, lookup_ips};
 pub use super::cache::Protocol;
-use super::cache::{CacheAccess, read_run_id};
+use super::cache::{CacheAccess, ValueMover, read_run_id};
 use super::redis::{Connection, ConnectionError, ErrorReply, RedisSettings, tcp};
 
 const LINE_BYTES_MAX: u64 = 1024;
@@ -96,30 +97,60 @@ impl From<std::io::Error> for ProbeError {
     }
 }
 
-/// Sends health probes and failover commands to cache servers. Connects only to addresses that the Redis driver's
-/// settings allow.
+/// Sends health probes and failover commands to cache servers and workers.
+pub trait Prober: Send + Sync {
+    /// Probes a node once. Fails unless the node sends the expected reply within the policy's timeout.
+    fn probe<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Result<(), ProbeError>>;
+
+    /// Probes a cache server once, and describes it unless the probe is TCP or HTTP. Redis gets a write that changes
+    /// nothing, because a replica, a Sentinel and a node of a Redis Cluster also reply to `PING`.
+    ///
+    /// Fails as [`Self::probe`] does, or if Redis refuses the write for a reason that [`WriteAccess`] does not list.
+    fn probe_cache<'a>(
+        &'a self,
+        policy: &'a HealthPolicy,
+        node: &'a Node,
+    ) -> BoxFuture<'a, Result<Option<CacheServer>, ProbeError>>;
+
+    /// Returns a name for the process of a memcached server, which changes when the server restarts. Returns `None` if
+    /// the server does not reply in time, or is no memcached.
+    fn read_run_id<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Option<String>>;
+
+    /// Returns the means to move the values of the cache that has `node`. Fails if the probe cannot tell the protocol
+    /// of `node`.
+    fn find_access<'a>(
+        &'a self,
+        policy: &'a HealthPolicy,
+        node: &'a Node,
+    ) -> BoxFuture<'a, Result<Box<dyn ValueMover>, ProbeError>>;
+
+    /// Deletes all values on a node. Fails unless the node confirms the flush within the policy's timeout.
+    fn flush<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Result<(), ProbeError>>;
+
+    /// Returns the server from which the Redis server `node` replicates, or `None` if `node` is not a replica.
+    fn read_replication_source<'a>(
+        &'a self,
+        policy: &'a HealthPolicy,
+        node: &'a Node,
+    ) -> BoxFuture<'a, Result<Option<ReplicationSource>, ProbeError>>;
+
+    /// Makes the Redis server `node` a replica of `source`. With `None`, the server stops replicating.
+    fn set_replication_source<'a>(
+        &'a self,
+        policy: &'a HealthPolicy,
+        node: &'a Node,
+        source: Option<&'a Node>,
+    ) -> BoxFuture<'a, Result<(), ProbeError>>;
+}
+
+/// The [`Prober`] for real servers. Connects only to addresses that the Redis driver's settings allow.
 #[derive(Debug)]
-pub struct Prober {
+pub struct NetworkProber {
     settings: ArcSwap<RedisSettings>,
 }
 
-impl Prober {
-    /// Creates a prober. The credentials apply only to Redis servers, and the TLS settings also to HTTPS probes.
-    #[must_use]
-    pub fn new(settings: RedisSettings) -> Self {
-        Self { settings: ArcSwap::from_pointee(adapt_to_probes(settings)) }
-    }
-
-    /// Replaces the settings, for example after a password has changed.
-    pub fn set_settings(&self, settings: RedisSettings) {
-        self.settings.store(Arc::new(adapt_to_probes(settings)));
-    }
-
-    /// Probes a node once.
-    ///
-    /// # Errors
-    /// Fails unless the node sends the expected reply within the policy's timeout.
-    pub async fn probe(&self, policy: &HealthPolicy, node: &Node) -> Result<(), ProbeError> {
+impl Prober for NetworkProber {
+    fn probe<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Result<(), ProbeError>> {
         let probe = async {
             match policy.probe {
                 ProbeKind::Off => Err(ProbeError::Inconclusive("health checks are off".to_owned())),
@@ -133,62 +164,101 @@ impl Prober {
                 }
             }
         };
-        with_timeout(policy, probe).await
+        Box::pin(with_timeout(policy, probe))
     }
 
-    /// Probes a cache server once, and describes it unless the probe is TCP or HTTP. Redis gets a write that changes
-    /// nothing, because a replica, a Sentinel and a node of a Redis Cluster also reply to `PING`.
-    ///
-    /// # Errors
-    /// Fails as [`Self::probe`] does, or if Redis refuses the write for a reason that [`WriteAccess`] does not list.
-    pub async fn probe_cache(&self, policy: &HealthPolicy, node: &Node) -> Result<Option<CacheServer>, ProbeError> {
-        match policy.probe {
-            ProbeKind::Auto => with_timeout(policy, self.identify(node)).await.map(Some),
-            ProbeKind::Redis => with_timeout(policy, self.try_write(node)).await.map(CacheServer::redis).map(Some),
-            ProbeKind::Memcached => self.probe(policy, node).await.map(|()| Some(CacheServer::MEMCACHED)),
-            ProbeKind::Off | ProbeKind::Tcp | ProbeKind::Http | ProbeKind::Https => {
-                self.probe(policy, node).await.map(|()| None)
+    fn probe_cache<'a>(
+        &'a self,
+        policy: &'a HealthPolicy,
+        node: &'a Node,
+    ) -> BoxFuture<'a, Result<Option<CacheServer>, ProbeError>> {
+        Box::pin(async move {
+            match policy.probe {
+                ProbeKind::Auto => with_timeout(policy, self.identify(node)).await.map(Some),
+                ProbeKind::Redis => with_timeout(policy, self.try_write(node)).await.map(CacheServer::redis).map(Some),
+                ProbeKind::Memcached => self.probe(policy, node).await.map(|()| Some(CacheServer::MEMCACHED)),
+                ProbeKind::Off | ProbeKind::Tcp | ProbeKind::Http | ProbeKind::Https => {
+                    self.probe(policy, node).await.map(|()| None)
+                }
             }
-        }
+        })
     }
 
-    /// Returns a name for the process of a memcached server, which changes when the server restarts. Returns `None` if
-    /// the server does not reply in time, or is no memcached.
-    pub async fn read_run_id(&self, policy: &HealthPolicy, node: &Node) -> Option<String> {
-        let settings = self.settings.load_full();
-        let result = timeout(Duration::from_millis(policy.timeout_ms), read_run_id(&settings, &node.into())).await;
-        result.ok().flatten()
+    fn read_run_id<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move {
+            let settings = self.settings.load_full();
+            let result = timeout(Duration::from_millis(policy.timeout_ms), read_run_id(&settings, &node.into())).await;
+            result.ok().flatten()
+        })
     }
 
-    /// Returns how to send commands to the servers of the cache that has `node`.
-    ///
-    /// # Errors
-    /// Fails if the probe cannot tell the protocol of `node`.
-    pub async fn find_access(&self, policy: &HealthPolicy, node: &Node) -> Result<CacheAccess, ProbeError> {
-        let Some(server) = self.probe_cache(policy, node).await? else {
-            return Err(ProbeError::Inconclusive(format!("the {} probe sends no commands", policy.probe.as_str())));
+    fn find_access<'a>(
+        &'a self,
+        policy: &'a HealthPolicy,
+        node: &'a Node,
+    ) -> BoxFuture<'a, Result<Box<dyn ValueMover>, ProbeError>> {
+        Box::pin(async move {
+            let Some(server) = self.probe_cache(policy, node).await? else {
+                return Err(ProbeError::Inconclusive(format!("the {} probe sends no commands", policy.probe.as_str())));
+            };
+            let mut settings = RedisSettings::clone(&self.settings.load());
+            if policy.probe == ProbeKind::Auto {
+                // Only the probe `redis` entrusts the servers with the controller's credentials.
+                // Keep just the list of the networks to which the controller may connect.
+                settings = RedisSettings { networks: settings.networks, ..RedisSettings::default() };
+            }
+            let access: Box<dyn ValueMover> = Box::new(CacheAccess::new(server.protocol, settings));
+            Ok(access)
+        })
+    }
+
+    fn flush<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Result<(), ProbeError>> {
+        let flush = async {
+            match policy.probe {
+                ProbeKind::Redis => self.call_redis(node, redis::cmd("FLUSHALL").arg("ASYNC")).await.map(drop),
+                ProbeKind::Memcached => self.exchange(node, "flush_all\r\n", "OK\r\n", "OK").await,
+                other => Err(ProbeError::Inconclusive(format!("the {} probe cannot flush a node", other.as_str()))),
+            }
         };
-        let mut settings = RedisSettings::clone(&self.settings.load());
-        if policy.probe == ProbeKind::Auto {
-            // Only the probe `redis` entrusts the servers with the controller's credentials.
-            // Keep just the list of the networks to which the controller may connect.
-            settings = RedisSettings { networks: settings.networks, ..RedisSettings::default() };
-        }
-        Ok(CacheAccess::new(server.protocol, settings))
+        Box::pin(with_timeout(policy, flush))
     }
 
-    /// Deletes all values on a node.
-    ///
-    /// # Errors
-    /// Fails unless the node confirms the flush within the policy's timeout.
-    pub async fn flush(&self, policy: &HealthPolicy, node: &Node) -> Result<(), ProbeError> {
-        match policy.probe {
-            ProbeKind::Redis => {
-                with_timeout(policy, self.call_redis(node, redis::cmd("FLUSHALL").arg("ASYNC"))).await.map(drop)
-            }
-            ProbeKind::Memcached => with_timeout(policy, self.exchange(node, "flush_all\r\n", "OK\r\n", "OK")).await,
-            other => Err(ProbeError::Inconclusive(format!("the {} probe cannot flush a node", other.as_str()))),
-        }
+    fn read_replication_source<'a>(
+        &'a self,
+        policy: &'a HealthPolicy,
+        node: &'a Node,
+    ) -> BoxFuture<'a, Result<Option<ReplicationSource>, ProbeError>> {
+        Box::pin(async move {
+            let role = with_timeout(policy, self.call_redis(node, &redis::cmd("ROLE"))).await?;
+            Ok(ReplicationSource::parse(&role))
+        })
+    }
+
+    fn set_replication_source<'a>(
+        &'a self,
+        policy: &'a HealthPolicy,
+        node: &'a Node,
+        source: Option<&'a Node>,
+    ) -> BoxFuture<'a, Result<(), ProbeError>> {
+        let mut command = redis::cmd("REPLICAOF");
+        match source {
+            Some(source) => command.arg(source.host.as_str()).arg(source.port),
+            None => command.arg("NO").arg("ONE"),
+        };
+        Box::pin(async move { with_timeout(policy, self.call_redis(node, &command)).await.map(drop) })
+    }
+}
+
+impl NetworkProber {
+    /// Creates a prober. The credentials apply only to Redis servers, and the TLS settings also to HTTPS probes.
+    #[must_use]
+    pub fn new(settings: RedisSettings) -> Self {
+        Self { settings: ArcSwap::from_pointee(adapt_to_probes(settings)) }
+    }
+
+    /// Replaces the settings, for example after a password has changed.
+    pub fn set_settings(&self, settings: RedisSettings) {
+        self.settings.store(Arc::new(adapt_to_probes(settings)));
     }
 
     async fn connect(&self, node: &Node) -> Result<TcpStream, ProbeError> {

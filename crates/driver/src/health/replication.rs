@@ -8,9 +8,9 @@ use slotkeeper_core::domain::{HealthPolicy, Node};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::{ProbeError, Prober, with_timeout};
+use super::{ProbeError, Prober};
 
-impl Prober {
+impl dyn Prober + '_ {
     /// Checks that the Redis server `node` receives the writes of `primary`.
     ///
     /// # Errors
@@ -22,7 +22,7 @@ impl Prober {
         node: &Node,
         primary: &Node,
     ) -> Result<(), ProbeError> {
-        match self.replication_source(policy, node).await? {
+        match self.read_replication_source(policy, node).await? {
             Some(source) if !source.is_connected => {
                 Err(ProbeError::Failed("the replication link is down or still synchronizing".to_owned()))
             }
@@ -36,7 +36,7 @@ impl Prober {
     /// # Errors
     /// Fails if `ROLE` fails, or if the server replicates from another server than `primary`.
     pub async fn check_promotion(&self, policy: &HealthPolicy, node: &Node, primary: &Node) -> Result<(), ProbeError> {
-        let Some(source) = self.replication_source(policy, node).await? else { return Ok(()) };
+        let Some(source) = self.read_replication_source(policy, node).await? else { return Ok(()) };
         source.check_is(policy, primary).await
     }
 
@@ -53,47 +53,43 @@ impl Prober {
         primary: &Node,
         leaving: &[&Node],
     ) -> Result<bool, ProbeError> {
-        let Some(source) = self.replication_source(policy, node).await? else { return Ok(false) };
-        let mut command = redis::cmd("REPLICAOF");
+        let Some(source) = self.read_replication_source(policy, node).await? else { return Ok(false) };
         let follows_leaving_node = contains_server(policy, leaving, &source.host, source.port).await?;
         let is_new_primary = node.id == primary.id;
-        match (follows_leaving_node, is_new_primary) {
-            (true, true) => command.arg("NO").arg("ONE"),
-            (true, false) => command.arg(primary.host.as_str()).arg(primary.port),
+        let new_source = match (follows_leaving_node, is_new_primary) {
+            (true, true) => None,
+            (true, false) => Some(primary),
             (false, true) => {
                 return Err(ProbeError::Failed("the new primary replicates from an unexpected server".to_owned()));
             }
             (false, false) => return Ok(false),
         };
-        with_timeout(policy, self.call_redis(node, &command)).await.map(|_| true)
-    }
-
-    /// Returns the server that `node` replicates from, or `None` if `node` is not a replica.
-    async fn replication_source(
-        &self,
-        policy: &HealthPolicy,
-        node: &Node,
-    ) -> Result<Option<ReplicationSource>, ProbeError> {
-        let role = with_timeout(policy, self.call_redis(node, &redis::cmd("ROLE"))).await?;
-        // Only a replica's reply has this shape: role, host, port, link state, offset.
-        let Value::Array(fields) = role else { return Ok(None) };
-        let [_, Value::BulkString(host), Value::Int(port), state, ..] = fields.as_slice() else { return Ok(None) };
-        Ok(Some(ReplicationSource {
-            host: String::from_utf8_lossy(host).into_owned(),
-            port: u16::try_from(*port).unwrap_or_default(),
-            is_connected: matches!(state, Value::BulkString(state) if state == b"connected"),
-        }))
+        self.set_replication_source(policy, node, new_source).await?;
+        Ok(true)
     }
 }
 
 /// The server that a Redis replica replicates from, as `ROLE` reports it.
-struct ReplicationSource {
+#[derive(Debug)]
+pub struct ReplicationSource {
     host: String,
     port: u16,
     is_connected: bool,
 }
 
 impl ReplicationSource {
+    /// Parses the reply to `ROLE`. Returns `None` if the server is not a replica.
+    pub(super) fn parse(role: &Value) -> Option<Self> {
+        // Only a replica's reply has this shape: role, host, port, link state, offset.
+        let Value::Array(fields) = role else { return None };
+        let [_, Value::BulkString(host), Value::Int(port), state, ..] = fields.as_slice() else { return None };
+        Some(Self {
+            host: String::from_utf8_lossy(host).into_owned(),
+            port: u16::try_from(*port).unwrap_or_default(),
+            is_connected: matches!(state, Value::BulkString(state) if state == b"connected"),
+        })
+    }
+
     /// Fails unless this source is `primary`.
     async fn check_is(&self, policy: &HealthPolicy, primary: &Node) -> Result<(), ProbeError> {
         if contains_server(policy, &[primary], &self.host, self.port).await? {
