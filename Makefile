@@ -27,7 +27,7 @@ help:
 	@scripts/list-targets 'Test suites' test-fast test-full verify audit
 	@scripts/list-targets 'Tests of one area' test-redis test-matrix test-cache test-python test-service \
 	  test-console test-monitoring test-fuzz test-generated-clients test-upgrade test-deploy
-	@scripts/list-targets 'Long tests with random changes and faults' test-field test-repair proof soak \
+	@scripts/list-targets 'Long tests with random changes and faults' simulate test-field test-repair proof soak \
 	  soak-members soak-simulation
 	@scripts/list-targets 'Benchmarks' bench bench-migration bench-cache bench-fanout bench-maintenance bench-large \
 	  bench-polling bench-console bench-python bench-hung-node
@@ -246,7 +246,14 @@ else
 endif
 
 .PHONY: soak
-soak: soak-members soak-simulation ## Run soak-members and soak-simulation
+soak: soak-members soak-simulation simulate ## Run soak-members, soak-simulation and simulate
+
+.PHONY: simulate
+simulate: SEEDS ?= 1000
+simulate: ## Simulate the whole controller for days (SEEDS=N, FIRST=N; or SEED=N or TIMELINE=FILE, with VIOLATION=NAME)
+	SIMULATION_SEEDS=$(SEEDS) SIMULATION_FIRST=$(FIRST) SIMULATION_SEED=$(SEED) SIMULATION_VIOLATION='$(VIOLATION)' \
+	  SIMULATION_TIMELINE="$(TIMELINE)" \
+	  $(COMPILE) test $(CARGO_FLAGS) --profile soak -p slotkeeper --test controller simulation::seeds_ -- --nocapture
 
 .PHONY: soak-members
 soak-members: redis-server ## Run rollouts until the members' memory and disk use have levelled off (PLOT=FILE)
@@ -257,7 +264,7 @@ soak-members: redis-server ## Run rollouts until the members' memory and disk us
 .PHONY: soak-simulation
 soak-simulation: SEEDS ?= 10000
 soak-simulation: FIRST ?= 0
-soak-simulation: ## Run SEEDS simulation seeds, starting at FIRST, in an optimized build
+soak-simulation: ## Run SEEDS seeds of the Raft simulation, starting at FIRST, in an optimized build
 	SLOTKEEPER_SEEDS=$(SEEDS) SLOTKEEPER_FIRST_SEED=$(FIRST) \
 	  cargo test $(CARGO_FLAGS) --profile soak -p slotkeeper --test it simulation:: -- --nocapture
 

@@ -1,0 +1,357 @@
+//! Calls the HTTP router in memory.
+//!
+//! The types have only the fields that the people and the rules read. They are separate from the product's wire types,
+//! so that the simulation sees what any client sees, and stops if a field that it relies on goes away.
+
+use std::collections::BTreeMap;
+
+use axum::Router;
+use axum::body::{Body, Bytes, to_bytes};
+use axum::http::{Request, StatusCode};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use slotkeeper_core::domain::{SlotRange, SlotSet};
+use tower::ServiceExt as _;
+
+use crate::model::{ServerNumber, find_number};
+use crate::timeline::{Healing, Person};
+
+pub const CLUSTER: &str = "/v1/clusters/main";
+
+pub struct Api {
+    pub router: Router,
+    pub tokens: BTreeMap<Person, String>,
+}
+
+pub struct Reply {
+    pub status: StatusCode,
+    pub body: Value,
+}
+
+impl Reply {
+    pub fn is_success(&self) -> bool {
+        self.status.is_success()
+    }
+
+    pub fn require_success(self) -> Value {
+        assert!(self.is_success(), "the request has failed: {}", self.body);
+        self.body
+    }
+
+    /// Returns the code of an error.
+    pub fn code(&self) -> &str {
+        self.body["code"].as_str().unwrap_or_default()
+    }
+}
+
+impl Api {
+    pub async fn send(&self, person: Person, method: &str, path: &str, body: &Value) -> Reply {
+        let (status, bytes) = self.exchange(person, method, path, Body::from(body.to_string())).await;
+        let body = if bytes.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(&bytes) };
+        Reply { status, body: body.expect("the reply is JSON") }
+    }
+
+    /// Reads a path below the cluster. Returns `None` while the group has no leader.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
+        let (status, bytes) = self.exchange(Person::Admin, "GET", &format!("{CLUSTER}{path}"), Body::empty()).await;
+        if status == StatusCode::SERVICE_UNAVAILABLE {
+            return None;
+        }
+        match serde_json::from_slice(&bytes) {
+            Ok(value) => Some(value),
+            Err(error) => panic!("cannot read {path}: {error}: {}", String::from_utf8_lossy(&bytes)),
+        }
+    }
+
+    async fn exchange(&self, person: Person, method: &str, path: &str, body: Body) -> (StatusCode, Bytes) {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", "localhost")
+            .header("authorization", format!("Bearer {}", self.tokens[&person]))
+            .header("content-type", "application/json");
+        let Ok(response) = self.router.clone().oneshot(request.body(body).unwrap()).await;
+        (response.status(), to_bytes(response.into_body(), usize::MAX).await.unwrap())
+    }
+}
+
+#[derive(Deserialize)]
+pub struct Page<T> {
+    pub items: Vec<T>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Cluster {
+    pub policy: Policy,
+    #[serde(default)]
+    pub problems: Vec<Finding>,
+    #[serde(default)]
+    pub maintenance: Vec<Maintenance>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Policy {
+    pub healing: Healing,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Finding {
+    pub code: String,
+    pub level: String,
+    #[serde(default)]
+    pub message: String,
+    #[serde(default)]
+    pub nodes: Vec<String>,
+    #[serde(default)]
+    pub ranges: SlotSet,
+    pub remedy: Option<Remedy>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Remedy {
+    pub kind: String,
+    pub choices: Vec<Choice>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Choice {
+    pub requests: Vec<Call>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Call {
+    pub method: String,
+    pub path: String,
+    pub body: Value,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Maintenance {
+    pub addresses: Vec<String>,
+    pub target: Value,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Shard {
+    pub id: String,
+    pub primary: String,
+    pub replicas: Vec<String>,
+    pub ranges: SlotSet,
+    pub weight: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Node {
+    pub id: String,
+    pub address: String,
+    pub shard: String,
+    pub role: String,
+    pub state: String,
+    #[serde(default)]
+    pub unjoined: bool,
+}
+
+impl Node {
+    /// Returns the node's server. A node that another one has replaced at its address has none.
+    pub fn server(&self) -> Option<ServerNumber> {
+        find_number(&self.address).filter(|_| !self.address.contains("replaced"))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Topology {
+    pub epoch: u64,
+    pub shards: Vec<TopologyShard>,
+    pub unassigned: SlotSet,
+    pub moving: Vec<Moving>,
+    /// Each entry has the first slot, the last slot and their number.
+    #[serde(default)]
+    pub ownership: Vec<(usize, usize, u64)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Moving {
+    pub range: SlotRange,
+    /// The number that the slots had on their previous owner.
+    pub ownership: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct TopologyShard {
+    pub id: String,
+    pub primary: TopologyNode,
+    pub replicas: Vec<TopologyNode>,
+    pub ranges: SlotSet,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct TopologyNode {
+    pub host: String,
+}
+
+/// A plan as a reviewer sees it.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Plan {
+    pub id: String,
+    pub title: String,
+    pub author: Principal,
+    pub state: String,
+    pub digest: String,
+    pub supersedes: Option<String>,
+    pub slots: usize,
+    pub actions: Vec<Action>,
+    pub shards: Vec<PlanShard>,
+    pub checks: Vec<Finding>,
+    pub required_acks: Vec<String>,
+    pub limits: Limits,
+    pub freshness: Freshness,
+    pub rollout_state: Option<String>,
+    #[serde(default)]
+    pub urgent: bool,
+}
+
+impl Plan {
+    pub fn is_by_leader(&self) -> bool {
+        self.author.kind == "system"
+    }
+
+    pub fn has_action(&self, kind: &str) -> bool {
+        self.actions.iter().any(|action| action.kind == kind)
+    }
+
+    pub fn requires_ack(&self, code: &str) -> bool {
+        self.required_acks.iter().any(|ack| ack == code)
+    }
+
+    /// Returns the servers that the plan shows as nodes.
+    pub fn list_servers(&self) -> impl Iterator<Item = ServerNumber> {
+        self.shards.iter().flat_map(|shard| &shard.addresses).filter_map(|address| find_number(address))
+    }
+
+    pub fn list_removed_nodes(&self) -> impl Iterator<Item = &String> {
+        self.actions.iter().filter(|action| action.kind == "remove").filter_map(|action| action.node.as_ref())
+    }
+
+    /// Returns the slots that the plan takes from a lost shard.
+    pub fn list_abandoned_slots(&self) -> SlotSet {
+        let mut slots = SlotSet::new();
+        for action in self.actions.iter().filter(|action| action.kind == "assign_slots" && action.from.is_some()) {
+            slots.insert_all(&action.ranges);
+        }
+        slots
+    }
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Principal {
+    pub kind: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Action {
+    pub kind: String,
+    pub node: Option<String>,
+    pub shard: Option<String>,
+    pub from: Option<String>,
+    pub to: Option<String>,
+    pub slot: Option<usize>,
+    #[serde(default)]
+    pub ranges: SlotSet,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct PlanShard {
+    pub id: String,
+    #[serde(default)]
+    pub nodes: Vec<String>,
+    #[serde(default)]
+    pub addresses: Vec<String>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Limits {
+    pub slots_per_move: usize,
+    pub slots_per_second: Option<usize>,
+    #[serde(default)]
+    pub windows: Vec<String>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Freshness {
+    pub fresh: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct PlanItem {
+    pub id: String,
+    pub state: String,
+    #[serde(default)]
+    pub starts_on_approval: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Outcome {
+    pub status: String,
+    /// The newest plan of the request.
+    pub plan: PlanItem,
+    pub shortfalls: Vec<Shortfall>,
+    pub waiting_for: Option<Wait>,
+}
+
+impl Outcome {
+    pub fn is_final(&self) -> bool {
+        self.status == "done" || self.status == "failed"
+    }
+
+    /// Returns the code of what the request waits for, or `nothing`.
+    pub fn wait_code(&self) -> &str {
+        self.waiting_for.as_ref().map_or("nothing", |wait| &wait.code)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Shortfall {
+    pub code: String,
+    pub message: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Wait {
+    pub code: String,
+    pub message: String,
+    pub plan: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Rollout {
+    pub state: String,
+    pub progress: Progress,
+    pub cause: Option<Cause>,
+    pub required_ack: Option<String>,
+    pub overlap_ends_at: Option<String>,
+    #[serde(default)]
+    pub data_loss: Vec<DataLoss>,
+}
+
+impl Rollout {
+    pub fn is_paused(&self) -> bool {
+        self.state == "paused" || self.state == "pausing"
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Cause {
+    pub code: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Progress {
+    pub actions_done: usize,
+    pub slots_done: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct DataLoss {
+    pub slots: SlotSet,
+}

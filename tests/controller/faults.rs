@@ -1,0 +1,339 @@
+//! The faults of the controller that the simulation has found.
+//!
+//! A seed may show only the violations of `OPEN_FAULTS`, and each timeline there must still show its own. After a fix,
+//! move the entry to `FIXED_FAULTS`. Its timeline then guards against a regression, whatever becomes of the generator.
+
+pub struct Fault {
+    /// The name of the violation.
+    pub violation: &'static str,
+    pub timeline: &'static str,
+}
+
+pub const OPEN_FAULTS: &[Fault] = &[
+    // Things run that nobody has approved.
+    //
+    // A rollout that continues after an urgent plan repeats no check, and removes what has become the last replica.
+    Fault {
+        violation: "last-replica-erased-without-acknowledgement",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=2 review_s=2 shards=3
+            00:01:01 request by=ann name=r1 body={"drain":["10.0.0.4:6379"],"reweight":{"10.0.0.2:6379":2},"limits":{"slots_per_second":30},"start":true}
+            00:01:20 stop for_s=3600 power=refusing returns=empty server=7
+            00:01:30 request by=bob name=r2 body={"drain":["10.0.0.7:6379"],"lost":true,"start":true}
+        "#,
+    },
+    // An approval to give up a shard carries over to a plan that gives up more slots.
+    Fault {
+        violation: "plan-exceeds-approval:slots-given-up",
+        timeline: r#"
+            approvals=1 driver=cache healing=report replicas=0 review_s=300 shards=3
+            00:01:01 request by=bob name=r1 body={"add":["10.0.0.4:6379"],"start":true}
+            00:01:20 request by=ann name=r3 body={"add":["10.0.0.5:6379"],"start":true}
+            01:01:20 request by=ann name=r12 body={"drain":["10.0.0.5:6379"],"lost":true,"start":true}
+            01:01:51 request by=bob name=r14 body={"drain":["10.0.0.4:6379"],"lost":true,"start":true}
+        "#,
+    },
+    // A server that gets no slots becomes a node without a plan.
+    Fault {
+        violation: "server-admitted-without-approval",
+        timeline: r#"
+            approvals=1 driver=none healing=automatic replicas=0 review_s=300 shards=3
+            00:01:01 request by=ann name=r19 body={"add":[{"address":"10.0.0.9:6379","weight":0}]}
+        "#,
+    },
+    // The leader joins a replica again that a person has removed.
+    Fault {
+        violation: "removed-server-joined-without-approval",
+        timeline: "
+            approvals=1 driver=redis healing=automatic replicas=2 review_s=2 shards=3
+            00:01:01 remove-replica server=7
+        ",
+    },
+    // Work waits for something that does not come.
+    //
+    // The leader's rebalance waits for its window, and the leader proposes no repair meanwhile.
+    Fault {
+        violation: "problem-gets-no-plan:leader-has-other-plan",
+        timeline: r#"
+            approvals=0 driver=redis healing=propose replicas=2 review_s=20 shards=3
+            00:01:01 policy patch={"limits":{"windows":["mon-fri 20:00-23:00"]}}
+            00:01:02 request by=autoscaler name=r3 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379","10.0.0.6:6379","10.0.0.7:6379","10.0.0.8:6379","10.0.0.9:6379","10.0.0.10:6379","10.0.0.11:6379","10.0.0.12:6379"],"prune":true,"replicas":2},"start":true}
+            27:17:11 fill server=10
+            27:17:23 stop for_s=60 power=silent returns=empty server=5
+        "#,
+    },
+    // Only the caller of a maintenance starts its approved switchover. A rollout yields to that plan, and freezes.
+    Fault {
+        violation: "request-stands-still:approved",
+        timeline: "
+            approvals=1 driver=cache healing=propose replicas=1 review_s=300 shards=3
+            00:01:01 maintenance leaves=after-first-call server=3
+            00:09:42 wait
+        ",
+    },
+    // A follow-up is not planned while another rollout is blocked, and the request names no wait.
+    Fault {
+        violation: "request-stands-still:succeeded",
+        timeline: "
+            approvals=1 driver=redis healing=report replicas=2 review_s=2 shards=3
+            00:01:01 remove-replica server=9
+            00:11:31 copies speed=failing
+            00:11:49 remove-replica server=6
+            00:12:45 stop for_s=3600 power=refusing returns=without-keys server=3
+            01:12:45 copies speed=failing
+        ",
+    },
+    // The plan that ends an outage waits for the first copy of an unrelated replica.
+    Fault {
+        violation: "outage-waits:request",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=1 review_s=2 shards=3
+            00:01:01 stop for_s=172800 power=silent returns=with-files server=5
+            01:01:01 stop for_s=25 power=silent returns=with-files server=2
+            01:02:01 request by=bob name=r10 body={"add":[{"address":"10.0.0.9:6379"},{"address":"10.0.0.10:6379","replica_of":"10.0.0.9:6379"}],"start":true}
+            01:02:03 copies speed=slow
+            01:02:09 stop for_s=5 power=refusing returns=without-keys server=2
+            01:02:10 stop for_s=3600 power=refusing returns=without-keys server=24
+            01:13:14 wait
+        "#,
+    },
+    // It also waits for an action that needs a dead server to stall, and then for its next attempt.
+    Fault {
+        violation: "outage-waits:request",
+        timeline: r#"
+            approvals=0 driver=redis healing=automatic replicas=2 review_s=20 shards=3
+            00:01:03 request by=ann name=r8 body={"drain":["10.0.0.9:6379"],"start":true}
+            00:01:04 stop for_s=172800 power=silent returns=empty server=3
+            00:01:12 request by=bob name=r9 body={"drain":["10.0.0.3:6379"],"lost":true,"start":true}
+            00:01:19 stop for_s=60 power=silent returns=empty server=6
+            00:12:46 wait
+        "#,
+    },
+    // A join whose copy keeps failing never stops for an urgent plan.
+    Fault {
+        violation: "requests-wait-for-each-other",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=2 review_s=2 shards=3
+            00:01:01 copies speed=failing
+            00:01:02 request by=autoscaler name=r9 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379","10.0.0.6:6379","10.0.0.7:6379","10.0.0.8:6379","10.0.0.9:6379","10.0.0.10:6379","10.0.0.11:6379","10.0.0.12:6379"],"prune":true,"replicas":2},"start":true}
+            00:01:19 remove-replica server=5
+            00:01:29 wait
+        "#,
+    },
+    // A rollback cannot remove a shard that has been switched over. It waits for an operator, and tells nobody.
+    Fault {
+        violation: "waits-in-vain:operator:rolling_back",
+        timeline: r#"
+            approvals=0 driver=redis healing=automatic replicas=1 review_s=2 shards=3
+            00:01:01 request by=bob name=r1 body={"add":[{"address":"10.0.0.7:6379","weight":2},{"address":"10.0.0.8:6379","replica_of":"10.0.0.7:6379"}],"limits":{"slots_per_second":30},"start":true}
+            00:01:11 request by=bob name=r4 body={"start":true,"switchover":{"shard":"10.0.0.8:6379","to":"10.0.0.8:6379"}}
+            00:01:40 steer request=r1 verb=rollback
+        "#,
+    },
+    // That rollback never ends.
+    Fault {
+        violation: "request-never-ends:rolling_back:operator",
+        timeline: r#"
+            approvals=0 driver=redis healing=automatic replicas=1 review_s=2 shards=3
+            00:01:01 request by=bob name=r1 body={"add":[{"address":"10.0.0.7:6379","weight":2},{"address":"10.0.0.8:6379","replica_of":"10.0.0.7:6379"}],"limits":{"slots_per_second":30},"start":true}
+            00:01:11 request by=bob name=r4 body={"start":true,"switchover":{"shard":"10.0.0.8:6379","to":"10.0.0.8:6379"}}
+            00:01:40 steer request=r1 verb=rollback
+        "#,
+    },
+    // An approved plan expires while it waits for its turn.
+    Fault {
+        violation: "queued-approval-lapses:expired",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=1 review_s=300 shards=3
+            00:01:01 policy patch={"limits":{"windows":["thu 02:00-04:00"]}}
+            00:01:02 request by=ann name=r1 body={"add":[{"address":"10.0.0.7:6379"},{"address":"10.0.0.8:6379","replica_of":"10.0.0.7:6379"}],"start":true}
+            00:01:03 request by=ann name=r5 body={"add":[{"address":"10.0.0.9:6379"},{"address":"10.0.0.10:6379","replica_of":"10.0.0.9:6379"}],"start":true}
+        "#,
+    },
+    // A waiting plan shows as approved although it is stale, and asks for a second review only at its turn.
+    Fault {
+        violation: "queued-approval-lapses:stale",
+        timeline: r#"
+            approvals=1 driver=cache healing=automatic replicas=1 review_s=2 shards=3
+            00:01:01 request by=bob name=r8 body={"add":[{"address":"10.0.0.13:6379"},{"address":"10.0.0.14:6379","replica_of":"10.0.0.13:6379"}],"start":true}
+            00:01:02 policy patch={"limits":{"windows":["mon-sun 02:00-04:00"]}}
+            00:01:15 request by=ann name=r18 body={"drain_shards":["10.0.0.13:6379"],"start":true}
+            00:01:16 request by=ann name=r19 body={"drain":["10.0.0.13:6379"],"start":true}
+        "#,
+    },
+    // A failover waits for the fill of an unrelated replica, and is withdrawn and proposed again every second.
+    Fault {
+        violation: "plan-repeats:cache",
+        timeline: r#"
+            approvals=1 driver=cache healing=automatic replicas=1 review_s=2 shards=3
+            00:01:01 request by=bob name=r1 body={"drain":["10.0.0.5:6379"],"start":true}
+            00:01:02 maintenance leaves=after-restart server=1
+            00:01:06 request by=bob name=r3 body={"add":[{"address":"10.0.0.5:6379","replica_of":"10.0.0.2:6379"}],"start":true}
+            00:01:08 stop for_s=60 power=refusing returns=empty server=4
+        "#,
+    },
+    // The result is not what the controller says.
+    //
+    // A rollback after an urgent plan keeps the shard that the rollout has added.
+    Fault {
+        violation: "rollback-leaves-server",
+        timeline: r#"
+            approvals=1 driver=cache healing=automatic replicas=0 review_s=20 shards=3
+            00:01:01 request by=bob name=r4 body={"add":[{"address":"10.0.0.4:6379"}],"start":true}
+            00:01:02 request by=bob name=r10 body={"add":[{"address":"10.0.0.7:6379"}],"limits":{"slots_per_second":30},"start":true}
+            00:02:02 steer request=r10 verb=rollback
+            00:02:13 stop for_s=300 power=refusing returns=empty server=4
+        "#,
+    },
+    // Skipped actions count as done.
+    Fault {
+        violation: "rollout-counts-unmoved-slots",
+        timeline: r#"
+            approvals=1 driver=cache healing=automatic replicas=1 review_s=2 shards=3
+            00:01:20 request by=bob name=r5 body={"add":[{"address":"10.0.0.11:6379"}],"limits":{"windows":["mon-sun 02:00-04:00"]},"start":true}
+            00:01:30 stop for_s=25 power=silent returns=empty server=11
+        "#,
+    },
+    // A drain is done once a repair has replaced its node, although the server is a replica again.
+    Fault {
+        violation: "done-but-does-not-hold:drain",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
+            00:01:01 request by=bob name=r13 body={"drain":["10.0.0.4:6379"],"start":true}
+            00:01:44 stop for_s=25 power=silent returns=empty server=4
+        "#,
+    },
+    // A request that gives up two nodes is done although one of them remains, because another rollout is to remove it.
+    Fault {
+        violation: "done-but-does-not-hold:drain",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=2 shards=3
+            00:01:01 request by=bob name=r2 body={"add":[{"address":"10.0.0.8:6379","replica_of":"10.0.0.1:6379"}],"start":true}
+            00:01:19 policy patch={"limits":{"windows":["mon-sun 02:00-04:00"]}}
+            00:01:20 request by=autoscaler name=r8 body={"desired":{"nodes":["10.0.0.2:6379","10.0.0.3:6379","10.0.0.5:6379","10.0.0.6:6379"],"prune":true,"replicas":1},"start":true}
+            00:01:32 stop for_s=3600 power=refusing returns=without-keys server=8
+            00:01:33 stop for_s=3600 power=refusing returns=with-files server=3
+            00:12:05 wait
+        "#,
+    },
+    // The newest list is refused during a rollout, and the list before it then runs.
+    Fault {
+        violation: "outdated-list-starts:rollout-active",
+        timeline: r#"
+            approvals=0 driver=redis healing=report replicas=0 review_s=20 shards=3
+            00:01:01 request by=autoscaler name=r5 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379","10.0.0.6:6379","10.0.0.7:6379"],"prune":true},"start":true}
+            00:01:02 request by=ann name=r9 body={"add":[{"address":"10.0.0.9:6379"}],"limits":{"slots_per_second":30},"start":true}
+            00:01:24 request by=autoscaler name=r11 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379","10.0.0.6:6379","10.0.0.7:6379","10.0.0.8:6379","10.0.0.10:6379"],"prune":true},"start":true}
+            00:01:37 request by=autoscaler name=r12 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379","10.0.0.6:6379","10.0.0.7:6379","10.0.0.9:6379"],"prune":true},"start":true}
+        "#,
+    },
+    // A request that lists a replica before its new primary is not the same as one that lists it after.
+    Fault {
+        violation: "repeated-request-is-another",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=1 review_s=300 shards=3
+            00:01:01 request by=bob name=r3 body={"add":[{"address":"10.0.0.7:6379"},{"address":"10.0.0.8:6379","replica_of":"10.0.0.7:6379"}],"start":true}
+            00:01:02 steer request=r3 verb=repeat
+        "#,
+    },
+    // People are not told, or are told what does not help.
+    //
+    // A primary returns empty, and its replica copies that. No message says that keys are gone.
+    Fault {
+        violation: "keys-lost-without-report",
+        timeline: r#"
+            approvals=0 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 request by=ann name=r5 body={"add":[{"address":"10.0.0.7:6379"},{"address":"10.0.0.8:6379","replica_of":"10.0.0.7:6379"}],"start":true}
+            00:01:11 stop for_s=5 power=refusing returns=empty server=7
+        "#,
+    },
+    // A replica whose copy keeps failing is no problem.
+    Fault {
+        violation: "unannounced:last-replica-cannot-synchronize",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=2 shards=3
+            00:01:01 request by=ann name=r7 body={"add":[{"address":"10.0.0.12:6379"},{"address":"10.0.0.13:6379","replica_of":"10.0.0.12:6379"}],"start":true}
+            00:01:11 copies speed=failing
+            00:01:22 stop for_s=5 power=refusing returns=without-keys server=13
+        "#,
+    },
+    // Nor is a last replica that needs an hour for its copy.
+    Fault {
+        violation: "unannounced:last-replica-synchronizes",
+        timeline: "
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
+            00:01:01 copies speed=slow
+            00:01:02 stop for_s=25 power=silent returns=without-keys server=3
+        ",
+    },
+    // While the leader misses half of the primaries now and then, no finding lasts long enough to become a problem.
+    Fault {
+        violation: "unannounced:last-replica-is-down",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 stop for_s=25 power=refusing returns=empty server=1
+            00:01:02 stop for_s=3600 power=refusing returns=without-keys server=6
+            01:01:02 request by=autoscaler name=r4 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.4:6379","10.0.0.6:6379"],"prune":true,"replicas":1},"start":true}
+            01:02:07 stop for_s=3600 power=refusing returns=moved server=6
+            01:02:36 stop for_s=25 power=silent returns=with-files server=4
+            01:03:06 stop for_s=172800 power=silent returns=moved server=4
+        "#,
+    },
+    // A waiting plan is replaced by an equal one, and the reviewer is asked again.
+    Fault {
+        violation: "announced-twice:review",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=1 review_s=20 shards=3
+            00:01:01 stop for_s=5 power=silent returns=empty server=4
+            00:01:20 request by=bob name=r9 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
+        "#,
+    },
+    // A lost node that an abort has left behind runs empty again. The remedy is to wait, which never helps.
+    Fault {
+        violation: "problem-never-ends:unhealthy-node",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
+            00:01:01 stop for_s=3600 power=silent returns=empty server=5
+            00:01:02 request by=bob name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.5:6379"}],"start":true}
+            00:01:12 stop for_s=3600 power=silent returns=without-keys server=4
+            01:01:12 copies speed=failing
+            01:01:13 stop for_s=3600 power=refusing returns=without-keys server=2
+            02:01:13 stop for_s=3600 power=silent returns=moved server=22
+            03:01:13 request by=ann name=r12 body={"start":true}
+        "#,
+    },
+    // The remedy for a shard without a replica is refused, because an abort has left its nodes draining.
+    Fault {
+        violation: "problem-never-ends:single-node-shard",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 request by=autoscaler name=r4 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.4:6379","10.0.0.6:6379"],"prune":true,"replicas":1},"start":true}
+            00:02:01 request by=bob name=r6 body={"add":[{"address":"10.0.0.5:6379","replica_of":"10.0.0.1:6379"}],"drain":["10.0.0.1:6379"],"start":true}
+            00:02:24 stop for_s=3600 power=refusing returns=moved server=6
+            00:03:23 stop for_s=172800 power=silent returns=moved server=4
+            01:03:23 stop for_s=3600 power=refusing returns=without-keys server=5
+            02:03:23 request by=ann name=r9 body={"add":[{"address":"10.0.1.3:6379","replica_of":"10.0.0.2:6379"}],"start":true}
+        "#,
+    },
+    // After several lost nodes and a foreign move, the repair that the remedy names fails its own check for drift.
+    Fault {
+        violation: "problem-never-ends:membership",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=2 shards=3
+            00:01:45 stop for_s=172800 power=refusing returns=moved server=3
+            00:01:55 request by=bob name=r4 body={"drain":["10.0.0.3:6379"],"lost":true,"start":true}
+            00:02:05 stop for_s=60 power=silent returns=with-files server=6
+            00:02:10 request by=ann name=r9 body={"add":["10.0.0.7:6379"],"drain":["10.0.0.6:6379"],"lost":true,"start":true}
+            00:02:20 move-slot server=1 to=7
+            00:02:34 stop for_s=300 power=refusing returns=empty server=7
+            00:03:02 request by=bob name=r11 body={"add":["10.0.0.8:6379"],"drain":["10.0.0.7:6379"],"lost":true,"start":true}
+            00:04:02 stop for_s=60 power=silent returns=empty server=8
+        "#,
+    },
+];
+
+pub const FIXED_FAULTS: &[Fault] = &[];
+
+pub fn is_open(violation: &str) -> bool {
+    OPEN_FAULTS.iter().any(|fault| fault.violation == violation)
+}

@@ -1,0 +1,170 @@
+//! Follows the cluster and its plans through the API, as a user with a read-only token could.
+
+use std::collections::BTreeMap;
+
+use crate::api::{Api, Cluster, Node, Outcome, Page, Plan, PlanItem, Rollout, Shard, Topology};
+use crate::clock::{HOUR_S, HOURS_PER_WEEK, is_window_open};
+use crate::model::{ServerNumber, find_number};
+use crate::timeline::Healing;
+
+/// No log entry creates more plans than this.
+const NEW_PLANS_MAX: usize = 4;
+
+pub struct Records {
+    pub cluster: Cluster,
+    pub shards: Vec<Shard>,
+    pub nodes: Vec<Node>,
+    pub topology: Topology,
+    /// By ID.
+    pub plans: BTreeMap<String, PlanRecord>,
+    /// The IDs of the plans that can still change, oldest first.
+    unfinished: Vec<String>,
+}
+
+pub struct PlanRecord {
+    pub plan: Plan,
+    /// Counts the plans of the run.
+    pub sequence: usize,
+    /// The ID of the request's first plan.
+    pub request: String,
+    /// The policy when the plan was proposed.
+    pub healing: Healing,
+    /// The outcome of the request. It is outdated once `outcome.plan` is a later plan.
+    pub outcome: Outcome,
+    pub rollout: Option<Rollout>,
+}
+
+impl PlanRecord {
+    pub fn is_newest(&self) -> bool {
+        self.outcome.plan.id == self.plan.id
+    }
+
+    pub fn is_unfinished(&self) -> bool {
+        self.is_newest() && !self.outcome.is_final()
+    }
+
+    pub fn is_progressing(&self) -> bool {
+        let is_running = self.rollout.as_ref().is_some_and(|rollout| rollout.state == "running");
+        is_running && self.outcome.waiting_for.is_none()
+    }
+
+    pub fn describe(&self) -> String {
+        let wait = self.outcome.waiting_for.as_ref().map(|wait| format!(", waits for {}", wait.message));
+        let shortfall = self.outcome.shortfalls.first().map(|shortfall| format!(": {}", shortfall.message));
+        let state = self.rollout.as_ref().map_or(&self.plan.state, |rollout| &rollout.state);
+        let Plan { id, title, .. } = &self.plan;
+        let status = &self.outcome.status;
+        format!("{id} \"{title}\" is {state} ({status}{}{})", wait.unwrap_or_default(), shortfall.unwrap_or_default())
+    }
+}
+
+impl Records {
+    pub async fn new(api: &Api) -> Option<Self> {
+        Some(Self {
+            cluster: api.get("").await?,
+            shards: api.get::<Page<Shard>>("/shards").await?.items,
+            nodes: api.get::<Page<Node>>("/nodes").await?.items,
+            topology: api.get("/topology").await?,
+            plans: BTreeMap::new(),
+            unfinished: Vec::new(),
+        })
+    }
+
+    /// Reads everything again, and adds the IDs of the plans that may have changed to `updated`. An open plan is read
+    /// in full only if its state has changed, or if `is_thorough`. Returns `None` if the group has no leader.
+    pub async fn update(&mut self, api: &Api, is_thorough: bool, updated: &mut Vec<String>) -> Option<()> {
+        self.cluster = api.get("").await?;
+        let newest: Page<PlanItem> = api.get(&format!("/plans?limit={NEW_PLANS_MAX}")).await?;
+        for item in newest.items.into_iter().rev() {
+            if !self.plans.contains_key(&item.id) {
+                self.add_plan(api, item.id).await?;
+            }
+        }
+        for id in self.unfinished.clone() {
+            self.update_plan(api, &id, is_thorough).await?;
+            if !updated.contains(&id) {
+                updated.push(id);
+            }
+        }
+        self.unfinished.retain(|id| self.plans[id].is_unfinished());
+        self.shards = api.get::<Page<Shard>>("/shards").await?.items;
+        self.nodes = api.get::<Page<Node>>("/nodes").await?.items;
+        self.topology = api.get("/topology").await?;
+        Some(())
+    }
+
+    async fn add_plan(&mut self, api: &Api, id: String) -> Option<()> {
+        let record = PlanRecord {
+            plan: api.get(&format!("/plans/{id}")).await?,
+            sequence: self.plans.len(),
+            request: id.clone(),
+            healing: self.cluster.policy.healing,
+            outcome: api.get(&format!("/plans/{id}/outcome")).await?,
+            rollout: None,
+        };
+        let mut request = id.clone();
+        // The plan continues a request if the outcome of an earlier plan now leads to the same plan as its own.
+        for earlier in self.unfinished.iter().chain(&record.plan.supersedes) {
+            let outcome: Outcome = api.get(&format!("/plans/{earlier}/outcome")).await?;
+            if outcome.plan.id == record.outcome.plan.id {
+                request.clone_from(&self.plans[earlier].request);
+            }
+        }
+        self.plans.insert(id.clone(), PlanRecord { request, ..record });
+        self.unfinished.push(id);
+        Some(())
+    }
+
+    async fn update_plan(&mut self, api: &Api, id: &str, is_thorough: bool) -> Option<()> {
+        let record = self.plans.get_mut(id).expect("an unfinished plan has a record");
+        record.outcome = api.get(&format!("/plans/{id}/outcome")).await?;
+        let is_open = record.rollout.is_none();
+        if !record.is_newest() || record.outcome.plan.state != record.plan.state || (is_open && is_thorough) {
+            record.plan = api.get(&format!("/plans/{id}")).await?;
+        }
+        if record.plan.rollout_state.is_some() {
+            record.rollout = Some(api.get(&format!("/plans/{id}/rollout")).await?);
+        }
+        Some(())
+    }
+
+    /// Returns the newest plan of each request that has not ended, oldest first.
+    pub fn list_unfinished(&self) -> impl Iterator<Item = &PlanRecord> {
+        self.unfinished.iter().map(|id| &self.plans[id])
+    }
+
+    /// Returns the newest plan of the request that has the plan `id`.
+    pub fn find_newest(&self, id: &str) -> Option<&PlanRecord> {
+        let request = &self.plans.get(id)?.request;
+        self.plans.values().filter(|record| record.request == *request).max_by_key(|record| record.sequence)
+    }
+
+    /// Returns when the window of an unfinished plan next opens.
+    pub fn find_next_window_s(&self, now_s: u64) -> Option<u64> {
+        let mut hours = (now_s / HOUR_S + 1..=now_s / HOUR_S + HOURS_PER_WEEK).map(|hour| hour * HOUR_S);
+        hours.find(|at_s| {
+            let mut windows = self.list_unfinished().map(|record| &record.plan.limits.windows);
+            windows.any(|windows| is_window_open(windows, *at_s) && !is_window_open(windows, at_s - HOUR_S))
+        })
+    }
+
+    pub fn find_node(&self, id: &str) -> &Node {
+        self.nodes.iter().find(|node| node.id == id).expect("a shard lists only nodes")
+    }
+
+    /// Returns the node of the server that has or had `address`.
+    pub fn find_node_at(&self, address: &str) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.server() == find_number(address))
+    }
+
+    pub fn find_shard_at(&self, address: &str) -> Option<&Shard> {
+        let node = self.find_node_at(address)?;
+        self.shards.iter().find(|shard| shard.id == node.shard)
+    }
+
+    /// Returns whether a node or an unfinished plan has the server.
+    pub fn is_in_use(&self, number: ServerNumber) -> bool {
+        let mut planned = self.list_unfinished().flat_map(|record| record.plan.list_servers());
+        self.nodes.iter().any(|node| node.server() == Some(number)) || planned.any(|server| server == number)
+    }
+}

@@ -1,0 +1,166 @@
+//! Rule 4: no key disappears without a report. Rule 8: each outage and each loss of a shard's last replica is announced
+//! in time, nothing is announced twice, and a run without faults raises no problem.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{Slot, SlotSet};
+
+use super::{Deadlines, list_outages};
+use crate::api::Shard;
+use crate::member::Notification;
+use crate::model::{CopySpeed, Link};
+use crate::records::{PlanRecord, Records};
+use crate::timeline::DriverName;
+use crate::world::World;
+
+const ANNOUNCEMENT_MAX_S: u64 = 90;
+/// The acknowledgements that tell a reviewer of lost keys.
+const LOSS_ACKS: [&str; 4] = ["data-loss", "stale-replica", "replica-ahead", "unknown-owner"];
+
+#[derive(Default)]
+pub struct Announcements {
+    /// The message of each problem that has begun and not ended.
+    problems: BTreeMap<String, String>,
+    /// The slots whose loss a person has been told of.
+    reported: SlotSet,
+    /// The shards that have had a working replica.
+    replicated: BTreeSet<String>,
+    /// The slots without their key, and the version of the model that they are for.
+    missing: (SlotSet, u64),
+    /// The plan that was last announced for review, and when.
+    last_review: Option<(String, u64)>,
+}
+
+impl Announcements {
+    pub fn judge_notification(&mut self, world: &World, notification: &Notification) {
+        let problem = notification.field("problem").to_owned();
+        let plan = notification.field("plan");
+        match notification.kind.as_str() {
+            "problem.began" => {
+                let code = notification.field("code");
+                // A reviewer can accept a shard without a replica, and a person can leave a node drained.
+                if !world.journal.borrow().has_faults && code != "single-node-shard" {
+                    world.report(8, &format!("problem-without-fault:{code}"), notification.field("message"));
+                }
+                if code == "data-loss" {
+                    self.note_named_shards(&world.records(), notification.field("message"));
+                }
+                self.problems.insert(problem, notification.field("message").to_owned());
+            }
+            "problem.ended" => drop(self.problems.remove(&problem)),
+            "plan.awaiting_review" => self.judge_review(world, plan),
+            // An election can repeat the last message, which then has the same ID.
+            "request.finished" if world.journal.borrow().has_announced("request.finished", plan) => {
+                world.report(8, "announced-twice:end", &notification.text);
+            }
+            _ => {}
+        }
+    }
+
+    /// Checks that a plan is not replaced by one that does the same, with another message to the reviewer.
+    fn judge_review(&mut self, world: &World, id: &str) {
+        let now_s = world.clock.now_s();
+        let records = world.records();
+        let Some((previous, at_s)) = self.last_review.replace((id.to_owned(), now_s)) else { return };
+        let (previous, current) = (&records.plans[&previous].plan, &records.plans[id].plan);
+        let was_replaced = matches!(previous.state.as_str(), "superseded" | "withdrawn");
+        let is_same = previous.actions == current.actions && previous.required_acks == current.required_acks;
+        let is_by_leader = previous.is_by_leader() && current.is_by_leader() && !world.journal.borrow().has_declined;
+        if was_replaced && is_same && is_by_leader && now_s < at_s + ANNOUNCEMENT_MAX_S {
+            world.report(8, "announced-twice:review", &format!("{} and {id}: {}", previous.id, current.title));
+        }
+    }
+
+    /// Notes the slots whose loss a plan or its rollout reports.
+    pub fn note_reports(&mut self, world: &World, record: &PlanRecord) {
+        for report in record.rollout.iter().flat_map(|rollout| &rollout.data_loss) {
+            self.reported.insert_all(&report.slots);
+        }
+        let plan = &record.plan;
+        for check in plan.checks.iter().filter(|check| LOSS_ACKS.contains(&check.code.as_str()) && check.level != "ok")
+        {
+            self.reported.insert_all(&check.ranges);
+            self.reported.insert_all(&plan.list_abandoned_slots());
+            self.note_named_shards(&world.records(), &check.message);
+        }
+    }
+
+    fn note_named_shards(&mut self, records: &Records, message: &str) {
+        for shard in records.shards.iter().filter(|shard| names_shard(records, shard, message)) {
+            self.reported.insert_all(&shard.ranges);
+        }
+    }
+
+    pub fn judge(&mut self, world: &World, deadlines: &mut Deadlines) {
+        let records = world.records();
+        let outages = list_outages(world);
+        for shard in records.shards.iter().filter(|shard| !shard.ranges.is_empty()) {
+            let primary = &records.find_node(&shard.primary).address;
+            let trouble = if outages.contains(primary) { Some("outage") } else { self.find_lost_replica(world, shard) };
+            let Some(trouble) = trouble else { continue };
+            let is_announced = self.problems.iter().any(|(problem, message)| {
+                problem.starts_with("cluster/") || names_shard(&records, shard, &format!("{problem} {message}"))
+            });
+            if !is_announced && deadlines.is_overdue(format!("{} {trouble}", shard.id), ANNOUNCEMENT_MAX_S) {
+                world.report(8, &format!("unannounced:{trouble}"), &format!("in the shard of {primary}"));
+            }
+        }
+        self.judge_keys(world, deadlines);
+    }
+
+    /// Returns what is the matter if a shard has had a working replica, and now has none.
+    fn find_lost_replica(&mut self, world: &World, shard: &Shard) -> Option<&'static str> {
+        let records = world.records();
+        let model = world.servers.read();
+        let mut trouble = None;
+        for replica in shard.replicas.iter().map(|id| records.find_node(id)).filter(|node| !node.unjoined) {
+            let is_running = model.runs_node(&replica.id, &replica.address);
+            let link = replica.server().filter(|_| is_running).map(|number| model.server(number).link);
+            let has_maintenance =
+                records.cluster.maintenance.iter().any(|entry| entry.addresses.contains(&replica.address));
+            trouble = match link {
+                _ if has_maintenance => return None,
+                // A person has taken the node out of service.
+                _ if replica.state != "active" && !is_running => continue,
+                Some(link) if link == Link::Up || world.setup.driver != DriverName::Redis => {
+                    self.replicated.insert(shard.id.clone());
+                    return None;
+                }
+                Some(Link::Copying { speed: CopySpeed::Failing, .. }) => Some("last-replica-cannot-synchronize"),
+                Some(Link::Copying { .. }) => Some("last-replica-synchronizes"),
+                _ => trouble.or(Some("last-replica-is-down")),
+            };
+        }
+        if trouble.is_none() {
+            self.replicated.remove(&shard.id);
+        }
+        trouble.filter(|_| self.replicated.contains(&shard.id))
+    }
+
+    fn judge_keys(&mut self, world: &World, deadlines: &mut Deadlines) {
+        let model = world.servers.read();
+        if self.missing.1 != model.version {
+            self.missing = (model.list_missing_keys(), model.version);
+        }
+        drop(model);
+        let mut unreported = self.missing.0.clone();
+        unreported.remove_all(&self.reported);
+        let first: Option<Slot> = unreported.iter().next();
+        if let Some(slot) = first
+            && deadlines.is_overdue(format!("the key of slot {slot} is missing"), ANNOUNCEMENT_MAX_S)
+        {
+            world.report(
+                4,
+                "keys-lost-without-report",
+                &format!("{} keys, the first in slot {slot}", unreported.len()),
+            );
+            self.reported.insert_all(&unreported);
+        }
+    }
+}
+
+fn names_shard(records: &Records, shard: &Shard, text: &str) -> bool {
+    let mut nodes = records.nodes.iter().filter(|node| node.shard == shard.id);
+    text.contains(&shard.id)
+        || nodes.any(|node| text.contains(&node.address) || text.contains(&format!("/{}/", node.id)))
+}

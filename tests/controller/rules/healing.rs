@@ -1,0 +1,188 @@
+//! Rule 9: a problem with a remedy gets its plan, and a plan that ends an outage starts. Rule 10: once the faults stop,
+//! every request ends, the newest list holds and the cluster becomes healthy. No plan repeats without effect.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::results::list_gaps;
+use super::{Deadlines, list_outages};
+use crate::records::{PlanRecord, Records};
+use crate::timeline::{self, DriverName, Person, name_of};
+use crate::world::{Answer, World};
+
+const PLAN_MAX_S: u64 = 120;
+const START_MAX_S: u64 = 30;
+const REPETITIONS_MAX: usize = 3;
+
+#[derive(Default)]
+pub struct Healing {
+    /// For each present problem that a repair would end, the number of plans that the cluster had when it began.
+    problems: BTreeMap<String, usize>,
+    started: BTreeSet<String>,
+    proposed: BTreeSet<String>,
+    /// The title of the leader's last request, and the number of events before it.
+    situation: (String, usize),
+    /// How often the leader has repeated that request.
+    repetitions: usize,
+}
+
+impl Healing {
+    pub fn judge_plan(&mut self, world: &World, record: &PlanRecord) {
+        if record.rollout.is_some() && self.started.insert(record.plan.id.clone()) {
+            judge_list(world, record);
+        }
+        let is_new_request = record.request == record.plan.id && self.proposed.insert(record.plan.id.clone());
+        if is_new_request && record.plan.is_by_leader() {
+            let situation = (record.plan.title.clone(), world.journal.borrow().events);
+            self.repetitions = if situation == self.situation { self.repetitions + 1 } else { 0 };
+            self.situation = situation;
+            if self.repetitions >= REPETITIONS_MAX {
+                let name = format!("plan-repeats:{}", name_of(world.setup.driver));
+                world.report(10, &name, &record.describe());
+            }
+        }
+    }
+
+    pub fn judge(&mut self, world: &World, deadlines: &mut Deadlines) {
+        let records = world.records();
+        if records.cluster.problems.is_empty() && records.list_unfinished().next().is_none() {
+            world.journal.borrow_mut().has_declined = false;
+        }
+        self.judge_problems(world, &records, deadlines);
+        for record in records.list_unfinished() {
+            let plan = &record.plan;
+            let is_ready = plan.state == "approved" && record.outcome.plan.starts_on_approval;
+            let restores_service = plan.urgent && (plan.has_action("assign_slots") || plan.has_action("promote"));
+            let code = record.outcome.wait_code();
+            if is_ready
+                && restores_service
+                && !matches!(code, "server" | "operator")
+                && ends_outage(world, record)
+                && !records.list_unfinished().any(|other| other.is_progressing() && ends_outage(world, other))
+                && deadlines.is_overdue(format!("{} does not start", plan.id), START_MAX_S)
+            {
+                // Without a named obstacle, the plan waits for the verdict on another one.
+                let obstacle = if code == "nothing" { "request" } else { code };
+                world.report(9, &format!("outage-waits:{obstacle}"), &record.describe());
+            }
+        }
+    }
+
+    fn judge_problems(&mut self, world: &World, records: &Records, deadlines: &mut Deadlines) {
+        let known = std::mem::take(&mut self.problems);
+        for problem in &records.cluster.problems {
+            if problem.remedy.as_ref().is_none_or(|remedy| remedy.kind != "repair") {
+                continue;
+            }
+            let plans_before = known.get(&problem.message).copied().unwrap_or(records.plans.len());
+            self.problems.insert(problem.message.clone(), plans_before);
+            // Once the leader has tried, it backs off for up to half an hour.
+            let is_for_problem = |record: &&PlanRecord| record.sequence >= plans_before || record.is_unfinished();
+            let has_plan = records.plans.values().filter(is_for_problem).any(|record| record.plan.urgent);
+            // Decision 0027: while a node is silent, the servers cannot forget one that was replaced.
+            let model = world.servers.read();
+            let has_silent_node =
+                records.nodes.iter().any(|node| node.server().is_some() && !model.answers(&node.address));
+            drop(model);
+            if has_plan || (problem.code == "membership" && has_silent_node) || is_restrained(world, records) {
+                continue;
+            }
+            let has_other_plan = records.list_unfinished().any(|record| record.plan.is_by_leader());
+            let situation = if has_other_plan { "leader-has-other-plan" } else { &problem.code };
+            if deadlines.is_overdue(format!("{} has no plan: {situation}", problem.message), PLAN_MAX_S) {
+                world.report(9, &format!("problem-gets-no-plan:{situation}"), &problem.message);
+            }
+        }
+    }
+}
+
+/// Returns whether one of the restraints in `on-call.md` and decision 0027 applies.
+fn is_restrained(world: &World, records: &Records) -> bool {
+    let owners = records.shards.iter().filter(|shard| !shard.ranges.is_empty()).count();
+    let is_view_partial = 2 * list_outages(world).len() >= owners;
+    world.setup.driver != DriverName::Redis
+        || records.cluster.policy.healing == timeline::Healing::Report
+        || world.journal.borrow().has_declined
+        || is_view_partial
+        || !records.cluster.maintenance.is_empty()
+        || !world.servers.read().foreign_slots.is_empty()
+}
+
+/// Returns whether the plan gives the slots of a primary that is down to another node.
+fn ends_outage(world: &World, record: &PlanRecord) -> bool {
+    let records = world.records();
+    let outages = list_outages(world);
+    let mut dead = records.nodes.iter().filter(|node| outages.contains(&node.address));
+    let mut sources = record.plan.actions.iter().filter(|action| action.kind != "move_slots");
+    dead.any(|node| {
+        sources.any(|action| action.from.as_ref().is_some_and(|from| *from == node.id || *from == node.shard))
+    })
+}
+
+/// Checks that a list does not start after its author has sent a newer one that it contradicts.
+fn judge_list(world: &World, record: &PlanRecord) {
+    let records = world.records();
+    let journal = world.journal.borrow();
+    let is_own = |answer: &Answer| match answer {
+        Answer::Plan(plan) => records.plans.get(plan).is_none_or(|own| own.request == record.request),
+        _ => false,
+    };
+    let mut lists = journal.requests.iter().filter(|request| request.by == Person::Autoscaler);
+    let (Some(own), Some(newest)) = (lists.rfind(|list| is_own(&list.answer)), journal.find_newest_list()) else {
+        return;
+    };
+    if own.body["desired"] == newest.body["desired"] || record.request != record.plan.id && has_run(&records, record) {
+        return;
+    }
+    let answer = match &newest.answer {
+        Answer::Refused(code) if code == "rollout-active" => code.clone(),
+        // The author has been told that the newest list cannot be fulfilled.
+        Answer::Refused(_) | Answer::FallsShort => return,
+        Answer::Plan(_) | Answer::Holds => "accepted".to_owned(),
+    };
+    drop(journal);
+    world.report(10, &format!("outdated-list-starts:{answer}"), &record.describe());
+}
+
+/// Returns whether an earlier plan of the request has run.
+fn has_run(records: &Records, record: &PlanRecord) -> bool {
+    let mut earlier =
+        records.plans.values().filter(|other| other.request == record.request && other.sequence < record.sequence);
+    earlier.any(|other| other.rollout.is_some())
+}
+
+pub fn is_at_rest(world: &World) -> bool {
+    let records = world.records();
+    let is_idle = records.list_unfinished().next().is_none() && records.cluster.maintenance.is_empty();
+    is_idle && records.cluster.problems.is_empty()
+}
+
+pub fn judge_end(world: &World) {
+    let records = world.records();
+    // The requests behind the first one only wait for it.
+    if let Some(record) = records.list_unfinished().find(|record| record.outcome.wait_code() != "request") {
+        let state = record.rollout.as_ref().map_or(&record.plan.state, |rollout| &rollout.state);
+        world.report(10, &format!("request-never-ends:{state}:{}", record.outcome.wait_code()), &record.describe());
+    } else if let Some(problem) = records.cluster.problems.first() {
+        world.report(10, &format!("problem-never-ends:{}", problem.code), &problem.message);
+    } else if let Some(address) = list_outages(world).first() {
+        world.report(10, "outage-never-ends", address);
+    } else if let Some((gap, answer)) = find_gap_of_list(world, &records) {
+        world.report(10, &format!("newest-list-does-not-hold:{answer}"), &gap);
+    }
+}
+
+fn find_gap_of_list(world: &World, records: &Records) -> Option<(String, String)> {
+    let journal = world.journal.borrow();
+    let list = journal.find_newest_list()?;
+    let (_, address) = list_gaps(records, &list.body).pop()?;
+    let answer = match &list.answer {
+        Answer::Plan(plan) => {
+            let record = records.find_newest(plan)?;
+            record.outcome.shortfalls.first().map_or("done", |shortfall| &shortfall.code)
+        }
+        Answer::Holds => "no-plan",
+        // The author has been told why the list cannot be fulfilled.
+        Answer::Refused(_) | Answer::FallsShort => return None,
+    };
+    Some((address, answer.to_owned()))
+}

@@ -1,0 +1,71 @@
+//! Rule 6: every topology is valid as `client-protocol.md` defines that, and ownership numbers only rise.
+
+use std::collections::BTreeSet;
+
+use slotkeeper_core::domain::{SLOT_COUNT, Slot, SlotRange, SlotSet};
+
+use crate::api::Topology;
+use crate::world::World;
+
+pub struct Topologies {
+    previous: Topology,
+}
+
+impl Topologies {
+    pub fn new(world: &World) -> Self {
+        Self { previous: world.records().topology.clone() }
+    }
+
+    pub fn judge(&mut self, world: &World) {
+        let records = world.records();
+        let topology = &records.topology;
+        if *topology == self.previous {
+            return;
+        }
+        if let Some(fault) = find_fault(topology).or_else(|| find_regression(&self.previous, topology)) {
+            world.report(6, &format!("invalid-topology:{fault}"), &format!("epoch {}", topology.epoch));
+        }
+        self.previous = topology.clone();
+    }
+}
+
+fn find_fault(topology: &Topology) -> Option<&'static str> {
+    let mut covered = topology.unassigned.clone();
+    let mut count = covered.len();
+    let mut hosts = BTreeSet::new();
+    for shard in &topology.shards {
+        covered.insert_all(&shard.ranges);
+        count += shard.ranges.len();
+        if !shard.replicas.iter().chain([&shard.primary]).all(|node| hosts.insert(&node.host)) {
+            return Some("address-twice");
+        }
+    }
+    (covered.len() != SLOT_COUNT || count != SLOT_COUNT).then_some("slots")
+}
+
+fn find_regression(before: &Topology, after: &Topology) -> Option<&'static str> {
+    if after.epoch <= before.epoch {
+        return Some("epoch");
+    }
+    let mut moved = SlotSet::new();
+    for shard in &after.shards {
+        for former in before.shards.iter().filter(|former| former.id != shard.id) {
+            moved.insert_all(&former.ranges.intersection(&shard.ranges));
+        }
+    }
+    for (first, last, number) in &after.ownership {
+        for (first_before, last_before, number_before) in &before.ownership {
+            let Ok(common) = SlotRange::new(Slot::at(*first.max(first_before)), Slot::at(*last.min(last_before)))
+            else {
+                continue;
+            };
+            // `cache-protocol.md`: a slot that returns during its overlap can get its former number again.
+            let mut overlaps = before.moving.iter().filter(|moving| moving.range.contains(common.first()));
+            let has_returned = overlaps.any(|moving| moving.ownership == Some(*number));
+            if (number < number_before && !has_returned) || (number == number_before && moved.overlaps(common)) {
+                return Some("ownership");
+            }
+        }
+    }
+    None
+}
