@@ -173,6 +173,9 @@ pub struct Topology {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct Moving {
     pub range: SlotRange,
+    pub from: String,
+    pub to: String,
+    pub serving: String,
     /// The number that the slots had on their previous owner.
     pub ownership: Option<u64>,
 }

@@ -44,21 +44,31 @@ impl Clock {
     }
 }
 
-/// Returns whether actions may begin at `at_s`. A window is whole hours on some days, such as `mon-fri 02:00-04:00`.
+/// Returns whether actions may begin at `at_s`.
 pub fn is_window_open(windows: &[String], at_s: u64) -> bool {
-    windows.is_empty() || windows.iter().any(|window| contains(window, at_s).expect("the window has that form"))
+    let hour = at_s / HOUR_S % HOURS_PER_WEEK;
+    let contains = |window: &String| list_open_hours(window).expect("the timeline is valid").contains(&hour);
+    windows.is_empty() || windows.iter().any(contains)
 }
 
-fn contains(window: &str, at_s: u64) -> Option<bool> {
-    let (days, hours) = window.split_once(' ')?;
+/// Returns the hours of the week in a window such as `mon-fri 22:00-06:00`, which opens on each of its days. Returns
+/// `None` unless the window consists of whole hours.
+pub fn list_open_hours(window: &str) -> Option<Vec<u64>> {
+    let (days, times) = window.split_once(' ')?;
     let (first_day, last_day) = days.split_once('-').unwrap_or((days, days));
-    let find_day = |name: &str| DAYS.iter().position(|day| *day == name);
-    let (opens, closes) = hours.split_once('-')?;
-    let parse_hour = |time: &str| time.strip_suffix(":00")?.parse::<u64>().ok();
-    let day = usize::try_from(at_s / DAY_S % 7).ok()?;
-    let hour = at_s % DAY_S / HOUR_S;
-    Some(
-        (find_day(first_day)?..=find_day(last_day)?).contains(&day)
-            && (parse_hour(opens)?..parse_hour(closes)?).contains(&hour),
-    )
+    let (opens, closes) = times.split_once('-')?;
+    let find_day = |name: &str| (0..).zip(DAYS).find(|(_, day)| *day == name).map(|(number, _)| number);
+    let parse_hour = |time: &str| time.strip_suffix(":00")?.parse::<u64>().ok().filter(|hour| *hour <= 24);
+    let first_day: u64 = find_day(first_day)?;
+    let further_days = (find_day(last_day)? + 7 - first_day) % 7;
+    let opens = parse_hour(opens)?;
+    let mut closes = parse_hour(closes)?;
+    if closes <= opens {
+        closes += 24;
+    }
+    let mut hours = Vec::new();
+    for day in first_day..=first_day + further_days {
+        hours.extend((opens..closes).map(|hour| (24 * day + hour) % HOURS_PER_WEEK));
+    }
+    Some(hours)
 }

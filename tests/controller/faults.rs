@@ -268,7 +268,7 @@ pub const OPEN_FAULTS: &[Fault] = &[
     },
     // While the leader misses half of the primaries now and then, no finding lasts long enough to become a problem.
     Fault {
-        violation: "unannounced:last-replica-is-down",
+        violation: "unannounced:view-changes",
         timeline: r#"
             approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
             00:01:01 stop for_s=25 power=refusing returns=empty server=1
@@ -290,7 +290,7 @@ pub const OPEN_FAULTS: &[Fault] = &[
     },
     // A lost node that an abort has left behind runs empty again. The remedy is to wait, which never helps.
     Fault {
-        violation: "problem-never-ends:unhealthy-node",
+        violation: "problem-never-ends:no-remedy",
         timeline: r#"
             approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
             00:01:01 stop for_s=3600 power=silent returns=empty server=5
@@ -304,7 +304,7 @@ pub const OPEN_FAULTS: &[Fault] = &[
     },
     // The remedy for a shard without a replica is refused, because an abort has left its nodes draining.
     Fault {
-        violation: "problem-never-ends:single-node-shard",
+        violation: "problem-never-ends:remedy-is-refused",
         timeline: r#"
             approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
             00:01:01 request by=autoscaler name=r4 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.4:6379","10.0.0.6:6379"],"prune":true,"replicas":1},"start":true}
@@ -315,9 +315,10 @@ pub const OPEN_FAULTS: &[Fault] = &[
             02:03:23 request by=ann name=r9 body={"add":[{"address":"10.0.1.3:6379","replica_of":"10.0.0.2:6379"}],"start":true}
         "#,
     },
-    // After several lost nodes and a foreign move, the repair that the remedy names fails its own check for drift.
+    // Another tool has moved a slot to a node that is then lost. The repair that the remedy names fails its own check
+    // for drift.
     Fault {
-        violation: "problem-never-ends:membership",
+        violation: "problem-never-ends:remedy-is-refused",
         timeline: r#"
             approvals=1 driver=redis healing=automatic replicas=1 review_s=2 shards=3
             00:01:45 stop for_s=172800 power=refusing returns=moved server=3

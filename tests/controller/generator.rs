@@ -8,6 +8,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
+use strum::VariantArray;
 
 use crate::api::Node;
 use crate::clock::{DAY_S, HOUR_S};
@@ -21,7 +22,7 @@ const DURATION_MIN_S: u64 = 3 * DAY_S;
 const SPARES_FOR_ON_CALL: usize = 8;
 const WINDOWS: [&str; 3] = ["mon-sun 02:00-04:00", "mon-fri 20:00-23:00", "thu 02:00-04:00"];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 enum Kind {
     // Requests.
     AddShard,
@@ -50,34 +51,11 @@ enum Kind {
     Election,
 }
 
-const REQUESTS: [Kind; 11] = [
-    Kind::AddShard,
-    Kind::AddReplica,
-    Kind::Replace,
-    Kind::Drain,
-    Kind::GiveUp,
-    Kind::Resize,
-    Kind::Rebalance,
-    Kind::Switchover,
-    Kind::Repair,
-    Kind::Undo,
-    Kind::List,
-];
-const OTHERS: [Kind; 11] = [
-    Kind::Steer,
-    Kind::Maintenance,
-    Kind::Policy,
-    Kind::ReviewerLeaves,
-    Kind::Crash,
-    Kind::Restart,
-    Kind::Copies,
-    Kind::Fill,
-    Kind::DropUser,
-    Kind::OtherTool,
-    Kind::Election,
-];
-
 impl Kind {
+    fn is_request(self) -> bool {
+        self < Self::Steer
+    }
+
     /// Returns how likely a seed with `driver` is to have this kind.
     const fn weigh(self, driver: DriverName) -> f64 {
         match (self, driver) {
@@ -122,9 +100,9 @@ impl Generator {
     pub fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let setup = draw_setup(&mut random);
-        let mut kinds = Vec::new();
-        while kinds.iter().filter(|kind| REQUESTS.contains(kind)).count() < 2 {
-            kinds = REQUESTS.iter().chain(&OTHERS).copied().collect();
+        let mut kinds: Vec<Kind> = Vec::new();
+        while kinds.iter().filter(|kind| kind.is_request()).count() < 2 {
+            kinds = Kind::VARIANTS.to_vec();
             kinds.retain(|kind| random.random_bool(kind.weigh(setup.driver)));
         }
         let mut verbs = vec![Verb::Start, Verb::Refresh, Verb::Repeat, Verb::Withdraw, Verb::Reject];

@@ -20,7 +20,7 @@ const RESUME_ATTEMPTS: u32 = 2;
 const RESTART_S: u64 = 20;
 /// The caller of a maintenance waits 2, 4, 8 and so on seconds between calls, up to this power of two.
 const MAINTENANCE_DELAY_EXPONENT_MAX: u32 = 14;
-const THROTTLED_SLOTS_PER_SECOND: u64 = 40;
+pub const THROTTLED_SLOTS_PER_SECOND: usize = 40;
 
 #[derive(Clone, Debug)]
 pub enum Task {
@@ -84,7 +84,10 @@ impl World {
                 self.schedule(ON_CALL_DELAY_S, task.unwrap_or(Task::Unblock { plan, attempt: 0 }));
             }
             "problem.began" => self.page_on_call(),
-            "problem.ended" if self.records().cluster.problems.is_empty() => self.journal.borrow_mut().remedies = 0,
+            "problem.ended" if self.records().cluster.problems.is_empty() => {
+                self.journal.borrow_mut().remedies = 0;
+                self.journal.borrow_mut().was_remedy_accepted = None;
+            }
             _ => {}
         }
         self.journal.borrow_mut().notifications.push(notification);
@@ -238,6 +241,9 @@ impl World {
         };
         if self.call(by, "POST", &format!("/plans/{plan}/{path}"), body).await.is_success() {
             self.cover("verb", &name_of(verb));
+            if verb == Verb::Throttle {
+                self.journal.borrow_mut().throttled.insert(plan.to_owned());
+            }
             let declines = matches!(verb, Verb::Withdraw | Verb::Reject | Verb::Pause | Verb::Abort | Verb::Rollback);
             self.journal.borrow_mut().has_declined |= declines && self.records().plans[plan].plan.is_by_leader();
         }
@@ -324,11 +330,15 @@ impl World {
             if path == "/plans" || path.ends_with("/drain") {
                 body["start"] = json!(true);
             }
-            if path == "/plans" {
-                self.propose(Person::OnCall, "remedy".to_owned(), body).await;
+            // A remedy can begin with the abort of the leader's own repair.
+            self.journal.borrow_mut().has_declined |= path.ends_with("/abort");
+            let is_accepted = if path == "/plans" {
+                let answer = self.propose(Person::OnCall, "remedy".to_owned(), body).await;
+                !matches!(answer, Some(Answer::Refused(_)))
             } else {
-                self.call(Person::OnCall, &method, path, body).await;
-            }
+                self.call(Person::OnCall, &method, path, body).await.is_success()
+            };
+            self.journal.borrow_mut().was_remedy_accepted = Some(is_accepted);
         }
     }
 

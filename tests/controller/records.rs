@@ -7,8 +7,8 @@ use crate::clock::{HOUR_S, HOURS_PER_WEEK, is_window_open};
 use crate::model::{ServerNumber, find_number};
 use crate::timeline::Healing;
 
-/// No log entry creates more plans than this.
-const NEW_PLANS_MAX: usize = 4;
+/// A reading first lists this many of the newest plans.
+const NEW_PLANS_USUAL: usize = 2;
 
 pub struct Records {
     pub cluster: Cluster,
@@ -74,8 +74,15 @@ impl Records {
     /// in full only if its state has changed, or if `is_thorough`. Returns `None` if the group has no leader.
     pub async fn update(&mut self, api: &Api, is_thorough: bool, updated: &mut Vec<String>) -> Option<()> {
         self.cluster = api.get("").await?;
-        let newest: Page<PlanItem> = api.get(&format!("/plans?limit={NEW_PLANS_MAX}")).await?;
-        for item in newest.items.into_iter().rev() {
+        let mut limit = NEW_PLANS_USUAL;
+        let newest = loop {
+            let page: Page<PlanItem> = api.get(&format!("/plans?limit={limit}")).await?;
+            if page.items.len() < limit || page.items.iter().any(|item| self.plans.contains_key(&item.id)) {
+                break page.items;
+            }
+            limit *= 2;
+        };
+        for item in newest.into_iter().rev() {
             if !self.plans.contains_key(&item.id) {
                 self.add_plan(api, item.id).await?;
             }
@@ -141,6 +148,9 @@ impl Records {
 
     /// Returns when the window of an unfinished plan next opens.
     pub fn find_next_window_s(&self, now_s: u64) -> Option<u64> {
+        if self.list_unfinished().all(|record| record.plan.limits.windows.is_empty()) {
+            return None;
+        }
         let mut hours = (now_s / HOUR_S + 1..=now_s / HOUR_S + HOURS_PER_WEEK).map(|hour| hour * HOUR_S);
         hours.find(|at_s| {
             let mut windows = self.list_unfinished().map(|record| &record.plan.limits.windows);

@@ -80,6 +80,24 @@ fn seed_and_its_printed_timeline_give_the_same_run() {
     }
 }
 
+#[test]
+fn timeline_that_the_model_would_misread_is_refused() {
+    let setup = "approvals=1 driver=redis healing=report replicas=1 review_s=2 shards=3";
+    assert!(format!("{setup}\n00:01:00 fill server=24").parse::<Timeline>().is_ok());
+    assert!(setup.replace("shards=3", "shards=0").parse::<Timeline>().is_err());
+    for steps in [
+        "00:01:00 fill server=25",
+        "00:01:99 wait",
+        "00:02:00 wait\n00:01:00 wait",
+        "00:01:00 steer request=r1 verb=abort",
+        "00:01:00 stop for_s=5 power=running returns=empty server=1",
+        r#"00:01:00 policy patch={"approvals":0}"#,
+        r#"00:01:00 policy patch={"limits":{"windows":["mon 02:30-04:00"]}}"#,
+    ] {
+        assert!(format!("{setup}\n{steps}").parse::<Timeline>().is_err(), "{steps}");
+    }
+}
+
 fn read_variable(name: &str) -> Option<String> {
     std::env::var(format!("SIMULATION_{name}")).ok().filter(|text| !text.is_empty())
 }

@@ -12,12 +12,13 @@
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::model::{CopySpeed, Power, Return, ServerNumber};
+use crate::clock::list_open_hours;
+use crate::model::{CopySpeed, Power, Return, SERVER_COUNT, ServerNumber};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Timeline {
@@ -82,7 +83,8 @@ pub enum Event {
     /// Posts `body` to the cluster's plans. Later events refer to the request as `name`, and so do the fields
     /// `replaces` and `revert` of a body.
     Request { by: Person, name: String, body: Value },
-    /// Acts on the newest plan of a request. The name `leader` stands for the leader's newest plan.
+    /// Acts on the newest plan of a request. The name `leader` stands for the leader's newest plan, and `NAME-again`
+    /// for the repetition of a request.
     Steer { verb: Verb, request: String },
     /// Begins a maintenance, restarts the server and ends the maintenance, unless the caller leaves earlier.
     Maintenance { server: ServerNumber, leaves: Departure },
@@ -167,6 +169,7 @@ fn parse_time(text: &str) -> anyhow::Result<u64> {
     for part in text.split(':') {
         seconds = 60 * seconds + part.parse::<u64>().with_context(|| format!("`{text}` is not a time"))?;
     }
+    ensure!(format_time(seconds) == text, "`{text}` is not a time in the form HH:MM:SS");
     Ok(seconds)
 }
 
@@ -222,7 +225,9 @@ impl FromStr for Step {
         let (time, rest) = line.split_once(' ').context("the event is missing")?;
         let (name, fields) = rest.split_once(' ').unwrap_or((rest, ""));
         let tag = Map::from_iter([("event".to_owned(), Value::from(name))]);
-        Ok(Self { at_s: parse_time(time)?, event: parse_fields(fields, tag)? })
+        let event = parse_fields(fields, tag)?;
+        ensure!(fields.is_empty() || !matches!(event, Event::Election | Event::Wait), "{name} has no fields");
+        Ok(Self { at_s: parse_time(time)?, event })
     }
 }
 
@@ -234,10 +239,49 @@ impl FromStr for Timeline {
         let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         let first = lines.next().context("the timeline is empty")?;
         let setup = parse_fields(first, Map::new()).with_context(|| format!("cannot read the setup `{first}`"))?;
+        check_setup(&setup).with_context(|| format!("cannot use the setup `{first}`"))?;
         let mut steps = Vec::new();
         for line in lines {
-            steps.push(line.parse().with_context(|| format!("cannot read the step `{line}`"))?);
+            let step = line.parse().with_context(|| format!("cannot read the step `{line}`"))?;
+            check_step(&step, &steps).with_context(|| format!("cannot use the step `{line}`"))?;
+            steps.push(step);
         }
         Ok(Self { setup, steps })
     }
+}
+
+fn check_setup(setup: &Setup) -> anyhow::Result<()> {
+    let servers = setup.shards.saturating_mul(setup.replicas.saturating_add(1));
+    ensure!((1..=SERVER_COUNT).contains(&servers), "the shards must have from 1 to {SERVER_COUNT} servers in all");
+    ensure!(setup.approvals <= 1, "there is only one reviewer");
+    Ok(())
+}
+
+/// Refuses a step that the model or the rules would misread, and so report as a fault of the controller.
+fn check_step(step: &Step, earlier: &[Step]) -> anyhow::Result<()> {
+    ensure!(earlier.last().is_none_or(|last| last.at_s <= step.at_s), "it is earlier than the step before it");
+    let fields = serde_json::to_value(&step.event)?;
+    for number in [&fields["server"], &fields["to"]].into_iter().filter_map(Value::as_u64) {
+        ensure!((1..=SERVER_COUNT as u64).contains(&number), "the servers have the numbers 1 to {SERVER_COUNT}");
+    }
+    let windows = [&fields["body"], &fields["patch"]].map(|object| object["limits"]["windows"].as_array());
+    for window in windows.into_iter().flatten().flatten() {
+        ensure!(window.as_str().and_then(list_open_hours).is_some(), "{window} is not a window of whole hours");
+    }
+    match &step.event {
+        Event::Stop { power: Power::Running, .. } => bail!("a stopped server is `refusing` or `silent`"),
+        Event::Policy { patch } => {
+            for setting in ["approvals", "auto_approve_max_slots"] {
+                ensure!(patch.get(setting).is_none(), "only the setup can set `{setting}`");
+            }
+        }
+        Event::Steer { request, .. } if request != "leader" => {
+            let first = request.trim_end_matches("-again");
+            let is_sent =
+                earlier.iter().any(|step| matches!(&step.event, Event::Request { name, .. } if name == first));
+            ensure!(is_sent, "no earlier request has the name {request}");
+        }
+        _ => {}
+    }
+    Ok(())
 }

@@ -43,6 +43,10 @@ pub struct Journal {
     pub has_declined: bool,
     /// The remedies that the operator on call has followed since the cluster last had no problem.
     pub remedies: usize,
+    /// Whether the controller has accepted the last of those remedies.
+    pub was_remedy_accepted: Option<bool>,
+    /// The plans whose rollout a person has throttled.
+    pub throttled: BTreeSet<String>,
     pub has_faults: bool,
     /// Counts the events, and the starts of servers.
     pub events: usize,

@@ -258,6 +258,10 @@ impl Model {
         self.servers.iter().any(|server| server.id.as_str() == id && server.power == Power::Running)
     }
 
+    pub fn has_moved_server(&self) -> bool {
+        self.servers.iter().any(|server| server.address != make_address(0, server.number))
+    }
+
     pub const fn next_change(&self) -> Option<Instant> {
         self.next_change
     }

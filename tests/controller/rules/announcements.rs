@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{Slot, SlotSet};
 
-use super::{Deadlines, list_outages};
+use super::healing::is_at_rest;
+use super::{Deadlines, is_view_partial, list_outages};
 use crate::api::Shard;
 use crate::member::Notification;
 use crate::model::{CopySpeed, Link};
@@ -29,6 +30,11 @@ pub struct Announcements {
     missing: (SlotSet, u64),
     /// The plan that was last announced for review, and when.
     last_review: Option<(String, u64)>,
+    /// The last plans of the requests that have ended, until that has been announced.
+    ended: BTreeSet<String>,
+    is_view_partial: bool,
+    /// When the leader last lost or regained a majority of the primaries.
+    view_changed_s: Option<u64>,
 }
 
 impl Announcements {
@@ -71,8 +77,11 @@ impl Announcements {
         }
     }
 
-    /// Notes the slots whose loss a plan or its rollout reports.
-    pub fn note_reports(&mut self, world: &World, record: &PlanRecord) {
+    /// Notes the end of a request, and the slots whose loss a plan or its rollout reports.
+    pub fn note_plan(&mut self, world: &World, record: &PlanRecord) {
+        if record.is_newest() && record.outcome.is_final() {
+            self.ended.insert(record.plan.id.clone());
+        }
         for report in record.rollout.iter().flat_map(|rollout| &rollout.data_loss) {
             self.reported.insert_all(&report.slots);
         }
@@ -94,6 +103,12 @@ impl Announcements {
     pub fn judge(&mut self, world: &World, deadlines: &mut Deadlines) {
         let records = world.records();
         let outages = list_outages(world);
+        let now_s = world.clock.awake_s();
+        if is_view_partial(world) != self.is_view_partial {
+            self.is_view_partial = !self.is_view_partial;
+            self.view_changed_s = Some(now_s);
+        }
+        let has_view_changed = self.view_changed_s.is_some_and(|at_s| now_s < at_s + ANNOUNCEMENT_MAX_S);
         for shard in records.shards.iter().filter(|shard| !shard.ranges.is_empty()) {
             let primary = &records.find_node(&shard.primary).address;
             let trouble = if outages.contains(primary) { Some("outage") } else { self.find_lost_replica(world, shard) };
@@ -101,11 +116,30 @@ impl Announcements {
             let is_announced = self.problems.iter().any(|(problem, message)| {
                 problem.starts_with("cluster/") || names_shard(&records, shard, &format!("{problem} {message}"))
             });
-            if !is_announced && deadlines.is_overdue(format!("{} {trouble}", shard.id), ANNOUNCEMENT_MAX_S) {
-                world.report(8, &format!("unannounced:{trouble}"), &format!("in the shard of {primary}"));
+            // Decision 0027: a new leader begins the grace period again.
+            let term = *world.member.controller.leading().borrow();
+            if !is_announced && deadlines.is_overdue(format!("{} {trouble} {term:?}", shard.id), ANNOUNCEMENT_MAX_S) {
+                let situation = if has_view_changed { "view-changes" } else { trouble };
+                world.report(8, &format!("unannounced:{situation}"), &format!("{trouble} in the shard of {primary}"));
             }
         }
         self.judge_keys(world, deadlines);
+        self.judge_endings(world, deadlines);
+    }
+
+    /// Checks that the end of each request and each problem is announced, as `monitoring.md` says.
+    fn judge_endings(&mut self, world: &World, deadlines: &mut Deadlines) {
+        self.ended.retain(|plan| !world.journal.borrow().has_announced("request.finished", plan));
+        for plan in &self.ended {
+            if deadlines.is_overdue(format!("{plan} has ended"), ANNOUNCEMENT_MAX_S) {
+                world.report(8, "unannounced:end-of-request", &world.records().plans[plan].describe());
+            }
+        }
+        if self.problems.len() > world.records().cluster.problems.len()
+            && deadlines.is_overdue("a problem has ended".to_owned(), ANNOUNCEMENT_MAX_S)
+        {
+            world.report(8, "unannounced:end-of-problem", &format!("{:?}", self.problems));
+        }
     }
 
     /// Returns what is the matter if a shard has had a working replica, and now has none.
@@ -143,6 +177,10 @@ impl Announcements {
             self.missing = (model.list_missing_keys(), model.version);
         }
         drop(model);
+        // Once the cluster is at rest, a report no longer excuses the loss of a key that it still has.
+        if is_at_rest(world) && world.servers.read().serves_all_slots() {
+            self.reported = self.reported.intersection(&self.missing.0);
+        }
         let mut unreported = self.missing.0.clone();
         unreported.remove_all(&self.reported);
         let first: Option<Slot> = unreported.iter().next();

@@ -1,10 +1,10 @@
 //! Rule 9: a problem with a remedy gets its plan, and a plan that ends an outage starts. Rule 10: once the faults stop,
 //! every request ends, the newest list holds and the cluster becomes healthy. No plan repeats without effect.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::results::list_gaps;
-use super::{Deadlines, list_outages};
+use super::{Deadlines, is_view_partial, list_outages};
 use crate::records::{PlanRecord, Records};
 use crate::timeline::{self, DriverName, Person, name_of};
 use crate::world::{Answer, World};
@@ -15,8 +15,8 @@ const REPETITIONS_MAX: usize = 3;
 
 #[derive(Default)]
 pub struct Healing {
-    /// For each present problem that a repair would end, the number of plans that the cluster had when it began.
-    problems: BTreeMap<String, usize>,
+    /// The number of plans when the cluster last had no problem.
+    plans_before_problems: usize,
     started: BTreeSet<String>,
     proposed: BTreeSet<String>,
     /// The title of the leader's last request, and the number of events before it.
@@ -68,16 +68,17 @@ impl Healing {
     }
 
     fn judge_problems(&mut self, world: &World, records: &Records, deadlines: &mut Deadlines) {
-        let known = std::mem::take(&mut self.problems);
+        if records.cluster.problems.is_empty() {
+            self.plans_before_problems = records.plans.len();
+        }
         for problem in &records.cluster.problems {
             if problem.remedy.as_ref().is_none_or(|remedy| remedy.kind != "repair") {
                 continue;
             }
-            let plans_before = known.get(&problem.message).copied().unwrap_or(records.plans.len());
-            self.problems.insert(problem.message.clone(), plans_before);
-            // Once the leader has tried, it backs off for up to half an hour.
-            let is_for_problem = |record: &&PlanRecord| record.sequence >= plans_before || record.is_unfinished();
-            let has_plan = records.plans.values().filter(is_for_problem).any(|record| record.plan.urgent);
+            // `on-call.md`: once a repair has been tried, the leader backs off for up to half an hour.
+            let is_recent =
+                |record: &&PlanRecord| record.sequence >= self.plans_before_problems || record.is_unfinished();
+            let has_plan = records.plans.values().filter(is_recent).any(|record| record.plan.urgent);
             // Decision 0027: while a node is silent, the servers cannot forget one that was replaced.
             let model = world.servers.read();
             let has_silent_node =
@@ -97,12 +98,10 @@ impl Healing {
 
 /// Returns whether one of the restraints in `on-call.md` and decision 0027 applies.
 fn is_restrained(world: &World, records: &Records) -> bool {
-    let owners = records.shards.iter().filter(|shard| !shard.ranges.is_empty()).count();
-    let is_view_partial = 2 * list_outages(world).len() >= owners;
     world.setup.driver != DriverName::Redis
         || records.cluster.policy.healing == timeline::Healing::Report
         || world.journal.borrow().has_declined
-        || is_view_partial
+        || is_view_partial(world)
         || !records.cluster.maintenance.is_empty()
         || !world.servers.read().foreign_slots.is_empty()
 }
@@ -111,11 +110,13 @@ fn is_restrained(world: &World, records: &Records) -> bool {
 fn ends_outage(world: &World, record: &PlanRecord) -> bool {
     let records = world.records();
     let outages = list_outages(world);
-    let mut dead = records.nodes.iter().filter(|node| outages.contains(&node.address));
-    let mut sources = record.plan.actions.iter().filter(|action| action.kind != "move_slots");
-    dead.any(|node| {
-        sources.any(|action| action.from.as_ref().is_some_and(|from| *from == node.id || *from == node.shard))
-    })
+    for action in record.plan.actions.iter().filter(|action| action.kind != "move_slots") {
+        let mut dead = records.nodes.iter().filter(|node| outages.contains(&node.address));
+        if action.from.as_ref().is_some_and(|from| dead.any(|node| *from == node.id || *from == node.shard)) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Checks that a list does not start after its author has sent a newer one that it contradicts.
@@ -163,7 +164,13 @@ pub fn judge_end(world: &World) {
         let state = record.rollout.as_ref().map_or(&record.plan.state, |rollout| &rollout.state);
         world.report(10, &format!("request-never-ends:{state}:{}", record.outcome.wait_code()), &record.describe());
     } else if let Some(problem) = records.cluster.problems.first() {
-        world.report(10, &format!("problem-never-ends:{}", problem.code), &problem.message);
+        let has_choices = problem.remedy.as_ref().is_some_and(|remedy| !remedy.choices.is_empty());
+        let reason = match world.journal.borrow().was_remedy_accepted {
+            Some(false) => "remedy-is-refused",
+            Some(true) if has_choices => "remedy-has-no-effect",
+            _ => "no-remedy",
+        };
+        world.report(10, &format!("problem-never-ends:{reason}"), &problem.message);
     } else if let Some(address) = list_outages(world).first() {
         world.report(10, "outage-never-ends", address);
     } else if let Some((gap, answer)) = find_gap_of_list(world, &records) {

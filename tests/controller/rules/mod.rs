@@ -86,7 +86,7 @@ impl Rules {
             self.approvals.judge_plan(world, record);
             self.results.judge_plan(world, record);
             self.waits.judge_plan(world, record);
-            self.announcements.note_reports(world, record);
+            self.announcements.note_plan(world, record);
             self.healing.judge_plan(world, record);
         }
         self.approvals.judge_servers(world);
@@ -157,4 +157,13 @@ fn list_outages(world: &World) -> Vec<String> {
     let owners = records.shards.iter().filter(|shard| !shard.ranges.is_empty());
     let primaries = owners.map(|shard| records.find_node(&shard.primary));
     primaries.filter(|node| !model.runs_node(&node.id, &node.address)).map(|node| node.address.clone()).collect()
+}
+
+/// Returns whether a server replies for at most half of the primaries with slots.
+fn is_view_partial(world: &World) -> bool {
+    let records = world.records();
+    let model = world.servers.read();
+    let owners = records.shards.iter().filter(|shard| !shard.ranges.is_empty());
+    let reached = owners.clone().filter(|shard| model.answers(&records.find_node(&shard.primary).address));
+    2 * reached.count() <= owners.count()
 }

@@ -8,6 +8,7 @@ use slotkeeper_core::domain::SlotSet;
 use crate::api::{Node, Rollout};
 use crate::clock::is_window_open;
 use crate::model::{ServerNumber, find_number};
+use crate::people::THROTTLED_SLOTS_PER_SECOND;
 use crate::records::{PlanRecord, Records};
 use crate::timeline::DriverName;
 use crate::world::{Answer, World};
@@ -34,7 +35,8 @@ pub type Gap = (&'static str, String);
 
 /// What a rollout has done so far.
 struct Trace {
-    started_s: u64,
+    /// The limit on slots per second, since when it has applied, and the slots that had moved by then.
+    rate: (Option<usize>, u64, usize),
     slots_done: usize,
     /// The plan's slots that have been with their target at some time.
     arrived: SlotSet,
@@ -51,20 +53,24 @@ impl Results {
         self.judge_requests(world, record);
         let Some(rollout) = &record.rollout else { return };
         let trace = self.rollouts.entry(record.plan.id.clone()).or_insert_with(|| Trace {
-            started_s: world.clock.now_s(),
+            rate: (record.plan.limits.slots_per_second, world.clock.now_s(), 0),
             slots_done: 0,
             arrived: SlotSet::new(),
             added: record.plan.list_servers().filter(|server| !self.members.contains(server)).collect(),
             was_moving: true,
             plans: world.records().plans.len(),
         });
+        let is_throttled = world.journal.borrow().throttled.contains(&record.plan.id);
+        if is_throttled && trace.rate.0.is_none_or(|rate| rate > THROTTLED_SLOTS_PER_SECOND) {
+            trace.rate = (Some(THROTTLED_SLOTS_PER_SECOND), world.clock.now_s(), rollout.progress.slots_done);
+        }
         let arrived_before = trace.arrived.len();
         judge_count(world, record, rollout, trace);
         // The slots can also reach their target through another plan, and the rollout then skips them.
         let arrivals = trace.arrived.len() - arrived_before;
         let is_alone = trace.plans == world.records().plans.len();
         if arrivals > 0 && rollout.progress.slots_done == trace.slots_done + arrivals && trace.was_moving && is_alone {
-            judge_limits(world, record, rollout.progress.slots_done, trace.started_s);
+            judge_limits(world, record, rollout.progress.slots_done, trace);
         }
         trace.slots_done = rollout.progress.slots_done;
         trace.plans = world.records().plans.len();
@@ -110,7 +116,11 @@ impl Results {
         for request in &world.journal.borrow().requests[self.answered..] {
             self.answered += 1;
             // During a rollout, the answer is about the cluster that the rollout will leave.
-            if request.answer == Answer::Holds && records.list_unfinished().all(|record| record.rollout.is_none()) {
+            // An address that a server has left can mean a former node.
+            if request.answer == Answer::Holds
+                && !world.servers.read().has_moved_server()
+                && records.list_unfinished().all(|record| record.rollout.is_none())
+            {
                 gaps.extend(list_gaps(&records, &request.body).into_iter().map(|gap| (gap, request.name.clone())));
             }
         }
@@ -121,7 +131,7 @@ impl Results {
 }
 
 /// Checks a rollout that has just moved slots.
-fn judge_limits(world: &World, record: &PlanRecord, slots_done: usize, started_s: u64) {
+fn judge_limits(world: &World, record: &PlanRecord, slots_done: usize, trace: &Trace) {
     let limits = &record.plan.limits;
     let now_s = world.clock.now_s();
     // `control-rollout.md`: a plan for slots that nobody serves is urgent, and does not wait for a window.
@@ -137,12 +147,11 @@ fn judge_limits(world: &World, record: &PlanRecord, slots_done: usize, started_s
     {
         world.report(2, "slots-move-outside-window", &record.describe());
     }
-    let elapsed_s = usize::try_from(now_s + 1 - started_s).unwrap();
-    if limits
-        .slots_per_second
-        .is_some_and(|rate| slots_done > rate * elapsed_s + MOVES_AHEAD_MAX * limits.slots_per_move)
-    {
-        world.report(2, "slots-move-too-fast", &format!("{slots_done} slots in {elapsed_s} s: {}", record.describe()));
+    let (Some(rate), since_s, slots_before) = trace.rate else { return };
+    let elapsed_s = usize::try_from(now_s + 1 - since_s).unwrap();
+    let slots = slots_done.saturating_sub(slots_before);
+    if slots > rate * elapsed_s + MOVES_AHEAD_MAX * limits.slots_per_move {
+        world.report(2, "slots-move-too-fast", &format!("{slots} slots in {elapsed_s} s: {}", record.describe()));
     }
 }
 

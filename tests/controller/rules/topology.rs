@@ -1,10 +1,11 @@
-//! Rule 6: every topology is valid as `client-protocol.md` defines that, and ownership numbers only rise.
+//! Rule 6: every topology passes the checks on its content in `client-protocol.md`, and ownership numbers only rise.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{SLOT_COUNT, Slot, SlotRange, SlotSet};
 
-use crate::api::Topology;
+use crate::api::{Moving, Topology};
+use crate::timeline::DriverName;
 use crate::world::World;
 
 pub struct Topologies {
@@ -22,25 +23,56 @@ impl Topologies {
         if *topology == self.previous {
             return;
         }
-        if let Some(fault) = find_fault(topology).or_else(|| find_regression(&self.previous, topology)) {
+        if let Some(fault) =
+            find_fault(topology, world.setup.driver).or_else(|| find_regression(&self.previous, topology))
+        {
             world.report(6, &format!("invalid-topology:{fault}"), &format!("epoch {}", topology.epoch));
         }
         self.previous = topology.clone();
     }
 }
 
-fn find_fault(topology: &Topology) -> Option<&'static str> {
+fn find_fault(topology: &Topology, driver: DriverName) -> Option<&'static str> {
     let mut covered = topology.unassigned.clone();
     let mut count = covered.len();
     let mut hosts = BTreeSet::new();
+    let mut shards = BTreeMap::new();
     for shard in &topology.shards {
         covered.insert_all(&shard.ranges);
         count += shard.ranges.len();
         if !shard.replicas.iter().chain([&shard.primary]).all(|node| hosts.insert(&node.host)) {
             return Some("address-twice");
         }
+        if shards.insert(&shard.id, &shard.ranges).is_some() {
+            return Some("shard-twice");
+        }
     }
-    (covered.len() != SLOT_COUNT || count != SLOT_COUNT).then_some("slots")
+    if covered.len() != SLOT_COUNT || count != SLOT_COUNT {
+        return Some("slots");
+    }
+    let mut previous = None;
+    for Moving { range, from, to, serving, .. } in &topology.moving {
+        let (serving, other) = if serving == "from" { (from, to) } else { (to, from) };
+        let is_served =
+            shards.get(serving).is_some_and(|slots| slots.intersection(&collect(*range)).len() == range.count());
+        if !is_served || from == to || !shards.contains_key(other) || previous >= Some(range.first()) {
+            return Some("moving");
+        }
+        previous = Some(range.last());
+    }
+    let mut next = 0;
+    for (first, last, number) in &topology.ownership {
+        if *first != next || *number == 0 {
+            return Some("ownership");
+        }
+        next = last + 1;
+    }
+    // Caches and workers have a number for each slot.
+    (driver != DriverName::Redis && next != SLOT_COUNT).then_some("ownership")
+}
+
+fn collect(range: SlotRange) -> SlotSet {
+    SlotSet::from_ranges([range]).expect("one range has no slot twice")
 }
 
 fn find_regression(before: &Topology, after: &Topology) -> Option<&'static str> {

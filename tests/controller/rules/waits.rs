@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::Deadlines;
-use crate::api::Rollout;
+use crate::api::{Node, Rollout};
 use crate::clock::is_window_open;
 use crate::model::Link;
 use crate::records::{PlanRecord, Records};
@@ -100,11 +100,13 @@ fn find_dead_end<'a>(records: &'a Records, mut record: &'a PlanRecord) -> Option
 fn has_server_trouble(world: &World, records: &Records) -> bool {
     let model = world.servers.read();
     let is_troubled = |number| !model.is_running(number) || matches!(model.server(number).link, Link::Copying { .. });
+    let has_left = |node: &Node| !node.unjoined && node.server().is_some_and(|number| model.is_unused(number));
     let mut planned = records.list_unfinished().flat_map(|record| record.plan.list_servers());
     let mut nodes = records.nodes.iter().filter(|node| node.state != "lost");
     // The values of a cache move for as long as the overlap lasts.
     let has_overlap = world.setup.driver == DriverName::Cache && !records.topology.moving.is_empty();
     has_overlap
+        || (world.setup.driver == DriverName::Redis && nodes.clone().any(has_left))
         || !records.cluster.problems.is_empty()
         || planned.any(is_troubled)
         || nodes.any(|node| !model.runs_node(&node.id, &node.address) || node.server().is_some_and(is_troubled))
