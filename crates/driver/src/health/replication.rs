@@ -31,7 +31,7 @@ impl dyn Prober + '_ {
         }
     }
 
-    /// Checks that [`Self::redirect_replica`] can promote the Redis server `node` once `primary` leaves.
+    /// Checks that `redirect_replica` can promote the Redis server `node` once `primary` leaves.
     ///
     /// # Errors
     /// Fails if `ROLE` fails, or if the server replicates from another server than `primary`.
