@@ -62,6 +62,17 @@ pub const OPEN_FAULTS: &[Fault] = &[
             27:17:23 stop for_s=60 power=silent returns=empty server=5
         "#,
     },
+    // One primary is silent and the others return empty. The leader says that it plans a remedy, and proposes none.
+    Fault {
+        violation: "problem-gets-no-plan:other-node",
+        timeline: "
+            approvals=1 driver=redis healing=automatic replicas=0 review_s=2 shards=3
+            00:01:01 stop for_s=3600 power=silent returns=with-files server=1
+            00:01:13 stop for_s=300 power=refusing returns=empty server=2
+            00:03:52 stop for_s=5 power=silent returns=empty server=3
+            00:04:52 stop for_s=2 power=silent returns=without-keys server=3
+        ",
+    },
     // Only the caller of a maintenance starts its approved switchover. A rollout yields to that plan, and freezes.
     Fault {
         violation: "request-stands-still:approved",

@@ -159,14 +159,11 @@ fn list_outages(world: &World) -> Vec<String> {
     primaries.filter(|node| !model.runs_node(&node.id, &node.address)).map(|node| node.address.clone()).collect()
 }
 
-/// Returns whether a server replies for at most half of the primaries with slots, or one is silent and all others have
-/// been replaced.
+/// Returns whether a server replies for at most half of the primaries with slots.
 fn is_view_partial(world: &World) -> bool {
-    let outages = list_outages(world).len();
     let records = world.records();
     let model = world.servers.read();
     let owners = records.shards.iter().filter(|shard| !shard.ranges.is_empty());
-    let replies = owners.clone().filter(|shard| model.answers(&records.find_node(&shard.primary).address)).count();
-    let primaries = owners.count();
-    2 * replies <= primaries || (replies < primaries && outages == primaries)
+    let reached = owners.clone().filter(|shard| model.answers(&records.find_node(&shard.primary).address));
+    2 * reached.count() <= owners.count()
 }
