@@ -92,7 +92,7 @@ def execute(member, name, request):
         member.call(f"{path}/approvals", {"digest": plan["digest"], "acks": acks})
     with timed(f"roll out: {name}"):
         member.call(f"{path}/rollout", {})
-        eventually(lambda: member.call(f"{path}/rollout")["state"] == "succeeded")
+        eventually(lambda: member.call(f"{path}/rollout")["state"] == "done")
 
 
 def run(members, args):

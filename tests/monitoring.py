@@ -108,7 +108,7 @@ def check_rollout(prometheus, cluster):
     prometheus.expect(f"slotkeeper_cluster_unassigned_slots{{{label}}} == 16384")
     cli("cluster", "adopt", f"--seed=127.0.0.1:{source}")
     plan = cli("plan", "create", f"--add=127.0.0.1:{target}", "--max-moves=512")["plan"]
-    prometheus.expect(f"slotkeeper_plans_awaiting_review{{{label}}} == 1")
+    prometheus.expect(f"slotkeeper_plans_needing_person{{{label}}} == 1")
     acks = [f"--ack={check['code']}" for check in plan["checks"] if check.get("needs_ack")]
     cli("plan", "approve", plan["id"], "--digest", plan["digest"], *acks)
     run(BINARY, "plan", "start", plan["id"], "--yes", "--watch")

@@ -44,7 +44,7 @@ def roll_out(member, cluster, request):
     path = start_rollout(member, cluster, request)
     while (rollout := member.call(f"{path}?wait=10s&known_state=running"))["state"] == "running":
         pass
-    assert rollout["state"] == "succeeded", rollout
+    assert rollout["state"] == "done", rollout
 
 
 def list_hosts(count):

@@ -42,7 +42,7 @@ class PlainTable:
             reply = json.load(response)
         self.has_extra_node = not self.has_extra_node
         self.epoch += 1
-        assert (reply["plan"]["state"], reply["epoch"]) == ("succeeded", self.epoch), reply
+        assert (reply["plan"]["state"], reply["epoch"]) == ("done", self.epoch), reply
 
 
 def measure(kind, clients, body=None):

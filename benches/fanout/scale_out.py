@@ -143,7 +143,7 @@ def run(count, is_secure):
         kill_follower(group, count)
         assert not fleet.has_succeeded(plan), "the rollout ended before the clients had moved"
         path = f"/v1/clusters/default/plans/{plan}/rollout?wait=5s&known_state=running"
-        eventually(lambda: group.get(group.running[0], path)["state"] == "succeeded", seconds=600)
+        eventually(lambda: group.get(group.running[0], path)["state"] == "done", seconds=600)
         ended_at = time.monotonic()
         epoch = fleet.cli("cluster", "show")["epoch"]
         eventually(lambda: all(state["epoch"] == epoch for state in group.ask_clients()))

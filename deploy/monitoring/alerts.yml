@@ -66,7 +66,7 @@ groups:
           runbook: docs/troubleshooting.md#notifications-do-not-arrive
 
       - alert: SlotkeeperRolloutBlocked
-        expr: max without (instance, pod) (slotkeeper_rollouts{state="blocked"}) > 0
+        expr: max without (instance, pod) (slotkeeper_plans{reason="blocked"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -75,9 +75,12 @@ groups:
 
       - alert: SlotkeeperRolloutStalled
         expr: |
-          max without (instance, pod, state) (
-            (slotkeeper_rollouts{state="running"} > 0 unless ignoring (state) slotkeeper_rollout_window_closed == 1)
-            or slotkeeper_rollouts{state=~"aborting|rolling_back"} > 0
+          max without (instance, pod, state, reason) (
+            (
+              slotkeeper_plans{reason=~"moving|interrupted"} > 0
+              unless ignoring (state, reason) slotkeeper_rollout_window_closed == 1
+            )
+            or slotkeeper_plans{reason=~"aborting|rolling-back"} > 0
           )
           unless max without (instance, pod, state) (changes(slotkeeper_rollout_actions[5m])) > 0
           unless max without (instance, pod) (increase(slotkeeper_migrated_keys_total[5m])) > 0
@@ -97,13 +100,13 @@ groups:
           summary: "A rollout in cluster {{ $labels.cluster }} lost keys"
           runbook: docs/troubleshooting.md#a-rollout-reports-data-loss
 
-      - alert: SlotkeeperPlanAwaitingReview
-        expr: max without (instance, pod) (slotkeeper_plans_awaiting_review) > 0
+      - alert: SlotkeeperPlanNeedsPerson
+        expr: max without (instance, pod) (slotkeeper_plans_needing_person) > 0
         for: 4h
         labels: {severity: info}
         annotations:
-          summary: "A plan in cluster {{ $labels.cluster }} has awaited review for 4 hours"
-          runbook: docs/troubleshooting.md#a-plan-awaits-review
+          summary: "A plan in cluster {{ $labels.cluster }} has waited for a person for 4 hours"
+          runbook: docs/troubleshooting.md#a-plan-needs-a-person
 
       - alert: SlotkeeperSlotsUnassigned
         expr: max without (instance, pod) (slotkeeper_cluster_unassigned_slots > 0 and slotkeeper_cluster_shards > 0)

@@ -129,31 +129,31 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: slotkeeper_rollouts{job="slotkeeper",instance="a",cluster="c",state="blocked"}
+      - series: slotkeeper_plans{job="slotkeeper",instance="a",cluster="c",state="stopped",reason="blocked"}
         values: 0 1x9
-      - series: slotkeeper_rollouts{job="slotkeeper",instance="b",cluster="c",state="blocked"}
+      - series: slotkeeper_plans{job="slotkeeper",instance="b",cluster="c",state="stopped",reason="blocked"}
         values: 0 1x9
-      - series: slotkeeper_rollouts{job="slotkeeper",instance="a",cluster="d",state="paused"}
+      - series: slotkeeper_plans{job="slotkeeper",instance="a",cluster="d",state="stopped",reason="paused"}
         values: 1x9
     alert_rule_test:
       - {alertname: SlotkeeperRolloutBlocked, eval_time: 1m, exp_alerts: []}
       - alertname: SlotkeeperRolloutBlocked
         eval_time: 3m
         exp_alerts:
-          - exp_labels: {severity: critical, job: slotkeeper, cluster: "c", state: "blocked"}
+          - exp_labels: {severity: critical, job: slotkeeper, cluster: "c", state: stopped, reason: blocked}
             exp_annotations:
               summary: The rollout in cluster c is blocked
               runbook: docs/troubleshooting.md#a-rollout-is-blocked
 
   - interval: 1m
     input_series:
-      - series: slotkeeper_rollouts{job="slotkeeper",instance="a",cluster="c",state="running"}
+      - series: slotkeeper_plans{job="slotkeeper",instance="a",cluster="c",state="running",reason="moving"}
         values: 1x20
-      - series: slotkeeper_rollouts{job="slotkeeper",instance="a",cluster="advancing",state="running"}
+      - series: slotkeeper_plans{job="slotkeeper",instance="a",cluster="advancing",state="running",reason="moving"}
         values: 1x20
-      - series: slotkeeper_rollouts{job="slotkeeper",instance="a",cluster="copying",state="running"}
+      - series: slotkeeper_plans{job="slotkeeper",instance="a",cluster="copying",state="running",reason="moving"}
         values: 1x20
-      - series: slotkeeper_rollouts{job="slotkeeper",instance="a",cluster="closed",state="running"}
+      - series: slotkeeper_plans{job="slotkeeper",instance="a",cluster="closed",state="running",reason="moving"}
         values: 1x20
       - series: slotkeeper_rollout_actions{job="slotkeeper",instance="a",cluster="c",state="done"}
         values: 3x20
@@ -165,7 +165,7 @@ tests:
         values: 0+9x20
       - series: slotkeeper_rollout_window_closed{job="slotkeeper",instance="a",cluster="closed"}
         values: 1x20
-      - series: slotkeeper_rollouts{job="slotkeeper",instance="a",cluster="overlap",state="running"}
+      - series: slotkeeper_plans{job="slotkeeper",instance="a",cluster="overlap",state="running",reason="moving"}
         values: 1x20
       - series: slotkeeper_rollout_in_overlap{job="slotkeeper",instance="a",cluster="overlap"}
         values: 1x20
@@ -197,19 +197,19 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: slotkeeper_plans_awaiting_review{job="slotkeeper",instance="a",cluster="c"}
+      - series: slotkeeper_plans_needing_person{job="slotkeeper",instance="a",cluster="c"}
         values: 1x250
-      - series: slotkeeper_plans_awaiting_review{job="slotkeeper",instance="a",cluster="d"}
+      - series: slotkeeper_plans_needing_person{job="slotkeeper",instance="a",cluster="d"}
         values: 0x250
     alert_rule_test:
-      - {alertname: SlotkeeperPlanAwaitingReview, eval_time: 239m, exp_alerts: []}
-      - alertname: SlotkeeperPlanAwaitingReview
+      - {alertname: SlotkeeperPlanNeedsPerson, eval_time: 239m, exp_alerts: []}
+      - alertname: SlotkeeperPlanNeedsPerson
         eval_time: 241m
         exp_alerts:
           - exp_labels: {severity: info, job: slotkeeper, cluster: "c"}
             exp_annotations:
-              summary: A plan in cluster c has awaited review for 4 hours
-              runbook: docs/troubleshooting.md#a-plan-awaits-review
+              summary: A plan in cluster c has waited for a person for 4 hours
+              runbook: docs/troubleshooting.md#a-plan-needs-a-person
 
   - interval: 1m
     input_series:

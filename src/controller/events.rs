@@ -181,7 +181,9 @@ fn cluster_changes(before: Option<&Arc<Cluster>>, after: &Arc<Cluster>) -> Vec<E
         if has_plan_changed {
             kinds.push(EventKind::Plan(Arc::clone(record)));
         }
-        if old.and_then(|old| old.rollout.as_ref()) != record.rollout.as_ref() {
+        // A rollout shows the state of its plan.
+        let has_rollout_changed = old.is_none_or(|old| old.state != record.state || old.rollout != record.rollout);
+        if record.rollout.is_some() && has_rollout_changed {
             kinds.push(EventKind::Rollout(Arc::clone(record)));
         }
     }

@@ -86,8 +86,8 @@ pub use crate::state::{
     Addition, Approval, AuditRecord, BoundsChange, Change, ClaimReport, Cluster, CommandReceipt, Credential, Departure,
     Derivation, DesiredNodes, Edit, Expectation, Failover, FollowUp, Idempotency, LastingProblem, Layout, Op, Patch,
     Place, PlanRecord, Precedence, Precondition, Previous, ProblemSubject, Repair, ReplicaMigration, Request,
-    RequestEnd, RequestKind, RequestedShard, Resource, Source, StateChange, SteerVerb, Switchover, Token, Transition,
-    UnresolvedRequest, Verdict, Versioned,
+    RequestKind, RequestedShard, Resource, Source, StateChange, SteerVerb, Switchover, Token, Transition,
+    UnresolvedRequest, Versioned,
 };
 use crate::state::{Command, State};
 

@@ -16,7 +16,7 @@
 //! rollback, and is `false` here because no limit applies to one.
 
 use futures::future::join_all;
-use slotkeeper_core::domain::{ActionId, BackoffLimits, Rollout, RolloutState, Route};
+use slotkeeper_core::domain::{ActionId, Activity, BackoffLimits, PlanState, Rollout, Route};
 use slotkeeper_driver::{Driver, StopMode};
 
 use super::backoff::{ShardCheck, Violation, check_shard};
@@ -36,7 +36,7 @@ pub async fn check_load(
     let Some(backoff) = local.automatic_backoff.as_mut().filter(|backoff| backoff.is_due()) else { return Vec::new() };
     let body = &record.plan.body;
     let routes: Vec<Route> = ids.iter().filter_map(|id| route_of(body.action(*id)?, false)).collect();
-    let is_running = record.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Running);
+    let is_running = record.state == PlanState::Running(Activity::Moving);
     if routes.is_empty() || !is_running || body.has_repairs() {
         return Vec::new();
     }

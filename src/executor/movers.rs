@@ -6,7 +6,7 @@
 //! changed for the claim timeout, the timer returns a step that records a *cause*, which is the explanation that
 //! operators see.
 
-use slotkeeper_core::domain::{ActionState, Cause, CauseCode, Instant, Remedy, Rollout, RolloutState, opens_at};
+use slotkeeper_core::domain::{ActionState, Activity, Cause, CauseCode, Instant, PlanState, Remedy, Rollout, opens_at};
 
 use super::scheduler::RunnerStep;
 use crate::controller::{Cluster, PlanRecord};
@@ -31,11 +31,11 @@ impl IdleTimer {
     /// which the plan may run.
     pub fn next_step(&mut self, cluster: &Cluster, record: &PlanRecord, now_ms: u64, now: Instant) -> RunnerStep {
         let Some(rollout) = &record.rollout else { return RunnerStep::Wait(None) };
-        let is_running = rollout.state == RolloutState::Running;
-        let has_work = is_running || rollout.state == RolloutState::RollingBack;
+        let is_running = record.state == PlanState::Running(Activity::Moving);
+        let has_work = is_running || record.state == PlanState::Running(Activity::RollingBack);
         // No mover is expected to claim anything if the rollout is paused or blocked, or awaits an operator after a
         // restore from a backup. An action in flight shows that a mover is at work.
-        if !has_work || rollout.restored || rollout.in_flight().next().is_some() {
+        if !has_work || rollout.in_flight().next().is_some() {
             return RunnerStep::Wait(None);
         }
         // Movers cannot claim anything outside the plan's time windows, so that time does not count. `opens_at` returns

@@ -19,7 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, ActionState, Cause, CauseCode, Rollout, RolloutState, ShardId, SlotSet, Topology,
+    ActionId, ActionKind, ActionState, Cause, CauseCode, Rollout, ShardId, SlotSet, Topology,
 };
 use slotkeeper_driver::{Driver, ProgressReporter, Reason, ShardQuery, ShardReport};
 
@@ -40,7 +40,7 @@ pub struct RolloutShards<'a> {
 impl RolloutShards<'_> {
     /// Checks the shards that have received slots, and those of the moves among `actions`.
     pub async fn check(&self, actions: &[ActionId]) -> ShardReport {
-        let reverting = self.rollout.state == RolloutState::RollingBack;
+        let reverting = self.rollout.is_rolling_back();
         let routes = actions.iter().filter_map(|id| route_of(self.record.plan.body.action(*id)?, reverting));
         let (sources, targets): (BTreeSet<ShardId>, BTreeSet<ShardId>) = routes.unzip();
         // Pass along the slots whose keys are already reported as missing, so that the driver does not report them

@@ -10,14 +10,14 @@ mod webhook;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Instant, PlanState, RolloutState};
+use slotkeeper_core::domain::{Instant, PlanState};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 pub use self::webhook::{SigningKey, Webhook, WebhookConfig};
-use crate::controller::{Controller, RequestEnd, StateChange, Transition};
+use crate::controller::{Controller, StateChange, Transition};
 use crate::executor::run_while_leader;
 
 /// Minimum time between two checks for new transitions, so that a busy rollout does not wake this task for every Raft
@@ -74,16 +74,16 @@ async fn log_transitions(controller: &Controller, started: Instant) {
 fn log_transition(transition: &Transition) {
     let Transition { seq, by, cluster, change, .. } = transition;
     match change {
-        StateChange::Plan { plan, from, to } => {
-            let from = from.map(PlanState::as_str);
-            let to = to.as_str();
-            info!(%cluster, %plan, from, to, %by, seq, "plan state changed");
-        }
-        StateChange::RequestEnded(RequestEnd { plan, verdict, .. }) => {
-            // The verdict lists how the cluster still differs from what was requested. It is empty after a success,
-            // and `None` if nothing was compared, as after an abort. Neither needs a warning.
-            if let Some(first) = verdict.iter().flatten().next() {
-                warn!(%cluster, %plan, seq, cause = first.message, "request is not fulfilled");
+        StateChange::Plan { plan, from, to, cause, shortfalls, .. } => {
+            let (from, from_reason) = (from.map(PlanState::as_str), from.and_then(PlanState::reason));
+            let (to, reason) = (to.as_str(), to.reason());
+            // A cause says why the rollout is blocked, or that data may be lost. Its remedy is advice for the operator.
+            let hint = cause.as_ref().and_then(|cause| cause.remedy.as_ref()).map(ToString::to_string);
+            let failure = shortfalls.first().map(|first| first.message.clone());
+            if let Some(cause) = cause.as_ref().map(ToString::to_string).or(failure) {
+                warn!(%cluster, %plan, from, from_reason, to, reason, %by, seq, cause, hint, "plan state changed");
+            } else {
+                info!(%cluster, %plan, from, from_reason, to, reason, %by, seq, "plan state changed");
             }
         }
         StateChange::ProblemBegan(problem) => {
@@ -97,17 +97,5 @@ fn log_transition(transition: &Transition) {
         }
         // The code that gives up on starting a plan, or that notices a failover, has logged it on the leader.
         StateChange::StartRefused { .. } | StateChange::Failover { .. } => {}
-        StateChange::Rollout { plan, from, to, cause } => {
-            let from = from.map(RolloutState::as_str);
-            let to = to.as_str();
-            // A cause says why the rollout is blocked, or that data may be lost. Its remedy is advice for the operator.
-            if let Some(cause) = cause {
-                let hint = cause.remedy.as_ref().map(ToString::to_string);
-                let cause = cause.to_string();
-                warn!(%cluster, %plan, from, to, %by, seq, cause, hint, "rollout state changed");
-            } else {
-                info!(%cluster, %plan, from, to, %by, seq, "rollout state changed");
-            }
-        }
     }
 }

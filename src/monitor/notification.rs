@@ -1,4 +1,4 @@
-//! Words the webhook message for a *transition*, which is a state change of a plan, a rollout, a problem or a primary.
+//! Words the webhook message for a *transition*, which is a state change of a plan, a problem or a primary.
 //!
 //! The leader's webhook sender calls `Notification::new` for each transition. A payload has a `type`, a `text` that a
 //! chat service can show as it is, and `data` for programs.
@@ -8,14 +8,14 @@
 //! or the beginning and the end of a *problem*, which is a fault that has lasted for some time.
 
 use serde_json::{Value, json};
-use slotkeeper_core::domain::{Cause, FindingCode, HealingMode, PlanId, PlanState, RolloutState, plural};
-use slotkeeper_core::wire::{CauseView, ShortfallView, Timestamp};
+use slotkeeper_core::domain::{
+    Activity, Cause, FindingCode, HealingMode, PlanId, PlanState, Rollout, Shortfall, StopReason, plural,
+};
+use slotkeeper_core::wire::{CauseView, FailureView, StateView, Timestamp};
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::html::stored_plan_title;
 
-use crate::controller::{
-    Cluster, LastingProblem, PlanRecord, ProblemSubject, RequestEnd, StateChange, Transition, Treatment,
-};
+use crate::controller::{Cluster, LastingProblem, PlanRecord, ProblemSubject, StateChange, Transition, Treatment};
 
 /// One webhook message.
 pub(super) struct Notification {
@@ -37,22 +37,27 @@ struct Message {
     plan: Option<PlanId>,
 }
 
+impl Message {
+    fn add_state(&mut self, state: PlanState) {
+        let StateView { state, state_reason } = state.into();
+        self.data["state"] = json!(state);
+        self.data["state_reason"] = json!(state_reason);
+    }
+}
+
 impl Notification {
     /// Builds the message for a transition, or returns `None` if people need not hear of it. `cluster` is the present
     /// state, which can lack the plan if the receiver was down for long.
     pub fn new(transition: &Transition, cluster: Option<&Cluster>, public_url: &str) -> Option<Self> {
         let Transition { seq, at, by, cluster: name, change } = transition;
         let mut message = match change {
-            StateChange::Plan { plan, to: PlanState::Proposed, .. } => PlanFacts::of(cluster, plan).announce_review(),
-            StateChange::Rollout { plan, to: RolloutState::Blocked, cause, .. } => {
-                PlanFacts::of(cluster, plan).announce_blockage(cause.as_ref())
+            StateChange::Plan { plan, to, cause, shortfalls, ends_request: true, .. } => {
+                PlanFacts::of(cluster, plan).announce_end(*to, cause.as_ref(), shortfalls)
             }
-            StateChange::Rollout { plan, from: Some(RolloutState::Blocked), to: RolloutState::Running, .. } => {
-                PlanFacts::of(cluster, plan).start_message("request.resumed", "continues")
+            StateChange::Plan { plan, from, to, cause, .. } => {
+                PlanFacts::of(cluster, plan).announce_state(*from, *to, cause.as_ref())?
             }
-            StateChange::Plan { .. } | StateChange::Rollout { .. } => return None,
             StateChange::StartRefused { plan, reason } => PlanFacts::of(cluster, plan).announce_refusal(reason),
-            StateChange::RequestEnded(end) => PlanFacts::of(cluster, &end.plan).announce_end(end),
             StateChange::ProblemBegan(problem) => announce_problem(problem, cluster),
             StateChange::ProblemEnded(problem) => announce_recovery(problem),
             StateChange::Failover { shard, from, to } => Message {
@@ -120,6 +125,23 @@ impl<'a> PlanFacts<'a> {
         Message { kind, lines, data, plan: Some(id.clone()) }
     }
 
+    /// Words a change of state that does not end the request, or returns `None` if people need not hear of it.
+    fn announce_state(&self, from: Option<PlanState>, to: PlanState, cause: Option<&Cause>) -> Option<Message> {
+        let was_blocked = from.is_some_and(PlanState::is_blocked);
+        let is_ending = self.record.and_then(|record| record.rollout.as_ref()).is_some_and(Rollout::is_ending);
+        let mut message = match to {
+            PlanState::Proposed => self.announce_review(),
+            PlanState::Stopped(StopReason::Blocked) => self.announce_blockage(cause),
+            PlanState::Running(Activity::Moving) if was_blocked => self.start_message("request.resumed", "continues"),
+            PlanState::Stopped(StopReason::Interrupted) if was_blocked && !is_ending => {
+                self.start_message("request.resumed", "continues after the urgent work")
+            }
+            _ => return None,
+        };
+        message.add_state(to);
+        Some(message)
+    }
+
     fn announce_review(&self) -> Message {
         let slots = self.record.map_or(0, |record| record.plan.body.touched());
         let size = if slots == 0 { String::new() } else { format!(" ({})", plural(slots, "slot")) };
@@ -150,22 +172,20 @@ impl<'a> PlanFacts<'a> {
         message
     }
 
-    fn announce_end(&self, end: &RequestEnd) -> Message {
-        let (state, event) = describe_outcome(end);
-        let mut message = self.start_message("request.finished", &event);
-        message.data["state"] = json!(state);
-        self.add_cause(&mut message, end.cause.as_ref());
-        let shortfalls = end.verdict.as_deref().unwrap_or_default();
-        message.data["shortfalls"] = shortfalls.iter().map(|shortfall| json!(ShortfallView::from(shortfall))).collect();
-        if let Some(first) = shortfalls.first() {
+    fn announce_end(&self, state: PlanState, cause: Option<&Cause>, shortfalls: &[Shortfall]) -> Message {
+        let mut message = self.start_message("request.finished", &describe_end(state));
+        message.add_state(state);
+        self.add_cause(&mut message, cause);
+        message.data["failures"] = shortfalls.iter().map(|shortfall| json!(FailureView::from(shortfall))).collect();
+        if let (None, Some(first)) = (cause, shortfalls.first()) {
             message.lines.push(format!("Cause: {}", first.message));
-        } else if end.verdict.is_none() {
+        } else if !state.is_complete() {
             message.lines.extend(self.describe_closure());
         }
         // A plan that gives up lost keys also ends as done. Name its risks, so that no operator thinks that the keys
         // are back.
         let acks = self.list_required_acks();
-        if end.verdict.is_some() && !acks.is_empty() {
+        if state.is_complete() && !acks.is_empty() {
             message.lines.push(format!("Accepted risks: {}", acks.join(", ")));
         }
         message
@@ -189,21 +209,12 @@ impl<'a> PlanFacts<'a> {
     }
 }
 
-/// Returns how a request has ended: the `state` for programs, and the end of a sentence for people.
-fn describe_outcome(end: &RequestEnd) -> (&'static str, String) {
-    if let Some(shortfalls) = end.verdict.as_deref() {
-        return if shortfalls.is_empty() {
-            ("done", "is done".to_owned())
-        } else {
-            ("failed", "has failed".to_owned())
-        };
-    }
-    // A request without a verdict is described by the state of its plan.
-    match end.state {
-        PlanState::Superseded => ("replaced", "was replaced by another request".to_owned()),
-        PlanState::Expired => ("expired", "has expired".to_owned()),
-        state if state.is_complete() => (state.as_str(), state.as_str().replace('_', " ")),
-        state => (state.as_str(), format!("was {}", state.as_str().replace('_', " "))),
+/// Returns the end of the sentence that announces a final `state`.
+fn describe_end(state: PlanState) -> String {
+    match state {
+        PlanState::Failed(_) => format!("has {state}"),
+        PlanState::Done => format!("is {state}"),
+        _ => format!("was {state}"),
     }
 }
 

@@ -8,7 +8,7 @@
 //! The conversion adds what depends on the cluster's present state: the IDs of the nodes that a finding names by
 //! address or by shard, and whether a *rollout* (a plan that has started) must end before the remedy can be used.
 
-use slotkeeper_core::domain::{Address, Check, CheckLevel, Drift, Plan, Remedy, Rollout, RolloutState};
+use slotkeeper_core::domain::{Address, Check, CheckLevel, Drift, Plan, Remedy, Rollout};
 use slotkeeper_core::wire::{FindingView, NodeNames, RemedyView};
 
 use crate::controller::Cluster;
@@ -61,15 +61,17 @@ impl<'a> Findings<'a> {
     fn view_remedy(&self, remedy: &Remedy) -> Option<RemedyView> {
         // If a rollout is in the way, the remedy's text (`hint`) tells the operator to end it first.
         let obstacle = self.find_obstacle(remedy);
-        let view = RemedyView::new(remedy, &self.cluster.name, obstacle.map(|rollout| (&rollout.plan, rollout.state)));
+        let view =
+            RemedyView::new(remedy, &self.cluster.name, obstacle.map(|rollout| (&rollout.plan, rollout.direction)));
         if view.hint.is_empty() { None } else { Some(view) }
     }
 
     /// Returns the rollout that must end before `remedy` can be used. Most rollouts need not: a repair plan interrupts
     /// them, and other plans wait behind them.
     fn find_obstacle(&self, remedy: &Remedy) -> Option<&'a Rollout> {
-        let first = self.cluster.first_rollout()?.rollout.as_ref()?;
-        if matches!(first.state, RolloutState::Blocked | RolloutState::Aborting) {
+        let record = self.cluster.first_rollout()?;
+        let first = record.rollout.as_ref()?;
+        if record.state.is_blocked() || first.is_aborting() {
             return Some(first);
         }
         match remedy {

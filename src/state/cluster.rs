@@ -8,7 +8,7 @@
 //!
 //! 1. The plan is *open* while it is proposed or approved. It has no effect on the cluster yet.
 //! 2. Its start creates a *rollout*, which executes the actions.
-//! 3. After the rollout, the leader gives a [`Verdict`] on whether the request is fulfilled.
+//! 3. After the rollout, the leader verifies whether the request is fulfilled.
 //!
 //! A request can have several plans. A *refresh* replaces an open plan that has become stale, and a *follow-up* does
 //! what a finished plan has left undone.
@@ -22,10 +22,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionId, ActionKind, ActionState, Actor, Address, ClusterId, ClusterName, Digest, DriverKind, Epoch,
-    Generation, Grants, HealthStatus, Instant, Maintenance, Moving, Node, NodeId, NodeState, Plan, PlanId, PlanNode,
-    PlanState, Policy, Principal, PrincipalId, Rollout, Shard, ShardId, SharedMap, Shortfall, SlotTable, TokenId,
-    Version,
+    Ack, ActionId, ActionKind, ActionState, Activity, Actor, Address, Cause, ClusterId, ClusterName, Digest,
+    DriverKind, Epoch, Generation, Grants, HealthStatus, Instant, Maintenance, Moving, Node, NodeId, NodeState, Plan,
+    PlanId, PlanNode, PlanState, PlanVerb, Policy, Principal, PrincipalId, Rollout, Shard, ShardId, SharedMap,
+    Shortfall, SlotTable, TokenId, Version,
 };
 
 use super::sessions::{Account, AccountId};
@@ -244,10 +244,10 @@ pub struct PlanRecord {
     pub approvals: Vec<Approval>,
     /// The warnings that approvers acknowledged, and the nodes that operators declared lost during the rollout.
     pub acks: BTreeSet<Ack>,
-    /// Set if the plan was rejected or withdrawn.
+    /// Set if the plan was rejected or withdrawn, or became unnecessary.
     pub ended: Option<PlanClosure>,
-    /// The plan that replaced this one, if any.
-    pub superseded_by: Option<PlanId>,
+    /// The plan that has superseded this one, or that does the rest of its request.
+    pub next: Option<PlanId>,
     /// Set if the plan starts by itself once it is approved. The leader then starts it in the name of this principal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_by: Option<Actor>,
@@ -259,17 +259,9 @@ pub struct PlanRecord {
     pub start_delay: Option<String>,
     /// The rollout, once started.
     pub rollout: Option<Rollout>,
-    /// What the leader has found after the rollout, or when the plan became unnecessary.
-    pub verdict: Option<Verdict>,
-}
-
-/// Whether a plan has fulfilled its request.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
-    /// No further plan follows. The list has the reasons why the request is not fulfilled, and is empty if it is.
-    Ended(Vec<Shortfall>),
-    /// The follow-up plan with this id does the rest.
-    Continued(PlanId),
+    /// Why the plan has failed. Empty in every other state.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shortfalls: Vec<Shortfall>,
 }
 
 /// One approval.
@@ -558,26 +550,54 @@ impl PlanRecord {
             approvals: Vec::new(),
             acks: BTreeSet::new(),
             ended: None,
-            superseded_by: None,
+            next: None,
             start_by: None,
             start_failure: None,
             start_delay: None,
             rollout: None,
-            verdict: None,
+            shortfalls: Vec::new(),
         }
     }
 
     /// Whether the plan is proposed or approved.
     #[must_use]
     pub const fn is_open(&self) -> bool {
-        matches!(self.state, PlanState::Proposed | PlanState::Approved)
+        self.state.is_open()
     }
 
-    /// Whether the rollout has succeeded, and the leader has yet to verify the result. A plan without an `expectation`
-    /// has nothing to verify.
+    /// Whether the rollout has succeeded, and the leader has yet to verify the result.
     #[must_use]
-    pub fn awaits_verdict(&self) -> bool {
-        self.state == PlanState::Succeeded && self.derivation.expectation.is_some() && self.verdict.is_none()
+    pub const fn awaits_verdict(&self) -> bool {
+        matches!(self.state, PlanState::Running(Activity::Verifying))
+    }
+
+    /// Whether the plan has run fully or partly and has not been rolled back, so that another plan can undo it.
+    #[must_use]
+    pub fn is_revertible(&self) -> bool {
+        self.rollout.as_ref().is_some_and(|rollout| rollout.has_ended() && !rollout.is_rolling_back())
+    }
+
+    /// Returns why the rollout waits, is blocked or needs attention.
+    #[must_use]
+    pub fn effective_cause(&self) -> Option<Cause> {
+        self.rollout.as_ref()?.effective_cause(self.state)
+    }
+
+    /// Returns the state that the plan has apart from an interruption of its rollout.
+    #[must_use]
+    pub const fn state_without_interruption(&self) -> PlanState {
+        match &self.rollout {
+            Some(rollout) => self.state.without_interruption(rollout.direction),
+            None => self.state,
+        }
+    }
+
+    /// Ends the plan as done, or as failed if there are `shortfalls`. Returns `None` if its state does not allow that.
+    pub(super) fn conclude(&mut self, shortfalls: Vec<Shortfall>) -> Option<()> {
+        let verb = shortfalls.first().map_or(PlanVerb::Fulfill, |first| PlanVerb::Fail(first.code));
+        self.state = self.state.after(verb)?;
+        self.shortfalls = shortfalls;
+        Some(())
     }
 
     /// Whether the plan is open, and the leader starts it once it is approved.

@@ -37,7 +37,7 @@ use super::{Credential, Derivation, Precondition, ProblemSubject, Request, Sourc
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
-pub const BASE_VERSION: u16 = 15;
+pub const BASE_VERSION: u16 = 16;
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = BASE_VERSION;

@@ -5,9 +5,7 @@
 //! - The audit record goes to the audit log.
 
 use serde::{Deserialize, Serialize};
-use slotkeeper_core::domain::{
-    ClusterName, MemberId, NodeId, PlanId, PlanState, Rejection, RolloutState, ShardId, TokenId, Version,
-};
+use slotkeeper_core::domain::{ClusterName, MemberId, NodeId, PlanId, PlanState, Rejection, ShardId, TokenId, Version};
 
 use super::AuditRecord;
 
@@ -62,7 +60,7 @@ pub enum Event {
         /// The cluster name.
         cluster: ClusterName,
     },
-    /// A plan was proposed or updated.
+    /// A plan was proposed, or it or its rollout was updated.
     PlanChanged {
         /// The cluster name.
         cluster: ClusterName,
@@ -70,14 +68,5 @@ pub enum Event {
         plan: PlanId,
         /// The new state.
         state: PlanState,
-    },
-    /// A rollout or one of its actions was updated.
-    RolloutChanged {
-        /// The cluster name.
-        cluster: ClusterName,
-        /// The plan id.
-        plan: PlanId,
-        /// The rollout's state now.
-        state: RolloutState,
     },
 }

@@ -36,7 +36,7 @@ pub use audit::{
 };
 pub use cluster::{
     Approval, ApprovedRoll, CLUSTERS_MAX, Cluster, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_TTL_MS,
-    NODES_MAX, NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token, Verdict,
+    NODES_MAX, NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
 };
 pub use command::{
     AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, ClaimReport, Command, FailedProbe, Failover, HealthReport,
@@ -55,6 +55,6 @@ pub use request::{
 };
 pub use restore::Restoration;
 pub use sessions::{Account, AccountId, Credential, Source};
-pub use transitions::{RequestEnd, StateChange, Transition, Transitions};
+pub use transitions::{StateChange, Transition, Transitions};
 pub use turns::{Interruption, Precedence};
 pub use undo::{Edit, ShardSettings, UndoLog};

@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Actor, Generation, Instant, MemberId, RolloutState};
+use slotkeeper_core::domain::{Actor, Generation, Instant, MemberId, PlanVerb};
 
 use super::{AuditEvent, AuditRecord, Cluster, RestoreSource, State, invariants};
 
@@ -91,12 +91,7 @@ fn suspend_rollouts(cluster: &mut Cluster) -> Vec<AuditEvent> {
     for id in running {
         let record = Arc::make_mut(cluster.plans.get_mut(&id).expect("the plan is running"));
         let rollout = record.rollout.as_mut().expect("a running plan has a rollout");
-        // Pause a running rollout. One that is aborting or rolling back keeps its state, but the `restored` flag
-        // suspends it until an operator resumes it.
-        if matches!(rollout.state, RolloutState::Running | RolloutState::Pausing) {
-            rollout.state = RolloutState::Paused;
-        }
-        rollout.restored = true;
+        record.state = record.state.after(PlanVerb::Restore).expect("the rollout has not ended");
         // `cause` says what the rollout was waiting for when the state was saved. The operator now sees a message about
         // the restore instead.
         rollout.cause = None;
@@ -120,7 +115,7 @@ fn cancel_starts(cluster: &mut Cluster) {
 
 #[cfg(test)]
 mod tests {
-    use slotkeeper_core::domain::{ActionId, ActionState, ClusterName, DriverKind, PlanId, RolloutState};
+    use slotkeeper_core::domain::{ActionId, ActionState, ClusterName, DriverKind, PlanId, PlanState, StopReason};
 
     use super::*;
     use crate::state::fixture::{command, create, id, import, plan};
@@ -181,16 +176,16 @@ mod tests {
 
     #[test]
     fn restored_rollout_waits_for_resume() {
-        use RolloutState as S;
+        use slotkeeper_core::domain::Activity::{Aborting, Moving, RollingBack};
         use slotkeeper_core::domain::{Cause, CauseCode};
         let block =
             Op::Block { cluster: id("main"), plan: id("p-1"), cause: Cause::new(CauseCode::ActionFailed, "busy") };
-        for (before, restored, resumed) in [
-            (None, S::Paused, S::Running),
-            (Some(steer(SteerVerb::Pause)), S::Paused, S::Running),
-            (Some(block), S::Blocked, S::Running),
-            (Some(steer(SteerVerb::Abort)), S::Aborting, S::Aborting),
-            (Some(steer(SteerVerb::RollBack)), S::RollingBack, S::RollingBack),
+        for (before, resumed) in [
+            (None, Moving),
+            (Some(steer(SteerVerb::Pause)), Moving),
+            (Some(block), Moving),
+            (Some(steer(SteerVerb::Abort)), Aborting),
+            (Some(steer(SteerVerb::RollBack)), RollingBack),
         ] {
             let mut state = mid_rollout();
             if let Some(op) = before {
@@ -199,16 +194,17 @@ mod tests {
             let (by, members) = (Actor::system("test"), [1].into());
             let source = RestoreSource::Snapshot { group: "old".to_owned(), index: 1 };
             state.restore(&Restoration { at: Instant(9), by: &by, reason: "", source, members: &members });
-            let rollout = |state: &State| {
+            let record = |state: &State| {
                 let cluster = &state.clusters[&id::<ClusterName>("main")];
                 assert_eq!(cluster.moving.len(), 1, "the moving range must stay published");
-                cluster.plans[&id::<PlanId>("p-1")].rollout.clone().unwrap()
+                Arc::clone(&cluster.plans[&id::<PlanId>("p-1")])
             };
-            let found = rollout(&state);
-            assert_eq!((found.state, found.restored), (restored, true));
-            assert_eq!(found.state_of(ActionId(2)), Some(ActionState::Begun));
+            let found = record(&state);
+            assert_eq!(found.state, PlanState::Stopped(StopReason::Restored));
+            let rollout = found.rollout.as_ref().unwrap();
+            assert_eq!(rollout.state_of(ActionId(2)), Some(ActionState::Begun));
             let cause = found.effective_cause().unwrap();
-            assert_eq!((cause.code, found.cause), (CauseCode::Restored, None));
+            assert_eq!((cause.code, &rollout.cause), (CauseCode::Restored, &None));
             assert_eq!(cause.remedy, Some(slotkeeper_core::domain::Remedy::ReviewRestore));
             // After a restore, `Begin` is rejected even for an action that is recorded as started, because the action
             // may have finished after the backup was taken.
@@ -217,8 +213,8 @@ mod tests {
                 assert!(submit(&mut state, begin).unwrap_err().contains("was restored"), "a-{action}");
             }
             submit(&mut state, steer(SteerVerb::Resume)).unwrap();
-            let found = rollout(&state);
-            assert_eq!((found.state, found.restored, found.effective_cause()), (resumed, false, None));
+            let found = record(&state);
+            assert_eq!((found.state, found.effective_cause()), (PlanState::Running(resumed), None));
             let again = submit(&mut state, steer(SteerVerb::Resume));
             assert!(again.is_err(), "a second resume must fail");
         }

@@ -7,20 +7,18 @@
 //! old one stopped.
 //!
 //! One *request* of a user, such as to add a shard, can lead to several plans. If the cluster changes before a plan
-//! starts, a *refresh* replaces that plan. If a plan does only a part of the work, a *follow-up* does the rest. After
-//! the last plan, the leader checks on the servers whether the request is fulfilled. Its answer is the *verdict*.
+//! starts, a *refresh* replaces that plan. If a plan does only a part of the work, a *follow-up* does the rest.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Address, Cause, ClusterName, Instant, PlanId, PlanState, Principal, Rollout, RolloutState, ShardId, SharedMap,
-    Shortfall,
+    Address, Cause, Closure, ClusterName, Instant, PlanId, PlanState, Principal, Rollout, ShardId, SharedMap, Shortfall,
 };
 
-use super::{Cluster, LastingProblem, PlanRecord, Verdict};
+use super::{Cluster, LastingProblem, PlanRecord};
 
-/// Number of recent transitions to keep. A typical plan produces seven between its proposal and its verdict.
+/// Number of recent transitions to keep. A typical plan produces five between its proposal and its end.
 const RETAINED: u64 = 1024;
 
 /// A state change in a cluster.
@@ -50,17 +48,12 @@ pub enum StateChange {
         from: Option<PlanState>,
         /// The new state.
         to: PlanState,
-    },
-    /// A rollout changed its state.
-    Rollout {
-        /// Its plan.
-        plan: PlanId,
-        /// The old state, or `None` for a new rollout.
-        from: Option<RolloutState>,
-        /// The new state.
-        to: RolloutState,
         /// Why the rollout is blocked, or the latest evidence of data loss.
         cause: Option<Cause>,
+        /// Why the plan has failed.
+        shortfalls: Vec<Shortfall>,
+        /// Whether the request has ended, because no refresh or follow-up carries it on.
+        ends_request: bool,
     },
     /// The leader has given up on starting a plan.
     StartRefused {
@@ -69,8 +62,6 @@ pub enum StateChange {
         /// What has prevented the start.
         reason: String,
     },
-    /// A request has ended. No further plan follows from it.
-    RequestEnded(RequestEnd),
     /// A fault, such as a node that is down, has outlasted the grace period, and so counts as a *problem*.
     ProblemBegan(LastingProblem),
     /// Such a problem is gone.
@@ -84,20 +75,6 @@ pub enum StateChange {
         /// The new primary.
         to: Address,
     },
-}
-
-/// How a request has ended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RequestEnd {
-    /// The last plan of the request.
-    pub plan: PlanId,
-    /// The final state of that plan.
-    pub state: PlanState,
-    /// The ways in which the cluster differs from what was requested. Empty if it is as requested, and `None` if there
-    /// is no verdict, as after an abort.
-    pub verdict: Option<Vec<Shortfall>>,
-    /// The latest evidence of data loss.
-    pub cause: Option<Cause>,
 }
 
 /// A bounded queue of recent transitions, with a cursor that tracks which ones the webhook sender has processed.
@@ -199,14 +176,14 @@ fn list_plan_changes(cluster: &Cluster, old: Option<&PlanRecord>, new: &PlanReco
     let mut changes = Vec::new();
     let old_state = old.map(|old| old.state);
     if old_state != Some(new.state) {
-        changes.push(StateChange::Plan { plan: plan.clone(), from: old_state, to: new.state });
-    }
-    let old_rollout_state = old.and_then(|old| old.rollout.as_ref()).map(|rollout| rollout.state);
-    if let Some(rollout) = &new.rollout
-        && old_rollout_state != Some(rollout.state)
-    {
-        let cause = stored_cause(rollout);
-        changes.push(StateChange::Rollout { plan: plan.clone(), from: old_rollout_state, to: rollout.state, cause });
+        changes.push(StateChange::Plan {
+            plan: plan.clone(),
+            from: old_state,
+            to: new.state,
+            cause: new.rollout.as_ref().and_then(stored_cause),
+            shortfalls: new.shortfalls.clone(),
+            ends_request: ends_request(cluster, new),
+        });
     }
     let was_start_refused = old.is_some_and(|old| old.start_failure.is_some());
     if let Some(reason) = &new.start_failure
@@ -215,37 +192,20 @@ fn list_plan_changes(cluster: &Cluster, old: Option<&PlanRecord>, new: &PlanReco
     {
         changes.push(StateChange::StartRefused { plan: plan.clone(), reason: reason.clone() });
     }
-    if !old.is_some_and(is_concluded) && is_concluded(new) {
-        changes.extend(find_request_end(cluster, new).map(StateChange::RequestEnded));
-    }
     changes
 }
 
-/// Returns whether nothing more happens to a plan. After a success, the leader may still have to check the servers and
-/// give its verdict.
-fn is_concluded(record: &PlanRecord) -> bool {
-    record.state.is_final() && !record.awaits_verdict()
-}
-
-/// Returns how the request of a concluded plan has ended, or `None` if a refresh or a follow-up carries it on.
-fn find_request_end(cluster: &Cluster, record: &PlanRecord) -> Option<RequestEnd> {
-    let plan = &record.plan.id;
-    let successor = record.superseded_by.as_ref().and_then(|id| cluster.plans.get(id));
-    // A refresh lists this plan among its earlier ones. A plan for another request does not, so this request ends.
-    let is_refreshed = successor.is_some_and(|successor| successor.earlier.contains(plan));
-    if is_refreshed {
-        return None;
+/// Returns whether the plan has ended, and no refresh or follow-up carries its request on.
+fn ends_request(cluster: &Cluster, record: &PlanRecord) -> bool {
+    match record.state {
+        PlanState::Continued => false,
+        // A refresh lists this plan among its earlier ones. A plan for another request does not.
+        PlanState::Closed(Closure::Superseded) => {
+            let next = record.next.as_ref().and_then(|id| cluster.plans.get(id));
+            !next.is_some_and(|next| next.earlier.contains(&record.plan.id))
+        }
+        state => state.is_final(),
     }
-    let verdict = match &record.verdict {
-        // A follow-up plan continues the request.
-        Some(Verdict::Continued(_)) => return None,
-        Some(Verdict::Ended(shortfalls)) => Some(shortfalls.clone()),
-        // If the leader has nothing to verify, the success of the rollout is the verdict.
-        None if record.state == PlanState::Succeeded => Some(Vec::new()),
-        None => None,
-    };
-    let cause = record.rollout.as_ref().and_then(stored_cause);
-    Some(RequestEnd { plan: plan.clone(), state: record.state, verdict, cause })
 }
 
 /// Returns the cause to store in a transition: the latest evidence of data loss, or else the rollout's own `cause`. Do
@@ -253,7 +213,7 @@ fn find_request_end(cluster: &Cluster, record: &PlanRecord) -> Option<RequestEnd
 /// different text.
 fn stored_cause(rollout: &Rollout) -> Option<Cause> {
     let loss = &rollout.data_loss;
-    let report = if rollout.state.is_final() { loss.reports.last() } else { loss.unacknowledged().last() };
+    let report = if rollout.has_ended() { loss.reports.last() } else { loss.unacknowledged().last() };
     report.map(|report| &report.evidence).or(rollout.cause.as_ref()).cloned()
 }
 
@@ -266,8 +226,8 @@ mod tests {
     fn queue_is_bounded_and_the_cursor_only_advances() {
         let mut queue = Transitions::default();
         for seq in 1..=1030 {
-            let (at, change) =
-                (Instant(seq), StateChange::Plan { plan: id("p-1"), from: None, to: PlanState::Proposed });
+            let at = Instant(seq);
+            let change = StateChange::StartRefused { plan: id("p-1"), reason: String::new() };
             queue.push(Transition { seq, at, by: Principal::program(id("ops")), cluster: id("main"), change });
         }
         assert_eq!(queue.entries.len(), 1024);

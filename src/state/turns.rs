@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionKind, ActionState, Maintenance, MaintenanceState, NodeId, NodeState, PlanId, PlanState, Rejection,
-    Rollout, RolloutState, ShardId,
+    Ack, ActionKind, ActionState, Activity, Maintenance, MaintenanceState, NodeId, NodeState, PlanId, PlanState,
+    Rejection, Rollout, ShardId,
 };
 
 use super::{Cluster, Edit, PlanRecord, UndoLog};
@@ -86,8 +86,7 @@ impl Cluster {
     #[must_use]
     pub fn is_rolled_back(&self, node: &NodeId) -> bool {
         self.interrupted.iter().any(|Interruption { plan, undo }| {
-            let state = self.plans[plan].rollout.as_ref().map(|rollout| rollout.state);
-            state == Some(RolloutState::RollingBack) && undo.added.contains_key(node)
+            self.plans[plan].rollout.as_ref().is_some_and(Rollout::is_rolling_back) && undo.added.contains_key(node)
         })
     }
 
@@ -162,11 +161,11 @@ impl Cluster {
             return Some(Precedence::Plan(first));
         }
         let has_urgent_work = record.has_urgent_work();
-        let may_yield = match record.rollout.as_ref()?.state {
+        let may_yield = match record.state.without_interruption(record.rollout.as_ref()?.direction) {
             // An abort ends by itself within a minute.
-            RolloutState::Aborting => false,
+            PlanState::Running(Activity::Aborting) => false,
             // Urgent work yields only while it is paused or blocked. The next urgent plan may then remove its obstacle.
-            RolloutState::Running | RolloutState::RollingBack => !has_urgent_work,
+            PlanState::Running(Activity::Moving | Activity::RollingBack) => !has_urgent_work,
             _ => true,
         };
         if !may_yield {

@@ -151,7 +151,7 @@ def test_replica_that_could_not_be_filled_does_not_replace_its_primary(fleet):
         client.set(f"large:{number}", bytes(20_000))
     replica = fleet.start_server("memcached", "-m", "5")
     plan = fleet.roll_out("plan", "create", f"--add={replica},replica-of={primary}", f"--drain={primary}")
-    eventually(lambda: show_rollout(fleet, plan)["state"] == "blocked")
+    eventually(lambda: show_rollout(fleet, plan).get("state_reason") == "blocked")
     assert show_rollout(fleet, plan)["cause"]["code"] == "values-left"
     fleet.catch_up(cache)
     assert read_afresh(cache) == VALUES

@@ -68,7 +68,7 @@ def tour(servers, browser, sizes):
         servers.start_rollout(plan)
         servers.block_rollout(plan, error="connection refused by the target")
         browser.get(f"{ui}{plan}/rollout")
-        browser.expect("#state", "Blocked")
+        browser.expect("#state", "Stopped (blocked)")
         yield f"rollout-{shards}"
     servers.plan("sessions")
     for name, path in {

@@ -117,7 +117,7 @@ class ThreeMembers(Case):
         self.write("#throttle", slots_per_second="1")
         eventually(lambda: int(browser.text("#slots-done")) > 0, "live progress")
         self.write("#pause")
-        browser.expect("#state", "Paused")
+        browser.expect("#state", "Stopped (paused)")
         self.write("#resume")
         if browser.count("#confirm"):
             self.write("#confirm")
@@ -132,7 +132,7 @@ class ThreeMembers(Case):
         self.write("#throttle", slots_per_second="")
         browser.execute_script("window.notReloaded = true")
         self.assertLess(int(browser.text("#slots-done")), 256)
-        browser.expect("#state", "Succeeded", seconds=600)
+        browser.expect("#state", "Done", seconds=600)
         self.assertEqual(browser.text("#slots-done"), "256")
         self.assertTrue(browser.execute_script("return window.notReloaded"))
         self.assertEqual(sum(int(redis_cli(port, "dbsize")) for port in (*old, new)), 1000)
@@ -258,7 +258,7 @@ class OneMember(Case):
         for number in range(5):
             self.propose(add=[f"10.0.1.{number}:6379"])
         browser.sign_in(self.url("/clusters/shop"), self.admin)
-        self.assertEqual(browser.texts("#plans .badge"), ["Awaiting review"] * 6)
+        self.assertEqual(browser.texts("#plans .badge"), ["Proposed"] * 6)
         self.assertEqual(browser.count("#shards .chip"), 3)
 
     def test_failed_verdict_is_shown_instead_of_a_success(self):
@@ -267,27 +267,27 @@ class OneMember(Case):
         options = "--driver=cache --probe=tcp --healing=report --approvals=0 --overlap=0s --slots-per-second=100000"
         cli("cluster", "create", "cache", *options.split(), *self.flags())
         first = self.propose("cache", add=[address], start=True)
-        eventually(lambda: self.api(f"{first}/outcome")["status"] == "done", "the first node")
+        eventually(lambda: self.api(f"{first}/outcome")["state"] == "done", "the first node")
         self.servers.kill(dead)
         eventually(lambda: self.api(f"/clusters/cache/nodes/{address}")["health"]["status"] == "unhealthy", "the probe")
         plan = self.propose("cache", add=[address, f"127.0.0.1:{added}"], start=True)
         browser.sign_in(self.url(f"{plan}/rollout"), self.admin)
 
         def has_verdict():
-            self.assertNotEqual(browser.text("#state"), "Succeeded")
-            return browser.count("#shortfalls")
+            self.assertNotEqual(browser.text("#state"), "Done")
+            return browser.count("#failures")
 
         eventually(has_verdict, "the verdict")
         for page in f"{plan}/rollout", plan:
             browser.get(self.url(page))
-            self.assertEqual(browser.text("#state"), "Not fulfilled")
-            self.assertIn(address, browser.text("#shortfalls"))
+            self.assertEqual(browser.text("#state"), "Failed (node down)")
+            self.assertIn(address, browser.text("#failures"))
         self.assertEqual(browser.accessibility_findings(), [])
         browser.get(self.url("/clusters/cache"))
-        self.assertEqual(browser.texts("#plans .badge"), ["Not fulfilled", "Succeeded"])
+        self.assertEqual(browser.texts("#plans .badge"), ["Failed (node down)", "Done"])
         browser.submit("#new-plan")
         browser.submit("#propose", add=address)
-        self.assertIn(address, browser.text("#shortfalls"))
+        self.assertIn(address, browser.text("#failures"))
         self.assertEqual(browser.count("#result .good"), 0)
 
     def test_finished_plan_links_to_its_follow_up(self):
@@ -298,9 +298,9 @@ class OneMember(Case):
         browser.sign_in(self.url(f"{plan}/rollout"), self.admin)
         browser.expect("#state", "Continued", seconds=600)
         browser.submit("#continued a")
-        browser.expect("#state", "Awaiting review")
+        browser.expect("#state", "Proposed")
         browser.get(self.url("/clusters/real"))
-        self.assertEqual(browser.texts("#plans .badge"), ["Awaiting review", "Continued"])
+        self.assertEqual(browser.texts("#plans .badge"), ["Proposed", "Continued"])
 
     def test_event_stream_needs_a_session_and_reports_changes(self):
         self.assertEqual(send(self.url("/events")).status, 401)
@@ -404,7 +404,7 @@ class OneMember(Case):
         def roll_out():
             browser.submit("#start")
             browser.submit("#confirm")
-            browser.expect("#state", "Succeeded")
+            browser.expect("#state", "Done")
 
         browser.submit("#repair")
         browser.expect("h1", "Repair 1 slot")
@@ -444,7 +444,7 @@ class OneMember(Case):
         node = {"host": "127.0.0.1", "port": replica, "replica_of": f"127.0.0.1:{first}"}
         rollout = f"/clusters/real/plans/{self.api('/clusters/real/nodes', node)['plan']['id']}/rollout"
         self.api(rollout, {})
-        eventually(lambda: self.api(rollout)["state"] == "succeeded", "the replica")
+        eventually(lambda: self.api(rollout)["state"] == "done", "the replica")
         self.api("/clusters/real", {"policy": {"approvals": 1, "author_may_approve": True}}, "PATCH")
 
         def begin(port):
@@ -523,7 +523,7 @@ class OneMember(Case):
         browser.sign_in(self.url(), self.admin)
         browser.expect("#attention", "Nothing needs attention")
         self.servers.run_action(self.plan, self.servers.actions(self.plan)[0], error="disk full")
-        browser.expect("#attention", "Action failed")
+        browser.expect("#attention", "An action has failed")
         self.assertIn("disk full", browser.text("#attention"))
         browser.submit("#attention a")
         browser.expect("#state", "Running")
@@ -533,7 +533,7 @@ class OneMember(Case):
         self.servers.start_rollout(self.plan)
         self.servers.block_rollout(self.plan, error="disk full")
         browser.sign_in(self.url(), self.admin)
-        browser.expect("#attention", "Blocked")
+        browser.expect("#attention", "Stopped (blocked)")
         self.assertEqual(["disk full" in text for text in browser.texts("#attention li")], [True, False])
 
     def test_aborted_plan_is_continued_and_keeps_its_own_progress(self):
@@ -649,7 +649,7 @@ class OneMember(Case):
         redis_cli(source, stdin="multi\nflushall\nconfig resetstat\nexec\n")
 
         browser.sign_in(self.url(f"{plan}/rollout"), self.admin)
-        browser.expect("#state", "Blocked")
+        browser.expect("#state", "Stopped (blocked)")
         browser.expect("main", f"Affected slots: {slot}")
         self.assertIn(b'id="error"', self.post(f"{plan}/resume", self.admin).data)
         browser.submit("#resume")
@@ -657,7 +657,7 @@ class OneMember(Case):
         self.assertEqual(browser.count("#field-ack"), 0)
         browser.find(".ack input").send_keys(" ")
         browser.submit("#confirm")
-        browser.expect("#state", "Completed with possible loss")
+        browser.expect("#state", "Failed (possible data loss)")
 
     def test_live_update_keeps_input_focus_and_errors(self):
         self.servers.start_rollout(self.plan)
@@ -669,7 +669,7 @@ class OneMember(Case):
         self.assertEqual(browser.switch_to.active_element.get_attribute("value"), "00")
         self.assertEqual(browser.count("#error, .field .error"), 2)
         browser.submit("#abort")
-        self.assertEqual(self.api(f"{self.plan}/rollout")["state"], "blocked")
+        self.assertEqual(self.api(f"{self.plan}/rollout")["state_reason"], "blocked")
         browser.submit("#confirm")
         browser.expect("#state", "Aborted")
 

@@ -193,13 +193,34 @@ pub struct TopologyNode {
     pub host: String,
 }
 
+/// The state of a plan.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize)]
+pub struct State {
+    #[serde(rename = "state")]
+    pub name: String,
+    #[serde(rename = "state_reason")]
+    pub reason: Option<String>,
+}
+
+impl State {
+    /// Returns the reason, or the state if it has none.
+    pub fn word(&self) -> &str {
+        self.reason.as_ref().unwrap_or(&self.name)
+    }
+
+    pub fn is(&self, word: &str) -> bool {
+        self.word() == word
+    }
+}
+
 /// A plan as a reviewer sees it.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Plan {
     pub id: String,
     pub title: String,
     pub author: Principal,
-    pub state: String,
+    #[serde(flatten)]
+    pub state: State,
     pub digest: String,
     pub supersedes: Option<String>,
     pub slots: usize,
@@ -209,7 +230,7 @@ pub struct Plan {
     pub required_acks: Vec<String>,
     pub limits: Limits,
     pub freshness: Freshness,
-    pub rollout_state: Option<String>,
+    pub started_at: Option<String>,
     #[serde(default)]
     pub urgent: bool,
 }
@@ -288,23 +309,36 @@ pub struct Freshness {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct PlanItem {
     pub id: String,
-    pub state: String,
+    #[serde(flatten)]
+    pub state: State,
     #[serde(default)]
     pub starts_on_approval: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct Outcome {
-    pub status: String,
+    #[serde(flatten)]
+    pub state: State,
+    pub needs_person: bool,
     /// The newest plan of the request.
     pub plan: PlanItem,
-    pub shortfalls: Vec<Shortfall>,
+    pub failures: Vec<Failure>,
     pub waiting_for: Option<Wait>,
 }
 
 impl Outcome {
     pub fn is_final(&self) -> bool {
-        self.status == "done" || self.status == "failed"
+        !matches!(self.state.name.as_str(), "proposed" | "approved" | "running" | "stopped")
+    }
+
+    /// Returns whether the request goes on without a person.
+    pub fn is_in_progress(&self) -> bool {
+        !self.is_final() && !self.needs_person
+    }
+
+    /// Returns whether the request needs a person for more than a review or a start.
+    pub fn is_stuck(&self) -> bool {
+        self.needs_person && !matches!(self.wait_code(), "review" | "start")
     }
 
     /// Returns the code of what the request waits for, or `nothing`.
@@ -314,7 +348,7 @@ impl Outcome {
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
-pub struct Shortfall {
+pub struct Failure {
     pub code: String,
     pub message: String,
 }
@@ -328,7 +362,10 @@ pub struct Wait {
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct Rollout {
-    pub state: String,
+    #[serde(flatten)]
+    pub state: State,
+    pub direction: String,
+    pub ended_at: Option<String>,
     pub progress: Progress,
     pub cause: Option<Cause>,
     pub required_ack: Option<String>,
@@ -339,7 +376,12 @@ pub struct Rollout {
 
 impl Rollout {
     pub fn is_paused(&self) -> bool {
-        self.state == "paused" || self.state == "pausing"
+        self.state.is("paused") || self.state.is("pausing")
+    }
+
+    /// Returns whether every action has run, and no keys were lost.
+    pub fn has_succeeded(&self) -> bool {
+        self.ended_at.is_some() && self.direction == "forward" && self.data_loss.is_empty()
     }
 }
 

@@ -5,8 +5,12 @@ use serde_json::Value;
 
 /// The values that `openapi/` does not list, from `http-api.md`, `monitoring.md` and the timeline's own.
 const LISTED_ELSEWHERE: [(&str, &str); 6] = [
-    ("status", "awaiting_approval awaiting_start in_progress blocked done failed"),
-    ("wait", "review operator request maintenance window mover server"),
+    (
+        "reason",
+        "moving pausing aborting rolling-back verifying paused blocked interrupted data-loss possible-data-loss \
+         rejected withdrawn expired superseded",
+    ),
+    ("wait", "review start operator request maintenance window mover server"),
     (
         "notification",
         "problem.began problem.ended failover plan.awaiting_review request.blocked request.resumed request.finished",
@@ -29,7 +33,7 @@ const OUT_OF_SCOPE: [&str; 3] = [
     "request statistics",
 ];
 
-/// Returns the names under which a run counts what it has reached, such as `rollout paused`.
+/// Returns the names under which a run counts what it has reached, such as `reason paused`.
 pub fn list_expected() -> Vec<String> {
     let document: Value = serde_json::from_str(include_str!("../../openapi/slotkeeper.json")).unwrap();
     let schemas = &document["components"]["schemas"];
@@ -37,9 +41,7 @@ pub fn list_expected() -> Vec<String> {
     for field in schemas["PlanRequest"]["properties"].as_object().unwrap().keys() {
         expected.push(format!("request {field}"));
     }
-    for (what, schema, field) in
-        [("plan", "PlanView", "state"), ("rollout", "RolloutView", "state"), ("action", "ActionView", "kind")]
-    {
+    for (what, schema, field) in [("plan", "StateView", "state"), ("action", "ActionView", "kind")] {
         for value in schemas[schema]["properties"][field]["enum"].as_array().unwrap() {
             expected.push(format!("{what} {}", value.as_str().unwrap()));
         }

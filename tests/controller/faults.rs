@@ -84,7 +84,7 @@ pub const OPEN_FAULTS: &[Fault] = &[
     },
     // A follow-up is not planned while another rollout is blocked, and the request names no wait.
     Fault {
-        violation: "request-stands-still:succeeded",
+        violation: "request-stands-still:verifying",
         timeline: "
             approvals=1 driver=redis healing=report replicas=2 review_s=2 shards=3
             00:01:01 remove-replica server=9
@@ -133,7 +133,7 @@ pub const OPEN_FAULTS: &[Fault] = &[
     },
     // A rollback cannot remove a shard that has been switched over. It waits for an operator, and tells nobody.
     Fault {
-        violation: "waits-in-vain:operator:rolling_back",
+        violation: "waits-in-vain:operator:rolling-back",
         timeline: r#"
             approvals=0 driver=redis healing=automatic replicas=1 review_s=2 shards=3
             00:01:01 request by=bob name=r1 body={"add":[{"address":"10.0.0.7:6379","weight":2},{"address":"10.0.0.8:6379","replica_of":"10.0.0.7:6379"}],"limits":{"slots_per_second":30},"start":true}
@@ -143,7 +143,7 @@ pub const OPEN_FAULTS: &[Fault] = &[
     },
     // That rollback never ends.
     Fault {
-        violation: "request-never-ends:rolling_back:operator",
+        violation: "request-never-ends:rolling-back:operator",
         timeline: r#"
             approvals=0 driver=redis healing=automatic replicas=1 review_s=2 shards=3
             00:01:01 request by=bob name=r1 body={"add":[{"address":"10.0.0.7:6379","weight":2},{"address":"10.0.0.8:6379","replica_of":"10.0.0.7:6379"}],"limits":{"slots_per_second":30},"start":true}

@@ -178,11 +178,11 @@ impl World {
             }
         }
         let reply = self.call(by, "POST", "/plans", sent).await;
-        let has_shortfalls = reply.body["shortfalls"].as_array().is_some_and(|shortfalls| !shortfalls.is_empty());
+        let has_failures = reply.body["failures"].as_array().is_some_and(|shortfalls| !shortfalls.is_empty());
         let answer = match reply.body["plan"]["id"].as_str() {
             Some(plan) => Answer::Plan(plan.to_owned()),
             None if !reply.is_success() => Answer::Refused(reply.code().to_owned()),
-            None if has_shortfalls => Answer::FallsShort,
+            None if has_failures => Answer::FallsShort,
             None => Answer::Holds,
         };
         if reply.is_success() {
@@ -257,7 +257,7 @@ impl World {
         let Some(plan) = self.member.api.get::<Plan>(&format!("/plans/{id}")).await else {
             return self.schedule(1, Task::Review { plan: id });
         };
-        if plan.state != "proposed" {
+        if !plan.state.is("proposed") {
             return;
         }
         let body = json!({"digest": plan.digest, "acks": plan.required_acks});
@@ -345,7 +345,7 @@ impl World {
     /// Returns the calls of a remedy, unless an urgent plan is on its way. Each time, it is the next one.
     fn choose_remedy(&self) -> Option<Vec<Call>> {
         let records = self.records();
-        let mut active = records.list_unfinished().filter(|record| record.outcome.status != "blocked");
+        let mut active = records.list_unfinished().filter(|record| !record.outcome.is_stuck());
         if active.any(|record| record.plan.urgent && record.outcome.plan.starts_on_approval) {
             return None;
         }
@@ -374,7 +374,7 @@ impl World {
             let records = self.records();
             let Some(record) = records.find_newest(&plan) else { return };
             let is_paused = record.rollout.as_ref().is_some_and(Rollout::is_paused);
-            if record.outcome.status != "blocked" || is_paused {
+            if !record.outcome.is_stuck() || is_paused {
                 return;
             }
             (record.plan.id.clone(), record.rollout.is_some())

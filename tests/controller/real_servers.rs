@@ -251,14 +251,14 @@ impl<'a> User<'a> {
         let started = Instant::now();
         let outcome = loop {
             let outcome: Outcome = self.api.get(&format!("{path}/outcome?wait=5s")).await.unwrap();
-            if outcome.status != "in_progress" || started.elapsed() > TIMEOUT {
+            if !outcome.is_in_progress() || started.elapsed() > TIMEOUT {
                 break outcome;
             }
         };
         let mut seen: Vec<String> = plan.actions.iter().map(|action| action.kind.clone()).collect();
         seen.dedup();
         seen.extend(plan.required_acks.iter().map(|ack| format!("risk {ack}")));
-        seen.push(format!("{}, waits for {}", outcome.status, outcome.wait_code()));
+        seen.push(format!("{}, waits for {}", outcome.state.word(), outcome.wait_code()));
         seen
     }
 }

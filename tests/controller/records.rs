@@ -44,17 +44,22 @@ impl PlanRecord {
     }
 
     pub fn is_progressing(&self) -> bool {
-        let is_running = self.rollout.as_ref().is_some_and(|rollout| rollout.state == "running");
+        let is_running = self.rollout.as_ref().is_some_and(|rollout| rollout.state.is("moving"));
         is_running && self.outcome.waiting_for.is_none()
     }
 
     pub fn describe(&self) -> String {
         let wait = self.outcome.waiting_for.as_ref().map(|wait| format!(", waits for {}", wait.message));
-        let shortfall = self.outcome.shortfalls.first().map(|shortfall| format!(": {}", shortfall.message));
-        let state = self.rollout.as_ref().map_or(&self.plan.state, |rollout| &rollout.state);
-        let Plan { id, title, .. } = &self.plan;
-        let status = &self.outcome.status;
-        format!("{id} \"{title}\" is {state} ({status}{}{})", wait.unwrap_or_default(), shortfall.unwrap_or_default())
+        let failure = self.outcome.failures.first().map(|failure| format!(": {}", failure.message));
+        let Plan { id, title, state, .. } = &self.plan;
+        let reason = state.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+        let person = if self.outcome.needs_person { ", needs a person" } else { "" };
+        format!(
+            "{id} \"{title}\" is {}{reason}{person}{}{}",
+            state.name,
+            wait.unwrap_or_default(),
+            failure.unwrap_or_default()
+        )
     }
 }
 
@@ -129,7 +134,7 @@ impl Records {
         if !record.is_newest() || record.outcome.plan.state != record.plan.state || (is_open && is_thorough) {
             record.plan = api.get(&format!("/plans/{id}")).await?;
         }
-        if record.plan.rollout_state.is_some() {
+        if record.plan.started_at.is_some() {
             record.rollout = Some(api.get(&format!("/plans/{id}/rollout")).await?);
         }
         Some(())

@@ -283,7 +283,7 @@ fn take_fingerprint(world: &World) -> u64 {
     (journal.events, journal.notifications.len(), world.servers.read().version).hash(&mut hasher);
     (records.topology.epoch, records.plans.len(), records.cluster.maintenance.len()).hash(&mut hasher);
     for record in records.list_unfinished() {
-        (&record.plan.state, &record.outcome.status, record.outcome.wait_code()).hash(&mut hasher);
+        (&record.plan.state, record.outcome.needs_person, record.outcome.wait_code()).hash(&mut hasher);
         if let Some(rollout) = &record.rollout {
             (&rollout.state, rollout.progress.actions_done).hash(&mut hasher);
         }

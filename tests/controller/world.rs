@@ -70,7 +70,7 @@ pub enum Answer {
     Plan(String),
     /// The controller says that the request holds, and needs no plan.
     Holds,
-    /// The controller has no plan, and names shortfalls.
+    /// The controller has no plan, and names failures.
     FallsShort,
     /// Has the code of the error.
     Refused(String),
@@ -169,7 +169,7 @@ async fn create_cluster(member: &Member, servers: &Servers, setup: &Setup) {
         let created = send("POST", &format!("{CLUSTER}/plans"), json!({"add": nodes, "start": true})).await;
         let path = format!("/plans/{}/outcome?wait=55s", created["plan"]["id"].as_str().unwrap());
         let outcome: Outcome = member.api.get(&path).await.expect("the group has a leader");
-        assert_eq!(outcome.status, "done", "the first nodes were not added: {outcome:?}");
+        assert_eq!(outcome.state.name, "done", "the first nodes were not added: {outcome:?}");
     }
     let Setup { approvals, healing, auto_approve_max_slots, .. } = setup;
     let policy = json!({"approvals": approvals, "healing": healing, "auto_approve_max_slots": auto_approve_max_slots});

@@ -83,7 +83,7 @@ class Compose(unittest.TestCase):
         output = self.sh("exec 2>&1\n" + start + write + guide_commands("compose.md", "Add"))
         (ROOT / "target/deploy-logs/compose-guide.log").write_text(output)
         # With Podman 4.3, `docker compose run --rm` exits with 0 even if the command fails.
-        self.assertIn("succeeded, 4096/4096 slots", output)
+        self.assertIn("done, 4096/4096 slots", output)
         self.assert_four_shards_hold_the_keys()
 
         token = self.sh(guide_commands("compose.md", "Open")).strip()

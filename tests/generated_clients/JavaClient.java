@@ -39,13 +39,13 @@ public class JavaClient {
         var approval = new ApprovalRequest().digest(plan.getDigest()).acks(plan.getRequiredAcks());
         new ReviewApi(client).approvePlan(cluster, plan.getId(), approval, null, null);
         rollouts.startRollout(cluster, plan.getId(), null, null, null, null);
-        var status = "in_progress";
-        while (status.equals("in_progress")) {
-            status = plans.showOutcome(cluster, plan.getId(), "30s", null).getStatus();
+        var state = "running";
+        while (state.equals("running")) {
+            state = plans.showOutcome(cluster, plan.getId(), "30s", null).getState().getValue();
         }
-        expect(status, "done");
+        expect(state, "done");
         var rollout = rollouts.showRollout(cluster, plan.getId(), null, null, null, null);
-        expect(rollout.getState(), RolloutView.StateEnum.SUCCEEDED);
+        expect(rollout.getState(), RolloutView.StateEnum.DONE);
         var actions = plans.listActions(cluster, plan.getId(), null, null, null, null).getItems();
         expect(actions.get(0).getState(), ActionStatus.ACTION_STATUS_DONE);
 

@@ -15,10 +15,10 @@ action = plans.show_plan(cluster, plan.id).actions[0]
 assert (action.kind, action.to) == ("move_slots", "new-1"), action
 api.ReviewApi(client).approve_plan(cluster, plan.id, api.ApprovalRequest(digest=plan.digest, acks=plan.required_acks))
 rollouts.start_rollout(cluster, plan.id)
-while (outcome := plans.show_outcome(cluster, plan.id, wait="30s")).status == "in_progress":
+while (outcome := plans.show_outcome(cluster, plan.id, wait="30s")).state == "running":
     pass
-assert outcome.status == "done", outcome
-assert rollouts.show_rollout(cluster, plan.id).state == "succeeded"
+assert outcome.state == "done" and not outcome.needs_person, outcome
+assert rollouts.show_rollout(cluster, plan.id).state == "done"
 assert plans.list_actions(cluster, plan.id).items[0].state == "done"
 
 after = f"{before.generation}.{before.epoch}"

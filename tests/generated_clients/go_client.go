@@ -52,12 +52,12 @@ func main() {
 	must(client.ReviewAPI.ApprovePlan(ctx, cluster, plan.Id).ApprovalRequest(*approval).Execute())
 	// The client sends `null` for the omitted body.
 	must(rollouts.StartRollout(ctx, cluster, plan.Id).Execute())
-	status := "in_progress"
-	for status == "in_progress" {
-		status = must(plans.ShowOutcome(ctx, cluster, plan.Id).Wait("30s").Execute()).Status
+	state := "running"
+	for state == "running" {
+		state = must(plans.ShowOutcome(ctx, cluster, plan.Id).Wait("30s").Execute()).State
 	}
-	expect(status, "done")
-	expect(must(rollouts.ShowRollout(ctx, cluster, plan.Id).Execute()).State, "succeeded")
+	expect(state, "done")
+	expect(must(rollouts.ShowRollout(ctx, cluster, plan.Id).Execute()).State, "done")
 	expect(must(plans.ListActions(ctx, cluster, plan.Id).Execute()).Items[0].State, api.ACTION_STATUS_DONE)
 
 	after := fmt.Sprintf("%d.%d", before.Generation, before.Epoch)

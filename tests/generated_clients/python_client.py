@@ -22,10 +22,10 @@ assert (action.kind, action.to) == ("move_slots", "new-1"), action
 assert start_rollout.sync(cluster, plan.id, client=client).code == "invalid-plan-state"
 approve_plan.sync(cluster, plan.id, client=client, body=ApprovalRequest(digest=plan.digest, acks=plan.required_acks))
 start_rollout.sync(cluster, plan.id, client=client)
-while (outcome := show_outcome.sync(cluster, plan.id, client=client, wait="30s")).status == "in_progress":
+while (outcome := show_outcome.sync(cluster, plan.id, client=client, wait="30s")).state == "running":
     pass
-assert outcome.status == "done", outcome
-assert show_rollout.sync(cluster, plan.id, client=client).state == "succeeded"
+assert outcome.state == "done" and not outcome.needs_person, outcome
+assert show_rollout.sync(cluster, plan.id, client=client).state == "done"
 assert list_actions.sync(cluster, plan.id, client=client).items[0].state == "done"
 
 after = f"{before.generation}.{before.epoch}"

@@ -21,12 +21,12 @@ async function main([basePath, accessToken, cluster]: string[]) {
 
   await new ReviewApi(config).approvePlan({ cluster, plan, approvalRequest: { digest, acks: requiredAcks } });
   await rollouts.startRollout({ cluster, plan });
-  let status = "in_progress";
-  while (status === "in_progress") {
-    status = (await plans.showOutcome({ cluster, plan, wait: "30s" })).status;
+  let state = "running";
+  while (state === "running") {
+    state = (await plans.showOutcome({ cluster, plan, wait: "30s" })).state;
   }
-  expect(status, "done");
-  expect((await rollouts.showRollout({ cluster, plan })).state, "succeeded");
+  expect(state, "done");
+  expect((await rollouts.showRollout({ cluster, plan })).state, "done");
   expect((await plans.listActions({ cluster, plan })).items[0].state, "done");
 
   const topology = await new TopologyApi(config).topology({ cluster, consistency: "linearizable" });

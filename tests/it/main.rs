@@ -8,6 +8,7 @@ mod doc_references;
 mod e2e;
 mod openapi;
 mod plan;
+mod plan_state;
 mod raft;
 mod redis;
 mod rollout;

@@ -12,8 +12,8 @@ use slotkeeper::controller::{
 use slotkeeper::executor;
 use slotkeeper::raft::{FatalHook, MemberConfig, Raft, Tuning};
 use slotkeeper_core::domain::{
-    ActionState, Actor, ClusterName, DriverKind, HealthPolicy, Host, Limits, Node, NodeState, Policy, Principal,
-    PrincipalName, Role, RolloutState, Shard, SlotTable, Version, Weight,
+    ActionState, Actor, ClusterName, DriverKind, HealthPolicy, Host, Limits, Node, NodeState, PlanState, Policy,
+    Principal, PrincipalName, Role, Shard, SlotTable, Version, Weight,
 };
 use slotkeeper_driver::{Driver, TableOnly};
 use slotkeeper_test_support::eventually_every;
@@ -194,9 +194,8 @@ async fn rollout_continues_after_the_leader_stops() {
     let before = moved(&old_leader);
     old_leader.stop().await;
     assert!(before < 4096, "the leader must stop during the rollout");
-    let state = |member: &Member| member.record().rollout.as_ref().unwrap().state;
-    eventually_every(5, "done", || async { members.iter().all(|member| state(member) == RolloutState::Succeeded) })
-        .await;
+    let state = |member: &Member| member.record().state;
+    eventually_every(5, "done", || async { members.iter().all(|member| state(member) == PlanState::Done) }).await;
 
     for member in &members {
         assert_eq!(moved(member), 4096);

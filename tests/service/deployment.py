@@ -192,10 +192,10 @@ class Deployment(Processes):
     def finish(self, plan, expected="done"):
         def poll():
             outcome = self.call("GET", f"{plan}/outcome?wait=2s")
-            return outcome["status"] in ("done", "failed") and outcome
+            return outcome["state"] not in ("proposed", "approved", "running", "stopped") and outcome
 
         outcome = eventually(poll, f"the end of {plan}")
-        assert outcome["status"] == expected, outcome
+        assert outcome["state"] == expected, outcome
 
     def read_topology(self):
         return self.call("GET", f"{CLUSTER}/topology?consistency=linearizable")

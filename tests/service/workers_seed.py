@@ -40,7 +40,7 @@ def revert(service, rng):
         # Slots can return only to a worker that is still in the cluster.
         request["keep"] = True
     plan = eventually(lambda: service.try_post(f"{CLUSTER}/plans", request), "a plan")["plan"]
-    assert plan["state"] == "succeeded", plan["state"]
+    assert plan["state"] == "done", plan["state"]
     time.sleep(rng.uniform(0, 1))
     if service.try_post(f"{CLUSTER}/plans", {"revert": plan["id"], "start": True}):
         service.note("reverts")

@@ -87,7 +87,9 @@ class Fleet(Processes):
         return plan["id"]
 
     def has_succeeded(self, plan):
-        return self.cli("rollout", "show", plan)["state"] == "succeeded"
+        """Returns whether the rollout has run all of its actions, whatever the verification finds."""
+        rollout = self.cli("rollout", "show", plan)
+        return rollout["ended_at"] is not None and rollout["direction"] == "forward"
 
     def finish(self, *change):
         """Rolls out a change and waits until it has succeeded. Returns the plan's ID."""

@@ -110,7 +110,7 @@ def test_killed_node_is_ejected_and_reported(fleet):
         client.set(KEY, b"value")
         assert client.get(KEY) == b"value"
 
-    assert [(plan["author"]["name"], plan["state"]) for plan in plans(fleet)] == [("failover", "succeeded")]
+    assert [(plan["author"]["name"], plan["state"]) for plan in plans(fleet)] == [("failover", "done")]
     assert "approved by the leader" in get(fleet, "/v1/audit")
     assert f'address="{dead}",role="primary"}} 0' in get(fleet, "/metrics")
     for page in "/ui", "/ui/clusters/default":
@@ -141,7 +141,7 @@ def test_flapping_node_stays_ejected_until_it_is_stable(fleet):
         eventually(lambda: node not in owners(cache))
         assert (len(plans(fleet)), health(fleet, node)["outages"]) == (2 * outage - 1, outage)
         fleet.configure("--probe-recovery=200ms")
-        eventually(lambda: owners(cache) == before and plans(fleet)[0]["state"] == "succeeded")
+        eventually(lambda: owners(cache) == before and plans(fleet)[0]["state"] == "done")
 
 
 def test_no_node_is_ejected_when_all_probes_fail(fleet):

@@ -10,7 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, Drift, Finding, FindingCode, NodeId, Remedy, Rollout, RolloutState, ShardId, Slot, WrongRole,
+    Action, ActionKind, Activity, Drift, Finding, FindingCode, NodeId, PlanState, Remedy, Rollout, ShardId, Slot,
+    WrongRole,
 };
 use slotkeeper_driver::drift::ExpectedChanges;
 
@@ -19,10 +20,9 @@ use super::Cluster;
 /// Returns whether a rollout runs, and the leader has recorded no obstacle (`cause`) for it. It then changes the nodes'
 /// views of the cluster all the time, and checks them itself.
 pub(super) fn is_progressing(cluster: &Cluster) -> bool {
-    let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
-    rollout.is_some_and(|rollout| {
-        matches!(rollout.state, RolloutState::Running | RolloutState::RollingBack) && rollout.cause.is_none()
-    })
+    let Some(record) = cluster.active_plan() else { return false };
+    let has_cause = record.rollout.as_ref().is_some_and(|rollout| rollout.cause.is_some());
+    matches!(record.state, PlanState::Running(Activity::Moving | Activity::RollingBack)) && !has_cause
 }
 
 /// Removes the items of `drift` that a maintenance or a rollout explains, or is about to end.
@@ -60,9 +60,8 @@ fn is_planned_outage(cluster: &Cluster, drift: &Drift) -> bool {
 /// Returns whether a rollout is removing the node without an obstacle. It then resets the server, and pauses it for a
 /// few seconds so that its clients leave.
 pub(super) fn is_leaving(cluster: &Cluster, node: &NodeId) -> bool {
-    let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
     // A blocked rollout may be waiting for this very node, so its outage must be reported.
-    let is_at_work = rollout.is_some_and(|rollout| rollout.state != RolloutState::Blocked);
+    let is_at_work = cluster.active_plan().is_some_and(|record| !record.state.is_blocked());
     if !is_at_work {
         return false;
     }

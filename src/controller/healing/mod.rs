@@ -26,7 +26,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ClusterName, Goal, HealingMode, LoadMetric, PlanState, Remedy, RolloutState, Tolerance};
+use slotkeeper_core::domain::{Activity, ClusterName, Goal, HealingMode, LoadMetric, PlanState, Remedy, Tolerance};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -204,9 +204,8 @@ impl Healer {
     async fn abort_if_stuck(&mut self, own: &PlanRecord) -> Result<(), ControlError> {
         let is_unattended = own.request.is_repair() && own.approvals.iter().all(|approval| approval.by.is_system());
         // After a loss of data or a restore from a backup, a person must decide how the rollout goes on.
-        let is_stuck = own.rollout.as_ref().is_some_and(|rollout| {
-            rollout.state == RolloutState::Blocked && rollout.data_loss.is_empty() && !rollout.restored
-        });
+        let is_stuck =
+            own.rollout.as_ref().is_some_and(|rollout| own.state.is_blocked() && rollout.data_loss.is_empty());
         if !self.has_been_stuck(is_unattended && is_stuck) {
             return Ok(());
         }
@@ -243,7 +242,7 @@ fn create_caller(reason: Option<&str>) -> Caller {
 /// Returns the leader's plan that is open, is being rolled out, or awaits its verdict. The leader has one at a time.
 fn find_own_plan(cluster: &Cluster) -> Option<&Arc<PlanRecord>> {
     let mut own = cluster.plans.values().filter(|record| record.plan.author.is_system());
-    own.find(|record| !record.state.is_final() || record.awaits_verdict())
+    own.find(|record| !record.state.is_final())
 }
 
 /// Returns whether an earlier plan of the same request has run.
@@ -263,7 +262,7 @@ fn is_left_to_others(cluster: &Cluster, treatment: Treatment) -> bool {
             return true;
         }
         // An urgent plan restores service or redundancy, so it may be about the same problem.
-        let is_running = record.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Running);
+        let is_running = record.state_without_interruption() == PlanState::Running(Activity::Moving);
         if record.has_urgent_work() && (is_running || record.is_queued()) {
             return true;
         }

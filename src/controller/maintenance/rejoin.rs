@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Address, NodeId, Rejection, RolloutState};
+use slotkeeper_core::domain::{Activity, Address, NodeId, PlanState, Rejection, StopReason};
 
 use super::MaintenanceCall;
 use crate::controller::planning::inputs::Observations;
@@ -51,8 +51,11 @@ impl MaintenanceCall<'_> {
         let Some(rollout) = &record.rollout else { return Ok(()) };
         // `Blocked` means that the rollout cannot go on by itself. `RollingBack` may be the work of an earlier call. A
         // rollout that was `restored` from a backup is left to an operator.
-        let is_blocked_or_undone = matches!(rollout.state, RolloutState::Blocked | RolloutState::RollingBack);
-        if rollout.restored || !is_blocked_or_undone {
+        let is_blocked_or_undone = matches!(
+            record.state_without_interruption(),
+            PlanState::Stopped(StopReason::Blocked) | PlanState::Running(Activity::RollingBack)
+        );
+        if !is_blocked_or_undone {
             return Ok(());
         }
         // Only a rejoin adds nodes, so this function does nothing for a plan of switchovers.
@@ -62,9 +65,9 @@ impl MaintenanceCall<'_> {
                 continue;
             }
             let mut reason = format!("{node} has lost its ID again, so the plan {} is rolling back", record.plan.id);
-            if rollout.state == RolloutState::Blocked {
+            if record.state.is_blocked() {
                 self.submit(MaintenanceStep::UndoRejoin).await?;
-            } else if let Some(cause) = rollout.effective_cause() {
+            } else if let Some(cause) = rollout.effective_cause(record.state) {
                 reason = format!("{reason}: {}", cause.message);
             }
             // Do not name the plan: a caller that watched it would take the rollback for an operator's decision to

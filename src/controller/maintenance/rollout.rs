@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{PlanId, PlanState, Rejection, Rollout, RolloutState};
+use slotkeeper_core::domain::{PlanId, PlanState, Rejection};
 use tokio::time::{Instant, timeout_at};
 
 use super::{MaintenanceCall, has_started, is_cache};
@@ -61,7 +61,7 @@ impl MaintenanceCall<'_> {
             }
             if !matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
                 let mut reason = format!("the rollout of the plan {} has not stopped yet", running.plan.id);
-                if let Some(cause) = running.rollout.as_ref().and_then(Rollout::effective_cause) {
+                if let Some(cause) = running.effective_cause() {
                     reason = format!("{reason}: {}", cause.message);
                 }
                 return Err(Rejection::MaintenancePending { plan: None, reason }.into());
@@ -75,14 +75,14 @@ impl MaintenanceCall<'_> {
         let mut applied = self.controller.applied();
         loop {
             let cluster = self.controller.cluster(self.name)?;
-            let rollout = cluster.plans.get(id).and_then(|record| record.rollout.as_ref());
-            let state = rollout.map_or(RolloutState::Running, |rollout| rollout.state);
-            let status = format!("the rollout of the plan {id} is {}", state.as_str().replace('_', " "));
-            if state.is_final() {
-                return if state == RolloutState::Succeeded { Ok(()) } else { Err(Rejection::conflict(status).into()) };
+            let record = cluster.plans.get(id);
+            let state = record.map_or(PlanState::Approved, |record| record.state);
+            let status = format!("the plan {id} is {state}");
+            if !state.can_act() {
+                return if state.has_succeeded() { Ok(()) } else { Err(Rejection::conflict(status).into()) };
             }
             if !matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
-                let reason = match rollout.and_then(Rollout::effective_cause) {
+                let reason = match record.and_then(|record| record.effective_cause()) {
                     Some(cause) => format!("{status}: {}", cause.message),
                     None => status,
                 };

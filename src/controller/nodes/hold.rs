@@ -42,9 +42,8 @@ impl Drop for Lingering {
 /// Requests the hold if `cluster` has a rollout or a maintenance, and its driver can hold it.
 #[must_use]
 pub fn hold_if_busy(controller: &Controller, cluster: &Cluster) -> Option<Hold> {
-    let rollout = cluster.first_rollout().and_then(|record| record.rollout.as_ref());
     // A rollout that was restored from a backup has no hold until an operator resumes it.
-    let plan = rollout.filter(|rollout| !rollout.restored).map(|rollout| &rollout.plan);
+    let plan = cluster.first_rollout().filter(|record| !record.state.is_restored()).map(|record| &record.plan.id);
     if plan.is_none() && cluster.maintenance.is_empty() {
         return None;
     }

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, FindingCode, NodeFacts, NodeId, PlanBody, PlanId, Rollback, RolloutState, RouteError,
-    ShardId, SlotSet, Timing,
+    ActionKind, ActionState, Activity, FindingCode, NodeFacts, NodeId, PlanBody, PlanId, PlanState, Rollback,
+    RouteError, ShardId, SlotSet, Timing,
 };
 use slotkeeper_driver::NodeAdmin;
 use slotkeeper_driver::nodes::Survey;
@@ -115,7 +115,7 @@ pub(in crate::controller) async fn rollback_error(
     let record = cluster.plans.get(plan)?;
     let rollout = record.rollout.as_ref()?;
     // While the rollout is running, count unstarted actions too: they can start before the rollback is committed.
-    let is_running = rollout.state == RolloutState::Running;
+    let is_running = record.state_without_interruption() == PlanState::Running(Activity::Moving);
     let mut routes = BTreeSet::new();
     for action in &record.plan.body.actions {
         // An action without a state has not begun. `is_revertible` means that it has left moved slots behind.

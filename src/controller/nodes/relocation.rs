@@ -67,8 +67,7 @@ pub(super) async fn reconnect_during_rollout(
     survey: &Survey,
 ) -> Result<(), ControlError> {
     // A rollout that was restored from a backup must not act until an operator resumes it.
-    let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
-    if rollout.is_none_or(|rollout| rollout.restored) {
+    if cluster.active_plan().is_none_or(|record| record.state.is_restored()) {
         return Ok(());
     }
     let topology = cluster.topology();

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ClusterName, FindingCode, MemberId, RolloutState};
+use slotkeeper_core::domain::{ClusterName, FindingCode, MemberId, PlanState, StopReason};
 use tokio::time::sleep;
 use tracing::{debug, info};
 
@@ -73,6 +73,7 @@ async fn find_advantage(controller: &Controller) -> Option<(MemberId, ClusterNam
 /// Returns whether the leader has recorded an obstacle (`cause`) for which the rollout waits, such as a node that is
 /// down. A rollout that an operator has paused would not go on under another leader either.
 fn is_stalled(cluster: &Cluster) -> bool {
-    let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
-    rollout.is_some_and(|rollout| rollout.cause.is_some() && rollout.state != RolloutState::Paused)
+    let Some(record) = cluster.active_plan() else { return false };
+    let has_cause = record.rollout.as_ref().is_some_and(|rollout| rollout.cause.is_some());
+    has_cause && record.state != PlanState::Stopped(StopReason::Paused)
 }

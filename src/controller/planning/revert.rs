@@ -14,8 +14,7 @@
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, Limits, NodeId, NodeState, PlanBody, PlanId, PlanState, Rejection, Shard, ShardId,
-    ShardState,
+    ActionKind, ActionState, Limits, NodeId, NodeState, PlanBody, PlanId, Rejection, Shard, ShardId, ShardState,
 };
 use slotkeeper_planner::{self as planner, Input, PlanError};
 
@@ -245,11 +244,10 @@ fn was_drained_by(record: &PlanRecord, former: &NodeId) -> bool {
 /// Returns the record of a plan that has ended after executing fully or partly.
 fn revertible_record<'a>(cluster: &'a Cluster, id: &PlanId) -> Result<&'a PlanRecord, Rejection> {
     let record = cluster.plans.get(id).ok_or_else(|| Rejection::not_found("plan", id))?;
-    if record.state.is_complete() || record.state == PlanState::Aborted {
+    if record.is_revertible() {
         Ok(record)
     } else {
         let plan = id.to_string();
-        let state = record.state.as_str().to_owned();
-        Err(Rejection::PlanState { plan, state, verb: "revert".to_owned() })
+        Err(Rejection::PlanState { plan, state: record.state, verb: "revert".to_owned() })
     }
 }

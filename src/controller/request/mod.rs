@@ -11,7 +11,7 @@
 //! | If a rollout is unfinished, decide whether to interrupt it or to wait | `turn` |
 //! | Commit the plan, or apply the changes at once if they need no action | `proposal`, `reuse`, `immediate` |
 //! | After the rollout, give the *verdict*: whether the cluster is as requested | `verdict`, `shortfalls` |
-//! | Tell how far the request has come, and what it waits for | `status`, `wait` |
+//! | Tell what a plan waits for, and whether it needs a person | `status`, `wait` |
 //!
 //! For example, a user asks that server X be in the cluster. The task is to add X and give it slots, and the plan has a
 //! join and some moves. Sending the request again returns the same plan, and after the rollout it returns no plan,
@@ -233,7 +233,7 @@ impl Requests<'_> {
         caller.check_precondition(&cluster)?;
         let record = cluster.plans.get(id).ok_or_else(|| Rejection::not_found("plan", id))?;
         if !record.is_open() && record.state != PlanState::Aborted {
-            let state = record.state.as_str().to_owned();
+            let state = record.state;
             return Err(Rejection::PlanState { plan: id.to_string(), state, verb: "refresh".to_owned() }.into());
         }
         let submission = &Submission::repeat(record, Previous::Refreshed(id.clone()));

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{PlanId, Rejection};
+use slotkeeper_core::domain::{Closure, PlanId, PlanState, Rejection};
 
 use crate::controller::{Caller, Cluster, PlanRecord, Request};
 
@@ -21,7 +21,8 @@ pub(super) fn find_amended(
     // The author may name a plan that a refresh has replaced, so go to its newest refresh. If that has been superseded
     // too, it was by another request: the `amendment`.
     let id = cluster.follow_refreshes(id);
-    let amendment = cluster.plans.get(id).and_then(|old| cluster.find_latest(old.superseded_by.as_ref()?));
+    let superseded = cluster.plans.get(id).filter(|old| old.state == PlanState::Closed(Closure::Superseded));
+    let amendment = superseded.and_then(|old| cluster.find_latest(old.next.as_ref()?));
     let has_started = amendment.is_some_and(|amendment| amendment.rollout.is_some());
     if has_started || amendment.is_some_and(|amendment| *amendment.request == *request) {
         return Ok(None);

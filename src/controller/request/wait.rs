@@ -3,8 +3,7 @@
 //! The text of a [`Wait`] completes the sentence "The request waits for ...".
 
 use slotkeeper_core::domain::{
-    CauseCode, Instant, Maintenance, MaintenanceTarget, PlanState, Rollout, RolloutState, Wait, WaitKind, opens_at,
-    plural,
+    Activity, CauseCode, Instant, Maintenance, MaintenanceTarget, PlanState, Rollout, Wait, WaitKind, opens_at, plural,
 };
 
 use crate::controller::{Cluster, PlanRecord, Precedence};
@@ -14,7 +13,7 @@ impl Cluster {
     #[must_use]
     pub fn find_wait(&self, record: &PlanRecord, now: Instant) -> Option<Wait> {
         match (record.state, &record.rollout) {
-            (PlanState::Running, Some(rollout)) => self.find_rollout_wait(record, rollout, now),
+            (state, Some(rollout)) if state.is_rolling_out() => self.find_rollout_wait(record, rollout, now),
             (PlanState::Proposed | PlanState::Approved, _) => self.find_start_wait(record, now),
             _ => None,
         }
@@ -22,8 +21,13 @@ impl Cluster {
 
     /// Returns the first thing that keeps an open plan from starting.
     fn find_start_wait(&self, record: &PlanRecord, now: Instant) -> Option<Wait> {
-        if record.start_failure.is_some() || !record.plan.list_failures().is_empty() {
-            return Some(WaitKind::Operator.with("an operator, because the plan cannot start as it is"));
+        if let Some(obstacle) = record.find_start_obstacle() {
+            return Some(WaitKind::Operator.with(format!("an operator, because {obstacle}")));
+        }
+        if !record.is_kept_fresh()
+            && let Some(change) = self.stale_reasons(record).first()
+        {
+            return Some(WaitKind::Operator.with(format!("an operator, because the plan needs a refresh: {change}")));
         }
         if record.state == PlanState::Proposed {
             let missing = usize::from(record.plan.approvals_required).saturating_sub(record.approvals.len());
@@ -31,7 +35,7 @@ impl Cluster {
         }
         // The plan is approved, but neither the leader nor a maintenance has been asked to start it.
         if !self.is_ready(record) {
-            return Some(WaitKind::Operator.with("an operator to start it"));
+            return Some(WaitKind::Start.with("an operator to start it"));
         }
         if let Some(opens_at) = self.find_start_window(record, now) {
             return Some(wait_for_window(opens_at, now));
@@ -60,7 +64,7 @@ impl Cluster {
     /// Returns the first thing that keeps a rollout from making progress.
     fn find_rollout_wait(&self, record: &PlanRecord, rollout: &Rollout, now: Instant) -> Option<Wait> {
         // A rollout that was restored from a backup waits for an operator, like a paused one.
-        if rollout.restored || matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused) {
+        if record.state.is_restored() || record.state.is_paused() {
             return Some(WaitKind::Operator.with("an operator to resume it"));
         }
         // An urgent plan and a maintenance go before a rollout, which stops until they have ended.
@@ -72,7 +76,7 @@ impl Cluster {
             None => {}
         }
         // The *cause* is the obstacle that the leader has recorded for the rollout. Its code says who must act.
-        if let Some(cause) = rollout.effective_cause() {
+        if let Some(cause) = record.effective_cause() {
             // Movers are the programs that execute the actions for a user's own service.
             let has_movers = self.driver.capabilities().external_movers;
             let (kind, subject) = match cause.code {
@@ -93,7 +97,7 @@ impl Cluster {
         }
         // The policy can confine rollouts to time windows. Only an action that has yet to begin waits for one.
         let has_pending = record.plan.body.actions.iter().any(|action| rollout.is_pending(action.id));
-        if rollout.state != RolloutState::Running || !has_pending {
+        if record.state != PlanState::Running(Activity::Moving) || !has_pending {
             return None;
         }
         // `opens_at` returns `None` while a window is open, and the rollout then waits for nothing.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use slotkeeper_core::domain::{PlanState, Version};
+use slotkeeper_core::domain::{Closure, PlanState, Version};
 
 use super::super::expiry::EXPIRY_INTERVAL;
 use super::*;
@@ -128,7 +128,7 @@ async fn proposed_plan_expires_after_its_ttl() {
     fixture.advance_ms(24 * 3600 * 1000);
     let mut applied = fixture.controller.applied();
     let expired = async {
-        while fixture.cluster().plans[&record.plan.id].state != PlanState::Expired {
+        while fixture.cluster().plans[&record.plan.id].state != PlanState::Closed(Closure::Expired) {
             applied.changed().await.unwrap();
         }
     };
@@ -160,7 +160,7 @@ async fn nothing_expires_for_an_hour_after_a_jump() {
     pass(&fixture, 59 * 60_000).await;
     assert_eq!(state(), PlanState::Proposed);
     pass(&fixture, 60_000).await;
-    assert_eq!(state(), PlanState::Expired);
+    assert_eq!(state(), PlanState::Closed(Closure::Expired));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! Desired-state changes and their plans.
 
 use slotkeeper_core::domain::{
-    ActionKind, CheckLevel, Digest, FindingCode, Limits, NodeFacts, PlanState, ReplicaFacts, ReplicationRole,
+    ActionKind, CheckLevel, Closure, Digest, FindingCode, Limits, NodeFacts, PlanState, ReplicaFacts, ReplicationRole,
     ShardState, Slot, SlotTable,
 };
 use slotkeeper_planner::Facts;
@@ -429,7 +429,7 @@ async fn a_refresh_replaces_its_predecessor() {
     let new = fixture.refresh(&old.plan.id).await;
     let cluster = fixture.cluster();
     let old = &cluster.plans[&old.plan.id];
-    assert_eq!((old.state, old.superseded_by.as_ref()), (PlanState::Superseded, Some(&new.plan.id)));
+    assert_eq!((old.state, old.next.as_ref()), (PlanState::Closed(Closure::Superseded), Some(&new.plan.id)));
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Lost cache nodes and failover, with scripted probe results.
 
-use slotkeeper_core::domain::{HealingMode, HealthPolicy, HealthStatus, PlanState, ProbeKind, RolloutState};
+use slotkeeper_core::domain::{Activity, HealingMode, HealthPolicy, HealthStatus, PlanState, ProbeKind, StopReason};
 use slotkeeper_driver::health::{NetworkProber, ProbeError, Prober};
 use slotkeeper_driver::redis::RedisSettings;
 
@@ -292,12 +292,12 @@ async fn ejection_takes_one_epoch_during_a_scale_out_which_then_continues() {
 
     // Only the moves from the dead node are skipped.
     let rollout = after.active_plan().unwrap().rollout.as_ref().unwrap();
-    assert_eq!(rollout.state, RolloutState::Running);
+    assert_eq!(after.active_plan().unwrap().state, PlanState::Running(Activity::Moving));
     for action in &record.plan.body.actions {
         assert_eq!(rollout.is_obsolete(action.id), action.kind.source() == Some(&id("c")), "{}", action.id);
     }
     while fleet.fixture.step_rollout().await.unwrap() {}
-    assert_eq!(fleet.fixture.cluster().plans[&record.plan.id].state, PlanState::Succeeded);
+    assert_eq!(fleet.fixture.cluster().plans[&record.plan.id].state, PlanState::Running(Activity::Verifying));
 }
 
 #[tokio::test]
@@ -309,7 +309,7 @@ async fn ejection_leaves_a_paused_rollout_paused() {
     fleet.fixture.submit(pause).await.unwrap();
     let after = fleet.probe(3, &["node-c"]).await;
     assert_eq!(after.table.count_of(&id("c")), 0);
-    assert_eq!(after.active_plan().unwrap().rollout.as_ref().unwrap().state, RolloutState::Paused);
+    assert_eq!(after.active_plan().unwrap().state, PlanState::Stopped(StopReason::Paused));
 }
 
 #[tokio::test]

@@ -10,9 +10,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
-use slotkeeper_core::domain::{
-    ActionId, ActionKind, Plan, PlanState, PrincipalId, RequestStatus, RolloutState, Topology,
-};
+use slotkeeper_core::domain::{ActionId, ActionKind, Activity, Plan, PlanState, PrincipalId, Topology, WaitKind};
 
 use super::requests::{add_replica, user};
 use super::*;
@@ -374,14 +372,12 @@ async fn finish_requests(fixture: &Fixture) {
     for _ in 0..ROUNDS_MAX {
         fixture.run_queue().await;
         let cluster = fixture.cluster();
-        let needs_person = |record: &&Arc<PlanRecord>| {
-            let (status, _) = cluster.find_outcome(record);
-            !record.state.is_final() && status != RequestStatus::InProgress
-        };
+        let now = fixture.controller.now();
+        let needs_person = |record: &&Arc<PlanRecord>| cluster.needs_person(record, now);
         if let Some(active) = cluster.active_plan().filter(|active| !needs_person(active)) {
             if let Err(error) = fixture.step_rollout().await {
                 // A failover can make a rollback impossible. An abort is the way on then.
-                assert_eq!(active.rollout.as_ref().unwrap().state, RolloutState::RollingBack, "{error}");
+                assert_eq!(active.state, PlanState::Running(Activity::RollingBack), "{error}");
                 let plan = active.plan.id.clone();
                 fixture
                     .submit(Op::Steer { cluster: main(), plan, verb: SteerVerb::Abort, acks: [].into() })
@@ -391,18 +387,18 @@ async fn finish_requests(fixture: &Fixture) {
             continue;
         }
         let Some(record) = cluster.plans.values().filter(needs_person).min_by_key(|record| record.sequence) else {
-            if cluster.plans.values().all(|record| record.state.is_final() && !record.awaits_verdict()) {
+            if cluster.plans.values().all(|record| record.state.is_final()) {
                 return;
             }
             continue;
         };
         let plan = record.plan.id.clone();
-        let result = match (cluster.find_outcome(record).0, record.state) {
-            (RequestStatus::AwaitingApproval, _) => fixture.approve(&admin(), record).await.map(drop),
-            (RequestStatus::AwaitingStart, _) => {
+        let result = match (cluster.find_wait(record, now).map(|wait| wait.kind), record.state) {
+            (Some(WaitKind::Review), _) => fixture.approve(&admin(), record).await.map(drop),
+            (Some(WaitKind::Start), _) => {
                 fixture.controller.rollouts().start_once_approved(&admin(), &name, record).await.map(drop)
             }
-            (_, PlanState::Running) => fixture
+            (_, state) if state.is_rolling_out() => fixture
                 .submit(Op::Steer { cluster: main(), plan, verb: SteerVerb::Resume, acks: [].into() })
                 .await
                 .map(drop),
@@ -411,10 +407,10 @@ async fn finish_requests(fixture: &Fixture) {
         result.unwrap();
     }
     let cluster = fixture.cluster();
-    for record in cluster.plans.values().filter(|record| !record.state.is_final() || record.awaits_verdict()) {
+    for record in cluster.plans.values().filter(|record| !record.state.is_final()) {
         let wait = cluster.find_wait(record, fixture.controller.now());
-        let (outcome, stale) = (cluster.find_outcome(record), cluster.stale_reasons(record));
-        println!("{} is {:?}: {:?}, {outcome:?}, {wait:?}, {stale:?}", record.plan.id, record.state, record.request);
+        let stale = cluster.stale_reasons(record);
+        println!("{} is {:?}: {:?},  {wait:?}, {stale:?}", record.plan.id, record.state, record.request);
     }
     panic!("some requests never end");
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    HealingMode, HealthPolicy, HealthStatus, Limits, Pace, PlanState, ProbeKind, RequestStatus, ShortfallCode, WaitKind,
+    HealingMode, HealthPolicy, HealthStatus, Limits, Pace, PlanState, ProbeKind, ShortfallCode, WaitKind,
 };
 use slotkeeper_driver::health::{NetworkProber, Prober};
 use slotkeeper_driver::redis::RedisSettings;
@@ -27,15 +27,15 @@ impl Fixture {
         self.submit(Op::Approve { cluster: main(), plan, digest: record.digest, acks: [].into() }).await.unwrap();
     }
 
-    /// Runs the leader's background tasks until the request of `record` has ended, and returns its status.
-    async fn await_outcome(&self, record: &PlanRecord) -> RequestStatus {
+    /// Runs the leader's background tasks until the request of `record` has ended, and returns its state.
+    async fn await_outcome(&self, record: &PlanRecord) -> PlanState {
         let (_stop, stopped) = watch::channel(false);
         let _background = self.controller.spawn_background(stopped);
         for _ in 0..2000 {
             let cluster = self.cluster();
-            let (status, _) = cluster.find_outcome(cluster.find_latest(&record.plan.id).unwrap());
-            if status.is_final() {
-                return status;
+            let state = cluster.find_latest(&record.plan.id).unwrap().state;
+            if state.is_final() {
+                return state;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -67,7 +67,7 @@ async fn plan_without_review_takes_one_entry_and_one_epoch() {
         let record = fixture.change(vec![change], started(balance())).await.unwrap().plan.unwrap();
         let after = fixture.cluster();
         assert_eq!((*fixture.controller.applied().borrow(), after.epoch.0), (index + 1, epoch.0 + 1));
-        assert_eq!((record.state, after.find_outcome(&record).0), (PlanState::Succeeded, RequestStatus::Done));
+        assert_eq!(record.state, PlanState::Done);
         assert_eq!(after.table.counts(), counts);
     }
     assert_eq!(fixture.cluster().shards[&id::<ShardId>("a")].value.primary.as_str(), "r");
@@ -80,7 +80,7 @@ async fn plan_changes_nothing_until_it_is_approved_and_started() {
     let reviewed = fixture.change(vec![add("d", 9001)], started(balance())).await.unwrap().plan.unwrap();
     assert_eq!((reviewed.state, &fixture.cluster().topology()), (PlanState::Proposed, &before));
     fixture.approve_plan(&reviewed).await;
-    assert_eq!(fixture.await_outcome(&reviewed).await, RequestStatus::Done);
+    assert_eq!(fixture.await_outcome(&reviewed).await, PlanState::Done);
     assert_eq!(fixture.cluster().epoch.0, before.version.epoch.0 + 1);
 
     fixture.configure(|policy| policy.approvals = 0).await.unwrap();
@@ -106,7 +106,7 @@ async fn plan_waits_for_its_window_beyond_its_ttl() {
         tokio::time::sleep(Duration::from_millis(200)).await;
         fixture.advance_ms(HOUR_MS);
     };
-    assert_eq!(tokio::join!(fixture.await_outcome(&record), open_window).0, RequestStatus::Done);
+    assert_eq!(tokio::join!(fixture.await_outcome(&record), open_window).0, PlanState::Done);
     assert_eq!(fixture.cluster().table.counts(), [4096; 4]);
 }
 
@@ -236,7 +236,7 @@ async fn new_worker_that_fails_gets_its_slots_when_it_passes() {
     let result = workers.list(&[1, 2, 3]).await.unwrap();
     assert_eq!(workers.count_slots(), [None, Some(8192), Some(8192), Some(0)]);
     assert_eq!([workers.status_of(2), workers.status_of(3)], [HealthStatus::Healthy, HealthStatus::Unhealthy]);
-    let (_, shortfalls) = result.cluster.find_outcome(&result.plan.unwrap());
+    let shortfalls = &result.plan.unwrap().shortfalls;
     assert_eq!(shortfalls.iter().map(|shortfall| shortfall.code).collect::<Vec<_>>(), [ShortfallCode::NodeDown]);
 
     let repeated = workers.list(&[1, 2, 3]).await.unwrap();
@@ -399,7 +399,10 @@ async fn worker_that_dies_during_the_review_gets_no_slots() {
         assert_eq!(successor.state, PlanState::Proposed);
         workers.fixture.approve_plan(&successor).await;
     };
-    assert_eq!(tokio::join!(workers.fixture.await_outcome(&reviewed), approve_successor).0, RequestStatus::Failed);
+    assert_eq!(
+        tokio::join!(workers.fixture.await_outcome(&reviewed), approve_successor).0,
+        PlanState::Failed(ShortfallCode::NodeDown)
+    );
     assert_eq!(workers.count_slots()[2..], [Some(5461), Some(0)]);
 }
 
@@ -416,5 +419,5 @@ async fn plan_that_waits_for_a_worker_does_not_hold_up_the_list() {
     workers.fixture.advance_ms(1000);
     let listed = workers.list(&[1, 2]).await.unwrap().plan.unwrap();
     workers.fixture.approve_plan(&listed).await;
-    assert_eq!(workers.fixture.await_outcome(&listed).await, RequestStatus::Done);
+    assert_eq!(workers.fixture.await_outcome(&listed).await, PlanState::Done);
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ActionKind, PlanState, RequestStatus, ShortfallCode};
+use slotkeeper_core::domain::{ActionKind, Activity, PlanState, WaitKind};
 
 use super::*;
 use crate::controller::request::queue::queue_loop;
@@ -64,9 +64,14 @@ impl Fixture {
         Arc::clone(self.cluster().find_latest(plan).unwrap())
     }
 
-    pub(super) fn outcome(&self, plan: &PlanId) -> (RequestStatus, Vec<ShortfallCode>) {
-        let (status, shortfalls) = self.cluster().find_outcome(&self.latest(plan));
-        (status, shortfalls.iter().map(|shortfall| shortfall.code).collect())
+    pub(super) fn state(&self, plan: &PlanId) -> PlanState {
+        self.latest(plan).state
+    }
+
+    /// Returns what the request of `plan` waits for, if it needs a person.
+    pub(super) fn need(&self, plan: &PlanId) -> Option<WaitKind> {
+        let (cluster, record, now) = (self.cluster(), self.latest(plan), self.controller.now());
+        cluster.needs_person(&record, now).then(|| cluster.find_wait(&record, now).unwrap().kind)
     }
 
     pub(super) async fn submit_as_leader(&self, op: Op) {
@@ -109,7 +114,7 @@ async fn approval_survives_a_failover_but_is_not_prolonged() {
     fixture.advance_ms(60_000);
     fixture.fail_over("a").await;
     fixture.run_queue().await;
-    assert_eq!(fixture.outcome(&plan), (RequestStatus::Blocked, vec![ShortfallCode::CannotStart]));
+    assert_eq!(fixture.need(&plan), Some(WaitKind::Operator));
     let new = fixture.refresh(&plan).await;
     assert_eq!((new.state, &new.approvals), (PlanState::Approved, &old.approvals));
     assert_eq!((new.plan.author.to_string().as_str(), new.plan.expires_at), ("ann", old.plan.expires_at));
@@ -159,11 +164,11 @@ async fn leader_starts_repairs_first_and_then_the_oldest_request() {
         assert_eq!(fixture.cluster().active.as_ref(), Some(&record.plan.id), "{author}");
         assert_eq!(record.rollout.as_ref().unwrap().started_by.to_string(), author);
         fixture.finish_rollout().await;
-        assert_eq!(fixture.outcome(&plan).0, RequestStatus::InProgress, "the verdict is missing");
+        assert_eq!(fixture.state(&plan), PlanState::Running(Activity::Verifying));
         fixture.run_queue().await;
-        assert_eq!(fixture.outcome(&plan), (RequestStatus::Done, vec![]));
+        assert_eq!(fixture.state(&plan), PlanState::Done);
     }
-    assert_eq!(fixture.outcome(&unapproved).0, RequestStatus::AwaitingApproval);
+    assert_eq!(fixture.need(&unapproved), Some(WaitKind::Review));
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,8 +203,8 @@ async fn request_is_done_once_a_colleague_has_fulfilled_it() {
         fixture.run_queue().await;
         fixture.finish_rollout().await;
         fixture.run_queue().await;
-        assert_eq!(fixture.outcome(&plan), (RequestStatus::Done, vec![]), "{change:?}");
-        assert_eq!(fixture.latest(&plan).state, PlanState::Withdrawn);
+        assert_eq!(fixture.state(&plan), PlanState::Done, "{change:?}");
+        assert!(fixture.latest(&plan).rollout.is_none());
     }
 }
 
@@ -214,8 +219,8 @@ async fn request_that_cannot_be_planned_again_does_not_hold_up_the_queue() {
     fixture.run_queue().await;
     fixture.finish_rollout().await;
     fixture.run_queue().await;
-    assert_eq!(fixture.outcome(&orphan).0, RequestStatus::Blocked);
-    assert_eq!(fixture.latest(&next).state, PlanState::Running);
+    assert_eq!(fixture.need(&orphan), Some(WaitKind::Operator));
+    assert_eq!(fixture.latest(&next).state, PlanState::Running(Activity::Moving));
 }
 
 #[tokio::test(start_paused = true)]
@@ -223,11 +228,11 @@ async fn leader_refreshes_a_request_a_limited_number_of_times() {
     let fixture = Fixture::replicated().await;
     let plan = fixture.ask("ann", scheduled(add("d", 7300))).await;
     for _ in 0..=32 {
-        assert_eq!(fixture.outcome(&plan).0, RequestStatus::AwaitingApproval);
+        assert_eq!(fixture.need(&plan), Some(WaitKind::Review));
         fixture.fail_over("a").await;
         fixture.run_queue().await;
     }
-    assert_eq!(fixture.outcome(&plan).0, RequestStatus::Blocked);
+    assert_eq!(fixture.need(&plan), Some(WaitKind::Operator));
     assert!(!fixture.latest(&plan).starts_on_approval());
 }
 
@@ -255,10 +260,10 @@ async fn revocation_cancels_the_start_of_a_refreshed_plan() {
     fixture.submit(Op::RevokeToken { id: token, may_be_last: true }).await.unwrap();
     fixture.approve(&admin(), &refreshed).await.unwrap();
     fixture.run_queue().await;
-    assert_eq!(fixture.outcome(&plan), (RequestStatus::Blocked, vec![ShortfallCode::CannotStart]));
+    assert_eq!(fixture.need(&plan), Some(WaitKind::Operator));
     fixture.refresh(&refreshed.plan.id).await;
     fixture.run_queue().await;
-    assert_eq!(fixture.outcome(&plan).0, RequestStatus::AwaitingStart);
+    assert_eq!(fixture.need(&plan), Some(WaitKind::Start));
 }
 
 #[tokio::test(start_paused = true)]
@@ -283,7 +288,7 @@ async fn leader_does_not_apply_the_rest_of_a_plan_without_its_review() {
         .await;
     fixture.execute(&fixture.latest(&kept)).await;
     fixture.run_queue().await;
-    assert_eq!((fixture.outcome(&removal).0, fixture.cluster().nodes.len()), (RequestStatus::Blocked, 3));
+    assert_eq!((fixture.need(&removal), fixture.cluster().nodes.len()), (Some(WaitKind::Operator), 3));
     fixture.controller.requests().refresh(&user("ann"), &main(), &removal, false).await.unwrap();
-    assert_eq!((fixture.outcome(&removal).0, fixture.cluster().nodes.len()), (RequestStatus::Done, 2));
+    assert_eq!((fixture.state(&removal), fixture.cluster().nodes.len()), (PlanState::Done, 2));
 }

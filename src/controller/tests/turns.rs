@@ -1,7 +1,7 @@
 //! Requests during a rollout: the urgent ones interrupt it, and the others wait for their turn.
 
 use slotkeeper_core::domain::{
-    ActionKind, MaintenanceKey, MaintenanceTarget, PlanState, RequestStatus, RolloutState, WaitKind,
+    ActionKind, Activity, Closure, MaintenanceKey, MaintenanceTarget, PlanState, ShortfallCode, StopReason, WaitKind,
 };
 
 use super::requests::{add_replica, scheduled, user};
@@ -18,16 +18,16 @@ impl Fixture {
         let plan = record.plan.id.clone();
         let mut queued: Vec<_> = record.plan.body.waves.iter().flatten().copied().collect();
         queued.retain(|action| rollout.is_queued(*action));
-        let next = match rollout.state {
-            RolloutState::Running => queued.first(),
-            RolloutState::RollingBack => queued.last(),
+        let next = match record.state {
+            PlanState::Running(Activity::Moving) => queued.first(),
+            PlanState::Running(Activity::RollingBack) => queued.last(),
             _ => None,
         };
         let op = if let Some(action) = rollout.in_flight().next() {
             Op::Finish { cluster: main(), plan, actions: vec![action], undone: None, arrivals: Vec::new() }
         } else if let Some(action) = next {
             Op::Begin { cluster: main(), plan, actions: vec![*action] }
-        } else if matches!(rollout.state, RolloutState::Paused | RolloutState::Blocked) {
+        } else if matches!(record.state, PlanState::Stopped(StopReason::Paused | StopReason::Blocked)) {
             return Ok(false);
         } else {
             Op::Complete { cluster: main(), plan }
@@ -62,10 +62,6 @@ impl Fixture {
     fn wait_of(&self, plan: &PlanId) -> Option<(WaitKind, Option<PlanId>)> {
         let wait = self.cluster().find_wait(&self.latest(plan), self.controller.now())?;
         Some((wait.kind, wait.plan))
-    }
-
-    fn status(&self, plan: &PlanId) -> RequestStatus {
-        self.outcome(plan).0
     }
 
     fn replicas_of(&self, shard: &str) -> Vec<String> {
@@ -106,10 +102,10 @@ async fn new_replica_interrupts_a_scale_out_which_needs_no_second_review() {
     fixture.run_queue().await;
     assert_eq!(fixture.cluster().active, Some(urgent.clone()));
     assert_eq!(fixture.wait_of(&long), Some((WaitKind::Request, Some(urgent.clone()))));
-    assert_eq!(fixture.status(&long), RequestStatus::InProgress);
+    assert_eq!((fixture.state(&long), fixture.need(&long)), (PlanState::Stopped(StopReason::Interrupted), None));
 
     fixture.settle().await;
-    assert_eq!((fixture.status(&long), fixture.status(&urgent)), (RequestStatus::Done, RequestStatus::Done));
+    assert_eq!((fixture.state(&long), fixture.state(&urgent)), (PlanState::Done, PlanState::Done));
     assert_eq!((fixture.latest(&long).plan.id.clone(), fixture.replicas_of("b")), (long, vec!["spare".to_owned()]));
     assert_eq!(fixture.cluster().table.counts(), [4096; 4]);
 }
@@ -122,8 +118,8 @@ async fn paused_rollout_stays_paused_and_its_rollback_spares_the_urgent_work() {
     fixture.steer(&long, SteerVerb::Pause).await;
     let urgent = fixture.ask_and_approve("bob", replace_replica_of_b()).await;
     fixture.settle().await;
-    assert_eq!(fixture.status(&urgent), RequestStatus::Done);
-    assert_eq!(fixture.latest(&long).rollout.as_ref().unwrap().state, RolloutState::Paused);
+    assert_eq!(fixture.state(&urgent), PlanState::Done);
+    assert_eq!(fixture.latest(&long).state, PlanState::Stopped(StopReason::Paused));
     assert_eq!(fixture.wait_of(&long), Some((WaitKind::Operator, None)));
 
     fixture.steer(&long, SteerVerb::RollBack).await;
@@ -148,7 +144,7 @@ async fn other_requests_are_planned_for_the_end_of_the_rollout_and_run_in_turn()
     assert_eq!(fixture.wait_of(&second), Some((WaitKind::Request, Some(first.clone()))));
     assert_eq!(fixture.wait_of(&first), None);
     fixture.settle().await;
-    assert_eq!((fixture.status(&first), fixture.status(&second)), (RequestStatus::Done, RequestStatus::Done));
+    assert_eq!((fixture.state(&first), fixture.state(&second)), (PlanState::Done, PlanState::Done));
     assert_eq!(fixture.latest(&second).plan.id, waiting.plan.id, "the reviewed plan itself must run");
 }
 
@@ -169,11 +165,17 @@ async fn newer_list_replaces_one_that_still_waits() {
     let other = fixture.ask("bob", list(4)).await;
     let six = fixture.ask("scaler", list(3)).await;
     let state = |plan: &PlanId| fixture.cluster().plans[plan].state;
-    assert_eq!([&five, &other, &six].map(state), [PlanState::Superseded, PlanState::Proposed, PlanState::Proposed]);
+    assert_eq!(
+        [&five, &other, &six].map(state),
+        [PlanState::Closed(Closure::Superseded), PlanState::Proposed, PlanState::Proposed]
+    );
 
     // The author returns to the list that is running.
     assert_eq!(fixture.ask("scaler", list(1)).await, four);
-    assert_eq!([&four, &other, &six].map(state), [PlanState::Running, PlanState::Proposed, PlanState::Withdrawn]);
+    assert_eq!(
+        [&four, &other, &six].map(state),
+        [PlanState::Running(Activity::Moving), PlanState::Proposed, PlanState::Closed(Closure::Withdrawn)]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -190,15 +192,15 @@ async fn drain_skips_the_moves_to_a_lost_shard_and_a_follow_up_does_the_rest() {
     }
     fixture.approve(&admin(), &fixture.latest(&urgent)).await.unwrap();
     fixture.settle().await;
-    assert_eq!(fixture.status(&urgent), RequestStatus::Done);
+    assert_eq!(fixture.state(&urgent), PlanState::Done);
     assert_ne!(fixture.latest(&urgent).plan.id, urgent, "the plan must have been refreshed");
 
     // The reviewer of the drain has not seen where the slots for the lost shard go.
-    assert_eq!(fixture.status(&drain), RequestStatus::AwaitingApproval);
+    assert_eq!(fixture.need(&drain), Some(WaitKind::Review));
     assert_eq!(fixture.replicas_of("c"), ["replica-c"], "a shard with slots must keep its replica");
     fixture.approve(&admin(), &fixture.latest(&drain)).await.unwrap();
     fixture.settle().await;
-    assert_eq!((fixture.status(&drain), fixture.cluster().table.counts()), (RequestStatus::Done, vec![16384]));
+    assert_eq!((fixture.state(&drain), fixture.cluster().table.counts()), (PlanState::Done, vec![16384]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -215,12 +217,15 @@ async fn rollout_continues_after_an_urgent_plan_that_blocks_and_is_aborted() {
     // A blocked plan stands in the way of no other urgent plan.
     let other = fixture.ask_and_approve("cy", scheduled(add_replica("spare", 7401, "b"))).await;
     fixture.settle().await;
-    assert_eq!([&other, &blocked].map(|plan| fixture.status(plan)), [RequestStatus::Done, RequestStatus::Blocked]);
+    assert_eq!(
+        [&other, &blocked].map(|plan| fixture.state(plan)),
+        [PlanState::Done, PlanState::Stopped(StopReason::Blocked)]
+    );
     assert_eq!(fixture.wait_of(&long), Some((WaitKind::Request, Some(blocked.clone()))));
 
     fixture.steer(&blocked, SteerVerb::Abort).await;
     fixture.settle().await;
-    assert_eq!([&blocked, &long].map(|plan| fixture.status(plan)), [RequestStatus::Failed, RequestStatus::Done]);
+    assert_eq!([&blocked, &long].map(|plan| fixture.state(plan)), [PlanState::Aborted, PlanState::Done]);
     assert_eq!(fixture.cluster().table.counts(), [4096; 4]);
 }
 
@@ -243,7 +248,7 @@ async fn new_leader_takes_over_between_the_two_rollouts() {
     assert!(matches!(refusal, Err(ControlError::Rejected(Rejection::ActionRefused { .. }))), "{refusal:?}");
 
     fixture.settle().await;
-    assert_eq!([&long, &urgent].map(|plan| fixture.status(plan)), [RequestStatus::Done; 2]);
+    assert_eq!([&long, &urgent].map(|plan| fixture.state(plan)), [PlanState::Done; 2]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -273,7 +278,7 @@ async fn maintenance_holds_the_rollout_for_an_hour_unless_it_concerns_another_sh
 
     maintain("replica-b", MaintenanceStep::End { plan: None, forced: false }).await;
     fixture.settle().await;
-    assert_eq!(fixture.status(&long), RequestStatus::Done);
+    assert_eq!(fixture.state(&long), PlanState::Done);
 }
 
 #[tokio::test(start_paused = true)]
@@ -284,7 +289,7 @@ async fn rollout_outlasts_more_urgent_plans_than_the_cluster_keeps() {
     for _ in 0..=crate::state::FINISHED_PLANS_MAX {
         let switchover = submit(RequestKind::Switchover(Switchover::Shards(vec![(id("a"), None)])));
         let urgent = fixture.ask_and_approve("bob", Submission { start: StartMode::OnApproval, ..switchover }).await;
-        while fixture.status(&urgent) != RequestStatus::Done {
+        while fixture.state(&urgent) != PlanState::Done {
             fixture.step_rollout().await.unwrap();
             fixture.run_queue().await;
         }
@@ -292,7 +297,7 @@ async fn rollout_outlasts_more_urgent_plans_than_the_cluster_keeps() {
     }
     fixture.advance_ms(1000);
     fixture.settle().await;
-    assert_eq!([&long, &next].map(|plan| fixture.status(plan)), [RequestStatus::Done; 2]);
+    assert_eq!([&long, &next].map(|plan| fixture.state(plan)), [PlanState::Done; 2]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -317,7 +322,7 @@ async fn closed_window_holds_a_scale_out_but_not_the_end_of_an_outage() {
     let joins = urgent.plan.body.actions.iter().filter(|action| matches!(action.kind, ActionKind::Join { .. }));
     assert_eq!(joins.count(), 0, "the new shard belongs to the other plan");
     fixture.approve(&admin(), &urgent).await.unwrap();
-    while fixture.status(&urgent.plan.id) != RequestStatus::Done {
+    while fixture.state(&urgent.plan.id) != PlanState::Done {
         fixture.run_queue().await;
         if fixture.cluster().active.as_ref() == Some(&urgent.plan.id) {
             fixture.step_rollout().await.unwrap();
@@ -333,7 +338,7 @@ async fn follow_up_does_not_add_the_node_that_was_given_up() {
     let long = fixture.start_slow(add("d", 7300)).await;
     fixture.ask_and_approve("bob", on_approval(&[lose("node-d")])).await;
     fixture.settle().await;
-    assert_eq!(fixture.status(&long), RequestStatus::Failed);
+    assert_eq!(fixture.state(&long), PlanState::Failed(ShortfallCode::NodeDown));
     assert_eq!(fixture.cluster().open_plans().count(), 0);
 }
 

@@ -6,9 +6,7 @@
 //! least as much `maxmemory` per slot. Such a move causes no evictions that would not happen anyway, so it needs no
 //! room. Any other move must fit, even if its target is a full cache.
 
-use slotkeeper_core::domain::{
-    ActionId, Payload, PlanBody, RolloutState, ShardId, SlotCounts, SlotSet, SlotTable, TargetMemory,
-};
+use slotkeeper_core::domain::{ActionId, Payload, PlanBody, ShardId, SlotCounts, SlotSet, SlotTable, TargetMemory};
 use slotkeeper_driver::memory::Memory;
 use slotkeeper_driver::nodes::NodesError;
 
@@ -28,7 +26,7 @@ impl Reservations {
         shards: &RolloutShards<'_>,
     ) -> Result<Room, NodesError> {
         let plan = &shards.record.plan;
-        let is_reverting = shards.rollout.state == RolloutState::RollingBack;
+        let is_reverting = shards.rollout.is_rolling_back();
         let find_route = |id: ActionId| route_of(plan.body.action(id)?, is_reverting);
         // Only a move has a route. Other actions need no room.
         let Some(route) = find_route(job[0]) else { return Ok(Room::unrestricted()) };

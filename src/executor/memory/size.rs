@@ -10,7 +10,7 @@
 //! Measuring keys loads the source. Three estimates are therefore tried in turn, until one shows ample memory: all data
 //! of the source, a quick sample of the moved keys, and a thorough measurement.
 
-use slotkeeper_core::domain::{Cause, CauseCode, Growth, Payload, Remedy, RolloutState, ShardId, SlotSet, format_size};
+use slotkeeper_core::domain::{Cause, CauseCode, Growth, Payload, Remedy, ShardId, SlotSet, format_size};
 use slotkeeper_driver::memory::{Effort, Measurement, Memory, MoveSize, cautious_growth};
 use slotkeeper_driver::nodes::NodesError;
 
@@ -135,7 +135,7 @@ impl Candidate<'_> {
         if let Some(evictions) = evictions::describe(shards).await {
             clauses.push(evictions.message);
         }
-        let is_reverting = shards.rollout.state == RolloutState::RollingBack;
+        let is_reverting = shards.rollout.is_rolling_back();
         Cause::new(CauseCode::TargetFull, clauses.join("; ")).with_remedy(Remedy::RaiseMaxmemory { is_reverting })
     }
 

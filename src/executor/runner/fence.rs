@@ -14,7 +14,9 @@
 
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Action, ActionKind, Cause, CauseCode, FindingCode, Remedy, Rollout, RolloutState, Slot};
+use slotkeeper_core::domain::{
+    Action, ActionKind, Activity, Cause, CauseCode, FindingCode, PlanState, Remedy, Rollout, Slot, StopReason,
+};
 use slotkeeper_driver::hold::HoldState;
 use slotkeeper_driver::{Driver, DriverError};
 use tokio::time::sleep;
@@ -104,11 +106,11 @@ impl RolloutRunner {
 pub(super) fn needs_fence(record: &PlanRecord) -> bool {
     let Some(rollout) = &record.rollout else { return false };
     // A rollout that was restored from a backup does nothing until an operator resumes it.
-    if rollout.restored {
+    if record.state.is_restored() {
         return false;
     }
     // An abort begins no new action, so it only sends commands for those in flight.
-    rollout.state != RolloutState::Aborting || rollout.in_flight().next().is_some()
+    !rollout.is_aborting() || rollout.in_flight().next().is_some()
 }
 
 /// Returns the step that reports a fencing failure, unless the failure is already reported.
@@ -118,7 +120,7 @@ fn fence_failure_step(record: &PlanRecord, error: &DriverError) -> Option<Runner
         return None;
     }
     let cause = error.reason().to_cause(CauseCode::FencingFailed).context("cannot fence former leaders");
-    report_step(rollout, cause)
+    report_step(record.state, rollout, cause)
 }
 
 /// Returns the steps that report another slotkeeper, unless that is already reported.
@@ -131,11 +133,11 @@ fn list_interference_steps(record: &PlanRecord, cause: Cause) -> Vec<RunnerStep>
         // and block it again. That is done only for these three causes, which can end without an operator, and only if
         // no loss of data awaits an acknowledgement. Any other cause must stay visible.
         Some(Cause { code: CauseCode::FencingFailed | CauseCode::Outage | CauseCode::ActionIncomplete, .. })
-            if may_resume_by_itself(rollout) =>
+            if may_resume_by_itself(record) =>
         {
             vec![RunnerStep::Retry, RunnerStep::Block(cause)]
         }
-        _ => Vec::from_iter(report_step(rollout, cause)),
+        _ => Vec::from_iter(report_step(record.state, rollout, cause)),
     }
 }
 
@@ -144,13 +146,15 @@ fn is_repair_of(action: &Action, slot: Slot) -> bool {
 }
 
 /// Returns the step that shows `cause` to the operator, if the rollout's state allows one.
-fn report_step(rollout: &Rollout, cause: Cause) -> Option<RunnerStep> {
-    match rollout.state {
+fn report_step(state: PlanState, rollout: &Rollout, cause: Cause) -> Option<RunnerStep> {
+    match state {
         // During an abort or a rollback, this step records the cause without changing the state.
-        RolloutState::Running | RolloutState::Aborting | RolloutState::RollingBack => Some(RunnerStep::Block(cause)),
+        PlanState::Running(Activity::Moving | Activity::Aborting | Activity::RollingBack) => {
+            Some(RunnerStep::Block(cause))
+        }
         // An action *in flight* has begun and not ended, so it can have left slots half migrated. That affects clients
         // even during a pause, so report the failure. Without such an action, there is nothing to report.
-        RolloutState::Pausing | RolloutState::Paused => {
+        PlanState::Running(Activity::Pausing) | PlanState::Stopped(StopReason::Paused) => {
             Some(RunnerStep::SetCause(Some(cause.for_action(rollout.in_flight().next()?))))
         }
         // The rollout is already blocked, or has ended.

@@ -11,7 +11,7 @@
 
 use std::borrow::Cow;
 
-use slotkeeper_core::domain::{Action, ActionId, ActionKind, ActionState, Rollout, RolloutState};
+use slotkeeper_core::domain::{Action, ActionId, ActionKind, ActionState, Rollout};
 
 use crate::controller::PlanRecord;
 
@@ -21,14 +21,15 @@ pub(super) fn is_ending(record: &PlanRecord) -> bool {
 }
 
 pub(super) fn is_aborting(record: &PlanRecord) -> bool {
-    record.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Aborting)
+    record.rollout.as_ref().is_some_and(Rollout::is_aborting)
 }
 
 /// Returns whether the rollout is *blocked*, which means stopped by a fault such as an unreachable node, and the runner
 /// may resume it once the fault is gone. That is not allowed while a report of lost keys waits for an operator to
 /// acknowledge it.
-pub(super) fn may_resume_by_itself(rollout: &Rollout) -> bool {
-    rollout.state == RolloutState::Blocked && rollout.data_loss.unacknowledged().is_empty()
+pub(super) fn may_resume_by_itself(record: &PlanRecord) -> bool {
+    let Some(rollout) = &record.rollout else { return false };
+    record.state.is_blocked() && rollout.data_loss.unacknowledged().is_empty()
 }
 
 /// Returns whether a rollback is undoing action `id` at this moment.

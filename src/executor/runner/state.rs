@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ActionId, Arrival, ClusterName, PlanId, RolloutState};
+use slotkeeper_core::domain::{ActionId, Arrival, ClusterName, PlanId, PlanState};
 use slotkeeper_driver::{Driver, ProgressReporter};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -76,8 +76,8 @@ pub struct RolloutRunner {
     /// The plan for which this runner has stored on the servers which shards grow or shrink. It does that once per
     /// plan, so that an `apply` command that is killed and repeated can tell a half-filled shard from a small one.
     pub(super) marked_plan: Option<PlanId>,
-    /// The plan and rollout state to which `verification_retries` applies.
-    pub(super) verifying: Option<(PlanId, RolloutState)>,
+    /// The plan and state to which `verification_retries` applies.
+    pub(super) verifying: Option<(PlanId, PlanState)>,
     /// Wait reasons, warnings and data loss reports from the driver.
     pub(super) progress: ProgressReporter,
     /// Whether the driver has *fenced* the leaders of earlier terms: shut them out of the servers, so that their late

@@ -49,7 +49,7 @@ impl RolloutRunner {
         local: &mut LocalProgress,
     ) -> WaitFor {
         // The record of a restored rollout may be outdated, so the servers are not compared with it.
-        let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.restored) else {
+        let Some(rollout) = record.rollout.as_ref().filter(|_| !record.state.is_restored()) else {
             return WaitFor::Change(wait_ms);
         };
         let due_in_ms = self.idle_check_ms.saturating_sub(self.now_ms());
@@ -66,7 +66,7 @@ impl RolloutRunner {
         } else if !report.checkpoints.is_empty() {
             Some(RunnerStep::AddCheckpoints(report.checkpoints))
         } else if let Some(cause) = &rollout.cause
-            && may_resume_by_itself(rollout)
+            && may_resume_by_itself(record)
             && shards.is_resolved(cause).await
         {
             // The rollout is blocked, no loss of data awaits an operator, and the cause, such as an outage, is over.

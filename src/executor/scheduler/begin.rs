@@ -1,6 +1,6 @@
 //! Chooses the actions that begin next. In a rollback, to begin an action means to begin undoing it.
 
-use slotkeeper_core::domain::{Action, ActionKind, RolloutState};
+use slotkeeper_core::domain::{Action, ActionKind, Activity, PlanState};
 
 use super::limits::ConcurrencyLimits;
 use super::{BATCH_SLOTS_MAX, LocalProgress, NextWakeup, RunnerStep, Scheduler, slots_per_second};
@@ -10,7 +10,7 @@ impl Scheduler<'_> {
     ///
     /// An action may overtake one that is waiting for a concurrency limit, but not one that is rate limited.
     pub(super) fn begin_actions(&self, local: &mut LocalProgress, wakeup: &mut NextWakeup) -> Option<RunnerStep> {
-        if !matches!(self.rollout.state, RolloutState::Running | RolloutState::RollingBack) {
+        if !matches!(self.state, PlanState::Running(Activity::Moving | Activity::RollingBack)) {
             return None;
         }
         let per_second = slots_per_second(self.limits, self.rollout);

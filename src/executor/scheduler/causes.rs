@@ -3,7 +3,7 @@
 //! A rollout has one cause at a time, and each change is a Raft commit. A cause is therefore kept while it applies, or
 //! two causes could keep replacing each other. Every function here returns `None` if nothing needs to be committed.
 
-use slotkeeper_core::domain::{Cause, CauseCode, RolloutState};
+use slotkeeper_core::domain::{Activity, Cause, CauseCode, PlanState, StopReason};
 
 use super::{LocalProgress, RunnerStep, Scheduler};
 
@@ -19,10 +19,12 @@ impl Scheduler<'_> {
             let is_repetition = self.rollout.is_ending() && local.last_block.as_ref() == Some(error);
             return if is_repetition { None } else { Some(RunnerStep::Block(error.clone())) };
         }
-        match self.rollout.state {
-            RolloutState::Running | RolloutState::Pausing | RolloutState::Paused => self.update_wait(local),
-            RolloutState::Aborting | RolloutState::RollingBack => self.update_wait_while_ending(local),
-            RolloutState::Blocked => report_latest_attempt(local),
+        match self.state {
+            PlanState::Running(Activity::Moving | Activity::Pausing) | PlanState::Stopped(StopReason::Paused) => {
+                self.update_wait(local)
+            }
+            PlanState::Running(Activity::Aborting | Activity::RollingBack) => self.update_wait_while_ending(local),
+            PlanState::Stopped(StopReason::Blocked) => report_latest_attempt(local),
             _ => None,
         }
     }
@@ -31,11 +33,11 @@ impl Scheduler<'_> {
     fn find_error<'a>(&self, local: &'a LocalProgress) -> Option<&'a Cause> {
         // An *incomplete* action is partly applied, such as a move that has left its slot `MIGRATING`.
         let incomplete = local.incomplete.values().next();
-        match self.rollout.state {
-            RolloutState::Running => local.block_request.as_ref().or(incomplete),
-            RolloutState::Aborting => incomplete,
+        match self.state {
+            PlanState::Running(Activity::Moving) => local.block_request.as_ref().or(incomplete),
+            PlanState::Running(Activity::Aborting) => incomplete,
             // A rollback cannot end until it has reverted every action, including those that it had to defer.
-            RolloutState::RollingBack => incomplete.or_else(|| local.first_deferral_cause()),
+            PlanState::Running(Activity::RollingBack) => incomplete.or_else(|| local.first_deferral_cause()),
             _ => None,
         }
     }

@@ -1,6 +1,6 @@
 //! Decides whether a rollout in which no action can begin now is complete, is blocked, or must keep waiting.
 
-use slotkeeper_core::domain::{Action, ActionKind, ActionState, Cause, CauseCode, Remedy, RolloutState};
+use slotkeeper_core::domain::{Action, ActionKind, ActionState, Activity, Cause, CauseCode, PlanState, Remedy};
 
 use super::{LocalProgress, NextWakeup, RunnerStep, Scheduler};
 
@@ -12,10 +12,12 @@ impl Scheduler<'_> {
         if has_action_in_flight || is_moving_cache_values {
             return None;
         }
-        match self.rollout.state {
-            RolloutState::Running => self.complete_or_block(local, wakeup),
-            RolloutState::Aborting => self.complete_abort_or_rollback(),
-            RolloutState::RollingBack if !self.rollout.has_revertible() => self.complete_abort_or_rollback(),
+        match self.state {
+            PlanState::Running(Activity::Moving) => self.complete_or_block(local, wakeup),
+            PlanState::Running(Activity::Aborting) => self.complete_abort_or_rollback(),
+            PlanState::Running(Activity::RollingBack) if !self.rollout.has_revertible() => {
+                self.complete_abort_or_rollback()
+            }
             _ => None,
         }
     }

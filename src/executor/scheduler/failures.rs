@@ -1,6 +1,6 @@
 //! Chooses the step that follows the failure of an action: to commit it, to abort the rollout, or to retry.
 
-use slotkeeper_core::domain::{ActionId, ActionState, Cause, CauseCode, RolloutState, RolloutVerb};
+use slotkeeper_core::domain::{ActionId, ActionState, Activity, Cause, CauseCode, PlanState, PlanVerb};
 
 use super::{LocalProgress, RunnerStep, Scheduler};
 
@@ -34,13 +34,13 @@ impl Scheduler<'_> {
     }
 
     fn can_abort(&self) -> bool {
-        self.rollout.state.after(RolloutVerb::Abort).is_some()
+        self.state.after(PlanVerb::Abort).is_some()
     }
 
     /// Returns whether an operator has resumed the rollout just before the failure of an action was committed. The
     /// resume has then not retried that action.
     fn has_resume_missed_failure(&self, local: &LocalProgress) -> bool {
         let has_failed = |id: &ActionId| self.rollout.state_of(*id) == Some(ActionState::Failed);
-        self.rollout.state == RolloutState::Running && local.failed_before_resume.iter().any(has_failed)
+        self.state == PlanState::Running(Activity::Moving) && local.failed_before_resume.iter().any(has_failed)
     }
 }

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Action, ActionId, ActionKind, Plan, Rollout, RolloutState, Route, SlotSet};
+use slotkeeper_core::domain::{Action, ActionId, ActionKind, Plan, Rollout, Route, SlotSet};
 use slotkeeper_driver::Transfer;
 
 use super::{LocalProgress, slots_per_second};
@@ -42,7 +42,7 @@ impl<'a> MergeCandidates<'a> {
     /// in `local.transfers`. This call takes that entry, and only another successful transfer stores a new one. After a
     /// failure, the next move therefore runs alone again.
     pub fn find(plan: &'a Plan, rollout: &Rollout, local: &mut LocalProgress, first: ActionId) -> Option<Self> {
-        let reverting = rollout.state == RolloutState::RollingBack;
+        let reverting = rollout.is_rolling_back();
         let route = route_of(plan.body.action(first)?, reverting)?;
         let previous_transfer = local.transfers.remove(&route)?;
         // A fault affects all slots of a transfer at once, so a rollout that has lost data keeps its transfers small.

@@ -24,7 +24,7 @@ mod tests;
 mod waves;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, DriverKind, Instant, Limits, PlanBody, Rollout, RolloutState, opens_at,
+    Action, ActionId, Activity, DriverKind, Instant, Limits, PlanBody, PlanState, Rollout, opens_at,
 };
 
 pub use self::limits::surveys_max;
@@ -57,9 +57,10 @@ pub fn next_step(
 ) -> RunnerStep {
     // Do not continue a rollout that was restored from a backup, because its recorded progress may be days old. Leaving
     // actions in flight is safe: all keys of a partly migrated slot remain accessible.
-    let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.state.is_final() && !rollout.restored) else {
+    if !record.state.is_rolling_out() || record.state.is_restored() {
         return RunnerStep::Wait(None);
-    };
+    }
+    let rollout = record.rollout.as_ref().expect("the plan has started");
     // Commit data loss reports and warnings before action outcomes. An action with a committed outcome never runs
     // again, so a leader change would lose its uncommitted reports.
     if let Some(report) = &local.data_loss {
@@ -72,6 +73,7 @@ pub fn next_step(
     let scheduler = Scheduler {
         body: &record.plan.body,
         limits: &record.plan.limits,
+        state: record.state,
         rollout,
         is_redis_cluster: driver.capabilities().observes_nodes,
         has_movers: !executor_driven,
@@ -91,6 +93,7 @@ pub fn next_step(
 struct Scheduler<'a> {
     body: &'a PlanBody,
     limits: &'a Limits,
+    state: PlanState,
     rollout: &'a Rollout,
     is_redis_cluster: bool,
     /// Whether movers, which are external programs, begin and finish the actions instead of the runner.
@@ -151,15 +154,15 @@ impl Scheduler<'_> {
     fn find_awaited_window(&self, record: &PlanRecord) -> Option<Instant> {
         // `opens_at` returns `None` if a window is open now, or the plan has none. Only a running rollout obeys them.
         let opens = opens_at(record.windows(), self.now)?;
-        if self.rollout.state != RolloutState::Running {
+        if self.state != PlanState::Running(Activity::Moving) {
             return None;
         }
         let has_pending_action = self.body.actions.iter().any(|action| self.rollout.is_pending(action.id));
         has_pending_action.then_some(opens)
     }
 
-    fn is_rolling_back(&self) -> bool {
-        self.rollout.state == RolloutState::RollingBack
+    const fn is_rolling_back(&self) -> bool {
+        self.rollout.is_rolling_back()
     }
 
     fn action(&self, id: ActionId) -> &Action {

@@ -11,7 +11,7 @@
 //!
 //! The loop that runs the rollout calls `request_stops` before each decision. A request is never withdrawn.
 
-use slotkeeper_core::domain::{ActionKind, ActionState, Instant, Rollout, RolloutState, opens_at};
+use slotkeeper_core::domain::{ActionKind, ActionState, Activity, Instant, PlanState, Rollout, opens_at};
 use slotkeeper_driver::StopMode;
 
 use super::LocalProgress;
@@ -48,12 +48,12 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
         // A move that a rollback undoes is `Reverting`. It ignores the time windows and overloaded servers.
         let is_forward = rollout.state_of(id) == Some(ActionState::Begun);
         let must_wait = is_forward && (is_overloaded || is_outside_windows);
-        let is_halted = matches!(rollout.state, RolloutState::Pausing | RolloutState::Aborting);
+        let is_halted = matches!(record.state, PlanState::Running(Activity::Pausing | Activity::Aborting));
         let must_turn_back = is_forward && rollout.is_ending();
         // A rollout is blocked if it cannot go on, for example because a target is down. It then stops its moves,
         // except those that have failed and are being retried. Such a move may be what has blocked it, and only a
         // successful retry shows that the obstacle is gone.
-        let is_blocked = rollout.state == RolloutState::Blocked && !local.retries.contains_key(&id);
+        let is_blocked = record.state.is_blocked() && !local.retries.contains_key(&id);
         if is_halted || must_turn_back || local.must_yield {
             // Someone is waiting for this stop: an operator or, with `must_yield`, an urgent plan such as a repair.
             signal.request(StopMode::CancelTransfer);

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionProgress, ActionState, Cause, CauseCode, ClusterName, DataLossReport, Digest, Plan, PlanState,
-    Remedy, Role, SlotSet,
+    ActionKind, ActionProgress, ActionState, Activity, Cause, CauseCode, ClusterName, DataLossReport, Digest, Plan,
+    PlanState, Remedy, Role, RolloutDirection, SlotSet, StopReason,
 };
 use slotkeeper_driver::StopMode;
 
@@ -52,17 +52,17 @@ fn running(plan: Plan) -> PlanRecord {
         edits: Arc::default(),
         earlier: Vec::new(),
         discarded: Arc::default(),
-        state: PlanState::Running,
+        state: PlanState::Running(Activity::Moving),
         approvals: Vec::new(),
         acks: BTreeSet::new(),
         ended: None,
-        superseded_by: None,
+        next: None,
         start_by: None,
         start_failure: None,
         start_delay: None,
         is_urgent: false,
         rollout: Some(rollout),
-        verdict: None,
+        shortfalls: Vec::new(),
     }
 }
 
@@ -95,13 +95,18 @@ fn set_actions(record: &mut PlanRecord, state: ActionState, actions: impl IntoIt
     }
 }
 
-fn set_state(record: &mut PlanRecord, state: RolloutState) {
-    record.rollout.as_mut().unwrap().state = state;
+fn set_state(record: &mut PlanRecord, state: PlanState) {
+    record.state = state;
+    record.rollout.as_mut().unwrap().direction = match state {
+        PlanState::Running(Activity::Aborting) | PlanState::Aborted => RolloutDirection::Abort,
+        PlanState::Running(Activity::RollingBack) | PlanState::RolledBack => RolloutDirection::Rollback,
+        _ => RolloutDirection::Forward,
+    };
 }
 
 /// Updates `local` from the replicated record, then returns the scheduler's next step at `now_ms`.
 fn step(record: &PlanRecord, local: &mut LocalProgress, now_ms: u64) -> RunnerStep {
-    local.observe(record.rollout.as_ref().unwrap(), now_ms, record.plan.created_at.plus_ms(now_ms));
+    local.observe(record.state, record.rollout.as_ref().unwrap(), now_ms, record.plan.created_at.plus_ms(now_ms));
     next_step(record, DriverKind::Manual, true, local, now_ms, Instant(0))
 }
 
@@ -159,7 +164,7 @@ fn promotion_precedes_moves_and_reverts_after_them() {
     set_actions(&mut record, ActionState::Done, [1]);
     assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Begin(ids([2, 3])));
     set_actions(&mut record, ActionState::Done, [2]);
-    set_state(&mut record, RolloutState::RollingBack);
+    set_state(&mut record, PlanState::Running(Activity::RollingBack));
     assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Begin(ids([2])));
     set_actions(&mut record, ActionState::Reverted, [2]);
     assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Begin(ids([1])));
@@ -194,7 +199,7 @@ fn rollback_reverses_the_waves_and_respects_limits() {
     set_actions(&mut record, ActionState::Done, [1, 2]);
     set_actions(&mut record, ActionState::Begun, [3]);
     set_actions(&mut record, ActionState::Failed, [4]);
-    set_state(&mut record, RolloutState::RollingBack);
+    set_state(&mut record, PlanState::Running(Activity::RollingBack));
     let mut local = LocalProgress::new(0);
     assert_eq!(step(&record, &mut local, 0), RunnerStep::Execute(ids([3])), "actions in flight finish first");
     local.executing.extend(ids([3]));
@@ -203,14 +208,18 @@ fn rollback_reverses_the_waves_and_respects_limits() {
 
 #[test]
 fn restored_rollout_waits_for_an_operator() {
-    use RolloutState as S;
     let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
     set_actions(&mut record, ActionState::Begun, [1]);
-    for state in [S::Paused, S::Blocked, S::Aborting, S::RollingBack] {
+    for state in [
+        PlanState::Stopped(StopReason::Paused),
+        PlanState::Stopped(StopReason::Blocked),
+        PlanState::Running(Activity::Aborting),
+        PlanState::Running(Activity::RollingBack),
+    ] {
         set_state(&mut record, state);
-        record.rollout.as_mut().unwrap().restored = true;
+        record.state = PlanState::Stopped(StopReason::Restored);
         assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Wait(None), "{state:?}");
-        record.rollout.as_mut().unwrap().restored = false;
+        record.state = state;
         assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Execute(ids([1])), "{state:?}");
     }
 }
@@ -280,9 +289,9 @@ fn rejected_action_delays_only_its_dependents() {
     assert_eq!((tries, now), (ATTEMPTS_MAX, 15_000));
     assert_eq!(cause, failure(1, "cannot begin: the primary changed").with_remedy(Remedy::AbortAndProposeRest));
     // Resuming retries the action.
-    set_state(&mut record, RolloutState::Paused);
+    set_state(&mut record, PlanState::Stopped(StopReason::Paused));
     step(&record, &mut local, now);
-    set_state(&mut record, RolloutState::Running);
+    set_state(&mut record, PlanState::Running(Activity::Moving));
     assert_eq!(step(&record, &mut local, now), RunnerStep::Begin(ids([1])));
 }
 
@@ -294,9 +303,9 @@ fn driver_abort_does_not_interrupt_a_later_rollback() {
     let cause = Cause::new(CauseCode::UnsafeToContinue, "the lost node restarted");
     local.abort_request = Some(cause.clone());
     assert_eq!(step(&record, &mut local, 0), RunnerStep::Abort(cause.clone()));
-    set_state(&mut record, RolloutState::Aborting);
+    set_state(&mut record, PlanState::Running(Activity::Aborting));
     step(&record, &mut local, 0);
-    set_state(&mut record, RolloutState::RollingBack);
+    set_state(&mut record, PlanState::Running(Activity::RollingBack));
     assert_eq!(step(&record, &mut local, 0), RunnerStep::Begin(ids([1])));
     // An abort request that arrives during the rollback, from an action that was already in flight, is ignored too.
     local.abort_request = Some(cause);
@@ -325,7 +334,7 @@ fn overlap_survives_leader_changes_and_clock_jumps() {
     set_actions(&mut record, ActionState::Begun, [1]);
     let begun = record.plan.created_at;
     let decide = |record: &PlanRecord, local: &mut LocalProgress, now_ms, now| {
-        local.observe(record.rollout.as_ref().unwrap(), now_ms, now);
+        local.observe(record.state, record.rollout.as_ref().unwrap(), now_ms, now);
         local.executed.insert(ActionId(1), now_ms);
         next_step(record, DriverKind::Cache, true, local, now_ms, Instant(0))
     };
@@ -358,13 +367,17 @@ fn external_mover_rollout_ends_after_its_last_action() {
     assert_eq!(decide(&record), RunnerStep::Block(failure(1, "move a -> c failed: node-a: busy")));
     set_actions(&mut record, ActionState::Done, [1]);
     assert_eq!(decide(&record), RunnerStep::Complete);
-    set_state(&mut record, RolloutState::Paused);
+    set_state(&mut record, PlanState::Stopped(StopReason::Paused));
     assert_eq!(decide(&record), RunnerStep::Wait(None));
 }
 
 #[test]
 fn paused_blocked_and_aborting_begin_nothing() {
-    for state in [RolloutState::Paused, RolloutState::Blocked, RolloutState::Aborting] {
+    for state in [
+        PlanState::Stopped(StopReason::Paused),
+        PlanState::Stopped(StopReason::Blocked),
+        PlanState::Running(Activity::Aborting),
+    ] {
         let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
         set_state(&mut record, state);
         assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Wait(None));
@@ -395,7 +408,7 @@ fn time_windows_restrict_new_actions_but_not_rollbacks() {
     set_actions(&mut record, ActionState::Done, [1]);
     set_actions(&mut record, ActionState::Failed, [2]);
     assert!(matches!(decide(&record, at(11, 0)), RunnerStep::Block(_)), "nothing waits for the window");
-    record.rollout.as_mut().unwrap().state = RolloutState::RollingBack;
+    set_state(&mut record, PlanState::Running(Activity::RollingBack));
     assert_eq!(decide(&record, at(11, 0)), RunnerStep::Begin(ids([1])));
 }
 
@@ -405,9 +418,9 @@ fn ending_rollout_reports_one_cause_at_a_time() {
     let mut record = record(kinds(), |_| {});
     set_actions(&mut record, ActionState::Done, [1]);
     set_actions(&mut record, ActionState::Reverting, [2]);
-    set_state(&mut record, RolloutState::RollingBack);
+    set_state(&mut record, PlanState::Running(Activity::RollingBack));
     let mut local = LocalProgress::new(0);
-    local.observe(record.rollout.as_ref().unwrap(), 0, record.plan.created_at);
+    local.observe(record.state, record.rollout.as_ref().unwrap(), 0, record.plan.created_at);
     local.executing.insert(ActionId(2));
     local.defer(ActionId(1), failure(1, "shard is down"), 0);
     local.action_wait = Some(waiting(2));
@@ -416,19 +429,19 @@ fn ending_rollout_reports_one_cause_at_a_time() {
     local.last_block = Some(reported);
     assert!(matches!(step(&record, &mut local, 2), RunnerStep::Wait(_)));
     // An abort reverts nothing, so the failed revert no longer matters.
-    set_state(&mut record, RolloutState::Aborting);
+    set_state(&mut record, PlanState::Running(Activity::Aborting));
     assert_eq!(step(&record, &mut local, 3), RunnerStep::Block(waiting(2)));
 }
 
 #[test]
 fn resume_discards_earlier_causes() {
     let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
-    set_state(&mut record, RolloutState::Blocked);
+    set_state(&mut record, PlanState::Stopped(StopReason::Blocked));
     let mut local = LocalProgress::new(0);
     step(&record, &mut local, 0);
     local.block_request = Some(failure(2, "disk full"));
     local.last_block = Some(Cause::new(CauseCode::VerificationFailed, "a slot is open"));
-    set_state(&mut record, RolloutState::Running);
+    set_state(&mut record, PlanState::Running(Activity::Moving));
     assert!(matches!(step(&record, &mut local, 1), RunnerStep::Begin(_)));
     assert_eq!(local.last_block, None, "the cause can be reported again");
 }
@@ -484,7 +497,7 @@ fn failed_revert_of_an_assignment_is_not_retried() {
     let assign = ActionKind::AssignSlots { from: None, to: id("a"), ranges: vec![id("0-3")] };
     let mut record = record(vec![assign, move_slots("b", "c", "9000-9003")], |_| {});
     set_actions(&mut record, ActionState::Done, [1, 2]);
-    set_state(&mut record, RolloutState::RollingBack);
+    set_state(&mut record, PlanState::Running(Activity::RollingBack));
     let (mut local, day_ms) = (LocalProgress::new(0), 24 * 3600 * 1000);
     let step =
         |local: &mut LocalProgress, now_ms| next_step(&record, DriverKind::Redis, true, local, now_ms, Instant(0));
@@ -509,7 +522,7 @@ fn data_loss_cancels_begun_actions_that_were_not_dispatched() {
     local.data_loss = Some(report.clone());
     assert_eq!(step(&record, &mut local, 0), RunnerStep::ReportDataLoss(report));
     record.rollout.as_mut().unwrap().data_loss.reports.extend(local.data_loss.take());
-    set_state(&mut record, RolloutState::Blocked);
+    set_state(&mut record, PlanState::Stopped(StopReason::Blocked));
     assert!(matches!(step(&record, &mut local, 0), RunnerStep::Fail(ActionId(2), _)));
     set_actions(&mut record, ActionState::Failed, [2]);
     local.abort_request = Some(Cause::new(CauseCode::UnsafeToContinue, "the lost node restarted"));
@@ -525,7 +538,7 @@ fn resume_covers_a_failure_that_is_committed_after_it() {
         let slots = [slotkeeper_core::domain::Slot::at(0)].into_iter().collect();
         let report = DataLossReport::new(slots, Cause::new(CauseCode::DataLoss, "a key is missing"));
         record.rollout.as_mut().unwrap().data_loss.reports.push(report);
-        set_state(&mut record, RolloutState::Blocked);
+        set_state(&mut record, PlanState::Stopped(StopReason::Blocked));
         let mut local = LocalProgress::new(0);
         if was_dispatched {
             local.failed.insert(ActionId(1), Cause::new(CauseCode::ActionFailed, "the target has restarted"));
@@ -535,7 +548,7 @@ fn resume_covers_a_failure_that_is_committed_after_it() {
         assert!(matches!(step(&record, &mut local, 0), RunnerStep::Fail(ActionId(1), _)));
 
         record.rollout.as_mut().unwrap().data_loss.acknowledged = 1;
-        set_state(&mut record, RolloutState::Running);
+        set_state(&mut record, PlanState::Running(Activity::Moving));
         set_actions(&mut record, ActionState::Failed, [1]);
         local.undispatched.clear();
         assert_eq!(step(&record, &mut local, 0), RunnerStep::Retry);
@@ -551,7 +564,7 @@ fn resume_covers_a_failure_that_is_committed_after_it() {
 fn paused_rollout_reports_an_incomplete_action() {
     let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
     set_actions(&mut record, ActionState::Begun, [1, 2]);
-    set_state(&mut record, RolloutState::Paused);
+    set_state(&mut record, PlanState::Stopped(StopReason::Paused));
     record.rollout.as_mut().unwrap().reason = Some("lunch".to_owned());
     let mut local = LocalProgress::new(0);
     local.executing.extend(ids([1, 2]));
@@ -571,7 +584,7 @@ fn many_failing_reverts_do_not_flood_the_audit_log() {
     let kinds = (0..50).map(|n| move_slots("a", "c", &format!("{n}-{n}"))).collect();
     let mut record = record(kinds, |_| {});
     set_actions(&mut record, ActionState::Done, 1..=50);
-    set_state(&mut record, RolloutState::RollingBack);
+    set_state(&mut record, PlanState::Running(Activity::RollingBack));
     let (mut local, mut now_ms, mut records) = (LocalProgress::new(0), 0, 0);
     while now_ms < 24 * 3600 * 1000 {
         match step(&record, &mut local, now_ms) {
@@ -594,7 +607,7 @@ fn successful_revert_resets_the_backoff_of_the_others() {
     let kinds = (0..50).map(|n| move_slots("a", "c", &format!("{n}-{n}"))).collect();
     let mut record = record(kinds, |_| {});
     set_actions(&mut record, ActionState::Done, 1..=50);
-    set_state(&mut record, RolloutState::RollingBack);
+    set_state(&mut record, PlanState::Running(Activity::RollingBack));
     let mut local = LocalProgress::new(0);
     for _ in 0..10 {
         (1..=50).for_each(|id| local.defer(ActionId(id), failure(id, "shard is down"), 0));
@@ -615,10 +628,10 @@ fn successful_revert_resets_the_backoff_of_the_others() {
 /// the backoff.
 #[test]
 fn abort_or_rollback_retries_incomplete_actions_immediately() {
-    for state in [RolloutState::Aborting, RolloutState::RollingBack] {
+    for state in [PlanState::Running(Activity::Aborting), PlanState::Running(Activity::RollingBack)] {
         let mut record = record(vec![move_slots("a", "c", "0-3")], |_| {});
         set_actions(&mut record, ActionState::Begun, [1]);
-        set_state(&mut record, RolloutState::Blocked);
+        set_state(&mut record, PlanState::Stopped(StopReason::Blocked));
         let mut local = LocalProgress::new(0);
         assert_eq!(step(&record, &mut local, 0), RunnerStep::Execute(ids([1])));
         for _ in 0..6 {
@@ -636,7 +649,7 @@ fn abort_or_rollback_retries_incomplete_actions_immediately() {
 fn rollback_clears_its_cause_when_the_wait_is_over() {
     let mut record = record(vec![move_slots("a", "c", "0-3")], |_| {});
     set_actions(&mut record, ActionState::Reverting, [1]);
-    set_state(&mut record, RolloutState::RollingBack);
+    set_state(&mut record, PlanState::Running(Activity::RollingBack));
     let mut local = LocalProgress::new(0);
     local.executing.insert(ActionId(1));
     assert_eq!(step(&record, &mut local, 0), RunnerStep::Wait(None));
@@ -680,7 +693,7 @@ fn merged_moves_fit_the_duration_and_every_limit() {
 
 fn requested_stop(record: &PlanRecord, local: &mut LocalProgress, now: Instant) -> Option<StopMode> {
     let rollout = record.rollout.as_ref().unwrap();
-    local.observe(rollout, 0, now);
+    local.observe(record.state, rollout, 0, now);
     request_stops(record, rollout, local, 0, now);
     local.stop_signals[&ActionId(1)].mode()
 }
@@ -693,14 +706,14 @@ fn move_in_flight_stops_when_it_could_not_begin() {
     let open = Instant(3_599_999);
     let closed = Instant(3_600_000);
     for (state, action, now, expected) in [
-        (RolloutState::Running, Begun, open, None),
-        (RolloutState::Running, Begun, closed, Some(FinishTransfer)),
-        (RolloutState::Blocked, Begun, open, Some(FinishTransfer)),
-        (RolloutState::Pausing, Begun, open, Some(CancelTransfer)),
-        (RolloutState::Aborting, Begun, open, Some(CancelTransfer)),
-        (RolloutState::Aborting, Reverting, open, Some(CancelTransfer)),
-        (RolloutState::RollingBack, Begun, open, Some(CancelTransfer)),
-        (RolloutState::RollingBack, Reverting, closed, None),
+        (PlanState::Running(Activity::Moving), Begun, open, None),
+        (PlanState::Running(Activity::Moving), Begun, closed, Some(FinishTransfer)),
+        (PlanState::Stopped(StopReason::Blocked), Begun, open, Some(FinishTransfer)),
+        (PlanState::Running(Activity::Pausing), Begun, open, Some(CancelTransfer)),
+        (PlanState::Running(Activity::Aborting), Begun, open, Some(CancelTransfer)),
+        (PlanState::Running(Activity::Aborting), Reverting, open, Some(CancelTransfer)),
+        (PlanState::Running(Activity::RollingBack), Begun, open, Some(CancelTransfer)),
+        (PlanState::Running(Activity::RollingBack), Reverting, closed, None),
     ] {
         let mut record =
             record(vec![move_slots("a", "c", "0-63")], |limits| limits.windows = vec![id("thu 00:00-01:00")]);

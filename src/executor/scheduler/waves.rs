@@ -4,7 +4,7 @@
 //! `[join] [move 1] [move 2] [remove]`, the join runs alone, then both moves may begin, and the removal waits for both.
 //! A rollback goes through the waves from last to first.
 
-use slotkeeper_core::domain::{ActionId, ActionKind, ActionState, RolloutState};
+use slotkeeper_core::domain::{ActionId, ActionKind, ActionState, Activity, PlanState};
 
 use super::{LocalProgress, Scheduler};
 
@@ -58,7 +58,7 @@ impl Scheduler<'_> {
     /// Returns whether the rollout, in its current direction, has nothing more to do for this action.
     fn is_finished(&self, id: ActionId) -> bool {
         let state = self.rollout.state_of(id);
-        if self.rollout.state == RolloutState::Running {
+        if self.state == PlanState::Running(Activity::Moving) {
             return state == Some(ActionState::Done);
         }
         !state.is_some_and(ActionState::is_in_flight) && !self.rollout.is_revertible(id)

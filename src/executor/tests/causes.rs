@@ -1,5 +1,6 @@
 //! Tests the system's cause and the operator's reason that are shown for a paused, aborted or rolled back rollout.
 
+use slotkeeper_core::domain::{Activity, PlanState};
 use slotkeeper_driver::Reason;
 
 use super::failures::FencingDriver;
@@ -25,10 +26,13 @@ async fn aborted_rollout_keeps_its_reason_and_clears_its_cause() {
     let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
     let reason = Some("action a-1: node-c belongs to another cluster");
     fixture
-        .until("cause reported", has_status(RolloutState::Aborting, reason, Some("action a-2: node-b is unreachable")))
+        .until(
+            "cause reported",
+            has_status(PlanState::Running(Activity::Aborting), reason, Some("action a-2: node-b is unreachable")),
+        )
         .await;
     gate.add_permits(100);
-    fixture.until("ended", has_status(RolloutState::Aborted, reason, None)).await;
+    fixture.until("ended", has_status(PlanState::Aborted, reason, None)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -45,7 +49,7 @@ async fn abort_resets_the_verification_retry_count() {
     // Let at least one of the abort's own verifications fail.
     sleep(Duration::from_millis(500)).await;
     driver.set_closed(Ok(()));
-    fixture.until_rollout(RolloutState::Aborted).await;
+    fixture.until_rollout(PlanState::Aborted).await;
     let reported = fixture.group.log().into_iter().any(|command| matches!(inner_op(command.op), Op::Block { .. }));
     assert!(!reported, "retries were not exhausted");
 }
@@ -65,7 +69,7 @@ async fn blocked_rollout_reports_each_new_obstacle_once() {
     for (needs_decision, blocks) in [(false, 1), (true, 2)] {
         has_conflict.store(needs_decision, Ordering::Relaxed);
         sleep(Duration::from_secs(60)).await;
-        assert_eq!(fixture.rollout().effective_cause().unwrap().needs_decision, needs_decision);
+        assert_eq!(fixture.rollout().effective_cause(fixture.state()).unwrap().needs_decision, needs_decision);
         let ops = fixture.group.log().into_iter().map(|command| inner_op(command.op));
         assert_eq!(ops.filter(|op| matches!(op, Op::Block { .. })).count(), blocks);
     }
@@ -116,20 +120,24 @@ async fn steer_then_change_leader(verb: SteerVerb) -> (Fixture, Arc<AtomicBool>)
 async fn paused_rollout_reports_a_fencing_failure_once() {
     let (fixture, can_fence) = steer_then_change_leader(SteerVerb::Pause).await;
     let cause = "action a-1: cannot fence former leaders: node-a is unreachable";
-    fixture.until("cause reported", has_status(RolloutState::Pausing, Some("lunch"), Some(cause))).await;
+    fixture
+        .until("cause reported", has_status(PlanState::Running(Activity::Pausing), Some("lunch"), Some(cause)))
+        .await;
     sleep(Duration::from_secs(30)).await;
     let reported =
         fixture.group.log().into_iter().filter(|command| matches!(inner_op(command.op.clone()), Op::SetCause { .. }));
     assert_eq!(reported.count(), 1, "once");
     can_fence.store(true, Ordering::Relaxed);
-    fixture.until("cause cleared", has_status(RolloutState::Pausing, Some("lunch"), None)).await;
+    fixture.until("cause cleared", has_status(PlanState::Running(Activity::Pausing), Some("lunch"), None)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn rollback_clears_its_cause_when_fencing_succeeds() {
     let (fixture, can_fence) = steer_then_change_leader(SteerVerb::RollBack).await;
     let cause = "cannot fence former leaders: node-a is unreachable";
-    fixture.until("cause reported", has_status(RolloutState::RollingBack, Some("lunch"), Some(cause))).await;
+    fixture
+        .until("cause reported", has_status(PlanState::Running(Activity::RollingBack), Some("lunch"), Some(cause)))
+        .await;
     can_fence.store(true, Ordering::Relaxed);
-    fixture.until("cause cleared", has_status(RolloutState::RollingBack, Some("lunch"), None)).await;
+    fixture.until("cause cleared", has_status(PlanState::Running(Activity::RollingBack), Some("lunch"), None)).await;
 }

@@ -1,6 +1,6 @@
 //! A rollout whose driver reports lost keys.
 
-use slotkeeper_core::domain::{Rejection, SlotSet};
+use slotkeeper_core::domain::{PlanState, Rejection, ShortfallCode, SlotSet, StopReason};
 use slotkeeper_driver::Loss;
 
 use super::*;
@@ -26,10 +26,10 @@ async fn start_lossy(lossy: &'static [(u32, Direction)]) -> (Fixture, Scripted) 
 impl Fixture {
     /// Asserts that data loss blocks the rollout, and that it is still blocked a minute later.
     async fn assert_blocked_by_loss(&self, slots: &str) {
-        self.until_rollout(RolloutState::Blocked).await;
+        self.until_rollout(PlanState::Stopped(StopReason::Blocked)).await;
         sleep(Duration::from_secs(60)).await;
-        let cause = self.rollout().effective_cause().unwrap();
-        assert_eq!((self.rollout().state, cause.code), (RolloutState::Blocked, CauseCode::DataLoss));
+        let cause = self.rollout().effective_cause(self.state()).unwrap();
+        assert_eq!((self.state(), cause.code), (PlanState::Stopped(StopReason::Blocked), CauseCode::DataLoss));
         assert_eq!(cause.message, format!("data loss detected in slots {slots}"));
     }
 
@@ -57,8 +57,8 @@ async fn loss_blocks_across_leader_changes_until_acknowledged() {
 
     fixture.assert_needs_ack(SteerVerb::Resume, &["data-loss"], "keys-lost-1").await;
     fixture.steer(SteerVerb::Resume, &["keys-lost-1"]).await;
-    fixture.until_rollout(RolloutState::CompletedWithDataLoss).await;
-    assert_eq!(fixture.cluster().plans[&id::<PlanId>("p-1")].state, PlanState::CompletedWithDataLoss);
+    fixture.until_rollout(PlanState::Failed(ShortfallCode::DataLoss)).await;
+    assert_eq!(fixture.cluster().plans[&id::<PlanId>("p-1")].state, PlanState::Failed(ShortfallCode::DataLoss));
     assert_eq!(fixture.rollout().data_loss.reports[0].evidence.to_string(), "action a-1: 7 keys are missing");
 }
 
@@ -71,7 +71,7 @@ async fn later_loss_in_the_last_action_needs_a_new_acknowledgement() {
     assert_eq!(done_count(&fixture.cluster()), 10);
     fixture.assert_needs_ack(SteerVerb::Resume, &["keys-lost-1"], "keys-lost-2").await;
     fixture.steer(SteerVerb::Resume, &["keys-lost-2"]).await;
-    fixture.until_rollout(RolloutState::CompletedWithDataLoss).await;
+    fixture.until_rollout(PlanState::Failed(ShortfallCode::DataLoss)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -83,8 +83,8 @@ async fn loss_blocks_a_rollback_and_resume_continues_the_rollback() {
     fixture.assert_blocked_by_loss("200-203").await;
     assert_eq!(driver.calls().last(), Some(&(ActionId(3), Direction::Back)));
     fixture.steer(SteerVerb::Resume, &["keys-lost-2"]).await;
-    fixture.until_rollout(RolloutState::RolledBack).await;
-    assert_eq!(fixture.rollout().effective_cause().unwrap().code, CauseCode::DataLoss);
+    fixture.until_rollout(PlanState::RolledBack).await;
+    assert_eq!(fixture.rollout().effective_cause(fixture.state()).unwrap().code, CauseCode::DataLoss);
 }
 
 #[tokio::test(start_paused = true)]
@@ -99,7 +99,7 @@ async fn reports_outlast_the_warning_cap_and_an_abort() {
     let fixture = Fixture::start(Arc::new(driver), 4, |limits| limits.moves_per_target = 1).await;
     fixture.assert_blocked_by_loss("0-19").await;
     fixture.steer(SteerVerb::Abort, &[]).await;
-    fixture.until_rollout(RolloutState::Aborted).await;
+    fixture.until_rollout(PlanState::Aborted).await;
     assert_eq!((fixture.rollout().data_loss.reports.len(), fixture.rollout().warnings.len()), (20, 16));
 }
 

@@ -1,6 +1,8 @@
 //! Failed and incomplete actions, warnings, and fencing.
 
-use slotkeeper_core::domain::{ActionKind, Check, Digest, FindingCode, Node, Topology};
+use slotkeeper_core::domain::{
+    ActionKind, Activity, Check, Digest, FindingCode, Node, PlanState, StopReason, Topology,
+};
 use slotkeeper_driver::{Lease, Reason};
 
 use super::*;
@@ -70,7 +72,7 @@ async fn failed_action_does_not_stop_the_others() {
         ready(if (job.action.id, earlier) == (ActionId(3), 0) { halted() } else { Ok(()) })
     });
     let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
-    fixture.until_rollout(RolloutState::Blocked).await;
+    fixture.until_rollout(PlanState::Stopped(StopReason::Blocked)).await;
     let rollout = fixture.rollout();
     assert_eq!(rollout.in_state(&[ActionState::Done]).count(), 9);
     assert_eq!(rollout.state_of(ActionId(3)), Some(ActionState::Failed));
@@ -78,7 +80,7 @@ async fn failed_action_does_not_stop_the_others() {
     assert_eq!(cause.to_string(), "action a-3: move a -> c failed: slot 200: key \"x\" differs");
     assert_eq!(fixture.owner(200).as_str(), "a", "the source keeps the slots");
     fixture.steer(SteerVerb::Resume, &[]).await;
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -88,7 +90,7 @@ async fn incomplete_action_blocks_the_rollout_until_a_retry_succeeds() {
         ready(if job.action.id == ActionId(1) && earlier < 2 { open() } else { Ok(()) })
     }));
     let fixture = Fixture::start(Arc::clone(&driver) as _, 4, |limits| limits.moves_per_source = 1).await;
-    fixture.until_rollout(RolloutState::Blocked).await;
+    fixture.until_rollout(PlanState::Stopped(StopReason::Blocked)).await;
     let cause = fixture.rollout().cause.unwrap();
     assert_eq!(cause.code, CauseCode::ActionIncomplete);
     assert_eq!(cause.to_string(), "action a-1: slot 0 is open: node-c is unreachable");
@@ -99,7 +101,7 @@ async fn incomplete_action_blocks_the_rollout_until_a_retry_succeeds() {
     fixture.until("closed", |cluster| in_flight(cluster) == 0).await;
     assert_eq!(fixture.rollout().state_of(ActionId(1)), Some(ActionState::Done));
     assert_eq!(driver.calls().iter().filter(|(id, _)| *id == ActionId(1)).count(), 3);
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,12 +122,12 @@ async fn abort_reverts_an_incomplete_action() {
         }
     });
     let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
-    fixture.until_rollout(RolloutState::Blocked).await;
+    fixture.until_rollout(PlanState::Stopped(StopReason::Blocked)).await;
     fixture.steer(SteerVerb::Abort, &[]).await;
     let cause = "action a-1: slot 0 cannot be rolled back";
-    fixture.until("cause reported", has_status(RolloutState::Aborting, None, Some(cause))).await;
+    fixture.until("cause reported", has_status(PlanState::Running(Activity::Aborting), None, Some(cause))).await;
     back.store(true, Ordering::Relaxed);
-    fixture.until_rollout(RolloutState::Aborted).await;
+    fixture.until_rollout(PlanState::Aborted).await;
     assert_eq!(fixture.rollout().state_of(ActionId(1)), Some(ActionState::Failed));
     assert_eq!(fixture.owner(0).as_str(), "a");
     assert!(fixture.cluster().moving.is_empty());
@@ -137,7 +139,7 @@ async fn abort_reverts_an_incomplete_action() {
 async fn no_action_runs_before_fencing_succeeds() {
     let driver = FencingDriver::new(2, scripted(|_, _| ready(Ok(()))));
     let fixture = Fixture::start(Arc::clone(&driver) as _, 4, |_| {}).await;
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
     assert_eq!(*driver.fenced.lock().unwrap(), [1, 1, 1], "fencing is retried until it succeeds");
 }
 
@@ -148,7 +150,7 @@ async fn persistent_fencing_failure_blocks_the_rollout() {
     // The rollout blocks again after each resume.
     for _ in 0..3 {
         let began = Instant::now();
-        fixture.until_rollout(RolloutState::Blocked).await;
+        fixture.until_rollout(PlanState::Stopped(StopReason::Blocked)).await;
         assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
         let cause = fixture.rollout().cause.unwrap();
         assert_eq!(cause, Cause::new(CauseCode::FencingFailed, "cannot fence former leaders: node-a is unreachable"));
@@ -166,7 +168,7 @@ async fn aborting_rollout_reports_a_fencing_failure_once() {
     fixture.steer(SteerVerb::Abort, &[]).await;
     let reported = |_: &Cluster| {
         let rollout = fixture.rollout();
-        rollout.state == RolloutState::Aborting
+        fixture.state() == PlanState::Running(Activity::Aborting)
             && rollout.cause.is_some_and(|cause| cause.code == CauseCode::FencingFailed)
     };
     fixture.until("cause reported", reported).await;
@@ -184,7 +186,7 @@ async fn driver_fences_and_steps_down_in_each_term() {
     fixture.until("something is in flight", |_| fixture.rollout().in_flight().next().is_some()).await;
     fixture.group.set_leading(Some(5));
     gate.add_permits(100);
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
     assert_eq!(*driver.fenced.lock().unwrap(), [1, 5]);
     assert!(*driver.stepped_down.lock().unwrap() >= 1);
 }
@@ -195,22 +197,22 @@ async fn open_slot_holds_up_a_rollback_and_is_reported_by_an_abort() {
     let driver = scripted_redis(move |job, _| ready(if job.action.id == ActionId(1) { failure() } else { Ok(()) }));
     let names_slots =
         |cause: &Cause| cause.code == CauseCode::SlotsOpen && cause.message.contains("node-c has slots 0-3");
-    for end in [RolloutState::RolledBack, RolloutState::Aborted] {
+    for end in [PlanState::RolledBack, PlanState::Aborted] {
         driver.set_closed(Err(DriverError::Retry("node-c has slots 0-3 of the plan open".into())));
         let fixture = Fixture::start(Arc::new(driver.clone()), 4, |_| {}).await;
-        fixture.until_rollout(RolloutState::Blocked).await;
+        fixture.until_rollout(PlanState::Stopped(StopReason::Blocked)).await;
         fixture.steer(SteerVerb::RollBack, &[]).await;
         fixture.until("cause reported", |_| fixture.rollout().cause.as_ref().is_some_and(names_slots)).await;
         let rollout = fixture.rollout();
-        assert!(!rollout.state.is_final() && rollout.in_flight().next().is_none(), "{rollout:?}");
+        assert!(!rollout.has_ended() && rollout.in_flight().next().is_none(), "{rollout:?}");
         assert!(rollout.cause.unwrap().remedy.unwrap().to_string().starts_with("abort the rollout"));
-        if end == RolloutState::Aborted {
+        if end == PlanState::Aborted {
             fixture.steer(SteerVerb::Abort, &[]).await;
         } else {
             driver.set_closed(Ok(()));
         }
         fixture.until_rollout(end).await;
-        assert_eq!(fixture.rollout().warnings.iter().any(names_slots), end == RolloutState::Aborted);
+        assert_eq!(fixture.rollout().warnings.iter().any(names_slots), end == PlanState::Aborted);
         assert!(fixture.cluster().active_plan().is_none());
     }
 }
@@ -230,7 +232,7 @@ async fn abort_ends_within_a_minute_and_names_what_it_could_not_finish() {
     fixture.steer(SteerVerb::Abort, &[]).await;
     sleep(Duration::from_secs(60)).await;
     let rollout = fixture.rollout();
-    assert_eq!((rollout.state, rollout.state_of(ActionId(1))), (RolloutState::Aborted, Some(ActionState::Failed)));
+    assert_eq!((fixture.state(), rollout.state_of(ActionId(1))), (PlanState::Aborted, Some(ActionState::Failed)));
     assert!(rollout.warnings.iter().any(|warning| warning.message.ends_with("lost in slots 0-3")), "{rollout:?}");
     assert_eq!(fixture.owner(0).as_str(), "a");
 }
@@ -240,12 +242,12 @@ async fn abort_of_a_one_way_plan_gives_up_only_during_an_outage() {
     let driver = scripted_redis(|_, _| ready(Err(DriverError::Incomplete("node-c is out of memory".into()))));
     let checks = vec![Check::warn(FindingCode::NoRollback, "")];
     let fixture = Fixture::start_with_checks(Arc::new(driver.clone()), 4, |_| {}, checks).await;
-    fixture.until_rollout(RolloutState::Blocked).await;
+    fixture.until_rollout(PlanState::Stopped(StopReason::Blocked)).await;
     fixture.steer(SteerVerb::Abort, &[]).await;
     sleep(Duration::from_secs(120)).await;
     assert_eq!(fixture.rollout().state_of(ActionId(1)), Some(ActionState::Begun));
     driver.set_outage(Some("node-c is unreachable".into()));
-    fixture.until_rollout(RolloutState::Aborted).await;
+    fixture.until_rollout(PlanState::Aborted).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -272,12 +274,12 @@ async fn wait_is_reported_while_running_and_then_cleared() {
     let waiting = Cause::new(CauseCode::ActionWaiting, "slot 0: node-c is unreachable");
     let waiting = Some(waiting.for_action(ActionId(1)).with_remedy(Remedy::StartOrFailOver));
     fixture.until("cause reported", |cluster| cause(cluster) == waiting).await;
-    assert_eq!(fixture.rollout().state, RolloutState::Running, "waiting does not block the rollout");
+    assert_eq!(fixture.state(), PlanState::Running(Activity::Moving), "waiting does not block the rollout");
     gate.add_permits(1);
     fixture.until("cause cleared", |cluster| cause(cluster).is_none()).await;
-    assert_eq!(fixture.rollout().state, RolloutState::Running);
+    assert_eq!(fixture.state(), PlanState::Running(Activity::Moving));
     gate.add_permits(100);
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -305,7 +307,7 @@ async fn warnings_are_committed_before_the_outcome_and_audited() {
             fixture.steer(verb, &[]).await;
         }
         gate.add_permits(100);
-        fixture.until_rollout(if verb.is_none() { RolloutState::Succeeded } else { RolloutState::Aborted }).await;
+        fixture.until_rollout(if verb.is_none() { PlanState::Done } else { PlanState::Aborted }).await;
         let warnings = ["a key is lost", "a second key is lost"]
             .map(|message| Cause::new(CauseCode::ActionWarning, message).for_action(ActionId(1)));
         let log: Vec<Op> = fixture.group.log().into_iter().map(|command| inner_op(command.op)).collect();
@@ -334,7 +336,7 @@ async fn driver_receives_acknowledgements() {
         }
     });
     let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
     received.lock().unwrap().clear();
 
     let checks = vec![
@@ -352,7 +354,7 @@ async fn driver_receives_acknowledgements() {
     let approve = Op::Approve { cluster: cluster.clone(), plan: plan.clone(), digest, acks };
     fixture.controller.submit(&reviewer, approve).await.unwrap();
     fixture.submit(Op::Start { cluster, plan: plan.clone() }).await;
-    fixture.until("succeeded", |cluster| cluster.plans[&plan].state == PlanState::Succeeded).await;
+    fixture.until("done", |cluster| cluster.plans[&plan].state == PlanState::Done).await;
     assert_eq!(*received.lock().unwrap(), [["big-key", "data-loss"]]);
 }
 
@@ -388,9 +390,9 @@ async fn rejected_promotion_does_not_delay_other_shards() {
     let fixture = Fixture::with_group(group, controller.clone(), [Arc::new(scripted_redis(|_, _| ready(Ok(()))))]);
     fixture.until("the slots of b moved", |cluster| done_count(cluster) == 1).await;
     assert_eq!((fixture.owner(8192), fixture.owner(0)), (id("c"), id("a")));
-    assert_eq!(fixture.rollout().state, RolloutState::Running);
+    assert_eq!(fixture.state(), PlanState::Running(Activity::Moving));
     fixture.steer(SteerVerb::Abort, &[]).await;
-    fixture.until_rollout(RolloutState::Aborted).await;
+    fixture.until_rollout(PlanState::Aborted).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -413,9 +415,11 @@ async fn paused_rollout_keeps_its_reason_next_to_the_cause() {
     fixture.controller.submit(&caller, op).await.unwrap();
     gate.add_permits(100);
     let paused = |state, cause| has_status(state, Some("a quiet hour"), cause);
-    fixture.until("cause reported", paused(RolloutState::Pausing, Some("action a-1: slot 0 is open"))).await;
+    fixture
+        .until("cause reported", paused(PlanState::Running(Activity::Pausing), Some("action a-1: slot 0 is open")))
+        .await;
     closed.store(true, Ordering::Relaxed);
-    fixture.until("cause cleared", paused(RolloutState::Paused, None)).await;
+    fixture.until("cause cleared", paused(PlanState::Stopped(StopReason::Paused), None)).await;
     fixture.steer(SteerVerb::Resume, &[]).await;
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
 }

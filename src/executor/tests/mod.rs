@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
-    ActionId, ActionState, Actor, Cause, CauseCode, Continuation, DriverKind, Limits, Plan, PlanId, PlanState, Remedy,
-    Role, RolloutState, Serving, ShardId, Slot,
+    ActionId, ActionState, Activity, Actor, Cause, CauseCode, Continuation, DriverKind, Limits, Plan, PlanId,
+    PlanState, Remedy, Role, Serving, ShardId, Slot, StopReason,
 };
 use slotkeeper_driver::{ClaimLog as _, Direction, DriverError, Job, Manual, Scripted, TableOnly};
 use tokio::sync::Semaphore;
@@ -119,6 +119,10 @@ impl Fixture {
         self.cluster().plans[&id::<PlanId>("p-1")].rollout.clone().unwrap()
     }
 
+    fn state(&self) -> PlanState {
+        self.cluster().plans[&id::<PlanId>("p-1")].state
+    }
+
     fn owner(&self, slot: usize) -> ShardId {
         self.cluster().table.owner(Slot::at(slot)).unwrap().clone()
     }
@@ -134,10 +138,10 @@ impl Fixture {
         assert!(reached, "timed out waiting for {what:?}: {:?}", self.rollout());
     }
 
-    async fn until_rollout(&self, expected: RolloutState) {
+    async fn until_rollout(&self, expected: PlanState) {
         let plan: PlanId = id("p-1");
-        let is = |cluster: &Cluster| cluster.plans[&plan].rollout.as_ref().is_some_and(|r| r.state == expected);
-        self.until(expected.as_str(), is).await;
+        let is = |cluster: &Cluster| cluster.plans[&plan].state == expected;
+        self.until(&expected.to_string(), is).await;
     }
 
     /// Returns the time and the actions of each committed `Begin`, or of each `Finish` if `begin` is false.
@@ -156,14 +160,15 @@ impl Fixture {
 
 /// Returns a predicate that checks the rollout's state, the reason that the operator gave, and the text of its cause.
 fn has_status(
-    state: RolloutState,
+    state: PlanState,
     reason: Option<&'static str>,
     cause: Option<&'static str>,
 ) -> impl Fn(&Cluster) -> bool {
     move |cluster| {
-        let rollout = cluster.plans[&id::<PlanId>("p-1")].rollout.as_ref().unwrap();
+        let record = &cluster.plans[&id::<PlanId>("p-1")];
+        let rollout = record.rollout.as_ref().unwrap();
         let text = rollout.cause.as_ref().map(ToString::to_string);
-        (rollout.state, rollout.reason.as_deref(), text.as_deref()) == (state, reason, cause)
+        (record.state, rollout.reason.as_deref(), text.as_deref()) == (state, reason, cause)
     }
 }
 
@@ -204,10 +209,10 @@ fn gated() -> (Scripted, Arc<Semaphore>) {
 #[tokio::test(start_paused = true)]
 async fn cache_completes_in_batches() {
     let fixture = Fixture::start(Arc::new(TableOnly), 16, |_| {}).await;
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
     let cluster = fixture.cluster();
     assert_eq!(cluster.table.count_of(&id("c")), 160);
-    assert_eq!(cluster.plans[&id::<PlanId>("p-1")].state, PlanState::Succeeded);
+    assert_eq!(cluster.plans[&id::<PlanId>("p-1")].state, PlanState::Done);
     assert_eq!((cluster.active.clone(), cluster.moving.len()), (None, 0));
     let begun = fixture.committed(true);
     // A Raft entry holds at most 64 of the 160 slots, which is four actions.
@@ -220,7 +225,7 @@ async fn rate_limit_is_never_exceeded() {
     let (slots, rate) = (4, 80);
     let fixture = Fixture::start(Arc::new(TableOnly), slots, |limits| limits.slots_per_second = Some(rate)).await;
     let started = fixture.rollout().started_at.0;
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
     let mut total = 0;
     for (at, actions) in fixture.committed(true) {
         total += actions.len() * slots;
@@ -241,7 +246,7 @@ async fn cache_lists_slots_as_moving_during_the_overlap() {
     assert!(cluster.moving.iter().all(|moving| moving.serving == Serving::To));
     let moving = &cluster.moving[0];
     assert_eq!(cluster.table.owner(moving.range.first()), Some(&moving.to), "the target serves at once");
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
     assert_eq!(fixture.cluster().moving, []);
     let finished = fixture.committed(false);
     for (begun_at, actions) in fixture.committed(true) {
@@ -270,7 +275,7 @@ async fn limits_hold_per_source_and_target() {
         gate.add_permits(1);
         fixture.until("one less", |cluster| cluster.active.is_none() || done_count(cluster) == 10 - left).await;
     }
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
     assert_eq!(driver.calls().len(), 10, "each action once");
 }
 
@@ -303,7 +308,7 @@ async fn new_leader_continues_from_the_replicated_record() {
     assert_eq!((fixture.group.log().len(), driver.calls().len()), (log, calls), "a follower does nothing");
 
     fixture.group.set_leading(Some(2));
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
     let again = driver.calls();
     for id in in_flight {
         let times = again.iter().filter(|call| **call == (id, Direction::Forward)).count();
@@ -322,14 +327,14 @@ async fn driver_can_block_the_rollout_until_it_is_resumed() {
         })
     }));
     let fixture = Fixture::start(Arc::clone(&driver) as _, 4, |limits| limits.moves_per_source = 1).await;
-    fixture.until_rollout(RolloutState::Blocked).await;
+    fixture.until_rollout(PlanState::Stopped(StopReason::Blocked)).await;
     let rollout = fixture.rollout();
     assert_eq!(rollout.cause, Some(Cause::new(CauseCode::ActionFailed, "node-a: disk full").for_action(ActionId(3))));
     assert_eq!(rollout.state_of(ActionId(3)), Some(ActionState::Failed));
     assert_eq!(fixture.owner(200).as_str(), "a", "the source keeps the slots");
     fixture.until("no slots moving", |cluster| cluster.moving.is_empty()).await;
     fixture.steer(SteerVerb::Resume, &[]).await;
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
     let fifth = driver.calls().iter().filter(|(id, _)| *id == ActionId(5)).count();
     assert_eq!(fifth, 2, "a transient error is retried");
 }
@@ -344,9 +349,9 @@ async fn pause_finishes_in_flight_actions_and_begins_no_more() {
     fixture.until("no slots moving", |cluster| cluster.moving.is_empty()).await;
     settle().await;
     assert_eq!((fixture.committed(true).len(), done_count(&fixture.cluster())), (1, 2));
-    assert_eq!(fixture.rollout().state, RolloutState::Paused);
+    assert_eq!(fixture.state(), PlanState::Stopped(StopReason::Paused));
     fixture.steer(SteerVerb::Resume, &[]).await;
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -355,9 +360,9 @@ async fn abort_keeps_moved_slots_and_leaves_none_open() {
     let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
     fixture.until("two begun", |cluster| cluster.moving.len() == 2).await;
     fixture.steer(SteerVerb::Abort, &[]).await;
-    assert_eq!(fixture.rollout().state, RolloutState::Aborting);
+    assert_eq!(fixture.state(), PlanState::Running(Activity::Aborting));
     gate.add_permits(100);
-    fixture.until_rollout(RolloutState::Aborted).await;
+    fixture.until_rollout(PlanState::Aborted).await;
     let cluster = fixture.cluster();
     assert_eq!((cluster.table.count_of(&id("c")), cluster.moving.len(), cluster.active.clone()), (8, 0, None));
 }
@@ -367,7 +372,7 @@ async fn driver_can_abort_the_rollout() {
     let abort = || Err(DriverError::Abort("node-c belongs to another cluster".into()));
     let driver = scripted(move |job, _| ready(if job.action.id == ActionId(1) { abort() } else { Ok(()) }));
     let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
-    fixture.until_rollout(RolloutState::Aborted).await;
+    fixture.until_rollout(PlanState::Aborted).await;
     assert_eq!(fixture.rollout().reason.as_deref(), Some("action a-1: node-c belongs to another cluster"));
     assert_eq!(fixture.cluster().moving, []);
 }
@@ -388,7 +393,7 @@ async fn rollback_restores_the_table_in_reverse_order() {
     fixture.until("five done", |cluster| done_count(cluster) == 5).await;
     fixture.steer(SteerVerb::RollBack, &[]).await;
     gate.add_permits(100);
-    fixture.until_rollout(RolloutState::RolledBack).await;
+    fixture.until_rollout(PlanState::RolledBack).await;
     let cluster = fixture.cluster();
     assert_eq!((cluster.table == before, cluster.moving.len()), (true, 0));
     let back: Vec<_> =
@@ -404,7 +409,7 @@ async fn abort_does_not_wait_for_the_overlap_of_a_cache_move() {
     fixture.until("all moved", |cluster| cluster.table.count_of(&id("c")) == 80).await;
     let overlaps = fixture.cluster().topology().moving;
     fixture.steer(SteerVerb::Abort, &[]).await;
-    fixture.until_rollout(RolloutState::Aborted).await;
+    fixture.until_rollout(PlanState::Aborted).await;
     assert_eq!((overlaps.len(), fixture.cluster().topology().moving), (10, overlaps));
 }
 
@@ -413,7 +418,7 @@ async fn cache_rolls_back() {
     let fixture = Fixture::start(Arc::new(TableOnly), 8, |limits| limits.slots_per_second = Some(80)).await;
     fixture.until("two done", |cluster| done_count(cluster) >= 2).await;
     fixture.steer(SteerVerb::RollBack, &[]).await;
-    fixture.until_rollout(RolloutState::RolledBack).await;
+    fixture.until_rollout(PlanState::RolledBack).await;
     assert_eq!(fixture.cluster().table.count_of(&id("c")), 0);
 }
 
@@ -427,7 +432,7 @@ async fn failed_revert_is_retried_after_a_delay() {
     fixture.until("two done", |cluster| done_count(cluster) >= 2).await;
     fixture.steer(SteerVerb::RollBack, &[]).await;
     let before = Instant::now();
-    fixture.until_rollout(RolloutState::RolledBack).await;
+    fixture.until_rollout(PlanState::RolledBack).await;
     assert!(before.elapsed() >= Duration::from_millis(900), "the retry is delayed");
     assert_eq!(fixture.rollout().cause, None, "the cause is cleared");
 }
@@ -442,12 +447,12 @@ async fn executor_only_completes_an_external_movers_rollout() {
         let begin = Op::Begin { cluster: cluster.clone(), plan: plan.clone(), actions: actions.clone() };
         fixture.controller.submit(&mover, begin).await.unwrap();
         tokio::task::yield_now().await;
-        assert_eq!(fixture.rollout().state, RolloutState::Running);
+        assert_eq!(fixture.state(), PlanState::Running(Activity::Moving));
         let finish =
             Op::Finish { cluster: cluster.clone(), plan: plan.clone(), actions, undone: None, arrivals: Vec::new() };
         fixture.controller.submit(&mover, finish).await.unwrap();
     }
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
     let by = |name: &str| fixture.group.log().iter().filter(|command| command.by.principal.to_string() == name).count();
     assert_eq!((by("system:executor"), by("mover")), (2, 10), "the executor commits only Lead and Complete");
 }
@@ -457,26 +462,26 @@ async fn failed_final_verification_blocks_the_rollout() {
     let driver = Arc::new(scripted(|_, _| ready(Ok(()))));
     driver.set_verify_result(Err(DriverError::Pause("node-b still claims slot 9092".into())));
     let fixture = Fixture::start(Arc::clone(&driver) as _, 4, |_| {}).await;
-    fixture.until_rollout(RolloutState::Blocked).await;
+    fixture.until_rollout(PlanState::Stopped(StopReason::Blocked)).await;
     let cause = fixture.rollout().cause.unwrap();
     let message = "final verification failed: node-b still claims slot 9092";
     let remedy = Remedy::FixFindings.then(Continuation::RolloutContinues);
     assert_eq!(cause, Cause::new(CauseCode::VerificationFailed, message).with_remedy(remedy));
     driver.set_verify_result(Ok(()));
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn missing_driver_blocks_the_rollout() {
     let fixture = Fixture::start(Arc::new(Scripted::new(DriverKind::Manual, |_, _| ready(Ok(())))), 4, |_| {}).await;
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
     let group = InMemoryGroup::new();
     let controller = controller_on_tokio_clock(group.clone());
     for command in fixture.group.log().into_iter().filter(|command| command.by != Actor::system("executor")) {
         group.submit(command).await.unwrap();
     }
     let other = Fixture::with_group(group, controller, [Arc::new(TableOnly)]);
-    other.until_rollout(RolloutState::Blocked).await;
+    other.until_rollout(PlanState::Stopped(StopReason::Blocked)).await;
     let cause = Cause::new(CauseCode::DriverUnavailable, "the manual driver is not available on the leader");
     assert_eq!(other.rollout().cause, Some(cause));
 }
@@ -503,7 +508,7 @@ async fn commands_from_a_deposed_leader_are_rejected() {
     let refused = fixture.controller.submit(&Caller::system("executor"), late).await.unwrap_err();
     assert!(refused.to_string().contains("term 1 is fenced"), "{refused}");
     gate.add_permits(100);
-    fixture.until_rollout(RolloutState::Succeeded).await;
+    fixture.until_rollout(PlanState::Done).await;
     let terms = fixture
         .group
         .log()

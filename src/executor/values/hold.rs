@@ -4,9 +4,7 @@
 //! A promotion waits until its replica is *filled* with the values of the primary, and until the values of the slots
 //! that the shard has given away have left it. The end of the rollout waits until its new replicas are filled.
 
-use slotkeeper_core::domain::{
-    ActionId, ActionKind, Cause, CauseCode, FillState, NodeId, Rollout, RolloutState, ShardId,
-};
+use slotkeeper_core::domain::{ActionId, ActionKind, Cause, CauseCode, FillState, NodeId, Rollout, ShardId};
 
 use crate::controller::{Cluster, PlanRecord};
 use crate::executor::scheduler::LocalProgress;
@@ -39,8 +37,7 @@ pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecor
             local.action_wait = Some(Cause::new(CauseCode::ActionWaiting, reason).for_action(action.id));
         }
     }
-    let is_paused = matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused);
-    if local.action_wait.is_none() && !rollout.unmoved_values.is_empty() && !is_paused {
+    if local.action_wait.is_none() && !rollout.unmoved_values.is_empty() && !record.state.is_paused() {
         let message = "the slots have their new owners, and the controller has yet to move the remaining values";
         local.action_wait = Some(Cause::new(CauseCode::ActionWaiting, message));
     }

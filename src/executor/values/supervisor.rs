@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use slotkeeper_client::Routes;
-use slotkeeper_core::domain::{ClusterId, ClusterName, Migrated, RolloutState};
+use slotkeeper_core::domain::{ClusterId, ClusterName, Migrated, Rollout};
 use slotkeeper_driver::StopMode;
 use slotkeeper_driver::cache::{Remainder, ValueError, ValueJob};
 use slotkeeper_driver::health::Prober;
@@ -113,7 +113,7 @@ impl Supervisor {
         let now = self.controller.now();
         for (subject, job) in &mut self.jobs {
             let work = work.get(subject);
-            if work.and_then(Work::rollout).is_some_and(|rollout| rollout.state == RolloutState::Aborting) {
+            if work.and_then(Work::rollout).is_some_and(Rollout::is_aborting) {
                 job.aborting_since.get_or_insert_with(Instant::now);
             }
             let is_wanted = work.is_some_and(|work| !work.is_paused(now));

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionState, Instant, NodeId, PlanId, Rollout, RolloutState, ShardId, SlotSet, opens_at,
+    ActionState, Activity, Instant, NodeId, PlanId, PlanState, Rollout, ShardId, SlotSet, opens_at,
 };
 
 use crate::controller::{Cluster, PlanRecord};
@@ -56,10 +56,9 @@ impl Work {
     pub fn is_paused(&self, now: Instant) -> bool {
         let (Some(record), Some(rollout)) = (&self.record, self.rollout()) else { return false };
         let is_fill = self.slots.is_empty();
-        match rollout.state {
+        match record.state {
             // A rollout that was restored from a backup does nothing until an operator resumes it.
-            _ if rollout.restored => true,
-            RolloutState::Pausing | RolloutState::Paused => true,
+            state if state.is_restored() || state.is_paused() => true,
             // `is_ending` means that an abort or a rollback is under way. Those ignore the windows too.
             _ if rollout.is_ending() || is_fill => false,
             // This returns the next opening if all windows are closed.
@@ -138,9 +137,9 @@ pub(super) fn describe_stranding(work: &Work) -> String {
 
 /// Returns whether the rollout has yet to begin a move that takes slots from `source`.
 fn has_queued_move(record: &PlanRecord, rollout: &Rollout, source: &ShardId) -> bool {
-    let is_reverting = match rollout.state {
-        RolloutState::Running => false,
-        RolloutState::RollingBack => true,
+    let is_reverting = match record.state_without_interruption() {
+        PlanState::Running(Activity::Moving) => false,
+        PlanState::Running(Activity::RollingBack) => true,
         _ => return false,
     };
     let mut queued = record.plan.body.actions.iter().filter(|action| rollout.is_queued(action.id));

@@ -2,8 +2,6 @@
 //!
 //! One request can take several plans: a plan is replaced if the cluster changes before it starts, and a follow-up is
 //! proposed if work remains afterwards. The caller names any of them, and the handler follows the chain to the latest.
-//! Once the last plan has run, the leader looks at the servers and gives a *verdict*. Its *shortfalls* are the reasons
-//! why the request is not fulfilled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,9 +9,8 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use slotkeeper_core::domain::{Rejection, RequestStatus, Shortfall};
-use slotkeeper_core::wire::{OutcomeView, Problem, ShortfallView};
-use slotkeeper_render::addresses::Addresses;
+use slotkeeper_core::domain::{PlanVerb, Rejection};
+use slotkeeper_core::wire::{OutcomeView, PlanItem, Problem};
 use utoipa::IntoParams;
 
 use super::PlanPath;
@@ -65,13 +62,14 @@ impl App {
         let mut previous = None;
         loop {
             let (cluster, record) = self.find_latest(path)?;
-            let (status, _) = cluster.find_outcome(&record);
+            let needs_person = cluster.needs_person(&record, self.controller.now());
             // The sequence number identifies the plan, so a new plan that needs an approval also counts as a change.
-            let current = (record.sequence, status);
+            // The end of a pause is none, because it asks nothing new of a person.
+            let state = record.state.after(PlanVerb::EndPause).unwrap_or(record.state);
+            let current = (record.sequence, state, needs_person, record.start_failure.is_some());
             let has_changed = previous.is_some_and(|previous| previous != current);
             previous = Some(current);
-            let newly_needs_person = has_changed && status != RequestStatus::InProgress;
-            if status.is_final() || newly_needs_person {
+            if record.state.is_final() || (has_changed && needs_person) {
                 return Ok(());
             }
             let has_raft_stopped = applied.changed().await.is_err();
@@ -85,9 +83,9 @@ impl App {
 
 /// Show the outcome of a plan's request, or wait for it.
 ///
-/// The outcome covers the review, the rollout and the verdict, also across refreshes and follow-ups. With `wait`, the
+/// The outcome covers the review, the rollout and the verification, also across refreshes and follow-ups. With `wait`, the
 /// response is sent when the request has ended, when it comes to need a person, or when the time is up. Repeat the call
-/// until `status` is `done` or `failed`.
+/// while `state` is `proposed`, `approved`, `running` or `stopped`. The request is fulfilled if `state` is then `done`.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}/outcome", tag = "plans",
     params(PlanPath, OutcomeQuery),
     responses(
@@ -102,19 +100,14 @@ pub async fn show_outcome(
 ) -> Result<Json<OutcomeView>, ApiError> {
     app.long_poll(&context, query.wait, query.consistency, app.wait_for_outcome(&path)).await?;
     let (cluster, record) = app.find_latest(&path)?;
-    let (status, shortfalls) = cluster.find_outcome(&record);
     // `cluster` comes from the replicated state, but the topology (the slot table with the node addresses) is served
     // from a copy that a background task publishes a little later. Wait for that copy. Otherwise, a script could see
     // `done`, fetch the topology from this member, and get one in which only some of the slots have moved.
-    if status.is_final() {
+    if record.state.is_final() {
         app.wait_for_version(&path.cluster, cluster.version()).await?;
     }
-    let describe = |shortfall: &Shortfall| {
-        let message = Addresses::of_topology(&cluster.planned_topology()).replace_ids(&shortfall.message);
-        ShortfallView { message, ..shortfall.into() }
-    };
-    let shortfalls = shortfalls.iter().map(describe).collect();
     let warnings = record.rollout.iter().flat_map(|rollout| &rollout.warnings).map(Into::into).collect();
     let plan = views::plan_item(&app.config, &cluster, &record, app.controller.now());
-    Ok(Json(OutcomeView { status, waiting_for: plan.waiting_for.clone(), shortfalls, warnings, plan }))
+    let PlanItem { state, needs_person, waiting_for, failures, .. } = plan.clone();
+    Ok(Json(OutcomeView { state, needs_person, waiting_for, failures, warnings, plan }))
 }

@@ -10,8 +10,8 @@ use axum::http::header::{CONTENT_TYPE, LOCATION, VARY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection};
-use slotkeeper_core::wire::{Page, PlanDiff, PlanItem, PlanRequest, PlanResponse, PlanView, schema};
+use slotkeeper_core::domain::{ClusterName, PlanId, Rejection};
+use slotkeeper_core::wire::{Page, PlanDiff, PlanItem, PlanRequest, PlanResponse, PlanView, StateName, schema};
 use slotkeeper_render::screen::Screen;
 use utoipa::IntoParams;
 
@@ -134,7 +134,7 @@ impl App {
                 .map(|record| views::plan(&self.config, &result.cluster, record, self.controller.now())),
             no_plan_reason: result.no_plan_reason,
             changes,
-            shortfalls: result.shortfalls.iter().map(Into::into).collect(),
+            failures: result.shortfalls.iter().map(Into::into).collect(),
             notes: result.notes,
             unlisted: result.unlisted,
             rejoining: result.rejoining,
@@ -180,7 +180,7 @@ pub async fn propose_plan(
 pub struct PlansQuery {
     /// List only the plans in this state.
     #[param(value_type = Option<String>, example = "proposed")]
-    state: Option<PlanState>,
+    state: Option<StateName>,
     /// Maximum entries per page. Defaults to 100.
     #[serde(default, deserialize_with = "number")]
     #[param(minimum = 1, maximum = 1000)]
@@ -212,7 +212,7 @@ pub async fn list_plans(
     // first.
     let mut records: Vec<(String, &PlanRecord)> =
         cluster.plans.values().map(|record| (format!("{:020}", u64::MAX - record.sequence), &**record)).collect();
-    records.retain(|(_, record)| state.is_none_or(|state| record.state == state));
+    records.retain(|(_, record)| state.as_ref().is_none_or(|state| state.matches(record.state)));
     records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     let query = ListQuery { limit, cursor, consistency };
     page(

@@ -12,7 +12,7 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection};
+use slotkeeper_core::domain::{Closure, ClusterName, PlanId, PlanState, Rejection};
 use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 use super::plans::ProposeQuery;
@@ -66,7 +66,7 @@ impl App {
         // A proposal has the same response type. The empty fields describe the outcome of planning a request.
         let response = PlanResponse {
             changes: Vec::new(),
-            shortfalls: Vec::new(),
+            failures: Vec::new(),
             generation: version.generation.0,
             epoch: version.epoch.0,
             plan: Some(views::plan(&self.config, &cluster, &record, self.controller.now())),
@@ -101,17 +101,16 @@ impl App {
 /// Returns whether the plan already shows the effect of `op`. An earlier approval no longer counts if the plan was
 /// rejected or withdrawn afterwards, for example.
 fn is_in_effect(record: &PlanRecord, caller: &Caller, op: &Op) -> bool {
-    let has_started = matches!(record.state, PlanState::Running | PlanState::Succeeded);
+    let has_started = record.state.is_rolling_out() || (record.rollout.is_some() && record.state.has_succeeded());
     match op {
         Op::Approve { digest, acks, .. } => {
-            let is_open = matches!(record.state, PlanState::Proposed | PlanState::Approved);
             let has_approved = record.approvals.iter().any(|approval| approval.by.is(&caller.actor.principal));
             // The plan must be the same, and the repetition must not acknowledge any further risk.
             let is_same_approval = record.digest == *digest && acks.is_subset(&record.acks);
-            (is_open || has_started) && has_approved && is_same_approval
+            (record.is_open() || has_started) && has_approved && is_same_approval
         }
-        Op::Reject { .. } => record.state == PlanState::Rejected,
-        Op::Withdraw { .. } => record.state == PlanState::Withdrawn,
+        Op::Reject { .. } => record.state == PlanState::Closed(Closure::Rejected),
+        Op::Withdraw { .. } => record.state == PlanState::Closed(Closure::Withdrawn),
         Op::Start { .. } => has_started,
         _ => false,
     }

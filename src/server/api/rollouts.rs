@@ -11,9 +11,10 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde::Deserialize;
-use slotkeeper_core::domain::{Rejection, RolloutState};
+use slotkeeper_core::domain::{Rejection, Rollout};
 use slotkeeper_core::wire::{
-    ActionStatus, Problem, ReasonRequest, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
+    ActionStatus, Problem, ReasonRequest, RolloutAction, RolloutResponse, RolloutView, StateName, SteerRequest,
+    ThrottleRequest,
 };
 use utoipa::{IntoParams, ToSchema};
 
@@ -55,10 +56,9 @@ pub struct RolloutQuery {
     #[serde(default, deserialize_with = "duration")]
     #[param(value_type = Option<String>, example = "30s")]
     pub wait: Option<Duration>,
-    /// The rollout state that the client last received. With `wait`, the response is sent as soon as the rollout's
-    /// state differs from it. Defaults to the rollout's state when the request arrives.
+    /// The `state` that the client last received. With `wait`, the response is sent at once if the state differs from it.
     #[param(value_type = Option<String>, example = "running")]
-    pub known_state: Option<RolloutState>,
+    pub known_state: Option<StateName>,
     /// Read consistency. Defaults to `linearizable`.
     #[serde(default)]
     #[param(inline)]
@@ -86,7 +86,8 @@ impl ActionFilter {
 
 /// Show a rollout, or wait for its state to change.
 ///
-/// With `wait`, the response is sent when the state changes or the time is up. A finished rollout is returned at once.
+/// With `wait`, the response is sent when the state or its reason changes, or the time is up. The rollout of a plan that
+/// has ended is returned at once.
 /// If the plan starts on approval, the wait includes the approval, and the status is 409 once it will not start.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, RolloutQuery),
@@ -102,17 +103,23 @@ pub async fn show_rollout(
     Read(query): Read<RolloutQuery>,
     Extension(context): Extension<Context>,
 ) -> Result<Json<RolloutView>, ApiError> {
-    app.long_poll(&context, query.wait, query.consistency, app.wait_for_state_change(&path, query.known_state)).await?;
+    app.long_poll(
+        &context,
+        query.wait,
+        query.consistency,
+        app.wait_for_state_change(&path, query.known_state.as_ref()),
+    )
+    .await?;
     let (cluster, record) = app.plan(&path)?;
     // Topologies are published after a short delay. A client that learns that the rollout has finished must not read an
     // intermediate topology from this member afterwards.
-    if record.rollout.as_ref().is_some_and(|rollout| rollout.state.is_final()) {
+    if record.rollout.as_ref().is_some_and(Rollout::has_ended) {
         app.wait_for_version(&path.cluster, cluster.version()).await?;
     }
     let mut rollout = rollout_view(&cluster, &record, &app.controller, |action| query.actions.matches(action))?;
     // If the rollout is waiting or blocked, the unhealthy nodes may explain why.
     if rollout.cause.is_some()
-        && !rollout.state.is_final()
+        && !rollout.has_ended()
         && let Some(status) = app.controller.observer().cluster_status(&path.cluster).await
     {
         rollout.unhealthy_nodes = views::unhealthy_nodes(&cluster, &status);
@@ -136,12 +143,12 @@ pub struct StartQuery {
 ///
 /// The plan must be approved, unless `on_approval` is set. During another rollout, the plan starts in its turn. An urgent
 /// plan makes that rollout stop first, and any other plan waits for its end. With the driver `none`, the plan has
-/// succeeded when this call returns, unless it waits for its time window.
+/// run when this call returns, unless it waits for its time window.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, StartQuery, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(
         (status = 201, description = "Started.", body = RolloutResponse),
-        (status = 200, description = "The plan is already running, or has succeeded.", body = RolloutResponse),
+        (status = 200, description = "The plan is already running, or has run.", body = RolloutResponse),
         (status = 202, description = "The plan starts later. Wait for its outcome."),
     ))]
 pub async fn start_rollout(
@@ -176,7 +183,7 @@ pub async fn start_rollout(
 /// Pause a rollout.
 ///
 /// No further action starts. A move on Redis or Valkey finishes its open slots and opens no more, and a long atomic
-/// transfer is cancelled. The state is `pausing` until no data moves, and then `paused`.
+/// transfer is cancelled. The reason is `pausing` until no data moves. The plan is then `stopped`.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/pause", tag = "rollouts",
     params(PlanPath, ConditionalHeaders), request_body = Option<SteerRequest>,
     responses((status = 200, description = "Pausing or paused.", body = RolloutResponse)))]
@@ -291,15 +298,16 @@ impl App {
         Ok(RolloutResponse { generation: version.generation.0, epoch: version.epoch.0, rollout })
     }
 
-    /// Waits until the rollout finishes or its state differs from `known`. If `known` is `None`, compares with the
-    /// state at the time of the call.
-    async fn wait_for_state_change(&self, path: &PlanPath, mut known: Option<RolloutState>) -> Result<(), ApiError> {
+    /// Waits until the plan has ended, or its state or reason changes. A state other than `known` counts as a change.
+    async fn wait_for_state_change(&self, path: &PlanPath, known: Option<&StateName>) -> Result<(), ApiError> {
         let mut applied = self.controller.applied();
+        let mut first = None;
         loop {
             let (_, record) = self.plan(path)?;
-            let state = record.rollout.as_ref().map(|rollout| rollout.state);
-            known = known.or(state);
-            let is_worth_reporting = state != known || state.is_none_or(RolloutState::is_final);
+            let state = record.state;
+            let has_changed = record.rollout.is_some() && *first.get_or_insert(state) != state;
+            let is_news = has_changed || known.is_some_and(|known| !known.matches(state));
+            let is_worth_reporting = is_news || record.rollout.is_none() || state.is_final();
             // A plan that will start by itself has no rollout yet. The wait includes its start.
             if is_worth_reporting && !record.starts_on_approval() {
                 return Ok(());
@@ -339,7 +347,7 @@ fn rollout_view(
         Some(failure) => Rejection::conflict(format!("plan {id} did not start: {failure}")),
         // The plan was set to start by itself, but no longer will, for example because it was rejected.
         None if record.start_by.is_some() && !record.starts_on_approval() => {
-            Rejection::conflict(format!("plan {id} did not start: it is {}", record.state.as_str()))
+            Rejection::conflict(format!("plan {id} did not start: it is {}", record.state))
         }
         None => Rejection::not_found("rollout", id),
     })?;

@@ -4,10 +4,7 @@
 //! `slotkeeper-render` crate. `under` sets the page's breadcrumbs, and `live` makes it refresh itself when the state
 //! changes.
 
-use std::collections::BTreeMap;
-
 use futures::future::try_join_all;
-use slotkeeper_core::domain::PlanState;
 use slotkeeper_core::wire::{self, ClusterView, NodeView, ShardView};
 use slotkeeper_render::html::{ClusterPage, ClusterSummary, HotSlots, Overview, RenderedPage, ShardIndex};
 
@@ -37,14 +34,6 @@ pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
     let PageRequest { rest, user, form, .. } = request;
     let path = format!("/v1/clusters/{name}");
     let summary = summarize(request, rest.read(&path).await?).await?;
-    // A plan succeeds once its actions are done, but the user's request may need more, such as a further plan. Only the
-    // plan's `outcome` resource shows whether the request is fulfilled.
-    let mut outcomes = BTreeMap::new();
-    for plan in summary.list_shown_plans(form) {
-        if plan.state == PlanState::Succeeded {
-            outcomes.insert(plan.id.clone(), rest.read(&format!("{path}/plans/{}/outcome", plan.id)).await?);
-        }
-    }
     let topology = &rest.topology(name).await?;
     let views: Vec<NodeView> = rest.list(&format!("{path}/nodes")).await?;
     let node_views = views.into_iter().map(|node| (node.id.clone(), node)).collect();
@@ -59,8 +48,7 @@ pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
     let shard_views = views.into_iter().map(|shard| (shard.id.clone(), shard)).collect();
     let history = rest.read(&format!("{path}/load")).await?;
     let now = request.console.app.controller.now();
-    let page =
-        ClusterPage { summary, outcomes, topology, node_views, shard_views, history, now, shards, lookup, user, form };
+    let page = ClusterPage { summary, topology, node_views, shard_views, history, now, shards, lookup, user, form };
     Ok(Reply::Page(RenderedPage::new(name, &page).under(&[]).live()))
 }
 

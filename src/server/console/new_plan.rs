@@ -36,12 +36,12 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
     if !dry_run && let Some(plan) = new_plan {
         return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}/plans/{}", plan.id)));
     }
-    // If the request needs no plan, `changes` lists what it changes at once, and `shortfalls` lists why it is still not
+    // If the request needs no plan, `changes` lists what it changes at once, and `failures` lists why it is still not
     // fulfilled, such as a node that is down.
     let page = NewPlan {
         notes: response.map_or(&[], |response| &response.notes),
         changes: response.map_or(&[], |response| &response.changes),
-        shortfalls: response.map_or(&[], |response| &response.shortfalls),
+        failures: response.map_or(&[], |response| &response.failures),
         dry_run,
         user: &request.user,
         form: &request.form,

@@ -14,9 +14,9 @@
 //! front of their keys, so that they never read an earlier owner's values.
 
 use serde_json::{Value, json};
-use slotkeeper_core::domain::{FindingCode, PlanState, RequestStatus, Rollback, SlotSet, SlotTable};
+use slotkeeper_core::domain::{FindingCode, Rollback, SlotSet, SlotTable};
 use slotkeeper_core::wire::plan::ActionKindView;
-use slotkeeper_core::wire::{ActionStatus, OutcomeView, PlanView, Problem, RolloutAction, RolloutView};
+use slotkeeper_core::wire::{ActionStatus, PlanView, Problem, RolloutAction, RolloutView};
 use slotkeeper_render::html::{Confirm, Diff, Mode, RenderedPage, Review, Reviewer, RolloutPage, ShardIndex};
 
 use super::{PageRequest, Reply, Rest, Result, not_found};
@@ -42,10 +42,7 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpag
         _ => None,
     };
     let table = &rest.topology(cluster).await?.table;
-    // All actions of a plan can succeed while its request remains unfulfilled.
-    let is_fulfilled = plan.state == PlanState::Succeeded
-        && rest.read::<OutcomeView>(&format!("/v1{path}/outcome")).await?.status == RequestStatus::Done;
-    let reviewer = Reviewer { user, cluster: &view, form, is_fulfilled };
+    let reviewer = Reviewer { user, cluster: &view, form };
     let review = Review::new(&plan, Some(table), Mode::Interactive(reviewer));
     Ok(Reply::Page(match (subpage, &rollout) {
         (None, _) => RenderedPage::new(id, &review).under(&[cluster]).live(),
@@ -73,7 +70,7 @@ async fn moved_slots(
     table: &SlotTable,
 ) -> Result<SlotSet> {
     let is_complete = rollout.progress.actions_done == rollout.progress.actions_total;
-    let has_ended_early = rollout.state.is_final() && !is_complete;
+    let has_ended_early = rollout.has_ended() && !is_complete;
     if has_ended_early {
         // Later plans may have changed the slot table since, so only the actions tell what this one has moved.
         let actions: Vec<RolloutAction> = rest.list(&format!("/v1{path}/actions")).await?;

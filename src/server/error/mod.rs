@@ -197,9 +197,10 @@ impl From<Rejection> for ApiError {
                 problem.plan = Some(plan);
                 problem.digest = Some(actual);
             }
-            Rejection::PlanState { plan, state, .. } | Rejection::RolloutState { plan, state, .. } => {
+            Rejection::PlanState { plan, state, .. } => {
                 problem.plan = Some(plan);
-                problem.state = Some(state);
+                problem.state = Some(state.as_str().to_owned());
+                problem.state_reason = state.reason().map(str::to_owned);
             }
             Rejection::AcknowledgementMissing { plan, missing } => {
                 problem.plan = Some(plan);
@@ -259,7 +260,6 @@ const fn status_of(rejection: &Rejection) -> StatusCode {
         | Rejection::PlanStale { .. }
         | Rejection::DigestMismatch { .. }
         | Rejection::PlanState { .. }
-        | Rejection::RolloutState { .. }
         | Rejection::RolloutActive { .. }
         | Rejection::AcknowledgementMissing { .. }
         | Rejection::ChecksFailed { .. }
@@ -282,6 +282,8 @@ const fn status_of(rejection: &Rejection) -> StatusCode {
 
 #[cfg(test)]
 mod tests {
+    use slotkeeper_core::domain::PlanState;
+
     use super::*;
 
     #[test]
@@ -301,8 +303,7 @@ mod tests {
             Rejection::RevisionMismatch { what: text(), id: text(), expected: 1, actual: 2 },
             Rejection::PlanStale { epoch: 1, changes: vec![] },
             Rejection::DigestMismatch { plan: text(), actual: text() },
-            Rejection::PlanState { plan: text(), state: text(), verb: text() },
-            Rejection::RolloutState { plan: text(), state: text(), verb: text() },
+            Rejection::PlanState { plan: text(), state: PlanState::Done, verb: text() },
             Rejection::RolloutActive { cluster: text(), plan: text() },
             Rejection::SelfApproval { plan: text(), author: text() },
             Rejection::ApprovalRefused { plan: text(), who: text(), reason: text() },

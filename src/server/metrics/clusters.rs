@@ -17,7 +17,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use slotkeeper_core::domain::{
-    ClusterName, HealthStatus, Instant, LoadFigures, NodeId, NodeStatus, PlanState, Rollout, RolloutState, opens_at,
+    ClusterName, HealthStatus, Instant, LoadFigures, NodeId, NodeStatus, PlanState, Rollout, opens_at,
 };
 use slotkeeper_core::wire::ProgressBody;
 
@@ -148,14 +148,23 @@ impl ClusterCollector {
     }
 
     fn encode_rollouts(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
-        let proposed = self.series(count_proposed_plans);
-        gauges(encoder, "plans_awaiting_review", "Plans that need an approval", proposed)?;
+        let mut plans = Vec::new();
+        for cluster in &self.clusters {
+            for state in PlanState::list_all() {
+                let labels = vec![
+                    ("cluster", cluster.name.to_string()),
+                    ("state", state.as_str().to_owned()),
+                    ("reason", state.reason().unwrap_or_default().to_owned()),
+                ];
+                plans.push((labels, cluster.plans.values().filter(|record| record.state == state).count() as u64));
+            }
+        }
+        gauges(encoder, "plans", "Retained plans, by state and reason", plans)?;
 
-        let rollouts = self.series_by("state", |cluster| {
-            let count = |state| rollouts(cluster).filter(|rollout| rollout.state == state).count() as u64;
-            RolloutState::ALL.iter().map(|&state| (state.as_str(), count(state))).collect::<Vec<_>>()
-        });
-        gauges(encoder, "rollouts", "Retained rollouts, by state", rollouts)?;
+        let now = self.controller.now();
+        let waiting = self
+            .series(|cluster| cluster.plans.values().filter(|record| cluster.needs_person(record, now)).count() as u64);
+        gauges(encoder, "plans_needing_person", "Plans that cannot go on without a person", waiting)?;
 
         let slots = self.series_by("state", |cluster| {
             let ProgressBody { slots_total, slots_done, slots_in_flight, .. } = progress(cluster);
@@ -170,7 +179,6 @@ impl ClusterCollector {
         });
         gauges(encoder, "rollout_actions", "Actions of the active rollout, by state", actions)?;
 
-        let now = self.controller.now();
         let closed = self.series(|cluster| is_outside_windows(cluster, now).into());
         gauges(encoder, "rollout_window_closed", "1 if the active rollout is outside its time windows", closed)?;
         let overlap = self.series(|cluster| is_in_overlap(cluster, now).into());
@@ -246,10 +254,6 @@ fn node_labels(cluster: &Cluster, id: &NodeId) -> Option<Labels> {
 
 fn rollouts(cluster: &Cluster) -> impl Iterator<Item = &Rollout> {
     cluster.plans.values().filter_map(|record| record.rollout.as_ref())
-}
-
-fn count_proposed_plans(cluster: &Cluster) -> u64 {
-    cluster.plans.values().filter(|record| record.state == PlanState::Proposed).count() as u64
 }
 
 /// Returns whether the active rollout may run only at certain times, and `now` is not one of them.

@@ -58,9 +58,9 @@ async fn plan_is_proposed_approved_and_executed_by_a_mover() {
 
     let paused =
         server.as_role(Role::Operator, "POST", &format!("{href}/rollout/pause"), r#"{"reason":"lunch"}"#).await;
-    assert_eq!("paused", paused.json()["rollout"]["state"]);
+    assert_eq!("paused", paused.json()["rollout"]["state_reason"]);
     let again = server.as_role(Role::Operator, "POST", &format!("{href}/rollout/pause"), "").await;
-    assert_eq!("invalid-rollout-state", again.problem(409));
+    assert_eq!("invalid-plan-state", again.problem(409));
     server.as_role(Role::Operator, "POST", &format!("{href}/rollout/resume"), "").await;
 
     let all = server.get(&format!("{href}/actions?limit=1000")).await.json();
@@ -240,7 +240,7 @@ async fn null_stands_only_for_an_optional_body() {
     assert_eq!(422, approval.status, "{}", approval.json());
     // Go's JSON encoder ends every value with a newline.
     let rejection = server.as_role(Role::Approver, "POST", &format!("{href}/rejection"), "null\n").await;
-    assert_eq!("rejected", rejection.json()["plan"]["state"], "{}", rejection.json());
+    assert_eq!("rejected", rejection.json()["plan"]["state_reason"], "{}", rejection.json());
 }
 
 #[tokio::test]
@@ -252,7 +252,7 @@ async fn plans_are_refreshed_compared_and_ended() {
     assert_eq!(201, refreshed.status, "{}", refreshed.json());
     let successor = refreshed.json()["plan"].clone();
     assert_eq!(plan["id"], successor["supersedes"]);
-    assert_eq!("superseded", server.get(&href).await.json()["state"]);
+    assert_eq!("superseded", server.get(&href).await.json()["state_reason"]);
     let diff = server.get(&format!("{href}/diff/{}", successor["id"].as_str().unwrap())).await.json();
     assert_eq!(
         (json!([]), json!([]), json!([])),
@@ -264,13 +264,13 @@ async fn plans_are_refreshed_compared_and_ended() {
     assert_eq!(
         ("rejected", "no"),
         (
-            rejected.json()["plan"]["state"].as_str().unwrap(),
+            rejected.json()["plan"]["state_reason"].as_str().unwrap(),
             rejected.json()["plan"]["ended"]["reason"].as_str().unwrap(),
         )
     );
     let twice = server.as_role(Role::Operator, "POST", &format!("{href}/withdrawal"), "").await;
     assert_eq!("invalid-plan-state", twice.problem(409));
-    assert_eq!("rejected", twice.json()["state"]);
+    assert_eq!("rejected", twice.json()["state_reason"]);
 }
 
 #[tokio::test]

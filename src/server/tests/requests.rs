@@ -42,12 +42,14 @@ impl Team {
         self.0.get(&format!("{CLUSTER}/{}", path_of(plan, ""))).await.json()
     }
 
-    /// Returns the status of a request, followed by the codes of its shortfalls.
+    /// Returns the state of a request and its reason. If it needs a person, the code of its wait follows.
     async fn outcome(&self, plan: &Value, query: &str) -> String {
         let outcome = self.0.get(&format!("{CLUSTER}/{}{query}", path_of(plan, "/outcome"))).await.json();
-        let codes = outcome["shortfalls"].as_array().into_iter().flatten().map(|shortfall| &shortfall["code"]);
-        let words = std::iter::once(&outcome["status"]).chain(codes);
-        words.map(|word| word.as_str().unwrap()).collect::<Vec<_>>().join(" ")
+        let mut words = vec![&outcome["state"], &outcome["state_reason"]];
+        if outcome["needs_person"] == true {
+            words.push(&outcome["waiting_for"]["code"]);
+        }
+        words.into_iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" ")
     }
 
     /// Starts an approved plan, and acts as its mover and its executor.
@@ -130,14 +132,14 @@ async fn amendment_keeps_nothing_of_the_replaced_plan() {
     assert_eq!((&plan["summary"]["slots"], &intent["remove"]), (&json!(4096), &list_ids(&[2])));
     assert_eq!([&intent["add"], &intent["reweight"], &intent["reason"]], [&json!([]), &json!([]), &json!("")]);
     assert_eq!((&plan["state"], &plan["supersedes"]), (&json!("proposed"), &typo["id"]));
-    assert_eq!(team.outcome(&typo, "").await, "failed plan-closed");
+    assert_eq!(team.outcome(&typo, "").await, "closed superseded");
     for (replaced, status) in [(&typo["id"], 409), (&json!("p-unknown"), 404)] {
         team.post(Operator, "plans", json!({"drain": ["10.0.0.3:7000"], "replaces": replaced})).await.problem(status);
     }
 
     let nothing = json!({"desired": {"nodes": ["10.0.0.2:7000"]}, "replaces": plan["id"]});
     assert!(team.ask(Operator, "plans", nothing).await.is_null());
-    assert_eq!(team.show(&plan).await["state"], "withdrawn");
+    assert_eq!(team.show(&plan).await["state_reason"], "withdrawn");
 }
 
 #[tokio::test]
@@ -168,7 +170,7 @@ async fn two_open_additions_run_in_either_order() {
     let second = team.ask(Admin, "nodes", json!({"address": "h:2"})).await;
     team.approve(&second).await;
     team.execute(&second).await;
-    assert_eq!(team.outcome(&first, "").await, "blocked cannot-start");
+    assert_eq!(team.outcome(&first, "").await, "proposed operator");
     let refreshed = team.ask(Operator, &path_of(&first, "/refresh"), json!({})).await;
     team.approve(&refreshed).await;
     team.execute(&refreshed).await;
@@ -216,20 +218,25 @@ async fn all_forms_of_an_address_name_the_same_node() {
 async fn outcome_follows_the_review_and_the_rollout() {
     let team = Team::start().await;
     let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
-    assert_eq!(team.outcome(&plan, "?wait=10ms").await, "awaiting_approval");
+    assert_eq!(team.outcome(&plan, "?wait=10ms").await, "proposed review");
     team.approve(&plan).await;
-    assert_eq!(team.outcome(&plan, "").await, "awaiting_start");
-    for (path, expected) in [
-        ("/rollout", "in_progress"),
-        ("/rollout/pause", "blocked rollout-stopped"),
-        ("/rollout/abort", "failed rollout-stopped"),
-    ] {
+    assert_eq!(team.outcome(&plan, "").await, "approved start");
+    for (path, expected) in
+        [("/rollout", "running moving"), ("/rollout/pause", "stopped paused operator"), ("/rollout/abort", "aborted")]
+    {
         team.ask(Operator, &path_of(&plan, path), json!({})).await;
         assert_eq!(team.outcome(&plan, "").await, expected);
+        let shown = team.show(&plan).await;
+        for resource in ["/rollout", "/outcome"] {
+            let other = team.0.get(&format!("{CLUSTER}/{}", path_of(&plan, resource))).await.json();
+            for field in ["state", "state_reason", "needs_person"] {
+                assert_eq!(other[field], shown[field], "{resource} {field}");
+            }
+        }
     }
     let rejected = team.ask(Operator, "nodes/10.0.0.2:7000/drain", json!({})).await;
     team.ask(Approver, &path_of(&rejected, "/rejection"), json!({})).await;
-    assert_eq!(team.outcome(&rejected, "?wait=55s").await, "failed plan-closed");
+    assert_eq!(team.outcome(&rejected, "?wait=55s").await, "closed rejected");
     team.0.get(&format!("{CLUSTER}/plans/p-unknown/outcome?wait=55s")).await.problem(404);
 }
 
@@ -240,7 +247,7 @@ async fn one_wait_covers_the_review_and_the_rollout() {
     let plan = team.ask(Operator, "plans", body).await;
     let work = async {
         team.approve(&plan).await;
-        eventually_every(10, "the plan starts", || async { team.show(&plan).await["state"] == "running" }).await;
+        eventually_every(10, "the plan starts", || async { team.show(&plan).await["state_reason"] == "moving" }).await;
         team.execute(&plan).await;
     };
     let (outcome, ()) = tokio::join!(team.outcome(&plan, "?wait=55s"), work);
@@ -255,7 +262,7 @@ async fn plan_starts_on_its_approval() {
     assert_eq!((&plan["state"], &plan["starts_on_approval"]), (&json!("proposed"), &json!(true)));
     assert_eq!(add().await["id"], plan["id"]);
     team.approve(&plan).await;
-    eventually_every(10, "the plan starts", || async { team.show(&plan).await["state"] == "running" }).await;
+    eventually_every(10, "the plan starts", || async { team.show(&plan).await["state_reason"] == "moving" }).await;
     assert_eq!(add().await["id"], plan["id"]);
 
     let drain = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({"start": true})).await;
@@ -396,7 +403,7 @@ async fn request_can_be_stopped_by_the_id_of_its_first_plan() {
     let first = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({"start": true})).await;
     let second = team.ask(Admin, &path_of(&first, "/refresh"), json!({})).await;
     team.ask(Approver, &path_of(&first, "/rejection"), json!({})).await;
-    assert_eq!(team.show(&second).await["state"], "rejected");
+    assert_eq!(team.show(&second).await["state_reason"], "rejected");
 }
 
 #[tokio::test]
@@ -473,7 +480,7 @@ async fn plan_from_uploaded_statistics_cannot_be_refreshed() {
     assert!(plan["slots"].as_u64().unwrap() > 0);
     team.post(Operator, &path_of(&plan, "/refresh"), json!({})).await.problem(409);
     assert_eq!(team.show(&plan).await, plan);
-    assert_eq!(team.outcome(&plan, "").await, "awaiting_approval");
+    assert_eq!(team.outcome(&plan, "").await, "proposed review");
 }
 
 #[tokio::test]

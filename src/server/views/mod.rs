@@ -14,9 +14,7 @@ use std::sync::Arc;
 use slotkeeper_core::domain::{
     Address, Maintenance, MaintenanceKey, MaintenanceState, Moving, Shard, Slot, SlotRange, Version,
 };
-use slotkeeper_core::wire::{
-    CauseView, ClusterView, MaintenanceView, MovingBody, NodeAddress, Revision, RolloutBrief, SlotView,
-};
+use slotkeeper_core::wire::{ClusterView, MaintenanceView, MovingBody, NodeAddress, Revision, SlotView};
 
 use self::health::cluster_health;
 use crate::controller::{Cluster, CommandReceipt, Versioned};
@@ -29,7 +27,7 @@ pub use self::plans::{describe_edits, plan, plan_item, plan_path, rollout};
 
 pub fn cluster(cluster: &Cluster) -> ClusterView {
     // An urgent plan can interrupt a rollout, so there can be several. The first is the one that acts now or next.
-    let rollout = cluster.first_rollout().and_then(|record| record.rollout.as_ref());
+    let first = cluster.first_rollout();
     let unfinished = cluster.list_rollouts().chain(cluster.list_waiting_plans());
     ClusterView {
         name: cluster.name.clone(),
@@ -43,14 +41,10 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
         nodes: count(cluster.nodes.len()),
         shards: count(cluster.shards.len()),
         unassigned: count(cluster.table.unassigned_count()),
-        active_plan: rollout.map(|rollout| rollout.plan.clone()),
+        active_plan: first.map(|record| record.plan.id.clone()),
         queue: unfinished.map(|record| record.plan.id.clone()).collect(),
         health: cluster.policy.health.is_enabled().then(|| cluster_health(cluster)),
-        rollout: rollout.map(|rollout| RolloutBrief {
-            state: rollout.state,
-            cause: CauseView::of_rollout(rollout),
-            reason: rollout.reason.clone(),
-        }),
+        rollout: first.and_then(|record| plans::rollout_brief(record)),
         problems: list_problems(cluster),
         maintenance: cluster.maintenance.iter().map(|record| maintenance(cluster, record)).collect(),
     }

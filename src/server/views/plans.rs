@@ -3,17 +3,18 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    Address, ClusterName, Instant, NodeId, Plan, PlanId, Rollout, RolloutState, ShardId, is_redis_id, opens_at,
+    Activity, Address, ClusterName, Instant, NodeId, Plan, PlanId, PlanState, Rollout, ShardId, WaitKind, is_redis_id,
+    opens_at,
 };
 use slotkeeper_core::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::{
-    CauseView, DataLossView, PlanItem, PlanView, ProgressBody, Revision, RolloutAction, RolloutView, ShortfallView,
-    WaitView,
+    CauseView, DataLossView, FailureView, PlanItem, PlanView, ProgressBody, Revision, RolloutAction, RolloutBrief,
+    RolloutView, WaitView,
 };
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::html::{review_path, stored_plan_title};
 
-use crate::controller::{Cluster, Edit, PlanRecord, Verdict};
+use crate::controller::{Cluster, Edit, PlanRecord};
 use crate::server::findings::Findings;
 use crate::server::{ServerConfig, requests};
 
@@ -33,14 +34,10 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
         // undone when the plan ended.
         changes: describe_changes(&record.plan, &record.edits),
         discarded: describe_changes(&record.plan, &record.discarded),
-        superseded_by: record.superseded_by.clone(),
-        rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
         revision: Some(record.revision),
     };
-    // After the rollout, the leader checks whether the user's request is fulfilled. If work remains, it can make a
-    // follow-up plan, which `Verdict::Continued` names.
-    let continued_by = if let Some(Verdict::Continued(next)) = &record.verdict { Some(next.clone()) } else { None };
-    let PlanItem { href, review_url, title, urgent, waiting_for, .. } = plan_item(config, cluster, record, now);
+    let PlanItem { href, review_url, title, urgent, waiting_for, needs_person, next, failures, started_at, .. } =
+        plan_item(config, cluster, record, now);
     PlanView {
         href,
         review_url,
@@ -50,8 +47,10 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
         request: requests::show(&record.request).map(Box::new),
         starts_on_approval: record.starts_on_approval(),
         start_failure: if record.is_open() { record.start_failure.clone() } else { None },
-        continued_by,
-        shortfalls: shortfalls(record),
+        needs_person,
+        next,
+        failures,
+        started_at,
         checks: Findings::new(cluster).view_plan(&record.plan),
         ..PlanView::new(&record.plan, status)
     }
@@ -68,7 +67,9 @@ pub fn plan_item(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, 
         starts_on_approval: record.starts_on_approval(),
         urgent: record.is_urgent,
         waiting_for: wait(cluster, record, now),
-        shortfalls: shortfalls(record),
+        needs_person: cluster.needs_person(record, now),
+        next: record.next.clone(),
+        failures: failures(cluster, record),
         title: stored_plan_title(plan),
         id: plan.id.clone(),
         state: record.state,
@@ -80,7 +81,7 @@ pub fn plan_item(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, 
         author: plan.author.clone(),
         created_at: plan.created_at.into(),
         expires_at: plan.expires_at.into(),
-        rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
+        started_at: record.rollout.as_ref().map(|rollout| rollout.started_at.into()),
         revision: Revision(record.revision),
     }
 }
@@ -100,7 +101,8 @@ pub fn rollout(
     // A plan can restrict the start of actions to time windows. The next one matters only while actions remain to
     // start.
     let begun = progress.actions_done + progress.actions_in_flight + progress.actions_failed;
-    let has_actions_to_start = rollout.state == RolloutState::Running && progress.actions_total > begun;
+    let has_actions_to_start =
+        record.state_without_interruption() == PlanState::Running(Activity::Moving) && progress.actions_total > begun;
     let next_window_at = if has_actions_to_start { opens_at(record.windows(), now).map(Into::into) } else { None };
     let actions = plan.body.actions.iter().map(|action| RolloutAction::new(action, rollout)).filter(filter).collect();
     let waiting_for = wait(cluster, record, now);
@@ -110,13 +112,15 @@ pub fn rollout(
     RolloutView {
         plan: plan.id.clone(),
         waiting_for,
-        state: rollout.state,
-        cause: CauseView::of_rollout(rollout),
+        state: record.state,
+        needs_person: cluster.needs_person(record, now),
+        direction: rollout.direction,
+        cause: CauseView::of_rollout(rollout, record.state),
         // The handler fills this in, because it needs the leader's polls.
         unhealthy_nodes: Vec::new(),
         reason: rollout.reason.clone(),
         data_loss: DataLossView::list(&rollout.data_loss),
-        required_ack: if rollout.state.is_final() { None } else { rollout.data_loss.required_ack() },
+        required_ack: if rollout.has_ended() { None } else { rollout.data_loss.required_ack() },
         warnings: rollout.warnings.iter().map(Into::into).collect(),
         started_by: rollout.started_by.clone(),
         started_at: rollout.started_at.into(),
@@ -130,6 +134,12 @@ pub fn rollout(
         progress,
         actions,
     }
+}
+
+pub(super) fn rollout_brief(record: &PlanRecord) -> Option<RolloutBrief> {
+    let rollout = record.rollout.as_ref()?;
+    let cause = CauseView::of_rollout(rollout, record.state);
+    Some(RolloutBrief { state: record.state, cause, reason: rollout.reason.clone() })
 }
 
 pub fn plan_path(cluster: &ClusterName, plan: &PlanId) -> String {
@@ -160,19 +170,25 @@ fn describe_changes(plan: &Plan, changes: &[Edit]) -> Vec<String> {
 /// Describes what a plan waits for. Names nodes by their addresses.
 fn wait(cluster: &Cluster, record: &PlanRecord, now: Instant) -> Option<WaitView> {
     let mut wait = cluster.find_wait(record, now)?;
-    // Only the reason for a delayed start and the cause of a stalled rollout can mention node IDs. The planned topology
-    // also has the nodes that have not joined yet.
-    if record.start_delay.is_some() || record.rollout.as_ref().is_some_and(|rollout| rollout.cause.is_some()) {
+    // Only these waits quote a check or a cause, which can mention node IDs. The planned topology also has the nodes that
+    // have not joined yet.
+    if matches!(wait.kind, WaitKind::Operator | WaitKind::Server | WaitKind::Mover) {
         wait.message = Addresses::of_topology(&cluster.planned_topology()).replace_ids(&wait.message);
     }
     Some(wait.into())
 }
 
-/// Returns the *shortfalls*: the parts of the user's request that the plan has left undone, with the reasons. The
-/// leader records them in the plan's `verdict` after the rollout has ended.
-fn shortfalls(record: &PlanRecord) -> Vec<ShortfallView> {
-    let Some(Verdict::Ended(shortfalls)) = &record.verdict else { return Vec::new() };
-    shortfalls.iter().map(Into::into).collect()
+/// Describes why a plan has failed. Names nodes by their addresses.
+fn failures(cluster: &Cluster, record: &PlanRecord) -> Vec<FailureView> {
+    if record.shortfalls.is_empty() {
+        return Vec::new();
+    }
+    let addresses = Addresses::of_topology(&cluster.planned_topology());
+    let mut failures = Vec::new();
+    for shortfall in &record.shortfalls {
+        failures.push(FailureView { message: addresses.replace_ids(&shortfall.message), ..shortfall.into() });
+    }
+    failures
 }
 
 fn approval(approval: &crate::controller::Approval) -> ApprovalView {

@@ -13,16 +13,18 @@
 //!   period in which cache clients also read from the previous owner.
 //! - `none` ends a rollout in the command that starts it.
 //!
-//! `RolloutVerb` and `PlanVerb` name state transitions. `state.after(verb)` returns the next state, or `None` if the
-//! transition is not allowed.
+//! A `PlanVerb` names a transition. `state.after(verb)` returns the next state, or `None` if it is not allowed.
 
-use slotkeeper_core::domain::{Evidence, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb};
+use slotkeeper_core::domain::{
+    Activity, DataLoss, Evidence, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutDirection, Shortfall,
+    ShortfallCode,
+};
 
 use super::discard::close_undo_log;
 use super::review::plan_outcome;
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome};
-use crate::state::{AuditEvent, Cluster, Event, PlanRecord};
+use crate::state::{AuditEvent, Cluster, PlanRecord};
 
 /// Completes a pause, an abort or a rollback that has no work left, and builds the outcome of the command.
 pub(super) fn end_when_idle(
@@ -32,13 +34,14 @@ pub(super) fn end_when_idle(
     mut audit: Vec<AuditEvent>,
 ) -> Outcome {
     end_pause_when_idle(cluster, id);
-    let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
+    let record = &cluster.plans[id];
+    let rollout = record.rollout.as_ref().expect("the plan has a rollout");
     if !must_end_later(cluster, context, id, rollout)
-        && let Some(transition) = final_transition(rollout)
+        && let Some(event) = find_early_end(record)
     {
-        audit.extend(finish_rollout(cluster, context, id, transition));
+        audit.extend(finish_rollout(cluster, context, id, event));
     }
-    rollout_outcome(cluster, id, audit)
+    plan_outcome(cluster, id, audit)
 }
 
 /// Returns whether an abort or a rollback must stay unfinished even if it has no action left.
@@ -60,37 +63,35 @@ fn must_end_later(cluster: &Cluster, context: &Context<'_>, id: &PlanId, rollout
     // The end of a rollback removes the nodes that the plan has added, but cache clients read from them until the
     // overlap is over.
     let has_overlap = rollout.overlap_ends_at.is_some_and(|end| end > context.now);
-    rollout.state == RolloutState::RollingBack && has_overlap
+    rollout.is_rolling_back() && has_overlap
 }
 
 /// Takes a rollout from `Pausing` to `Paused` once no data is moving.
 fn end_pause_when_idle(cluster: &mut Cluster, id: &PlanId) {
     let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
     // Only a rollout that is `Pausing` has this transition.
-    let Some(paused) = rollout.state.after(RolloutVerb::EndPause) else { return };
+    let Some(paused) = cluster.plans[id].state.after(PlanVerb::EndPause) else { return };
     // Without `moves_data`, a move in flight has changed its owner already and only waits for its overlap to end, so
     // the pause need not wait for it.
     if rollout.in_flight().next().is_none() || !cluster.driver.capabilities().moves_data {
-        active_rollout_mut(cluster, id).expect("the plan exists").state = paused;
+        cluster.record_mut(id).expect("the plan exists").state = paused;
     }
 }
 
-/// If an abort or a rollback has no work left, returns the transitions that end the rollout and its plan, and the audit
-/// event for that.
-pub(super) fn final_transition(rollout: &Rollout) -> Option<(RolloutVerb, PlanVerb, AuditEvent)> {
+/// If an abort or a rollback has no work left, returns the audit event for its end.
+pub(super) fn find_early_end(record: &PlanRecord) -> Option<AuditEvent> {
+    let rollout = record.rollout.as_ref()?;
     let idle = rollout.in_flight().next().is_none();
     // An action is *revertible* while it has an effect that a rollback must undo.
     let undone = !rollout.has_revertible();
-    match rollout.state {
-        RolloutState::Aborting if idle => Some((RolloutVerb::EndAbort, PlanVerb::Abort, AuditEvent::RolloutAborted)),
-        RolloutState::RollingBack if idle && undone => {
-            Some((RolloutVerb::EndRollBack, PlanVerb::RollBack, AuditEvent::RolloutRolledBack))
-        }
+    match record.state {
+        PlanState::Running(Activity::Aborting) if idle => Some(AuditEvent::RolloutAborted),
+        PlanState::Running(Activity::RollingBack) if idle && undone => Some(AuditEvent::RolloutRolledBack),
         _ => None,
     }
 }
 
-/// Ends the rollout and its plan with the given transitions, and returns the audit events.
+/// Ends the rollout, and returns the audit events, of which `event` is the first.
 ///
 /// The start of a plan changes nodes and shards, for example by marking a node as draining, and keeps their former
 /// values in an *undo log*. `close_undo_log` keeps these changes if the plan has completed, and takes them back
@@ -99,21 +100,62 @@ pub(super) fn finish_rollout(
     cluster: &mut Cluster,
     context: &Context<'_>,
     id: &PlanId,
-    (verb, plan_verb, event): (RolloutVerb, PlanVerb, AuditEvent),
+    event: AuditEvent,
 ) -> Vec<AuditEvent> {
     let record = cluster.record_mut(id).expect("the caller checked that the plan exists");
-    record.state = record.state.after(plan_verb).expect("the plan is running");
+    record.state = record.state.after(PlanVerb::EndRollout).expect("the caller checked the transition");
     let rollout = record.rollout.as_mut().expect("the plan is running");
-    rollout.state = rollout.state.after(verb).expect("the caller checked the transition");
     rollout.ended_at = Some(context.now);
-    // Clear what matters only to a running rollout. `restored` makes it wait for an operator after a restore from a
-    // backup, `evidence` serves to detect lost keys, and `cause` says what is delaying it.
-    rollout.restored = false;
+    // Clear what matters only to a running rollout. `evidence` serves to detect lost keys, and `cause` says what
+    // is delaying it.
     rollout.overlap_ends_at = None;
     rollout.evidence = Evidence::default();
     rollout.cause = None;
     cluster.active = None;
-    std::iter::once(event).chain(close_undo_log(cluster, id)).collect()
+    let mut audit = vec![event];
+    audit.extend(close_undo_log(cluster, id));
+    conclude_if_known(cluster.record_mut(id).expect("the plan exists"));
+    audit
+}
+
+/// Ends a plan whose rollout has just completed, if the leader need not verify it: the rollout has already shown that
+/// the request fails, or the plan has no `expectation`.
+fn conclude_if_known(record: &mut PlanRecord) {
+    if !record.awaits_verdict() {
+        return;
+    }
+    let rollout = record.rollout.as_ref().expect("the plan has run");
+    let mut shortfalls = Vec::from_iter(describe_loss(&rollout.data_loss));
+    shortfalls.append(&mut record.shortfalls);
+    if !shortfalls.is_empty() || record.derivation.expectation.is_none() {
+        record.conclude(shortfalls).expect("the plan is verifying");
+    }
+}
+
+fn describe_loss(loss: &DataLoss) -> Option<Shortfall> {
+    let evidence = &loss.reports.last()?.evidence;
+    Some(if loss.is_certain() {
+        ShortfallCode::DataLoss.with(format!("the rollout has lost keys; its last report is: {evidence}"))
+    } else {
+        ShortfallCode::PossibleDataLoss.with(format!("the rollout may have lost keys: {evidence}"))
+    })
+}
+
+/// Puts a plan whose rollout has not ended into `state`. The state also sets the rollout's direction. A rollout that
+/// has yielded to other work stays stopped.
+pub(super) fn set_rollout_state(cluster: &mut Cluster, id: &PlanId, state: PlanState) {
+    let is_interrupted = cluster.is_interrupted(id);
+    let record = cluster.record_mut(id).expect("the caller checked that the plan exists");
+    let rollout = record.rollout.as_mut().expect("the caller checked that the plan has a rollout");
+    match state {
+        PlanState::Running(Activity::Aborting) => rollout.direction = RolloutDirection::Abort,
+        PlanState::Running(Activity::RollingBack) => rollout.direction = RolloutDirection::Rollback,
+        _ => {}
+    }
+    record.state = match state.after(PlanVerb::Interrupt) {
+        Some(stopped) if is_interrupted => stopped,
+        _ => state,
+    };
 }
 
 /// Returns the plan's rollout. Fails if it has not started or has ended. `verb` names the caller's operation, such as
@@ -121,34 +163,12 @@ pub(super) fn finish_rollout(
 pub(super) fn active_rollout<'a>(cluster: &'a Cluster, id: &PlanId, verb: &str) -> Result<&'a Rollout, Rejection> {
     let record = cluster.record(id)?;
     match &record.rollout {
-        Some(rollout) if record.state == PlanState::Running => Ok(rollout),
-        Some(rollout) => Err(invalid_rollout_state(rollout, verb)),
-        None => Err(invalid_plan_state(id, record.state, verb)),
+        Some(rollout) if record.state.is_rolling_out() => Ok(rollout),
+        _ => Err(invalid_plan_state(id, record.state, verb)),
     }
 }
 
 pub(super) fn active_rollout_mut<'a>(cluster: &'a mut Cluster, id: &PlanId) -> Result<&'a mut Rollout, Rejection> {
     let record: &mut PlanRecord = cluster.record_mut(id)?;
     Ok(record.rollout.as_mut().expect("the caller checked that the plan has a rollout"))
-}
-
-pub(super) fn invalid_rollout_state(rollout: &Rollout, verb: &str) -> Rejection {
-    let plan = rollout.plan.to_string();
-    let state = rollout.state.as_str().to_owned();
-    Rejection::RolloutState { plan, state, verb: verb.to_owned() }
-}
-
-/// Builds the outcome of a command that changed a rollout: its audit events, and the events that announce the change.
-pub(super) fn rollout_outcome(cluster: &Cluster, id: &PlanId, audit: Vec<AuditEvent>) -> Outcome {
-    let mut outcome = plan_outcome(cluster, id, audit);
-    let state = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout").state;
-    let changed = Event::RolloutChanged { cluster: cluster.name.clone(), plan: id.clone(), state };
-    // `plan_outcome` has added a `PlanChanged` event. Keep it only if the rollout has ended, because the plan stays
-    // `Running` until then.
-    if state.is_final() {
-        outcome.events.push(changed);
-    } else {
-        outcome.events = vec![changed];
-    }
-    outcome
 }

@@ -14,12 +14,13 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{
     Action, ActionId, ActionProgress, ActionState, Cause, CauseCode, Instant, Migrated, PlanId, Rejection, Role,
-    RolloutState, Version,
+    RolloutDirection, Version,
 };
 
 use super::actions::{fail, finish, reject, resolve, set_progress};
-use super::active::{active_rollout, active_rollout_mut, end_when_idle, rollout_outcome};
+use super::active::{active_rollout, active_rollout_mut, end_when_idle};
 use super::effect::{Direction, apply_failure};
+use super::review::plan_outcome;
 use super::roles::{find_blocker, is_overtaken};
 use super::{Context, Outcome, TEXT_MAX_BYTES};
 use crate::state::{AuditEvent, ClaimReport, Cluster};
@@ -65,7 +66,7 @@ pub(super) fn report_claim(
         ClaimReport::Working => {
             // The claim expires a fixed time after `since`, so this renews it.
             rollout.actions.insert(action, ActionProgress { since: context.now, ..claim });
-            Ok(rollout_outcome(cluster, id, vec![AuditEvent::ClaimsRenewed { actions: vec![action] }]))
+            Ok(plan_outcome(cluster, id, vec![AuditEvent::ClaimsRenewed { actions: vec![action] }]))
         }
         // `undone` says whether the mover has reverted the action or executed it. `finish` rejects a mismatch.
         ClaimReport::Done { undone } => finish(cluster, context, id, &[action], *undone, &[]),
@@ -94,8 +95,8 @@ impl Cluster {
         let rollout = record.rollout.as_ref()?;
         // A rollback can claim the actions that are done. Otherwise, the pending ones can be claimed, which have no
         // state.
-        let (direction, claimable_state) = match rollout.state {
-            RolloutState::RollingBack => (Direction::Reverse, Some(ActionState::Done)),
+        let (direction, claimable_state) = match rollout.direction {
+            RolloutDirection::Rollback => (Direction::Reverse, Some(ActionState::Done)),
             _ => (Direction::Forward, None),
         };
         let mut first_obstacle = None;
@@ -123,9 +124,10 @@ impl Cluster {
     /// Returns the actions in flight whose mover has not renewed its claim in time.
     #[must_use]
     pub fn find_expired_claims(&self, now: Instant) -> Vec<ActionId> {
-        let Some(rollout) = self.active_plan().and_then(|record| record.rollout.as_ref()) else { return Vec::new() };
+        let Some(record) = self.active_plan() else { return Vec::new() };
+        let Some(rollout) = &record.rollout else { return Vec::new() };
         // After a restore from a backup, the rollout stays as it is until an operator has reviewed it.
-        if rollout.restored || !self.driver.capabilities().external_movers {
+        if record.state.is_restored() || !self.driver.capabilities().external_movers {
             return Vec::new();
         }
         rollout

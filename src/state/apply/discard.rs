@@ -19,7 +19,7 @@ use std::sync::Arc;
 use slotkeeper_core::domain::{NodeId, NodeState, PlanId, PlanState, Shard, ShardId, ShardState, ShortfallCode};
 
 use super::{ChangeLog, nodes};
-use crate::state::{AuditEvent, Cluster, Edit, UndoLog, Verdict};
+use crate::state::{AuditEvent, Cluster, Edit, UndoLog};
 
 /// How a rollout has ended without completing.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,8 +62,7 @@ fn remove_drained_nodes(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
         && cluster.plans[id].follow_up().is_none()
     {
         let message = format!("{} stays, because another node of its shard has failed; drain it again", node.value);
-        let verdict = Verdict::Ended(vec![ShortfallCode::Drift.with(message)]);
-        cluster.record_mut(id).expect("the plan exists").verdict = Some(verdict);
+        cluster.record_mut(id).expect("the plan exists").shortfalls.push(ShortfallCode::Drift.with(message));
     }
     log.audit
 }

@@ -72,10 +72,10 @@ fn check_replaceable(cluster: &Cluster, replaces: Option<Version>) -> Result<(),
         return Err(Rejection::conflict(reason));
     }
     if shards > 0
-        && let Some(open) = cluster.plans.values().find(|record| !record.state.is_final())
+        && let Some(open) = cluster.plans.values().find(|record| record.state.can_act())
     {
         let plan = &open.plan.id;
-        let state = open.state.as_str();
+        let state = open.state;
         let reason = format!("the table cannot be replaced while plan {plan} is {state}: withdraw it first");
         return Err(Rejection::conflict(reason));
     }

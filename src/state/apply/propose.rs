@@ -19,7 +19,7 @@ use super::staleness::invalid_plan_state;
 use super::structure::check_actions;
 use super::{Context, Outcome, change, healing, rollout};
 use crate::state::{
-    AuditEvent, Change, Cluster, CommandReceipt, Derivation, PlanRecord, Previous, ProposedPlan, Request, Verdict,
+    AuditEvent, Change, Cluster, CommandReceipt, Derivation, PlanRecord, Previous, ProposedPlan, Request,
 };
 
 /// Maximum number of open plans that one principal has in a cluster.
@@ -131,9 +131,9 @@ fn check_plan(cluster: &Cluster, context: &Context<'_>, plan: &Plan) -> Result<(
         return Err(Rejection::invalid("plan.expires_at", &"must be in the future and within the policy's TTL"));
     }
     if let Some(reverts) = &plan.reverts {
-        let state = cluster.record(reverts)?.state;
-        if !state.is_complete() && state != PlanState::Aborted {
-            return Err(invalid_plan_state(reverts, state, "revert"));
+        let reverted = cluster.record(reverts)?;
+        if !reverted.is_revertible() {
+            return Err(invalid_plan_state(reverts, reverted.state, "revert"));
         }
     }
     Ok(())
@@ -188,14 +188,16 @@ fn close_previous(cluster: &mut Cluster, new: &PlanRecord) -> Result<Option<Plan
         // After a rollout, the leader checks the servers and records a *verdict* on whether the request is fulfilled.
         // Here the verdict is that the new plan continues the work.
         Previous::Finished(_) if old.awaits_verdict() => {
-            cluster.record_mut(id)?.verdict = Some(Verdict::Continued(new.plan.id.clone()));
+            let old = cluster.record_mut(id)?;
+            old.state = old.state.after(PlanVerb::Continue).expect("the plan is verifying");
+            old.next = Some(new.plan.id.clone());
         }
         Previous::Finished(_) => return Err(invalid_plan_state(id, old.state, "continue")),
         Previous::Refreshed(_) | Previous::Amended(_) => {
             let old = cluster.record_mut(id)?;
             old.state =
                 old.state.after(PlanVerb::Supersede).ok_or_else(|| invalid_plan_state(id, old.state, "supersede"))?;
-            old.superseded_by = Some(new.plan.id.clone());
+            old.next = Some(new.plan.id.clone());
         }
     }
     Ok(Some(id.clone()))

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, ActionState, Cause, CauseCode, NodeId, NodeState, PlanId, PlanState, Rejection, RolloutState,
+    ActionId, ActionKind, ActionState, Activity, Cause, CauseCode, NodeId, NodeState, PlanId, PlanState, Rejection,
     plural,
 };
 
@@ -86,7 +86,7 @@ pub(super) fn predict_end(copy: &mut Cluster, id: &PlanId) {
     let record = Arc::clone(&copy.plans[id]);
     let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
     prune_undo_log(copy, &record);
-    let state = if rollout.state == RolloutState::Aborting {
+    let state = if rollout.is_aborting() {
         PlanState::Aborted
     } else if rollout.is_ending() {
         // An abort was handled above, so this is a rollback, possibly one that a loss of data has blocked.
@@ -94,7 +94,7 @@ pub(super) fn predict_end(copy: &mut Cluster, id: &PlanId) {
         PlanState::RolledBack
     } else {
         run_remaining_actions(copy, &record);
-        PlanState::Succeeded
+        PlanState::Running(Activity::Verifying)
     };
     copy.record_mut(id).expect("the plan exists").state = state;
     copy.active = None;

@@ -1,6 +1,6 @@
 //! Bounds the number of finished plans that a cluster keeps.
 
-use slotkeeper_core::domain::PlanState;
+use slotkeeper_core::domain::{Closure, PlanState};
 
 use crate::state::Cluster;
 use crate::state::cluster::{FINISHED_PLAN_SHARDS_MAX, FINISHED_PLANS_MAX};
@@ -22,7 +22,7 @@ impl Cluster {
         }
         let mut old: Vec<_> = before.plans.values().filter(|record| record.state.is_final()).collect();
         old.sort_by_key(|record| {
-            let is_kept_longer = record.state != PlanState::Superseded;
+            let is_kept_longer = record.state != PlanState::Closed(Closure::Superseded);
             // A plan that has run ages from its end. Otherwise a long rollout would be the oldest plan when it ends,
             // and could be deleted before its author has read the outcome.
             let ended_at = record.rollout.as_ref().and_then(|rollout| rollout.ended_at);

@@ -21,7 +21,7 @@ use slotkeeper_core::domain::{
 
 use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome, problems};
-use crate::state::{Approval, AuditEvent, Cluster, CommandReceipt, PlanClosure, PlanRecord, Verdict};
+use crate::state::{Approval, AuditEvent, Cluster, CommandReceipt, PlanClosure, PlanRecord};
 
 /// Maximum stored length of the reason why a start has failed or is delayed.
 const FAILURE_CHARS_MAX: usize = 1024;
@@ -117,7 +117,7 @@ pub(super) fn applies_to(ack: &Ack, plan: &Plan) -> bool {
 }
 
 /// Records the verdict on the request of plan `id`, which is fulfilled if there are no `shortfalls`. The leader can
-/// also end a request whose plan has not run. That plan is then no longer needed, and is withdrawn.
+/// also end a request whose plan has not run. That plan is then no longer needed, and ends without a rollout.
 pub(super) fn conclude(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -125,13 +125,16 @@ pub(super) fn conclude(
     shortfalls: &[Shortfall],
 ) -> Result<Outcome, Rejection> {
     let mut audit = Vec::new();
-    // A plan awaits its verdict after its rollout has succeeded. Any other must be open, or `end` rejects the command.
-    if !cluster.record(id)?.awaits_verdict() {
-        let context = Context { reason: Some("the plan is no longer needed"), ..*context };
-        end(cluster, &context, id, Decision::Withdrawn)?;
+    // A plan awaits its verdict after its rollout has succeeded. Any other must be open.
+    let record = cluster.record_mut(id)?;
+    let state = record.state;
+    record.conclude(shortfalls.to_vec()).ok_or_else(|| invalid_plan_state(id, state, "conclude"))?;
+    if state.is_open() {
+        let reason = Some("the plan is no longer needed".to_owned());
+        record.ended = Some(PlanClosure { by: context.by.principal.clone(), at: context.now, reason });
+        problems::note_refusal(cluster, context, id);
         audit.push(AuditEvent::PlanObsolete { plan: id.clone() });
     }
-    cluster.record_mut(id)?.verdict = Some(Verdict::Ended(shortfalls.to_vec()));
     audit.push(match shortfalls.first() {
         None => AuditEvent::RequestFulfilled,
         Some(first) => AuditEvent::RequestUnfulfilled { reason: first.message.clone() },

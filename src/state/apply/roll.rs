@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, CheckLevel, Instant, NodeId, Plan, PlanId, PlanState, Rejection, ShardId,
+    Action, ActionKind, CheckLevel, Closure, Instant, NodeId, Plan, PlanId, PlanState, Rejection, ShardId,
 };
 
 use super::review::select_approvals;
@@ -56,11 +56,13 @@ impl ApprovedRoll {
         // raises `generation` and may have lost the count of the switchovers.
         let is_approval_valid =
             now < self.reviewed.expires_at && cluster.generation == self.reviewed.base.version.generation;
-        if !is_same_roll || !is_approval_valid || latest.state != PlanState::Succeeded {
+        if !is_same_roll || !is_approval_valid || !latest.state.has_succeeded() {
             return false;
         }
         let mut later = cluster.plans.values().filter(|record| record.sequence > latest.sequence);
-        !later.any(|record| record.state == PlanState::Rejected && record.plan.intent.roll == plan.intent.roll)
+        !later.any(|record| {
+            record.state == PlanState::Closed(Closure::Rejected) && record.plan.intent.roll == plan.intent.roll
+        })
     }
 
     /// Whether enough of the approvals are valid under the review rules of `plan`, and none of its checks fails or has

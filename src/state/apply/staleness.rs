@@ -9,8 +9,8 @@
 //! recorded, until it finds a difference.
 
 use slotkeeper_core::domain::{
-    ActionKind, Address, Fingerprint, Instant, NodeId, Plan, PlanId, PlanNode, PlanState, Rejection, ShardBounds,
-    ShardChange, ShardId, ShardState, SlotSet,
+    ActionKind, Address, Closure, Fingerprint, Instant, NodeId, Plan, PlanId, PlanNode, PlanState, Rejection,
+    ShardBounds, ShardChange, ShardId, ShardState, SlotSet,
 };
 
 use super::policy::check_policy;
@@ -227,7 +227,7 @@ pub(super) fn check_startable(
 ) -> Result<(), Rejection> {
     let plan = &record.plan;
     if record.has_expired(now) {
-        return Err(invalid_plan_state(&plan.id, PlanState::Expired, verb));
+        return Err(invalid_plan_state(&plan.id, PlanState::Closed(Closure::Expired), verb));
     }
     let changes = cluster.stale_reasons(record);
     if !changes.is_empty() {
@@ -238,5 +238,5 @@ pub(super) fn check_startable(
 }
 
 pub(super) fn invalid_plan_state(plan: &PlanId, state: PlanState, verb: &str) -> Rejection {
-    Rejection::PlanState { plan: plan.to_string(), state: state.as_str().to_owned(), verb: verb.to_owned() }
+    Rejection::PlanState { plan: plan.to_string(), state, verb: verb.to_owned() }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionId, Actor, Cause, CauseCode, DriverKind, Epoch, Host, Node, NodeState, PlanState, Rejection, Rollout,
-    RolloutState, Slot, Weight,
+    ActionId, Activity, Actor, Cause, CauseCode, DriverKind, Epoch, Host, Node, NodeState, PlanState, Rejection,
+    Rollout, Slot, Weight,
 };
 
 use crate::state::fixture::{command, create, id, import, plan};
@@ -53,6 +53,11 @@ impl Fixture {
     fn join_all(&mut self) {
         Arc::make_mut(self.state.clusters.values_mut().next().unwrap()).unjoined =
             slotkeeper_core::domain::SharedMap::new();
+    }
+
+    fn plan_state(&self) -> PlanState {
+        let cluster = &self.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
+        cluster.plans[&id::<slotkeeper_core::domain::PlanId>("p-1")].state
     }
 
     fn rollout(&self) -> &Rollout {
@@ -106,8 +111,7 @@ fn scale_out_completes_with_cache_and_manual_drivers() {
 
         let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
         let record = &cluster.plans[&id::<slotkeeper_core::domain::PlanId>("p-1")];
-        assert_eq!(record.state, PlanState::Succeeded);
-        assert_eq!(record.rollout.as_ref().unwrap().state, RolloutState::Succeeded);
+        assert_eq!(record.state, PlanState::Done);
         assert_eq!(cluster.active, None);
         assert_eq!(cluster.table.owner(Slot::at(9)).unwrap().as_str(), "c");
         assert_eq!(cluster.table.count_of(&id("c")), 20);
@@ -140,7 +144,7 @@ fn lost_node_can_be_acknowledged_during_an_abort() {
     fixture.accept(steer(SteerVerb::Abort, "less-durable"));
     let summary = fixture.accept(steer(SteerVerb::Resume, "lost-node:node-b")).audit.unwrap().summary();
     assert!(summary.contains("loss of node node-b acknowledged"), "{summary}");
-    assert_eq!(fixture.rollout().state, RolloutState::Aborting);
+    assert_eq!(fixture.plan_state(), PlanState::Running(Activity::Aborting));
     let cluster = fixture.state.clusters.values().next().unwrap();
     assert_eq!(cluster.active_plan().unwrap().acks, [id("lost-node:node-b")].into());
 }
@@ -168,7 +172,7 @@ fn abort_reason_survives_blocking() {
         undone: None,
         arrivals: Vec::new(),
     });
-    assert_eq!((fixture.rollout().state, fixture.rollout().reason.as_deref()), (RolloutState::Aborted, Some("enough")));
+    assert_eq!((fixture.plan_state(), fixture.rollout().reason.as_deref()), (PlanState::Aborted, Some("enough")));
     assert_eq!(fixture.rollout().cause, None);
 }
 

@@ -14,9 +14,9 @@
 //!
 //! The same steps, applied to a copy, predict the cluster that a new plan will find when it starts.
 
-use slotkeeper_core::domain::{PlanId, Rejection, RolloutState};
+use slotkeeper_core::domain::{PlanId, Rejection};
 
-use super::active::{active_rollout, active_rollout_mut, end_when_idle};
+use super::active::{active_rollout, active_rollout_mut, end_when_idle, set_rollout_state};
 use super::{Context, Outcome, actions, remainder, rollout};
 use crate::state::{AuditEvent, Cluster, Interruption};
 
@@ -55,7 +55,7 @@ fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Re
     }
     // `cause` tells operators what the rollout waits for, and no runner would update it during the interruption. A
     // rollout that an error has blocked keeps its cause, because `rollout::retry` decides by it whether to resume.
-    if rollout.state != RolloutState::Blocked {
+    if !cluster.plans[&id].state.is_blocked() {
         active_rollout_mut(cluster, &id)?.cause = None;
     }
     cluster.set_active_aside();
@@ -111,7 +111,8 @@ impl Cluster {
     fn set_active_aside(&mut self) {
         let undo = std::mem::take(&mut self.undo);
         if let Some(plan) = self.active.take() {
-            self.interrupted.push(Interruption { plan, undo });
+            self.interrupted.push(Interruption { plan: plan.clone(), undo });
+            set_rollout_state(self, &plan, self.plans[&plan].state);
         }
     }
 
@@ -120,6 +121,7 @@ impl Cluster {
         let Interruption { plan, undo } = self.interrupted.pop()?;
         self.undo = undo;
         self.active = Some(plan.clone());
+        set_rollout_state(self, &plan, self.plans[&plan].state_without_interruption());
         Some(plan)
     }
 }

@@ -21,8 +21,9 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, ActionState, ClusterName, Moving, Node, NodeId, NodeState, PlanId, PlanState, Rollout,
-    SLOT_COUNT, Serving, Shard, ShardId, ShardState, SlotRange, UNASSIGNED,
+    Action, ActionKind, ActionState, Activity, Closure, ClusterName, Moving, Node, NodeId, NodeState, PlanId,
+    PlanState, Rollout, RolloutDirection, SLOT_COUNT, Serving, Shard, ShardId, ShardState, SlotRange, StopReason,
+    UNASSIGNED,
 };
 
 use super::cluster::{CLUSTERS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, NODES_MAX, SHARDS_MAX, TOKENS_MAX};
@@ -193,29 +194,56 @@ fn assert_plans(cluster: &Cluster) {
 /// Checks that the states of a plan, its rollout and `Cluster::active` agree.
 fn assert_record(cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
     let name = &cluster.name;
-    let state = record.state.as_str();
+    let state = record.state;
     assert!(record.plan.id == *id, "plan {} of {name} is stored as {id}", record.plan.id);
     assert!(record.sequence < cluster.plans_proposed, "plan {id} of {name} has an invalid sequence number");
-    let running = record.state == PlanState::Running;
+    let running = state.is_rolling_out();
     assert!(
         running == (cluster.active.as_ref() == Some(id) || cluster.is_interrupted(id)),
         "plan {id} of {name} is {state}, which contradicts `active`"
     );
-    let started = matches!(
-        record.state,
-        PlanState::Running
-            | PlanState::Succeeded
-            | PlanState::CompletedWithDataLoss
-            | PlanState::CompletedWithPossibleLoss
-            | PlanState::Aborted
-            | PlanState::RolledBack
+    let started = record.rollout.is_some();
+    let fits_rollout = match state {
+        PlanState::Proposed | PlanState::Approved | PlanState::Closed(_) => !started,
+        // A request can end without its plan.
+        PlanState::Done | PlanState::Failed(_) => true,
+        _ => started,
+    };
+    assert!(fits_rollout, "plan {id} of {name} is {state}, which contradicts its rollout");
+    let has_failed = matches!(state, PlanState::Failed(_));
+    assert!(
+        has_failed != record.shortfalls.is_empty(),
+        "plan {id} of {name} is {state}, which contradicts its failures"
     );
-    assert!(started == record.rollout.is_some(), "plan {id} of {name} is {state}, which contradicts its rollout");
+    let has_next = matches!(state, PlanState::Continued | PlanState::Closed(Closure::Superseded));
+    assert!(has_next == record.next.is_some(), "plan {id} of {name} is {state}, which contradicts its next plan");
     if let Some(rollout) = &record.rollout {
-        assert!(rollout.state.is_final() != running, "the rollout of {id} of {name} contradicts its plan");
-        assert!(rollout.state.is_final() == rollout.ended_at.is_some(), "plan {id} of {name}: inconsistent end time");
+        assert!(rollout.has_ended() != running, "plan {id} of {name}: inconsistent end time");
+        assert!(
+            fits_direction(state, rollout.direction),
+            "plan {id} of {name} is {state}, which contradicts its direction"
+        );
+        assert!(
+            state != PlanState::Done || rollout.data_loss.is_empty(),
+            "plan {id} of {name} is done, but has lost keys"
+        );
+        let fits_turn = match state {
+            PlanState::Stopped(StopReason::Interrupted) => cluster.is_interrupted(id),
+            PlanState::Running(_) => !cluster.is_interrupted(id),
+            _ => true,
+        };
+        assert!(fits_turn, "plan {id} of {name} is {state}, which contradicts `interrupted`");
         let may_act = cluster.active.as_ref() == Some(id);
         assert!(may_act || rollout.in_flight().next().is_none(), "plan {id} of {name} acts out of its turn");
+    }
+}
+
+fn fits_direction(state: PlanState, direction: RolloutDirection) -> bool {
+    match state {
+        PlanState::Running(Activity::Aborting) | PlanState::Aborted => direction == RolloutDirection::Abort,
+        PlanState::Running(Activity::RollingBack) | PlanState::RolledBack => direction == RolloutDirection::Rollback,
+        PlanState::Stopped(StopReason::Blocked | StopReason::Interrupted | StopReason::Restored) => true,
+        _ => direction == RolloutDirection::Forward,
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Once};
 
 use proptest::prelude::*;
 use slotkeeper_core::domain::{
-    ActionId, ClusterName, DriverKind, Epoch, Host, PlanId, RolloutState, SharedMap, Slot, SlotTable, Weight,
+    ActionId, Activity, ClusterName, DriverKind, Epoch, Host, PlanId, PlanState, SharedMap, Slot, SlotTable, Weight,
 };
 
 use super::super::fixture::{command, create, id, import, plan};
@@ -158,7 +158,7 @@ fn tamper(c: &mut Cluster, [mutation, x, y]: [usize; 3]) {
         }),
         10 => c.active = [None, Some(id("p-1")), Some(id("p-2")), Some(id("p-9"))][y % 4].clone(),
         11 => c.plans_proposed = (x % 5) as u64,
-        12 => record(c).state = [PlanState::Proposed, PlanState::Running, PlanState::Succeeded][x % 3],
+        12 => record(c).state = [PlanState::Proposed, PlanState::Running(Activity::Moving), PlanState::Done][x % 3],
         13 | 14 => {
             let states = [
                 ActionState::Begun,
@@ -199,7 +199,7 @@ fn tamper(c: &mut Cluster, [mutation, x, y]: [usize; 3]) {
             edit_node(c, y, |node| node.port = port);
         }
         22 => drop(c.plans.remove(&id::<PlanId>(["p-1", "p-2"][x % 2]))),
-        23 => record(c).rollout.iter_mut().for_each(|rollout| rollout.state = RolloutState::Succeeded),
+        23 => record(c).rollout.iter_mut().for_each(|rollout| rollout.ended_at = Some(rollout.started_at)),
         24 => c.driver = [DriverKind::Cache, DriverKind::Manual][x % 2],
         _ => c.epoch = Epoch((x % 3) as u64),
     }

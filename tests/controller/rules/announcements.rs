@@ -69,7 +69,8 @@ impl Announcements {
         let records = world.records();
         let Some((previous, at_s)) = self.last_review.replace((id.to_owned(), now_s)) else { return };
         let (previous, current) = (&records.plans[&previous].plan, &records.plans[id].plan);
-        let was_replaced = matches!(previous.state.as_str(), "superseded" | "withdrawn");
+        let was_needless = previous.started_at.is_none() && matches!(previous.state.name.as_str(), "done" | "failed");
+        let was_replaced = was_needless || matches!(previous.state.word(), "superseded" | "withdrawn");
         let is_same = previous.actions == current.actions && previous.required_acks == current.required_acks;
         let is_by_leader = previous.is_by_leader() && current.is_by_leader() && !world.journal.borrow().has_declined;
         if was_replaced && is_same && is_by_leader && now_s < at_s + ANNOUNCEMENT_MAX_S {

@@ -50,7 +50,7 @@ impl Healing {
         self.judge_problems(world, &records, deadlines);
         for record in records.list_unfinished() {
             let plan = &record.plan;
-            let is_ready = plan.state == "approved" && record.outcome.plan.starts_on_approval;
+            let is_ready = plan.state.is("approved") && record.outcome.plan.starts_on_approval;
             let restores_service = plan.urgent && (plan.has_action("assign_slots") || plan.has_action("promote"));
             let code = record.outcome.wait_code();
             if is_ready
@@ -161,7 +161,7 @@ pub fn judge_end(world: &World) {
     let records = world.records();
     // The requests behind the first one only wait for it.
     if let Some(record) = records.list_unfinished().find(|record| record.outcome.wait_code() != "request") {
-        let state = record.rollout.as_ref().map_or(&record.plan.state, |rollout| &rollout.state);
+        let state = record.plan.state.word();
         world.report(10, &format!("request-never-ends:{state}:{}", record.outcome.wait_code()), &record.describe());
     } else if let Some(problem) = records.cluster.problems.first() {
         let has_choices = problem.remedy.as_ref().is_some_and(|remedy| !remedy.choices.is_empty());
@@ -185,7 +185,7 @@ fn find_gap_of_list(world: &World, records: &Records) -> Option<(String, String)
     let answer = match &list.answer {
         Answer::Plan(plan) => {
             let record = records.find_newest(plan)?;
-            record.outcome.shortfalls.first().map_or("done", |shortfall| &shortfall.code)
+            record.outcome.state.word()
         }
         Answer::Holds => "no-plan",
         // The author has been told why the list cannot be fulfilled.

@@ -72,12 +72,11 @@ impl Rules {
     pub fn judge_records(&mut self, world: &World, updated: &[String]) {
         let records = world.records();
         for record in updated.iter().map(|id| &records.plans[id]) {
-            world.cover("plan", &record.plan.state);
-            world.cover("status", &record.outcome.status);
-            world.cover("wait", record.outcome.wait_code());
-            if let Some(rollout) = &record.rollout {
-                world.cover("rollout", &rollout.state);
+            world.cover("plan", &record.plan.state.name);
+            if let Some(reason) = &record.plan.state.reason {
+                world.cover("reason", reason);
             }
+            world.cover("wait", record.outcome.wait_code());
             let description = record.describe();
             if self.descriptions.get(&record.plan.id) != Some(&description) {
                 world.log(&format!("  {description}"));

@@ -75,7 +75,7 @@ impl Results {
         trace.slots_done = rollout.progress.slots_done;
         trace.plans = world.records().plans.len();
         trace.was_moving = rollout.cause.is_none();
-        if rollout.state == "rolled_back" {
+        if rollout.state.is("rolled_back") {
             let records = world.records();
             let mut added =
                 records.nodes.iter().filter(|node| node.server().is_some_and(|server| trace.added.contains(&server)));
@@ -103,7 +103,7 @@ impl Results {
                 first_gap = first_gap.or(lasting.first().cloned());
             }
         }
-        if let Some((field, address)) = first_gap.filter(|_| record.is_newest() && record.outcome.status == "done") {
+        if let Some((field, address)) = first_gap.filter(|_| record.is_newest() && record.outcome.state.is("done")) {
             world.report(3, &format!("done-but-does-not-hold:{field}"), &format!("{address}: {}", record.describe()));
         }
     }
@@ -164,7 +164,7 @@ fn judge_count(world: &World, record: &PlanRecord, rollout: &Rollout, trace: &mu
         }
     }
     let counted = rollout.progress.slots_done;
-    if rollout.state == "succeeded" && counted > trace.arrived.len() + repaired {
+    if rollout.has_succeeded() && counted > trace.arrived.len() + repaired {
         let detail =
             format!("it counts {counted} slots, and {} have moved: {}", trace.arrived.len(), record.describe());
         world.report(2, "rollout-counts-unmoved-slots", &detail);

@@ -29,9 +29,9 @@ impl Waits {
         let was_queued = self.queued.remove(id);
         if is_queued(record) {
             self.queued.insert(id.clone());
-        } else if was_queued && record.plan.state == "expired" {
+        } else if was_queued && record.plan.state.is("expired") {
             world.report(7, "queued-approval-lapses:expired", &record.describe());
-        } else if was_queued && self.stale.contains(id) && record.outcome.plan.state == "proposed" {
+        } else if was_queued && self.stale.contains(id) && record.outcome.plan.state.is("proposed") {
             world.report(7, "queued-approval-lapses:stale", &record.describe());
         }
     }
@@ -56,24 +56,25 @@ impl Waits {
 
 fn is_queued(record: &PlanRecord) -> bool {
     let waits_for_turn = matches!(record.outcome.wait_code(), "request" | "window" | "maintenance" | "nothing");
-    record.is_newest() && record.plan.state == "approved" && record.outcome.status == "in_progress" && waits_for_turn
+    record.is_newest() && record.plan.state.is("approved") && record.outcome.is_in_progress() && waits_for_turn
 }
 
 /// Returns what is wrong if the request stays as it is.
 fn find_fault(world: &World, records: &Records, record: &PlanRecord) -> Option<String> {
     let journal = world.journal.borrow();
     let plan = &record.plan;
-    let state = record.rollout.as_ref().map_or(&plan.state, |rollout| &rollout.state);
+    let state = plan.state.word();
     let code = record.outcome.wait_code();
     let is_justified = match code {
         "nothing" if record.rollout.as_ref().is_some_and(|rollout| rollout.overlap_ends_at.is_some()) => true,
         "nothing" => return Some(format!("request-stands-still:{state}")),
         "request" => return find_dead_end(records, record).map(str::to_owned),
         "review" => journal.has_announced("plan.awaiting_review", &plan.id),
-        "operator" => {
+        "operator" | "start" => {
             // A person who has paused a rollout, or has not asked for a start, needs no message.
             let is_paused = record.rollout.as_ref().is_some_and(Rollout::is_paused);
-            let is_unscheduled = record.rollout.is_none() && !record.outcome.plan.starts_on_approval;
+            let is_known = !plan.state.is("proposed") || journal.has_announced("plan.awaiting_review", &plan.id);
+            let is_unscheduled = record.rollout.is_none() && !record.outcome.plan.starts_on_approval && is_known;
             is_paused || is_unscheduled || journal.has_announced("request.blocked", &plan.id)
         }
         "maintenance" => !records.cluster.maintenance.is_empty(),

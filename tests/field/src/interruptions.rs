@@ -65,7 +65,7 @@ impl Interruptions {
         let plan = &outcome["plan"];
         let has_one_review =
             plan["href"] == scale_out && plan["approvals"].as_array().is_some_and(|all| all.len() == 1);
-        ensure!(outcome["status"] == "done" && has_one_review, "the scale-out has ended as {outcome}");
+        ensure!(outcome["state"] == "done" && has_one_review, "the scale-out has ended as {outcome}");
         Ok((Goal::keep(shards), replacement.max(switchover)))
     }
 }

@@ -346,8 +346,8 @@ async fn plans_are_proposed_compared_and_reviewed() {
     assert_prints(m, &["plan", "reject", last, "--reason", "not now"], &["is rejected"]);
     assert_eq!(find_shard(m, LAST)["state"], "active");
     assert!(assert_exit(m, &["plan", "start", last, "--yes"], 3).contains(last));
-    let plans = cli_json(m, &["plan", "list", "--state", "rejected"]);
-    assert_eq!(names(&plans, "id"), [last]);
+    let plans = cli_json(m, &["plan", "list", "--state", "closed"]);
+    assert_eq!((names(&plans, "id"), names(&plans, "state_reason")), (vec![last], vec!["rejected"]));
 
     // A cluster change makes the plan stale. Its refreshed successor can be withdrawn.
     let stale = create_plan(m, &["--weight", &format!("{}=2", &FIRST[..8])]);
@@ -356,7 +356,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
     assert!(stderr.contains("plan refresh"), "{stderr}");
     let fresh = cli_json(m, &["plan", "refresh", text(&stale, "id")])["plan"].clone();
     assert_eq!(fresh["supersedes"], stale["id"]);
-    assert_eq!(cli_json(m, &["plan", "show", text(&stale, "id")])["state"], "superseded");
+    assert_eq!(cli_json(m, &["plan", "show", text(&stale, "id")])["state_reason"], "superseded");
     assert_prints(m, &["plan", "withdraw", text(&fresh, "id")], &["is withdrawn"]);
     assert_exit(m, &["rollout", "show"], 5);
 }
@@ -399,7 +399,7 @@ async fn rollouts_are_watched_and_controlled() {
     let (code, stderr) = watch.interrupt();
     assert_eq!(code, Some(130), "{stderr}");
     assert!(stderr.contains("the rollout continues") && stderr.contains(id), "{stderr}");
-    assert_eq!(cli_json(m, &["rollout", "show"])["state"], "running");
+    assert_eq!(cli_json(m, &["rollout", "show"])["state_reason"], "moving");
 
     assert_prints(
         m,
@@ -436,7 +436,7 @@ async fn rollouts_are_watched_and_controlled() {
     approve(m, &plan);
     let lines = m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes", "--watch", "-o", "jsonl"]);
     let last: Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
-    assert_eq!(last["state"], "succeeded");
+    assert_eq!(last["state"], "done");
     assert_only_probe_is_missing(m, "4 shards");
     assert_prints(m, &["topology", "show"], &["new-1"]);
     assert_eq!(find_shard(m, "new-1")["slots"], 4096);

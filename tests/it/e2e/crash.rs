@@ -26,7 +26,7 @@ async fn rollout_survives_crashes_and_epochs_never_decrease() {
         member.start();
         member.ready().await;
     }
-    wait_for_state(&member, &plan, "succeeded").await;
+    wait_for_state(&member, &plan, "done").await;
     assert_eq!(slot_counts(&member).await, target_counts(&plan));
     let versions = watcher.finish();
     assert!(versions.len() > 10, "{versions:?}");

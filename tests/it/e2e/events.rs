@@ -60,7 +60,7 @@ async fn follower_streams_plans_and_rollouts_until_it_is_stale() {
     let proposed = stream.expect("plan").await.data;
     assert_eq!((&proposed["plan"]["id"], &proposed["plan"]["state"]), (&plan["id"], &json!("proposed")));
     approve_and_start(other, other, &plan).await;
-    while stream.expect("plan").await.data["plan"]["state"] != "succeeded" {}
+    while stream.expect("plan").await.data["plan"]["state"] != "done" {}
     let finished = stream.expect("rollout").await.data;
     assert_eq!(finished["rollout"]["progress"]["slots_done"], 4096);
 

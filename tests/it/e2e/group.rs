@@ -40,7 +40,7 @@ async fn rollout_continues_after_leader_crash() {
 
     wait_for_slots_done(&group.members[follower], &plan, 500).await;
     group.members[leader].kill_9();
-    wait_for_state(&group.members[survivor], &plan, "succeeded").await;
+    wait_for_state(&group.members[survivor], &plan, "done").await;
     assert_eq!(slot_counts(&group.members[follower]).await, target_counts(&plan));
     assert_eq!(target_counts(&plan)[drained], 0);
 

@@ -139,7 +139,7 @@ async fn bad_input_names_the_field_and_changes_nothing() {
     let audit = member.get("/v1/audit").await.expect(200);
     for (method, path, body, status, field, expected) in [
         (Method::GET, "/plans/ID/rollout?wait=soon", None, 400, "wait", "5s"),
-        (Method::GET, "/plans/ID/rollout?known_state=done", None, 400, "known_state", "succeeded"),
+        (Method::GET, "/plans/ID/rollout?known_state=over", None, 400, "known_state", "rolled_back"),
         (Method::GET, "/plans/ID/actions?state=x", None, 400, "state", "pending"),
         (Method::GET, "/plans/ID?full=yes", None, 400, "full", "true or false"),
         (Method::GET, "/topology/events?timeout=999999999999y", None, 400, "timeout", "a duration"),
@@ -248,17 +248,17 @@ async fn rollout_long_poll_waits_for_a_change_of_state() {
     approve_and_start(&member, &member, &plan).await;
     let (changed, ()) = tokio::join!(poll("wait=55s&known_state=running"), async {
         let started = Instant::now();
-        assert_eq!(poll("wait=300ms").await.expect(200)["state"], "running");
+        assert_eq!(poll("wait=300ms").await.expect(200)["state_reason"], "moving");
         assert!(started.elapsed() >= Duration::from_millis(300));
         // Progress alone does not end the poll.
         for step in ["actions/a-1/begin", "actions/a-1/done", "pause"] {
             member.post(&format!("{path}/{step}"), json!({})).await.expect(200);
         }
     });
-    assert_eq!(changed.expect(200)["state"], "paused");
-    assert_eq!(poll("wait=55s&known_state=running").await.expect(200)["state"], "paused");
+    assert_eq!(changed.expect(200)["state_reason"], "paused");
+    assert_eq!(poll("wait=55s&known_state=running").await.expect(200)["state_reason"], "paused");
     member.post(&format!("{path}/abort"), json!({})).await.expect(200);
-    assert_eq!(poll("wait=55s&known_state=aborting").await.expect(200)["state"], "aborted");
+    assert_eq!(poll("wait=55s&known_state=stopped").await.expect(200)["state"], "aborted");
     assert_eq!(poll("wait=55s").await.expect(200)["state"], "aborted");
 }
 
@@ -273,7 +273,7 @@ async fn topology_is_final_once_the_rollout_has_finished() {
         let added = member.post(&format!("{CLUSTER}/nodes"), json!({"host": "cache", "port": port})).await.expect(201);
         approve_and_start(&member, &member, &added["plan"]).await;
         let poll = format!("{}/rollout?wait=55s&known_state=running", added["plan"]["href"].as_str().unwrap());
-        assert_eq!(member.get(&poll).await.expect(200)["state"], "succeeded");
+        assert_eq!(member.get(&poll).await.expect(200)["state"], "done");
         let local = member.get(&format!("{CLUSTER}/topology")).await.expect(200);
         assert_eq!(local["epoch"], topology(&member).await["epoch"]);
     }

@@ -20,7 +20,7 @@ async fn execute(operator: &Member, approver: &Member, request: Value) -> Value 
     let proposed = operator.post(&format!("{CLUSTER}/plans"), request).await.expect(201);
     let plan = read(approver, &format!("{CLUSTER}/plans/{}", proposed["plan"]["id"].as_str().unwrap())).await;
     super::approve_and_start(approver, operator, &plan).await;
-    wait_for_state(operator, &plan, "succeeded").await;
+    wait_for_state(operator, &plan, "done").await;
     read(operator, &format!("{CLUSTER}/topology?consistency=linearizable")).await
 }
 

@@ -298,7 +298,7 @@ async fn rollout_runs_each_action_once_across_leader_changes() {
             }
         }
         // Confirm that the term changed while the rollout was running.
-        assert_eq!(before["state"], "running");
+        assert_eq!(before["state_reason"], "moving");
         eventually("another term", || async { (term_of(&group.members[next]).await > term).then_some(()) }).await;
         // A resumed leader reports itself as the leader until it sees the new term.
         eventually("the step-down", || async { (term_of(&group.members[leader]).await > term).then_some(()) }).await;

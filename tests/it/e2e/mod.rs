@@ -42,6 +42,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use slotkeeper_test_support::http_client;
 
+use crate::plan_state::state_of;
 use crate::support::harness::{Member, eventually, fixture};
 
 const CLUSTER: &str = "/v1/clusters/default";
@@ -115,7 +116,7 @@ pub fn approve_and_execute(member: &Member, plan: &Value) {
     let approved = member.cli_ok(&args);
     assert!(approved.contains("is approved"), "{approved}");
     member.cli_ok(&["plan", "start", id, "--yes", "--watch"]);
-    assert_eq!(cli_json(member, &["plan", "show", id])["state"], "succeeded");
+    assert_eq!(cli_json(member, &["plan", "show", id])["state"], "done");
 }
 
 /// Returns the plan's rollout, or null if the request fails.
@@ -130,7 +131,7 @@ async fn rollout(member: &Member, plan: &Value) -> Value {
 async fn wait_for_state(member: &Member, plan: &Value, state: &str) -> Value {
     eventually(&format!("the rollout is {state}"), || async {
         let rollout = rollout(member, plan).await;
-        (rollout["state"] == state).then_some(rollout)
+        (state_of(&rollout) == state).then_some(rollout)
     })
     .await
 }
@@ -157,7 +158,7 @@ async fn start_slow_rollout(member: &Member, overlap: &str) -> Value {
 /// Lifts the throttle of [`start_slow_rollout`], and checks that the rollout reaches its goal.
 async fn finish_slow_rollout(member: &Member, plan: &Value) {
     throttle(member, plan, 1000).await;
-    wait_for_state(member, plan, "succeeded").await;
+    wait_for_state(member, plan, "done").await;
     assert_eq!(slot_counts(member).await, target_counts(plan));
 }
 

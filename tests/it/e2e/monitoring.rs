@@ -102,7 +102,7 @@ async fn new_leader_delivers_what_the_killed_leader_could_not() {
     // The rollout finishes although the receiver never responds.
     let pending = receiver.next_request().await;
     approve_and_start(&group.members[0], &group.members[0], &plan).await;
-    wait_for_state(&group.members[0], &plan, "succeeded").await;
+    wait_for_state(&group.members[0], &plan, "done").await;
     let killed = group.leader().await;
     group.members[killed].kill_9();
     while receiver.has_request() {
@@ -132,8 +132,8 @@ async fn new_leader_delivers_what_the_killed_leader_could_not() {
     .await;
 
     for member in group.members.iter().filter(|member| member.is_running()) {
-        assert_logged_states(member, "plan state changed", &["proposed", "approved", "running", "succeeded"]).await;
-        assert_logged_states(member, "rollout state changed", &["running", "succeeded"]).await;
+        assert_logged_states(member, "plan state changed", &["proposed", "approved", "running", "running", "done"])
+            .await;
         let log = member.log_text();
         let mut executor = log.lines().filter(|line| line.contains(r#""target":"slotkeeper::executor""#));
         assert_eq!(executor.find(|line| line.contains("no leader")), None, "an election is not an executor failure");
@@ -152,12 +152,12 @@ async fn blocked_rollout_is_reported_and_a_restart_repeats_no_history() {
     let (dir, mut receiver) = (tempfile::tempdir().unwrap(), MockServer::start().await);
     let mut member = Member::serve(&dir.path().join("data"), &[], webhook_env(dir.path(), &receiver.address));
     let plan = propose_growth(&member, "manual").await;
-    assert_metric(&member, r#"plans_awaiting_review{cluster="default"}"#, 1).await;
+    assert_metric(&member, r#"plans_needing_person{cluster="default"}"#, 1).await;
     receiver.next_request().await.reply_text(500, "");
     accept_until(&mut receiver, "plan.awaiting_review").await;
 
     approve_and_start(&member, &member, &plan).await;
-    assert_metric(&member, r#"plans_awaiting_review{cluster="default"}"#, 0).await;
+    assert_metric(&member, r#"plans_needing_person{cluster="default"}"#, 0).await;
     assert_metric(&member, r#"rollout_slots{cluster="default",state="pending"}"#, 4096).await;
     let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
     let actions: Vec<&Value> = plan["waves"].as_array().unwrap().iter().flat_map(|w| w.as_array().unwrap()).collect();
@@ -171,9 +171,9 @@ async fn blocked_rollout_is_reported_and_a_restart_repeats_no_history() {
     let (_, blocked) = accept_until(&mut receiver, "request.blocked").await.pop().unwrap();
     assert!(blocked["data"]["cause"]["message"].as_str().unwrap().contains("<!channel>"), "{blocked}");
     assert!(blocked["text"].as_str().unwrap().contains("&lt;!channel&gt;"), "{blocked}");
-    assert_metric(&member, r#"rollouts{cluster="default",state="blocked"}"#, 1).await;
+    assert_metric(&member, r#"plans{cluster="default",state="stopped",reason="blocked"}"#, 1).await;
     assert_metric(&member, r#"rollout_actions{cluster="default",state="failed"}"#, 1).await;
-    assert!(log_lines(&member, "rollout state changed", 2).await[1]["cause"].is_string());
+    assert!(log_lines(&member, "plan state changed", 4).await[3]["cause"].is_string());
 
     member.kill_9();
     member.start();
@@ -181,7 +181,8 @@ async fn blocked_rollout_is_reported_and_a_restart_repeats_no_history() {
     member.post(&format!("{path}/abort"), json!({})).await.expect(200);
     let accepted = accept_until(&mut receiver, "request.finished").await;
     assert!(accepted.iter().all(|(_, body)| body["type"] != "plan.awaiting_review"), "{accepted:?}");
-    assert_logged_states(&member, "rollout state changed", &["running", "blocked", "aborted"]).await;
+    assert_logged_states(&member, "plan state changed", &["proposed", "approved", "running", "stopped", "aborted"])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

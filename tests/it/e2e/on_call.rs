@@ -64,7 +64,7 @@ async fn pause_all_pauses_every_rollout_and_shows_the_reason() {
     assert!(err.contains("failed to pause some rollouts"), "{err}");
     let (_, out, _) = run_cli(&member, &["rollout", "pause", "--all", "-o", "json"]);
     let outcomes: Value = serde_json::from_str(&out).unwrap();
-    assert!(outcomes[0]["error"].is_string() && outcomes[1]["state"] == "paused", "{outcomes}");
+    assert!(outcomes[0]["error"].is_string() && outcomes[1]["state_reason"] == "paused", "{outcomes}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,7 +111,7 @@ async fn obsolete_plan_hints_lead_to_refresh_and_withdrawal() {
     assert!(err.contains(&format!("plan refresh {id}")), "{err}");
     let refreshed = member.cli_ok(&["plan", "refresh", id]);
     assert!(refreshed.contains(&format!("withdraw plan {id}")), "{refreshed}");
-    assert_eq!(cli_json(&member, &["plan", "show", id])["state"], "withdrawn");
+    assert_eq!(cli_json(&member, &["plan", "show", id])["state_reason"], "withdrawn");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -136,10 +136,10 @@ async fn repeated_rollout_commands_succeed() {
         assert!(out.contains(state) && err.contains(&format!("is already {state}")), "{args:?}: {out}{err}");
     };
     for _ in 0..2 {
-        assert_eq!(cli_json(&member, &["plan", "start", ids[0], "--yes"])["rollout"]["state"], "running");
+        assert_eq!(cli_json(&member, &["plan", "start", ids[0], "--yes"])["rollout"]["state_reason"], "moving");
     }
     assert_eq!(cli_json(&member, &["plan", "start", ids[1], "--yes"])["waiting_for"]["plan"], ids[0]);
-    run_twice(&["rollout", "pause"], "paused");
+    run_twice(&["rollout", "pause"], "stopped (paused)");
     run_twice(&["rollout", "resume"], "running");
 
     let mut watch = member.command(&["plan", "start", ids[0], "--yes", "--watch"]);

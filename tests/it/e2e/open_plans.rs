@@ -90,7 +90,10 @@ async fn expired_plan_adds_no_node() {
     let before = topology(&member).await;
     member.cli_ok(&["cluster", "set", "--plan-ttl", "10s"]);
     let plan = add(&member, 1).await;
-    eventually("the plan expires", || async { (show(&member, &plan).await["state"] == "expired").then_some(()) }).await;
+    eventually("the plan expires", || async {
+        (show(&member, &plan).await["state_reason"] == "expired").then_some(())
+    })
+    .await;
     assert_eq!(topology(&member).await["shards"], before["shards"]);
 }
 
@@ -155,8 +158,8 @@ async fn amendment_replaces_the_whole_request() {
     assert_eq!(member.cli(&["node", "remove", "cache:2", "--yes"]).status.code(), Some(5));
     member.cli_ok(&["plan", "create", "--add", "cache:1", "--replaces", both["id"].as_str().unwrap()]);
     let both = show(&member, &both).await;
-    assert_eq!(both["state"], "superseded");
-    let rest = show(&member, &json!({"id": both["superseded_by"]})).await;
+    assert_eq!(both["state_reason"], "superseded");
+    let rest = show(&member, &json!({"id": both["next"]})).await;
     assert_eq!(rest["changes"], json!(["add node node-1 at cache:1 to shard shard-1"]));
 }
 
@@ -183,7 +186,7 @@ async fn start_cache(dir: &std::path::Path) -> Member {
     set_limits(&member, json!({"slots_per_move": 1024, "slots_per_second": null, "overlap": "0s"})).await;
     let plan = propose(&member, json!({"add": [{"name": "a", "host": "cache", "port": 1}]})).await;
     approve_and_start(&member, &member, &show(&member, &plan).await).await;
-    wait_for_state(&member, &plan, "succeeded").await;
+    wait_for_state(&member, &plan, "done").await;
     member
 }
 

@@ -126,7 +126,7 @@ async fn lost_target_is_drained_during_its_rollout() {
     let (plan, target) = fleet.stop_target_during_scale_out().await;
     fleet.run(&format!("apply --drain {} --lost --yes", target.address), 0);
     let outcome = fleet.member.get(&format!("{}/outcome?wait=55s", plan["href"].as_str().unwrap())).await.expect(200);
-    assert_eq!(outcome["status"], "failed", "the scale-out has lost its target: {outcome}");
+    assert_eq!(outcome["state"], "failed", "the scale-out has lost its target: {outcome}");
     fleet.assert_first_serves_all_slots().await;
 }
 

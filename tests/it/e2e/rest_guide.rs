@@ -56,7 +56,7 @@ async fn guide_commands_add_drain_and_repair_nodes() {
     let cluster = member.get("/v1/clusters/table").await.expect(200);
     assert_eq!((&cluster["nodes"], &cluster["unassigned"]), (&json!(3), &json!(0)));
     assert_eq!(member.get("/v1/clusters/table/nodes/10.0.0.6:9000").await.expect(200)["role"], "primary");
-    assert_eq!(member.get("/v1/clusters/default/plans").await.expect(200)["items"][0]["state"], "succeeded");
+    assert_eq!(member.get("/v1/clusters/default/plans").await.expect(200)["items"][0]["state"], "done");
     member.cli_ok(&["check"]);
 }
 
@@ -111,7 +111,7 @@ async fn readme_commands_add_and_drain_redis_servers() {
     while state == "running" {
         state = member.get(&wait).await.expect(200)["state"].take();
     }
-    assert_eq!(state, "succeeded", "{output}");
+    assert_eq!(state, "done", "{output}");
     let counts: Vec<_> = cluster.primaries().iter().map(|(_, line)| line.slots.len()).collect();
     assert!(matches!(counts[..], [0, 5461..=5462, 5461..=5462, 5461..=5462]), "{counts:?}");
 }

@@ -54,7 +54,7 @@ async fn rollout_succeeds_and_publishes_incremental_topologies() {
 
     let watcher = Watcher::start(vec![member.url.clone()], String::new());
     approve_and_start(&member, &member, &plan).await;
-    wait_for_state(&member, &plan, "succeeded").await;
+    wait_for_state(&member, &plan, "done").await;
     let end = topology(&member).await;
     assert_eq!(slot_counts_in(&end), target_counts(&plan));
     let last = (end["generation"].as_u64().unwrap(), end["epoch"].as_u64().unwrap());
@@ -65,7 +65,7 @@ async fn rollout_succeeds_and_publishes_incremental_topologies() {
     assert!(watcher.finish().len() > 10, "expected incremental topology updates");
 
     let shown = member.get(&format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap())).await.expect(200);
-    assert_eq!(shown["state"], "succeeded");
+    assert_eq!(shown["state"], "done");
     let audit = verify_audit_log(&member).await;
     let actions: Vec<&str> = audit.iter().map(|record| record["action"].as_str().unwrap()).collect();
     for action in ["plan.approve", "rollout.start"] {
@@ -94,7 +94,7 @@ async fn pause_resume_and_rollback_leave_no_slot_open() {
     })
     .await;
     let paused = rollout(&member, &plan).await;
-    assert_eq!(paused["state"], "paused");
+    assert_eq!(paused["state_reason"], "paused");
     let done = paused["progress"]["slots_done"].as_u64().unwrap();
     assert!((200..4096).contains(&done), "{done}");
 
@@ -171,10 +171,8 @@ async fn external_mover_executes_a_manual_plan() {
         assert_eq!(topology["moving"][0]["serving"], "from", "the source serves until the move is done");
         member.post(&format!("{action}/done"), json!({})).await.expect(200);
     }
-    eventually("the plan has succeeded", || async {
-        (member.get(&path).await.body["state"] == "succeeded").then_some(())
-    })
-    .await;
+    eventually("the plan has succeeded", || async { (member.get(&path).await.body["state"] == "done").then_some(()) })
+        .await;
     assert_eq!(
         slot_counts_in(&member.get(&format!("{cluster}/topology?consistency=linearizable")).await.expect(200)),
         target_counts(&plan)

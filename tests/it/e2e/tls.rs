@@ -160,7 +160,7 @@ async fn certificates_rotate_during_a_rollout_and_only_peers_connect() {
     let throttle = format!("{CLUSTER}/plans/{}/rollout/throttle", plan["id"].as_str().unwrap());
     member.post(&throttle, json!({"slots_per_second": 1000})).await.expect(200);
     for member in &group.members {
-        wait_for_state(member, &plan, "succeeded").await;
+        wait_for_state(member, &plan, "done").await;
     }
     assert_eq!(slot_counts(member).await.into_values().collect::<Vec<_>>(), [4096; 4]);
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use slotkeeper::raft::Status;
 use slotkeeper::state::{AuditHead, AuditRecord, Cluster, State};
 use slotkeeper_core::domain::{
-    ActionId, ActionState, Digest, MemberId, PlanId, PlanState, SLOT_COUNT, ShardState, UNASSIGNED, Version,
+    ActionId, ActionState, Closure, Digest, MemberId, PlanId, PlanState, SLOT_COUNT, ShardState, UNASSIGNED, Version,
 };
 use slotkeeper_driver::Direction;
 
@@ -237,12 +237,17 @@ impl Oracle {
     /// Checks that a plan that was closed or rolled back left none of the shards that it drained or added.
     fn check_discarded(&mut self, cluster: &Cluster) {
         let Some(last) = cluster.plans.values().max_by_key(|record| record.sequence) else { return };
-        if matches!(last.state, PlanState::Rejected | PlanState::Withdrawn | PlanState::RolledBack) {
+        if matches!(
+            last.state,
+            PlanState::Closed(Closure::Rejected) | PlanState::Closed(Closure::Withdrawn) | PlanState::RolledBack
+        ) {
             let intent = &last.plan.intent;
             let drains = intent.drain.iter().any(|id| cluster.shards[id].value.state == ShardState::Draining);
             // Draining the added node also withdraws the plan, and that node stays.
             let mut added = intent.add.iter().filter_map(|(id, _)| cluster.shards.get(id));
-            let adds = added.any(|shard| shard.value.state == ShardState::Active || last.state != PlanState::Withdrawn);
+            let adds = added.any(|shard| {
+                shard.value.state == ShardState::Active || last.state != PlanState::Closed(Closure::Withdrawn)
+            });
             self.check(!drains && !adds, || format!("the changes of plan {} were not discarded", last.plan.id));
         }
     }
@@ -252,7 +257,7 @@ impl Oracle {
         if !cluster.table.shards().is_empty() {
             self.nodes.initialize(&cluster.table);
         }
-        let ended = |id: &&PlanId| cluster.plans[*id].rollout.as_ref().is_some_and(|rollout| rollout.state.is_final());
+        let ended = |id: &&PlanId| cluster.plans[*id].rollout.as_ref().is_some_and(|rollout| rollout.has_ended());
         let closed = cluster.plans.keys().filter(ended).try_for_each(|plan| self.nodes.check_closed(plan));
         if let Err(message) = closed {
             self.violation(message);

@@ -7,6 +7,7 @@ use rand::RngExt;
 use serde_json::{Value, json};
 
 use super::clients::Client;
+use crate::plan_state::state_of;
 
 impl Client {
     /// Rolls out one plan after another until healing.
@@ -74,9 +75,8 @@ impl Client {
                 }
                 continue;
             };
-            let state = response.json["state"].as_str().unwrap_or_default().to_owned();
-            let verb = match state.as_str() {
-                "succeeded" | "aborted" | "rolled_back" => return,
+            let verb = match state_of(&response.json) {
+                _ if response.json["ended_at"].is_string() => return,
                 "pausing" | "paused" | "blocked" => "resume",
                 "running" if !self.shared.healed() && self.rng.random_bool(0.08) => {
                     ["pause", "abort", "rollback"][self.rng.random_range(0..3)]

@@ -7,7 +7,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use slotkeeper::state::{Cluster, State};
 use slotkeeper_client::{Location, Routes, ServerKind};
-use slotkeeper_core::domain::{Address, ClusterName, Instant, NodeId, RolloutState, Slot, SlotSet, Topology};
+use slotkeeper_core::domain::{Activity, Address, ClusterName, Instant, NodeId, PlanState, Slot, SlotSet, Topology};
 use slotkeeper_core::wire::{TopologyBody, TopologyDelta};
 
 use super::script_parser::{command, id};
@@ -69,7 +69,9 @@ impl Controller {
                 (1, _) => format!("abort main {plan}"),
                 (2, Some(_)) => format!("fail main {plan} 1 broken"),
                 (_, Some(_)) => format!("finish main {plan} 1"),
-                (3..7, None) if rollout.state == RolloutState::Running => format!("complete main {plan}"),
+                (3..7, None) if record.state == PlanState::Running(Activity::Moving) => {
+                    format!("complete main {plan}")
+                }
                 _ => format!("begin main {plan} 1"),
             };
         }

@@ -9,7 +9,8 @@ use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, TestRunner};
 use slotkeeper::state::{Applied, AuditHead, Cluster, Command, Event, Op, State, UndoLog};
 use slotkeeper_core::domain::{
-    ClusterName, Instant, PlanId, PlanState, PlanVerb, Rejection, RolloutState, RolloutVerb, SLOT_COUNT, Serving, Slot,
+    ClusterName, Instant, PlanId, PlanState, PlanVerb, Rejection, RolloutDirection, SLOT_COUNT, Serving, ShortfallCode,
+    Slot,
 };
 use slotkeeper_test_support::cases;
 
@@ -355,7 +356,7 @@ fn random_commands_reach_every_operation() {
         let run = Run::of(&runs().new_tree(&mut runner).unwrap().current());
         accepted.extend(run.accepted);
         let records = run.state.clusters.values().flat_map(|cluster| cluster.plans.values());
-        ended.extend(records.map(|record| record.state.as_str()));
+        ended.extend(records.map(|record| record.state.reason().unwrap_or(record.state.as_str())));
     }
     let expected = "action.begin action.fail action.finish cluster.adopt cluster.change cluster.configure cluster.create \
                     cluster.delete expire node.add node.drain node.remove node.set node.undrain \
@@ -363,57 +364,62 @@ fn random_commands_reach_every_operation() {
                     rollout.pause rollout.resume rollout.roll_back rollout.start rollout.throttle shard.drain \
                     shard.set token.create token.revoke";
     assert_eq!(accepted.into_iter().collect::<Vec<_>>().join(" "), expected);
-    let states = "aborted approved expired proposed rejected rolled_back running succeeded superseded withdrawn";
+    let states = "aborted approved blocked done expired moving paused proposed rejected rolled_back rolling-back \
+                  superseded verifying withdrawn";
     assert_eq!(ended.into_iter().collect::<Vec<_>>().join(" "), states);
 }
 
-/// Rows are states, columns are verbs, and `-` marks an invalid transition.
+/// Each row has a state, and every verb that it accepts with the result. States are named by their reason, if any.
 #[test]
 fn plan_transitions_match_specification() {
-    use PlanState as S;
     use PlanVerb as V;
-    let verbs =
-        [V::Approve, V::Reject, V::Withdraw, V::Expire, V::Supersede, V::Start, V::Succeed, V::Abort, V::RollBack];
-    let table = [
-        (S::Proposed, "approved rejected withdrawn expired superseded - - - -"),
-        (S::Approved, "- rejected withdrawn expired superseded running - - -"),
-        (S::Running, "- - - - - - succeeded aborted rolled_back"),
-        (S::Succeeded, "- - - - - - - - -"),
-        (S::CompletedWithDataLoss, "- - - - - - - - -"),
-        (S::Rejected, "- - - - - - - - -"),
-        (S::Withdrawn, "- - - - - - - - -"),
-        (S::Expired, "- - - - - - - - -"),
-        (S::Superseded, "- - - - - - - - -"),
-        (S::Aborted, "- - - - - - - - -"),
-        (S::RolledBack, "- - - - - - - - -"),
+    let verbs = [
+        ("approve", V::Approve),
+        ("reject", V::Reject),
+        ("withdraw", V::Withdraw),
+        ("expire", V::Expire),
+        ("supersede", V::Supersede),
+        ("start", V::Start),
+        ("pause", V::Pause),
+        ("end-pause", V::EndPause),
+        ("resume", V::Resume(RolloutDirection::Forward)),
+        ("block", V::Block),
+        ("loss", V::ReportDataLoss),
+        ("interrupt", V::Interrupt),
+        ("restore", V::Restore),
+        ("abort", V::Abort),
+        ("back", V::RollBack),
+        ("end", V::EndRollout),
+        ("fulfill", V::Fulfill),
+        ("continue", V::Continue),
+        ("fail", V::Fail(ShortfallCode::Drift)),
     ];
-    for (state, row) in table {
-        let after = verbs.map(|verb| state.after(verb).map_or("-", PlanState::as_str)).join(" ");
-        assert_eq!(after, row, "{state:?}");
-        assert_eq!(state.is_final(), row.split(' ').all(|cell| cell == "-"), "{state:?}");
-    }
-}
-
-#[test]
-fn rollout_transitions_match_specification() {
-    use RolloutState as S;
-    use RolloutVerb as V;
-    let verbs = [V::Pause, V::Resume, V::Block, V::Abort, V::RollBack, V::Succeed, V::EndAbort, V::EndRollBack];
-    let table = [
-        (S::Running, "pausing - blocked aborting rolling_back succeeded - -"),
-        (S::Pausing, "- running - aborting rolling_back - - -"),
-        (S::Paused, "- running - aborting rolling_back - - -"),
-        (S::Blocked, "- running - aborting rolling_back - - -"),
-        (S::Aborting, "- - - - rolling_back - aborted -"),
-        (S::RollingBack, "- - - aborting - - - rolled_back"),
-        (S::Succeeded, "- - - - - - - -"),
-        (S::CompletedWithDataLoss, "- - - - - - - -"),
-        (S::Aborted, "- - - - - - - -"),
-        (S::RolledBack, "- - - - - - - -"),
-    ];
-    for (state, row) in table {
-        let after = verbs.map(|verb| state.after(verb).map_or("-", RolloutState::as_str)).join(" ");
-        assert_eq!(after, row, "{state:?}");
-        assert_eq!(state.is_final(), row.split(' ').all(|cell| cell == "-"), "{state:?}");
+    let closures = "reject:rejected withdraw:withdrawn expire:expired supersede:superseded";
+    let exits = "abort:aborting back:rolling-back";
+    let name = |state: PlanState| state.reason().unwrap_or(state.as_str());
+    for state in PlanState::list_all() {
+        let expected = match name(state) {
+            "proposed" => format!("approve:approved {closures} fulfill:done fail:drift"),
+            "approved" => format!("{closures} start:moving fulfill:done fail:drift"),
+            "moving" => format!(
+                "pause:pausing block:blocked loss:blocked interrupt:interrupted restore:restored {exits} end:verifying"
+            ),
+            "pausing" => format!("end-pause:paused resume:moving loss:blocked restore:restored {exits}"),
+            "paused" => format!("resume:moving loss:blocked restore:restored {exits}"),
+            "blocked" | "restored" => format!("resume:moving restore:restored {exits}"),
+            "interrupted" => "restore:restored".to_owned(),
+            "aborting" => "interrupt:interrupted restore:restored back:rolling-back end:aborted".to_owned(),
+            "rolling-back" => {
+                "loss:blocked interrupt:interrupted restore:restored abort:aborting end:rolled_back".to_owned()
+            }
+            "verifying" => "fulfill:done continue:continued fail:drift".to_owned(),
+            _ => String::new(),
+        };
+        let mut accepted = Vec::new();
+        for (word, verb) in verbs {
+            accepted.extend(state.after(verb).map(|after| format!("{word}:{}", name(after))));
+        }
+        assert_eq!(accepted.join(" "), expected, "{state:?}");
+        assert_eq!(state.is_final(), expected.is_empty(), "{state:?}");
     }
 }

@@ -96,8 +96,7 @@ fn describe(applied: &Applied) -> String {
         let line = match event {
             Event::TopologyChanged { cluster, version } => format!("topology {cluster} {version}"),
             Event::ClusterDeleted { cluster } => format!("deleted {cluster}"),
-            Event::PlanChanged { cluster, plan, state } => format!("plan {cluster}/{plan} {}", state.as_str()),
-            Event::RolloutChanged { cluster, plan, state } => format!("rollout {cluster}/{plan} {}", state.as_str()),
+            Event::PlanChanged { cluster, plan, state } => format!("plan {cluster}/{plan} {state}"),
         };
         writeln!(text, "  {line}").unwrap();
     }
@@ -168,13 +167,13 @@ fn show(cluster: &Cluster) -> String {
 }
 
 fn show_plan(text: &mut String, cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
-    write!(text, "  plan {id} r{} {}", record.revision, record.state.as_str()).unwrap();
+    write!(text, "  plan {id} r{} {}", record.revision, record.state).unwrap();
     if !record.approvals.is_empty() {
         let names: Vec<_> = record.approvals.iter().map(|approval| approval.by.to_string()).collect();
         write!(text, " approved by {}", names.join(", ")).unwrap();
     }
-    if let Some(by) = &record.superseded_by {
-        write!(text, " by {by}").unwrap();
+    if let Some(by) = &record.next {
+        write!(text, ", next {by}").unwrap();
     }
     text.push('\n');
     if !record.state.is_final() && record.rollout.is_none() {
@@ -183,7 +182,7 @@ fn show_plan(text: &mut String, cluster: &Cluster, id: &PlanId, record: &PlanRec
         }
     }
     if let Some(rollout) = &record.rollout {
-        writeln!(text, "    {}{}", rollout.state.as_str(), progress(rollout)).unwrap();
+        writeln!(text, "    {}{}", <&str>::from(rollout.direction), progress(rollout)).unwrap();
     }
 }
 

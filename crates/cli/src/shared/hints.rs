@@ -108,7 +108,7 @@ impl fmt::Write for HintedText {
 mod tests {
     use clap::{Args as _, Subcommand as _};
     use serde_json::{from_value, json};
-    use slotkeeper_core::domain::{Ack, Address, Condition, RolloutState, Slot};
+    use slotkeeper_core::domain::{Ack, Address, Condition, RolloutDirection, Slot};
     use slotkeeper_core::wire::{AdoptRequest, FindingView, NodePatch, PlanRequest, RemedyView, SteerRequest};
 
     use super::*;
@@ -156,7 +156,7 @@ mod tests {
             Remedy::AbortAndProposeRest,
         ];
         let all = Remedy::All(remedies().into_iter().map(|(remedy, _)| remedy).chain(for_rollouts).collect());
-        let all = all.during(Some((&"p-1".parse().unwrap(), RolloutState::Blocked)));
+        let all = all.during(Some((&"p-1".parse().unwrap(), RolloutDirection::Forward)));
         let (seed, group) = (" --seed h:1", " --cluster b");
         for (shell, flags) in
             [(Shell::Seed { flags: seed, request: " --drain h:2" }, seed), (Shell::Group(group), group)]
@@ -176,11 +176,11 @@ mod tests {
     fn every_request_is_valid_and_plans_follow_one_abort() {
         let (cluster, plan) = ("b".parse().unwrap(), "p-1".parse().unwrap());
         for (remedy, count) in remedies() {
-            for state in [None, Some(RolloutState::Blocked), Some(RolloutState::Aborting)] {
-                let view = RemedyView::new(&remedy, &cluster, state.map(|state| (&plan, state)));
+            for direction in [None, Some(RolloutDirection::Forward), Some(RolloutDirection::Abort)] {
+                let view = RemedyView::new(&remedy, &cluster, direction.map(|direction| (&plan, direction)));
                 assert_eq!(from_value::<RemedyView>(json!(view)).unwrap(), view);
                 assert_eq!(view.choices.len(), count, "{view:?}");
-                let needs_abort = state == Some(RolloutState::Blocked) && view.kind != "outside";
+                let needs_abort = direction == Some(RolloutDirection::Forward) && view.kind != "outside";
                 assert!(view.choices.iter().all(|choice| choice.requests[0].path.ends_with("/abort") == needs_abort));
                 for request in view.choices.iter().flat_map(|choice| &choice.requests) {
                     let body = json!(request.body);

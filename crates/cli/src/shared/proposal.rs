@@ -47,7 +47,7 @@ fn summary(plan: Option<&PlanView>, no_plan_reason: Option<&str>, settings: &Set
     let Some(plan) = plan else {
         return no_plan_reason.map_or_else(String::new, |reason| format!("No plan is needed: {}.\n", escape(reason)));
     };
-    let mut text = format!("Plan {} is {}: {}.\n", plan.id, plan.state.as_str(), describe_moves(plan));
+    let mut text = format!("Plan {} is {}: {}.\n", plan.id, plan.state, describe_moves(plan));
     if let Some(old) = &plan.supersedes {
         let _ = writeln!(text, "It supersedes {old}.");
     }

@@ -7,6 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Ack;
+use crate::domain::PlanState;
 
 /// The error for a well-formed command that cannot be applied. Codes are stable. Rejections are returned to the caller
 /// and never stored, so their messages may change.
@@ -63,17 +64,7 @@ pub enum Rejection {
         /// The plan.
         plan: String,
         /// The state.
-        state: String,
-        /// The requested operation.
-        verb: String,
-    },
-    /// The operation is invalid in the rollout's current state.
-    #[error("the rollout of {plan} is {state}: cannot {verb}")]
-    RolloutState {
-        /// The plan.
-        plan: String,
-        /// The rollout's state.
-        state: String,
+        state: PlanState,
         /// The requested operation.
         verb: String,
     },
@@ -214,7 +205,6 @@ impl Rejection {
             Self::PlanStale { .. } => "plan-stale",
             Self::DigestMismatch { .. } => "digest-mismatch",
             Self::PlanState { .. } => "invalid-plan-state",
-            Self::RolloutState { .. } => "invalid-rollout-state",
             Self::RolloutActive { .. } => "rollout-active",
             Self::SelfApproval { .. } => "self-approval",
             Self::ApprovalRefused { .. } => "approval-refused",

@@ -4,6 +4,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::domain::{Activity, PlanState, RolloutDirection, ShortfallCode, StopReason};
 
 fn slot(number: u16) -> Slot {
     Slot::new(number).unwrap()
@@ -126,13 +127,38 @@ fn roles_grant_expected_permissions() {
 
 #[test]
 fn final_and_blocked_rollouts_have_no_automatic_exit() {
-    for (from, _, _) in RolloutState::TRANSITIONS {
-        assert!(!from.is_final(), "{from:?}");
+    use PlanVerb as V;
+    let resume = V::Resume(RolloutDirection::Forward);
+    let verbs = [
+        V::Approve,
+        V::Reject,
+        V::Withdraw,
+        V::Expire,
+        V::Supersede,
+        V::Start,
+        V::Pause,
+        V::EndPause,
+        resume,
+        V::Block,
+        V::ReportDataLoss,
+        V::Interrupt,
+        V::Restore,
+        V::Abort,
+        V::RollBack,
+        V::EndRollout,
+        V::Fulfill,
+        V::Continue,
+        V::Fail(ShortfallCode::Drift),
+    ];
+    for state in PlanState::list_all().into_iter().filter(|state| state.is_final()) {
+        for verb in verbs {
+            assert_eq!(state.after(verb), None, "{state} {verb:?}");
+        }
     }
-    for verb in [RolloutVerb::Pause, RolloutVerb::Succeed, RolloutVerb::Block, RolloutVerb::EndAbort] {
-        assert_eq!(RolloutState::Blocked.after(verb), None);
-    }
-    assert_eq!(RolloutState::Blocked.after(RolloutVerb::Resume), Some(RolloutState::Running));
+    let blocked = PlanState::Stopped(StopReason::Blocked);
+    let exits: Vec<_> = verbs.into_iter().filter(|verb| blocked.after(*verb).is_some()).collect();
+    assert_eq!(exits, [resume, V::Restore, V::Abort, V::RollBack]);
+    assert_eq!(blocked.after(resume), Some(PlanState::Running(Activity::Moving)));
 }
 
 #[test]

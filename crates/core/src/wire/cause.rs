@@ -10,7 +10,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Cause, CauseCode, DataLoss, LossKind, Remedy, Rollout, SlotRange};
+use crate::domain::{Cause, CauseCode, DataLoss, LossKind, PlanState, Remedy, Rollout, SlotRange};
 
 /// Why a rollout or an action is waiting, has failed, or needs attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,8 +64,8 @@ pub struct DataLossView {
 impl CauseView {
     /// Returns why the rollout is waiting or needs attention, or `None` if there is nothing to report.
     #[must_use]
-    pub fn of_rollout(rollout: &Rollout) -> Option<Self> {
-        rollout.effective_cause().map(|cause| Self::in_rollout(&cause, rollout))
+    pub fn of_rollout(rollout: &Rollout, state: PlanState) -> Option<Self> {
+        rollout.effective_cause(state).map(|cause| Self::in_rollout(&cause, rollout))
     }
 
     /// Returns what the operator can do. If a newer server has sent a remedy that this release cannot parse, only the
@@ -77,14 +77,14 @@ impl CauseView {
 
     /// Converts a cause, with its remedy as it applies to the present state of its rollout.
     fn in_rollout(cause: &Cause, rollout: &Rollout) -> Self {
-        let remedy = cause.remedy.clone().map(|remedy| remedy.during(Some((&rollout.plan, rollout.state))));
+        let remedy = cause.remedy.clone().map(|remedy| remedy.during(Some((&rollout.plan, rollout.direction))));
         Self::from(&Cause { remedy, ..cause.clone() })
     }
 
     /// Converts an action's error to its API form. Drops the hint once the rollout has ended, because hints explain how
     /// to continue the rollout. An `UnsafeToContinue` error, which is what ended the rollout, keeps its hint.
     pub(super) fn of_action_error(error: &Cause, rollout: &Rollout) -> Self {
-        let hint_applies = !rollout.state.is_final() || error.code == CauseCode::UnsafeToContinue;
+        let hint_applies = !rollout.has_ended() || error.code == CauseCode::UnsafeToContinue;
         if hint_applies {
             Self::in_rollout(error, rollout)
         } else {

@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::schema;
 use super::{
     CauseView, ClusterHealthView, LimitsPatch, MaintenanceView, PolicyBody, PolicyPatch, Revision, Text, Timestamp,
+    plan_state,
 };
-use crate::domain::{ClusterId, ClusterName, DriverKind, PlanId, RolloutState};
+use crate::domain::{ClusterId, ClusterName, DriverKind, PlanId, PlanState};
 
 /// A cluster: a named slot table with its shards and nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,9 +67,14 @@ pub struct ClusterView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RolloutBrief {
-    /// Rollout state.
-    #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollout_state))]
-    pub state: RolloutState,
+    /// The state of the plan, as the mover protocol names it.
+    #[serde(
+        flatten,
+        serialize_with = "plan_state::serialize_for_movers",
+        deserialize_with = "plan_state::deserialize"
+    )]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::MoverState))]
+    pub state: PlanState,
     /// What blocks or delays the rollout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<CauseView>,

@@ -22,6 +22,8 @@ mod node;
 mod node_status;
 mod distinct_keys;
 pub mod plan;
+mod plan_state;
+
 mod policy;
 mod problem;
 mod propose;
@@ -61,8 +63,9 @@ pub use member::{
 };
 pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRole, NodeSpec, NodeView};
 pub use node_status::{LoadHistoryView, LoadSample, NodeStatusView, ServerView, ShardStatusView};
-pub use outcome::{OutcomeView, ShortfallView, WaitView};
+pub use outcome::{FailureView, OutcomeView, WaitView};
 pub use plan::{FieldDiff, PlanDiff, PlanView, ShardCount};
+pub use plan_state::{StateName, StateView};
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
 pub use problem::{FieldError, PROBLEM_TYPE_PREFIX, Problem};
 pub use propose::{PlanItem, PlanRequest, PlanResponse, SlotMoveRequest, SwitchoverRequest};

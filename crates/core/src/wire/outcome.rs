@@ -1,5 +1,4 @@
-//! How far a *request*, such as adding a server, has come: its status, what it waits for, and each reason why it is not
-//! fulfilled, called a *shortfall*.
+//! How far a request has come: the state of its newest plan, what that plan waits for, and why it has failed.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.
@@ -7,21 +6,24 @@
 use serde::{Deserialize, Serialize};
 
 use super::{CauseView, PlanItem};
-use crate::domain::{PlanId, RequestStatus, Shortfall, Wait, WaitKind};
+use crate::domain::{PlanId, PlanState, Shortfall, Wait, WaitKind};
 
 /// How far a request has come.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OutcomeView {
-    /// `awaiting_approval`, `awaiting_start`, `in_progress` or `blocked`, and finally `done` or `failed`.
-    #[cfg_attr(feature = "openapi", schema(value_type = String, example = "done"))]
-    pub status: RequestStatus,
+    /// The state of the plan.
+    #[serde(flatten, with = "super::plan_state")]
+    #[cfg_attr(feature = "openapi", schema(value_type = super::StateView))]
+    pub state: PlanState,
+    /// Whether the plan cannot go on without a person, for example for an approval or after a pause.
+    pub needs_person: bool,
     /// What the request waits for. Omitted while it makes progress, and once it has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting_for: Option<WaitView>,
-    /// Why the request is blocked or has failed.
-    pub shortfalls: Vec<ShortfallView>,
-    /// The warnings of the newest plan's rollout, such as `clients-remain`. They do not change `status`.
+    /// Why the request has failed.
+    pub failures: Vec<FailureView>,
+    /// The warnings of the newest plan's rollout, such as `clients-remain`. They do not change `state`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<CauseView>,
     /// The newest plan of the request. After a refresh or a follow-up, it is not the plan in the URL.
@@ -31,18 +33,17 @@ pub struct OutcomeView {
 /// One reason why a request is not fulfilled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ShortfallView {
-    /// `cannot-start`, `plan-closed`, `rollout-stopped`, `data-loss`, `not-serving`, `node-down`, `drift`,
-    /// `no-follow-up` or `unverified`. Later versions can add codes.
+pub struct FailureView {
+    /// `data-loss`, `possible-data-loss`, `not-serving`, `node-down`, `drift`, `no-follow-up` or `unverified`. Later
+    /// versions can add codes.
     pub code: String,
     /// A description. The wording may change between versions.
     pub message: String,
 }
 
-impl From<&Shortfall> for ShortfallView {
+impl From<&Shortfall> for FailureView {
     fn from(shortfall: &Shortfall) -> Self {
-        let code = serde_json::json!(shortfall.code).as_str().unwrap_or_default().to_owned();
-        Self { code, message: shortfall.message.clone() }
+        Self { code: <&str>::from(shortfall.code).to_owned(), message: shortfall.message.clone() }
     }
 }
 
@@ -50,7 +51,8 @@ impl From<&Shortfall> for ShortfallView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WaitView {
-    /// `review`, `operator`, `request`, `maintenance`, `window`, `mover` or `server`. Later versions can add codes.
+    /// `review`, `start`, `operator`, `request`, `maintenance`, `window`, `mover` or `server`. Later versions can add
+    /// codes.
     #[cfg_attr(feature = "openapi", schema(value_type = String, example = "request"))]
     pub code: WaitKind,
     /// A description that can follow the words "waits for". The wording may change between versions.

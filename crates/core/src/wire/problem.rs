@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::Invalid;
+use crate::domain::{Invalid, PlanState};
 
 /// The prefix of [`Problem::kind`].
 pub const PROBLEM_TYPE_PREFIX: &str = "urn:slotkeeper:problem:";
@@ -48,9 +48,12 @@ pub struct Problem {
     /// ID of the shard that a maintenance would put at risk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<String>,
-    /// Plan or rollout state that prevents the operation.
+    /// State of the plan that prevents the operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
+    /// The reason for that state, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_reason: Option<String>,
     /// The plan's digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
@@ -80,5 +83,13 @@ impl FieldError {
     #[must_use]
     pub fn in_field(field: impl Into<String>, invalid: &Invalid) -> Self {
         Self::new(field, invalid.reason.clone())
+    }
+}
+
+impl Problem {
+    /// Returns the state of the plan that prevents the operation, if the problem names one that this release knows.
+    #[must_use]
+    pub fn plan_state(&self) -> Option<PlanState> {
+        super::StateView { state: self.state.clone()?, state_reason: self.state_reason.clone() }.parse()
     }
 }

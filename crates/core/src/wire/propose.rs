@@ -18,9 +18,7 @@ use super::{
     BoundsPatch, DesiredState, FieldError, LimitsPatch, NodeRef, NodeSpec, Revision, ShardRef, StatisticsView, Text,
     Timestamp,
 };
-use crate::domain::{
-    Ack, Address, Digest, NodeId, PlanId, PlanState, Principal, RolloutState, SlotRange, SlotSet, Weight,
-};
+use crate::domain::{Ack, Address, Digest, NodeId, PlanId, PlanState, Principal, SlotRange, SlotSet, Weight};
 
 /// A request for one plan. Its changes have no effect until the plan starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -186,7 +184,7 @@ pub struct PlanResponse {
     pub changes: Vec<String>,
     /// Why a request that gets no plan is not fulfilled, such as a listed node that is down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub shortfalls: Vec<super::ShortfallView>,
+    pub failures: Vec<super::FailureView>,
     /// Warnings about the servers and the request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
@@ -208,9 +206,16 @@ pub struct PlanItem {
     /// Plan ID.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub id: PlanId,
-    /// Lifecycle state.
-    #[cfg_attr(feature = "openapi", schema(schema_with = schema::plan_state))]
+    /// The state of the plan.
+    #[serde(flatten, with = "super::plan_state")]
+    #[cfg_attr(feature = "openapi", schema(value_type = super::StateView))]
     pub state: PlanState,
+    /// Whether the plan cannot go on without a person, for example for an approval or after a pause.
+    pub needs_person: bool,
+    /// The plan that has superseded this one, or that does the rest of its request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub next: Option<PlanId>,
     /// Plan digest, required to approve the plan.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::DigestText))]
     pub digest: Digest,
@@ -247,9 +252,9 @@ pub struct PlanItem {
     pub approvals: Vec<super::plan::ApprovalView>,
     /// Number of approvals required.
     pub approvals_required: u8,
-    /// Why the request is not fulfilled, although the plan has nothing left to do.
+    /// Why the plan has failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub shortfalls: Vec<super::ShortfallView>,
+    pub failures: Vec<super::FailureView>,
     /// Principal that proposed the plan.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::PrincipalSchema))]
     pub author: Principal,
@@ -257,10 +262,9 @@ pub struct PlanItem {
     pub created_at: Timestamp,
     /// Deadline for approving and starting the plan.
     pub expires_at: Timestamp,
-    /// Rollout state. Omitted until the plan is started.
+    /// When the rollout has started. Omitted if the plan has no rollout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollout_state))]
-    pub rollout_state: Option<RolloutState>,
+    pub started_at: Option<Timestamp>,
     /// Revision of the plan's record.
     pub revision: Revision,
 }

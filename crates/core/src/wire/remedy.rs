@@ -17,7 +17,7 @@
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
-use crate::domain::{Address, ClusterName, PlanId, Remedy, RemedyStep, RolloutState};
+use crate::domain::{Address, ClusterName, PlanId, Remedy, RemedyStep, RolloutDirection};
 
 /// What resolves a finding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,9 +63,9 @@ pub struct RemedyRequest {
 }
 
 impl RemedyView {
-    /// Converts a remedy. `rollout` has the plan and the state of a rollout that must end before the remedy can begin.
+    /// Converts a remedy. `rollout` has the plan and the direction of a rollout that must end before the remedy can begin.
     #[must_use]
-    pub fn new(remedy: &Remedy, cluster: &ClusterName, rollout: Option<(&PlanId, RolloutState)>) -> Self {
+    pub fn new(remedy: &Remedy, cluster: &ClusterName, rollout: Option<(&PlanId, RolloutDirection)>) -> Self {
         // `during` adds the advice to abort the rollout first, unless it is already being aborted.
         let data = remedy.clone().during(rollout);
         let steps = data.steps();

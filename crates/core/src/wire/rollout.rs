@@ -16,8 +16,8 @@ use super::plan::ActionView;
 use super::schema;
 use super::{CauseView, DataLossView, NodeStatusView, Text, Timestamp};
 use crate::domain::{
-    Ack, Action, ActionState, Address, Invalid, Migrated, PlanBody, PlanId, Principal, PrincipalId, Remedy, Rollout,
-    RolloutState, ShardId, SlotRange, Version,
+    Ack, Action, ActionState, Address, Invalid, Migrated, PlanBody, PlanId, PlanState, Principal, PrincipalId, Remedy,
+    Rollout, RolloutDirection, ShardId, SlotRange, Version,
 };
 
 /// The execution state of an action.
@@ -145,9 +145,15 @@ pub struct RolloutView {
     /// Plan ID.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub plan: PlanId,
-    /// Rollout state.
-    #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollout_state))]
-    pub state: RolloutState,
+    /// The state of the plan.
+    #[serde(flatten, with = "super::plan_state")]
+    #[cfg_attr(feature = "openapi", schema(value_type = super::StateView))]
+    pub state: PlanState,
+    /// Whether the plan cannot go on without a person, for example for an approval or after a pause.
+    pub needs_person: bool,
+    /// The end that the rollout heads for, or has reached. A stopped rollout resumes in this direction.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollout_direction))]
+    pub direction: RolloutDirection,
     /// What blocks or delays the rollout. After the rollout has ended, this is set only if it lost data.
     pub cause: Option<CauseView>,
     /// What the rollout waits for. Omitted while it makes progress.
@@ -320,6 +326,23 @@ impl ThrottleRequest {
 }
 
 impl RolloutView {
+    /// Returns whether the rollout has ended. Its plan may still be verifying the result.
+    #[must_use]
+    pub const fn has_ended(&self) -> bool {
+        self.ended_at.is_some()
+    }
+
+    /// Returns whether the direction is an abort or a rollback.
+    #[must_use]
+    pub const fn is_ending(&self) -> bool {
+        !matches!(self.direction, RolloutDirection::Forward)
+    }
+
+    /// Returns whether the rollout still aims to run all of its actions.
+    #[must_use]
+    pub const fn aims_to_finish(&self) -> bool {
+        !self.has_ended() && !self.is_ending()
+    }
     /// Returns the suggested next step for the operator, if the rollout's `cause` includes one.
     #[must_use]
     pub fn hint(&self) -> Option<&str> {

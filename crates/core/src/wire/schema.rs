@@ -4,7 +4,7 @@ use strum::VariantArray;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
-use crate::domain::{Condition, Exposure, NodeRepair, Pace, PlanState, Role, RolloutState};
+use crate::domain::{Condition, Exposure, NodeRepair, Pace, PlanState, Role, RolloutDirection};
 
 fn one_of(names: impl IntoIterator<Item = &'static str>) -> Object {
     ObjectBuilder::new().schema_type(Type::String).enum_values(Some(names)).build()
@@ -14,10 +14,37 @@ fn one_of_variants<T: VariantArray + Copy + Into<&'static str>>() -> Object {
     one_of(T::VARIANTS.iter().copied().map(Into::into))
 }
 
-/// The schema that lists the serialized values of [`PlanState`].
+/// The schema that lists the names of [`PlanState`].
 #[must_use]
 pub fn plan_state() -> Object {
-    one_of_variants::<PlanState>()
+    let description = "The state of the plan. It can change only while it is `proposed`, `approved`, `running` or \
+                       `stopped`.";
+    let mut schema = one_of(PlanState::NAMES);
+    schema.description = Some(description.to_owned());
+    schema
+}
+
+/// The schema of [`PlanState::reason`]. It is no enum, so that a release can add a reason.
+#[must_use]
+pub fn state_reason() -> Object {
+    let mut description = "The reason for the state, if the state has one.\n".to_owned();
+    for states in PlanState::list_all().chunk_by(|a, b| a.as_str() == b.as_str()) {
+        let reasons: Vec<_> = states.iter().filter_map(|state| state.reason()).collect();
+        if !reasons.is_empty() {
+            description.extend(["\n- `", states[0].as_str(), "`: `", &reasons.join("`, `"), "`"]);
+        }
+    }
+    ObjectBuilder::new().schema_type(Type::String).description(Some(description)).build()
+}
+
+/// The state of the plan, as the mover protocol names it.
+#[derive(ToSchema)]
+pub struct MoverState {
+    /// `running` while pending actions may begin, and `rolling_back` while finished ones may be reverted. Otherwise
+    /// `pausing`, `aborting` or `stopped`.
+    pub state: String,
+    /// The plan's `state_reason`.
+    pub state_reason: String,
 }
 
 /// The schema that lists the serialized values of [`NodeRepair`].
@@ -44,10 +71,10 @@ pub fn exposure() -> Object {
     one_of([Exposure::NoReplica, Exposure::OneZone].map(Exposure::as_str))
 }
 
-/// The schema that lists the serialized values of [`RolloutState`].
+/// The schema that lists the serialized values of [`RolloutDirection`].
 #[must_use]
-pub fn rollout_state() -> Object {
-    one_of_variants::<RolloutState>()
+pub fn rollout_direction() -> Object {
+    one_of_variants::<RolloutDirection>()
 }
 
 /// The schema that lists the serialized values of [`Role`], including the internal `system` and `joiner` roles.

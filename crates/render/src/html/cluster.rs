@@ -11,12 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    Address, Instant, LoadFigures, NodeId, Permission, PlanId, Remedy, RemedyStep, RequestStatus, ShardId, ShardState,
-    Slot, Topology,
+    Address, Instant, LoadFigures, NodeId, Permission, Remedy, RemedyStep, ShardId, ShardState, Slot, Topology,
 };
-use slotkeeper_core::wire::{
-    FindingView, KeySlotView, LoadHistoryView, NodeView, OutcomeView, PlanItem, ShardView, WhoAmI,
-};
+use slotkeeper_core::wire::{FindingView, KeySlotView, LoadHistoryView, NodeView, ShardView, WhoAmI};
 
 use super::cluster_summary::{ClusterSummary, Item};
 use super::form::{Button, Buttons};
@@ -34,8 +31,6 @@ const PROBLEMS_SHOWN: usize = 5;
 #[template(path = "cluster.html")]
 pub struct ClusterPage<'a> {
     pub summary: ClusterSummary,
-    /// The outcome of each listed plan whose rollout has succeeded.
-    pub outcomes: BTreeMap<PlanId, OutcomeView>,
     pub topology: &'a Topology,
     /// The state and health of each node, which the topology omits.
     pub node_views: BTreeMap<NodeId, NodeView>,
@@ -67,20 +62,7 @@ impl ClusterPage<'_> {
 
     /// Returns the entries of the plan list.
     fn plans(&self) -> Vec<Item> {
-        let describe = |plan: &PlanItem| {
-            let item = self.summary.item(plan);
-            let Some(outcome) = self.outcomes.get(&plan.id) else { return item };
-            // After a rollout has succeeded, the controller verifies the result, and can propose another plan for the
-            // rest.
-            let state = match outcome.status {
-                _ if outcome.plan.id != plan.id => "continued",
-                RequestStatus::Done => item.state,
-                RequestStatus::Failed => "not fulfilled",
-                _ => "verifying",
-            };
-            Item { state, ..item }
-        };
-        self.summary.list_shown_plans(self.form).into_iter().map(describe).collect()
+        self.summary.list_shown_plans(self.form).into_iter().map(|plan| self.summary.item(plan)).collect()
     }
 
     fn map(&self) -> SlotMap {

@@ -2,11 +2,11 @@
 //!
 //! A *plan* is a proposed change, and its execution is its *rollout*.
 
-use slotkeeper_core::domain::{CheckLevel, PlanState, RolloutState};
+use slotkeeper_core::domain::{CheckLevel, PlanState};
 use slotkeeper_core::wire::{ClusterView, PlanItem, RolloutAction, Timestamp};
 
 use super::health::ClusterCheck;
-use super::text::{Number as _, Words as _};
+use super::text::{Markup, Number as _, ToHtml as _, Words as _};
 use super::{Form, review_path};
 
 /// The cluster page lists this many plans unless the user asks for all.
@@ -25,8 +25,10 @@ pub struct ClusterSummary {
 
 /// An entry in a list of plans or problems.
 pub(super) struct Item {
-    /// The text of the badge, the colored label.
-    pub state: &'static str,
+    /// The colored label.
+    pub badge: Markup,
+    /// Whether the entry is about a fault.
+    pub is_fault: bool,
     pub title: String,
     pub detail: String,
     pub href: String,
@@ -60,19 +62,14 @@ impl ClusterSummary {
     }
 
     /// Returns the active rollout's state and the URL path of its page.
-    pub(super) fn rollout(&self) -> Option<(&'static str, String)> {
+    pub(super) fn rollout(&self) -> Option<(PlanState, String)> {
         let path = review_path(&self.cluster.name, self.cluster.active_plan.as_ref()?);
-        Some((self.cluster.rollout.as_ref()?.state.as_str(), path + "/rollout"))
+        Some((self.cluster.rollout.as_ref()?.state, path + "/rollout"))
     }
 
     /// Returns the list entry for `plan`. A running plan links to its rollout page, and any other to its review page.
     pub(super) fn item(&self, plan: &PlanItem) -> Item {
-        let page = if plan.state == PlanState::Running { "/rollout" } else { "" };
-        let state = match plan.rollout_state {
-            Some(RolloutState::Running) if plan.waiting_for.is_some() => "waiting",
-            Some(state) => state.as_str(),
-            None => plan.state.as_str(),
-        };
+        let page = if plan.state.is_rolling_out() { "/rollout" } else { "" };
         let urgency = if plan.urgent && !plan.state.is_final() { "Urgent · " } else { "" };
         let wait = plan.waiting_for.as_ref().map(|wait| format!("Waits for {} · ", wait.message)).unwrap_or_default();
         let reason = match plan.reason.trim() {
@@ -81,7 +78,8 @@ impl ClusterSummary {
         };
         let slots = plan.slots.counted("slot");
         Item {
-            state,
+            badge: plan.state.html(),
+            is_fault: plan.state.is_blocked(),
             title: plan.title.clone(),
             detail: format!(
                 "{urgency}{wait}{reason}{} · {} · {slots} · by {}",
@@ -92,18 +90,24 @@ impl ClusterSummary {
         }
     }
 
-    /// Returns the overview's entry for a plan that has not ended, unless its rollout is running without trouble.
+    /// Returns the overview's entry for a plan that needs a person, or whose rollout is in trouble.
     pub(super) fn plan_needing_attention(&self, plan: &PlanItem) -> Option<Item> {
         let name = &self.cluster.name;
-        // A plan without a rollout still waits to be approved or started. A rollout's `cause` says why it is stalled.
-        let Some(rollout_state) = plan.rollout_state else { return Some(self.item(plan)) };
+        // A rollout's `cause` says why it is stalled.
+        if self.cluster.active_plan.as_ref() != Some(&plan.id) {
+            return plan.needs_person.then(|| self.item(plan));
+        }
         if let Some(cause) = self.cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref()) {
             return Some(Item { detail: format!("{name} · {cause}"), ..self.item(plan) });
         }
         if let Some(error) = self.failed_action.as_ref().and_then(|action| action.error.as_ref()) {
-            return Some(Item { state: "action failed", detail: format!("{name} · {error}"), ..self.item(plan) });
+            return Some(Item {
+                is_fault: true,
+                detail: format!("{name} · An action has failed: {error}"),
+                ..self.item(plan)
+            });
         }
-        matches!(rollout_state, RolloutState::Pausing | RolloutState::Paused).then(|| self.item(plan))
+        plan.needs_person.then(|| self.item(plan))
     }
 
     /// Returns the overview's entry for the cluster's most urgent problem, if it has one.
@@ -121,6 +125,7 @@ impl ClusterSummary {
             (format!("Cluster {name} is at risk"), &risk.message)
         };
         let href = format!("/ui/clusters/{name}");
-        Some(Item { state: self.state(), title, detail: message.sentence(), href, created_at: None })
+        let is_fault = matches!(self.state(), "drift" | "unhealthy");
+        Some(Item { badge: self.state().badge(), is_fault, title, detail: message.sentence(), href, created_at: None })
     }
 }

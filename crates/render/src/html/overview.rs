@@ -26,7 +26,8 @@ impl Overview {
                 items.extend(summary.plan_needing_attention(plan));
             }
             items.extend(summary.cluster.maintenance.iter().map(|maintenance| Item {
-                state: maintenance.state.as_str(),
+                badge: maintenance.state.as_str().badge(),
+                is_fault: false,
                 title: format!("Maintenance of {}", maintenance.title()),
                 detail: format!("{name} · by {}", maintenance.by),
                 href: format!("/ui/clusters/{name}/maintenance"),
@@ -38,9 +39,7 @@ impl Overview {
             let detail = ShortIds::within([item.detail.as_str()]).shorten(&item.detail);
             item.detail = detail;
         }
-        let (mut urgent, rest): (Vec<Item>, Vec<Item>) = items
-            .into_iter()
-            .partition(|item| matches!(item.state, "blocked" | "action failed" | "drift" | "unhealthy"));
+        let (mut urgent, rest): (Vec<Item>, Vec<Item>) = items.into_iter().partition(|item| item.is_fault);
         urgent.extend(rest);
         urgent
     }

@@ -7,8 +7,8 @@ use std::cmp::Reverse;
 use askama::Template;
 use slotkeeper_core::domain::{Ack, Permission, ShardId};
 use slotkeeper_core::wire::{
-    AuditView, CauseView, MemberRole, MemberView, PlanDiff, Problem, ShardCount, ShortfallView, Timestamp,
-    TokenCreated, TokenView, WhoAmI,
+    AuditView, CauseView, FailureView, MemberRole, MemberView, PlanDiff, Problem, ShardCount, Timestamp, TokenCreated,
+    TokenView, WhoAmI,
 };
 
 use super::form::{Button, Buttons};
@@ -37,7 +37,7 @@ pub struct NewPlan<'a> {
     /// The changes that take effect at once, if the request needs no plan because it has no work to do on the servers.
     pub changes: &'a [String],
     /// The reasons why such a request is still not fulfilled.
-    pub shortfalls: &'a [ShortfallView],
+    pub failures: &'a [FailureView],
     /// Whether the user has asked only for a preview, so that `changes` are not saved yet.
     pub dry_run: bool,
     pub preview: Option<Review<'a>>,

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    CheckLevel, FindingCode, PlanId, PlanState, Rollback, RolloutState, ShardId, ShardState, Slot, SlotTable,
+    Activity, CheckLevel, Closure, FindingCode, PlanId, PlanState, Rollback, ShardId, ShardState, Slot, SlotTable,
 };
 use slotkeeper_core::wire::plan::{ActionKindView, MoveView, RebalanceView, ShardChangeView};
 use slotkeeper_core::wire::{ClusterView, FindingView, PlanView, WhoAmI};
@@ -36,8 +36,6 @@ pub struct Reviewer<'a> {
     pub user: &'a WhoAmI,
     pub cluster: &'a ClusterView,
     pub form: &'a Form,
-    /// Whether the rollout has succeeded, and the leader has found the cluster as requested.
-    pub is_fulfilled: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -243,7 +241,7 @@ impl<'a> Review<'a> {
     /// Returns a label that says whether the plan can be rolled back, and a short explanation to show with it.
     fn rollback(&self) -> (&'static str, &'static str) {
         match self.plan.rollback {
-            _ if self.plan.state.is_final() => ("Closed", "The plan has ended"),
+            _ if !self.plan.state.can_act() => ("Closed", "The plan has ended"),
             Rollback::Full => ("Possible", "Until the rollout ends"),
             Rollback::StaleCache => ("Possible", "May expose stale cache values"),
             Rollback::Partial => ("Partial", "Assignments, repairs and removals are final"),
@@ -297,27 +295,24 @@ impl<'a> Review<'a> {
         all.into_iter().filter_map(|(label, id)| Some((label, id.as_ref()?))).collect()
     }
 
-    /// Returns the text of the plan's badge.
-    pub(super) fn state(&self) -> &'static str {
-        match self.plan.rollout_state {
-            _ if !self.plan.shortfalls.is_empty() => "not fulfilled",
-            _ if self.plan.continued_by.is_some() => "continued",
-            _ if self.awaits_verdict() => "verifying",
-            Some(RolloutState::Running) if self.plan.waiting_for.is_some() => "waiting",
-            Some(state) => state.as_str(),
-            None if self.plan.freshness.fresh => self.plan.state.as_str(),
-            None => "stale",
-        }
+    /// Returns the plan that has superseded this one.
+    pub(super) fn successor(&self) -> Option<&PlanId> {
+        if self.plan.state == PlanState::Closed(Closure::Superseded) { self.plan.next.as_ref() } else { None }
+    }
+
+    /// Returns the follow-up plan that does the rest of the request.
+    pub(super) fn follow_up(&self) -> Option<&PlanId> {
+        if self.plan.state == PlanState::Continued { self.plan.next.as_ref() } else { None }
     }
 
     /// Returns whether the rollout has succeeded, but the controller has yet to confirm on the servers that the request
     /// is fulfilled.
-    pub(super) fn awaits_verdict(&self) -> bool {
-        self.plan.state == PlanState::Succeeded && self.reviewer().is_some_and(|reviewer| !reviewer.is_fulfilled)
+    pub(super) const fn is_verifying(&self) -> bool {
+        matches!(self.plan.state, PlanState::Running(Activity::Verifying))
     }
 
     pub(super) const fn is_open(&self) -> bool {
-        matches!(self.plan.state, PlanState::Proposed | PlanState::Approved)
+        self.plan.state.is_open()
     }
 
     const fn is_preview(&self) -> bool {

@@ -1,7 +1,7 @@
 //! The part of a plan's review page that lets the user act on the plan: a sentence on what happens next, and the
 //! buttons to approve, reject, refresh or start it. The execution of a plan is its *rollout*.
 
-use slotkeeper_core::domain::{Ineligibility, Permission, PlanState};
+use slotkeeper_core::domain::{Closure, Ineligibility, Permission, PlanState};
 use slotkeeper_core::wire::WhoAmI;
 
 use super::form::{Button, Buttons};
@@ -23,11 +23,11 @@ impl Review<'_> {
             }
             PlanState::Proposed => "Nothing changes until the plan is approved and an operator starts it.",
             PlanState::Approved => "The plan is approved. An operator can start the rollout.",
-            PlanState::Running => "The rollout has started.",
-            PlanState::Superseded => "A newer plan has replaced this one.",
+            state if state.is_rolling_out() => "The rollout has started.",
+            PlanState::Closed(Closure::Superseded) => "A newer plan has replaced this one.",
             PlanState::Aborted => "The rollout was aborted. A new plan can continue its changes.",
-            _ if self.plan.rollout_state.is_some() => "The rollout has ended.",
-            _ => "The plan was closed before any slot moved.",
+            _ if self.plan.started_at.is_some() => "The rollout has ended.",
+            _ => "The plan has ended before any slot moved.",
         }
     }
 
@@ -45,7 +45,7 @@ impl Review<'_> {
             _ => {}
         }
         if self.is_open() {
-            if !self.plan.freshness.fresh || self.plan.has_failures() {
+            if !self.plan.freshness.fresh || self.plan.has_failed_checks() {
                 buttons.push(operate("refresh", "Refresh plan"));
             }
             // These buttons open a confirmation page, and pass on the reason that the user has typed.
@@ -54,7 +54,7 @@ impl Review<'_> {
             if user.grants.may(Permission::Operate) {
                 buttons.push(close("withdraw", "Withdraw", ""));
             }
-        } else if self.plan.rollout_state.is_some() {
+        } else if self.plan.started_at.is_some() {
             buttons.push(Button::new("rollout", "View rollout", "").page_of(&path));
         }
         Buttons { buttons }
@@ -89,6 +89,6 @@ impl Review<'_> {
     fn require_startable(&self, button: Button) -> Button {
         button
             .disable_if(!self.plan.freshness.fresh, "The plan is stale and must be refreshed.")
-            .disable_if(self.plan.has_failures(), "A check failed. Fix the cause, then refresh the plan.")
+            .disable_if(self.plan.has_failed_checks(), "A check failed. Fix the cause, then refresh the plan.")
     }
 }

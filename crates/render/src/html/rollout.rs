@@ -4,7 +4,7 @@
 //! It reuses the names and the slot map of the plan's review page. The template `rollout.html` calls the methods.
 
 use askama::Template;
-use slotkeeper_core::domain::{Instant, Permission, RolloutState, RolloutVerb, SlotSet};
+use slotkeeper_core::domain::{Instant, Permission, PlanVerb, SlotSet};
 use slotkeeper_core::wire::RolloutView;
 use slotkeeper_core::wire::plan::MoveView;
 
@@ -55,11 +55,7 @@ impl RolloutPage<'_> {
     /// Returns the plan's estimate of the keys to move. Returns `None` if there is no estimate, or if the rollout is
     /// aborting, rolling back or over. The progress bar then leaves keys out.
     fn keys_est(&self) -> Option<u64> {
-        let is_moving = matches!(
-            self.rollout.state,
-            RolloutState::Running | RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked
-        );
-        self.rollout.progress.keys_est.filter(|_| is_moving)
+        self.rollout.progress.keys_est.filter(|_| self.rollout.aims_to_finish())
     }
 
     fn elapsed_seconds(&self) -> u64 {
@@ -100,23 +96,24 @@ impl RolloutPage<'_> {
     fn buttons(&self) -> Buttons {
         let path = review_path(&self.reviewer.cluster.name, &self.rollout.plan);
         // `after` returns the state to which a command would lead, or `None` if the present state does not allow it.
-        let allows = |verb| self.rollout.state.after(verb).is_some();
+        let direction = self.rollout.direction;
+        let allows = |verb| self.rollout.state.without_interruption(direction).after(verb).is_some();
         let resume = Button::new("resume", "Resume", "primary");
         let mut buttons = Vec::new();
-        if allows(RolloutVerb::Pause) {
+        if allows(PlanVerb::Pause) {
             buttons.push(Button::new("pause", "Pause", "primary"));
         } else if self.rollout.cause.is_some() {
             // `cause` is what blocks or delays the rollout, such as an unreachable node. To go on, the user may have to
             // accept a risk, such as the loss of the keys on that node, and does so on the confirmation page. An abort
             // or a rollback can be held up in the same way, so this branch does not ask `allows`.
             buttons.push(resume.page_of(&path));
-        } else if allows(RolloutVerb::Resume) {
+        } else if allows(PlanVerb::Resume(direction)) {
             buttons.push(resume);
         }
-        if allows(RolloutVerb::Abort) {
+        if allows(PlanVerb::Abort) {
             buttons.push(Button::new("abort", "Abort", "danger").page_of(&path));
         }
-        if allows(RolloutVerb::RollBack) {
+        if allows(PlanVerb::RollBack) {
             buttons.push(Button::new("rollback", "Roll back", "danger").page_of(&path));
         }
         let buttons = buttons.into_iter().map(|button| button.require(self.reviewer.user, Permission::Operate));

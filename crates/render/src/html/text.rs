@@ -6,7 +6,7 @@
 use std::fmt;
 
 use askama::filters::{Html, HtmlSafe};
-use slotkeeper_core::domain::{Condition, SlotRange};
+use slotkeeper_core::domain::{Activity, Closure, Condition, PlanState, SlotRange, StopReason};
 use slotkeeper_core::wire::{MemberView, Timestamp};
 
 use crate::format::{duration, iec};
@@ -85,35 +85,11 @@ impl Words for str {
 
     fn tone(&self) -> &'static str {
         match self {
-            "approved" | "succeeded" | "healthy" | "passed" | "new" | "granted" => "good",
-            "proposed" | "running" | "leader" | "moving" | "synchronizing" | "maintenance" | "restoring"
-            | "verifying" | "continued" => "info",
-            "warning"
-            | "stale"
-            | "pausing"
-            | "paused"
-            | "aborting"
-            | "rolling_back"
-            | "draining"
-            | "recovering"
-            | "unknown"
-            | "no-replica"
-            | "one-zone"
-            | "requested"
-            | "overdue"
-            | "waiting"
-            | "at risk"
-            | "nearly-full"
-            | "completed_with_possible_loss" => "warn",
-            "failed"
-            | "action failed"
-            | "not fulfilled"
-            | "blocked"
-            | "rejected"
-            | "completed_with_data_loss"
-            | "drift"
-            | "unhealthy"
-            | "lost" => "bad",
+            "healthy" | "passed" | "new" | "granted" => "good",
+            "leader" | "moving" | "synchronizing" | "maintenance" | "restoring" => "info",
+            "warning" | "draining" | "recovering" | "unknown" | "no-replica" | "one-zone" | "requested" | "overdue"
+            | "at risk" | "nearly-full" => "warn",
+            "failed" | "drift" | "unhealthy" | "lost" => "bad",
             // The remaining conditions of a node, such as `unreachable`, are all faults.
             _ if Condition::ALL.iter().any(|condition| condition.as_str() == self) => "bad",
             _ => "",
@@ -121,14 +97,30 @@ impl Words for str {
     }
 
     fn badge(&self) -> Markup {
-        let tone = self.tone();
-        let label = if self == "proposed" { "awaiting review" } else { self };
-        Markup(format!(r#"<span class="badge {tone}">{}</span>"#, escape(label.replace(['_', '-'], " ").sentence())))
+        format_badge(self, self.tone())
     }
+}
+
+fn format_badge(label: &str, tone: &str) -> Markup {
+    Markup(format!(r#"<span class="badge {tone}">{}</span>"#, escape(label.replace(['_', '-'], " ").sentence())))
 }
 
 pub trait ToHtml {
     fn html(&self) -> Markup;
+}
+
+/// Renders the state as a badge.
+impl ToHtml for PlanState {
+    fn html(&self) -> Markup {
+        let tone = match self {
+            Self::Approved | Self::Done => "good",
+            Self::Proposed | Self::Running(Activity::Moving | Activity::Verifying) | Self::Continued => "info",
+            Self::Stopped(StopReason::Blocked) | Self::Failed(_) | Self::Closed(Closure::Rejected) => "bad",
+            Self::Running(_) | Self::Stopped(_) => "warn",
+            Self::Aborted | Self::RolledBack | Self::Closed(_) => "",
+        };
+        format_badge(&self.to_string(), tone)
+    }
 }
 
 impl ToHtml for Timestamp {

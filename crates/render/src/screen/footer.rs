@@ -28,11 +28,11 @@ impl Screen<'_> {
             let line = format!("The plan waits for {}.", escape(&wait.message));
             let _ = writeln!(text, "{}", wrap(&line, WIDTH).join("\n"));
         }
-        if let Some(follow_up) = &self.plan.continued_by {
+        if let (PlanState::Continued, Some(follow_up)) = (self.plan.state, &self.plan.next) {
             let _ = writeln!(text, "Plan {follow_up} does the rest of the request.");
         }
-        for shortfall in &self.plan.shortfalls {
-            let line = format!("The request is not fulfilled: {}", escape(&shortfall.message));
+        for failure in &self.plan.failures {
+            let line = format!("The request is not fulfilled: {}", escape(&failure.message));
             let _ = writeln!(text, "{}", wrap(&line, WIDTH).join("\n"));
         }
         if let Some(failure) = &self.plan.start_failure {
@@ -56,7 +56,7 @@ impl Screen<'_> {
     /// Says what an abort and a rollback would do. By default, only a plan that cannot be fully undone says so.
     pub(super) fn undo(&self) -> Option<&'static str> {
         let plan = self.plan;
-        let applies = !plan.actions.is_empty() && !plan.state.is_final();
+        let applies = !plan.actions.is_empty() && plan.state.can_act();
         let is_shown = self.is_detailed() || plan.rollback != Rollback::Full;
         (applies && is_shown).then(|| describe_undo(plan.rollback))
     }

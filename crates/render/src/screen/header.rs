@@ -5,7 +5,7 @@
 
 use std::fmt::Write as _;
 
-use slotkeeper_core::domain::{FindingCode, Instant, PlanState};
+use slotkeeper_core::domain::{Closure, FindingCode, Instant, PlanState, StopReason};
 use slotkeeper_core::wire::plan::PlanView;
 use slotkeeper_core::wire::timestamp::Timestamp;
 
@@ -26,7 +26,7 @@ impl Screen<'_> {
         // An offline plan was made without a controller, so it has no authenticated author.
         let author = if plan.is_offline() { "offline".to_owned() } else { format!("by {}", plan.author.describe()) };
         let _ = write!(text, "cluster {} | {author} {created}", self.cluster);
-        if matches!(plan.state, PlanState::Proposed | PlanState::Approved) {
+        if plan.state.is_open() {
             let _ = write!(text, " | {}", expiry(plan.expires_at.0, self.now));
         }
         let _ = writeln!(text, "\ndigest {}", plan.digest);
@@ -44,9 +44,7 @@ impl Screen<'_> {
             let _ = writeln!(text, "ended by {} {}{reason}", ended.by.describe(), minute(ended.at));
         }
         text += &self.windows();
-        for (label, other) in
-            [("supersedes", &plan.supersedes), ("superseded by", &plan.superseded_by), ("reverts", &plan.reverts)]
-        {
+        for (label, other) in [("supersedes", &plan.supersedes), ("next", &plan.next), ("reverts", &plan.reverts)] {
             if let Some(id) = other {
                 let _ = writeln!(text, "{label} {id}");
             }
@@ -71,8 +69,8 @@ impl Screen<'_> {
         /// The word `Plan`, the quotes and the spaces.
         const FIXED_WIDTH: usize = 11;
         let plan = self.plan;
-        let mut state = plan.state.as_str().to_uppercase().replace('_', " ");
-        if matches!(plan.state, PlanState::Proposed | PlanState::Approved) {
+        let mut state = plan.state.to_string().to_uppercase();
+        if plan.state.is_open() {
             let _ = write!(state, " ({} of {} approvals)", plan.approvals.len(), plan.approvals_required);
         }
         let max_width = WIDTH.saturating_sub(plan.id.as_str().len() + state.chars().count() + FIXED_WIDTH);
@@ -84,11 +82,11 @@ impl Screen<'_> {
     /// Says on which version (epoch) of the topology the plan is based. By default, only a stale plan says so.
     fn epoch_line(&self) -> String {
         let PlanView { base, freshness, state, .. } = self.plan;
-        let is_stale = !freshness.fresh && !state.is_final();
+        let is_stale = !freshness.fresh && state.can_act();
         if !is_stale && !self.is_detailed() {
             return String::new();
         }
-        if state.is_final() {
+        if !state.can_act() {
             return format!("based on epoch {}\n", base.epoch);
         }
         let verdict = if is_stale { self.paint(Style::Bad, "STALE") } else { self.paint(Style::Good, "FRESH") };
@@ -138,14 +136,14 @@ impl Screen<'_> {
 
 const fn state_style(state: PlanState) -> Style {
     match state {
-        PlanState::Approved | PlanState::Succeeded => Style::Good,
-        PlanState::Proposed | PlanState::Running => Style::Bold,
-        PlanState::Expired | PlanState::Superseded | PlanState::Withdrawn | PlanState::CompletedWithPossibleLoss => {
-            Style::Warn
-        }
-        PlanState::Rejected | PlanState::Aborted | PlanState::RolledBack | PlanState::CompletedWithDataLoss => {
-            Style::Bad
-        }
+        PlanState::Approved | PlanState::Done => Style::Good,
+        PlanState::Proposed | PlanState::Running(_) | PlanState::Continued => Style::Bold,
+        PlanState::Stopped(StopReason::Blocked)
+        | PlanState::Failed(_)
+        | PlanState::Aborted
+        | PlanState::RolledBack
+        | PlanState::Closed(Closure::Rejected) => Style::Bad,
+        PlanState::Stopped(_) | PlanState::Closed(_) => Style::Warn,
     }
 }
 

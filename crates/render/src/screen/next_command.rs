@@ -1,6 +1,6 @@
 //! Suggests what to do next with a plan, such as approving or starting it: as a command, or as a request of the API.
 
-use slotkeeper_core::domain::{CheckLevel, FindingCode, PlanState};
+use slotkeeper_core::domain::{CheckLevel, Closure, FindingCode, PlanState};
 use slotkeeper_core::wire::plan::{ActionKindView, PlanView};
 
 /// Returns the suggested next commands, ready to paste. `global_flags` is empty, or has the flags that they need to
@@ -20,9 +20,9 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
         PlanState::Approved if !plan.starts_on_approval => {
             vec![format!("Next: slotkeeper{global_flags} plan start {id}")]
         }
-        PlanState::Approved | PlanState::Running => vec![format!("Next: slotkeeper{global_flags} rollout watch {id}")],
-        PlanState::Superseded => {
-            plan.superseded_by.iter().map(|other| format!("Next: slotkeeper{global_flags} plan show {other}")).collect()
+        state if state.can_act() => vec![format!("Next: slotkeeper{global_flags} rollout watch {id}")],
+        PlanState::Closed(Closure::Superseded) => {
+            plan.next.iter().map(|other| format!("Next: slotkeeper{global_flags} plan show {other}")).collect()
         }
         PlanState::Aborted => {
             let mut lines = vec![format!("To continue: slotkeeper{global_flags} plan refresh {id}")];
@@ -31,7 +31,7 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
             }
             lines
         }
-        state if state.is_complete() && can_be_reverted(plan) => {
+        state if state.is_complete() && plan.started_at.is_some() && can_be_reverted(plan) => {
             vec![format!("To undo: slotkeeper{global_flags} plan create --revert {id}")]
         }
         _ => Vec::new(),
@@ -44,7 +44,7 @@ pub(super) fn next_request(plan: &PlanView, cluster: &str) -> String {
         PlanState::Proposed | PlanState::Approved if needs_refresh(plan) => ("POST", "refresh"),
         PlanState::Proposed => ("POST", "approvals"),
         PlanState::Approved => ("POST", "rollout"),
-        PlanState::Running => ("GET", "outcome"),
+        PlanState::Running(_) | PlanState::Stopped(_) => ("GET", "outcome"),
         _ => return String::new(),
     };
     format!("Next: {method} /v1/clusters/{cluster}/plans/{}/{resource}\n", plan.id)
@@ -53,7 +53,7 @@ pub(super) fn next_request(plan: &PlanView, cluster: &str) -> String {
 /// Returns whether the plan must be computed again (*refreshed*) before it can start, because the cluster has changed
 /// since it was made or a check has failed.
 fn needs_refresh(plan: &PlanView) -> bool {
-    !plan.freshness.fresh || plan.has_failures()
+    !plan.freshness.fresh || plan.has_failed_checks()
 }
 
 fn suggest_refresh(plan: &PlanView, global_flags: &str) -> Vec<String> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join3;
 use slotkeeper_core::domain::{
-    ActionKind, Drift, FindingCode, NodeId, PlanBody, RolloutState, Sample, Slot, SlotSet, Topology,
+    ActionKind, Drift, FindingCode, NodeId, PlanBody, PlanState, Sample, Slot, SlotSet, StopReason, Topology,
 };
 use slotkeeper_driver::drift::{self, ExpectedChanges};
 use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey};
@@ -177,8 +177,8 @@ impl<'a> RunningRollout<'a> {
 
     /// Returns whether keys may be on their way between two nodes.
     fn is_moving(self) -> bool {
-        let rollout = self.before.active_plan().and_then(|record| record.rollout.as_ref());
-        rollout.is_some_and(|rollout| rollout.state != RolloutState::Paused)
+        let Some(record) = self.before.active_plan() else { return false };
+        !matches!(record.state, PlanState::Stopped(StopReason::Paused | StopReason::Restored))
     }
 
     /// Adds what the rollout has been doing since the observation began.

@@ -22,14 +22,14 @@ pub(super) fn find_continued_resizes(cluster: &Cluster, task: &Task, requested: 
 /// size.
 fn find_stopped_growth(cluster: &Cluster) -> Resizes {
     // Replay the plans from the oldest to the newest.
-    let mut records: Vec<_> = cluster.plans.values().collect();
+    let mut records: Vec<_> = cluster.plans.values().filter(|record| record.rollout.is_some()).collect();
     records.sort_by_key(|record| record.sequence);
     let mut stopped = Resizes::new();
     for record in records {
         let intent = &record.plan.intent;
         match (record.state, &intent.scope) {
             (PlanState::Aborted, _) => stopped.extend(list_growing_shards(cluster, &record.plan)),
-            (PlanState::Succeeded, _) if is_cut_short(record) => {
+            (state, _) if state.has_succeeded() && is_cut_short(record) => {
                 stopped.extend(list_growing_shards(cluster, &record.plan));
             }
             // This plan has finished the resizes in its scope.
@@ -37,7 +37,9 @@ fn find_stopped_growth(cluster: &Cluster) -> Resizes {
                 stopped.retain(|id, _| !resized.contains_key(id));
             }
             // A rebalance has brought every shard to its size.
-            (PlanState::Succeeded, None) if matches!(intent.goal, Goal::Balance { .. } | Goal::BalanceLoad { .. }) => {
+            (state, None)
+                if state.has_succeeded() && matches!(intent.goal, Goal::Balance { .. } | Goal::BalanceLoad { .. }) =>
+            {
                 stopped.clear();
             }
             _ => {}

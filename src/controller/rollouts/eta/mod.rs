@@ -60,7 +60,10 @@ impl Rollouts<'_> {
     #[must_use]
     pub fn estimate_remaining_seconds(self, record: &PlanRecord) -> Option<(u64, u64)> {
         let plan = &record.plan;
-        let rollout = record.rollout.as_ref().filter(|rollout| is_advancing(rollout))?;
+        if !is_advancing(record) {
+            return None;
+        }
+        let rollout = record.rollout.as_ref()?;
         // After the move of a cache's slots, the leader copies their values to the new owner, and the rollout lasts
         // until it is done. Only the slots are on record, not how many values they have, so there is no estimate.
         if !rollout.unmoved_values.is_empty() {

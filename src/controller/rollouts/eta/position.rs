@@ -3,7 +3,9 @@
 //! In Redis Cluster, an action copies the keys, and its slots change their owner at its end. In a cache, they change
 //! their owner as soon as the action begins, and the action then stays in flight for the overlap.
 
-use slotkeeper_core::domain::{Action, ActionState, CauseCode, Instant, Migrated, Rollout, RolloutState, opens_at};
+use slotkeeper_core::domain::{
+    Action, ActionState, Activity, CauseCode, Instant, Migrated, PlanState, Rollout, opens_at,
+};
 
 use crate::controller::PlanRecord;
 
@@ -96,15 +98,14 @@ pub(super) fn count_work(slots: u32, data: Migrated) -> u128 {
     u128::from(slots) * SLOT_WORK + u128::from(data.keys) * KEY_WORK + u128::from(data.bytes)
 }
 
-/// Returns whether the rollout may begin actions, forwards or in a rollback. One that was `restored` from a backup does
-/// nothing until an operator resumes it, whatever its state is.
-pub(super) fn is_advancing(rollout: &Rollout) -> bool {
-    !rollout.restored && matches!(rollout.state, RolloutState::Running | RolloutState::RollingBack)
+/// Returns whether the rollout may begin actions, forwards or in a rollback, when it has its turn.
+pub(super) const fn is_advancing(record: &PlanRecord) -> bool {
+    matches!(record.state_without_interruption(), PlanState::Running(Activity::Moving | Activity::RollingBack))
 }
 
 /// Returns whether the time that passes now counts towards the measured speed.
 fn is_moving_slots(record: &PlanRecord, rollout: &Rollout, slots_in_flight: u32, now: Instant) -> bool {
-    if !is_advancing(rollout) {
+    if !is_advancing(record) {
         return false;
     }
     // A *cause* is what the leader has reported as delaying the rollout, such as a node that is down.

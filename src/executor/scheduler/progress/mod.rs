@@ -9,7 +9,7 @@ mod retries;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionId, Arrival, Cause, DataLossReport, NodeId, RolloutState, Route, SlotSet};
+use slotkeeper_core::domain::{ActionId, Arrival, Cause, DataLossReport, NodeId, PlanState, Route, SlotSet};
 use slotkeeper_driver::{StopSignal, Transfer};
 
 use self::observe::ActionStart;
@@ -120,7 +120,7 @@ pub struct LocalProgress {
 
     // The rollout's state, as `observe` last saw it.
     //
-    last_state: Option<RolloutState>,
+    last_state: Option<PlanState>,
     /// When this leader first saw `last_state`.
     state_since_ms: u64,
 }

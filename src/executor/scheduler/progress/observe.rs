@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{ActionId, ActionState, Instant, Rollout, RolloutState};
+use slotkeeper_core::domain::{ActionId, ActionState, Activity, Instant, PlanState, Rollout};
 
 use super::LocalProgress;
 
@@ -16,21 +16,21 @@ pub(super) struct ActionStart {
 }
 
 impl LocalProgress {
-    /// Updates the local progress to match the replicated `rollout`, dropping entries that no longer apply. The wall
-    /// clock `now` is only used to compute how long newly seen actions have been in flight.
-    pub fn observe(&mut self, rollout: &Rollout, now_ms: u64, now: Instant) {
+    /// Updates the local progress to match the plan's `state` and `rollout`, dropping entries that no longer apply.
+    /// The wall clock `now` is only used to compute how long newly seen actions have been in flight.
+    pub fn observe(&mut self, state: PlanState, rollout: &Rollout, now_ms: u64, now: Instant) {
         let in_flight: BTreeMap<ActionId, Instant> =
             rollout.in_flight().map(|id| (id, rollout.actions[&id].since)).collect();
         self.forget_ended_actions(&in_flight);
-        self.track_failures_before_resume(rollout);
-        self.update_deferred(rollout, now_ms);
+        self.track_failures_before_resume(state, rollout);
+        self.update_deferred(state, rollout, now_ms);
         let is_first_call = self.last_state.is_none();
         if is_first_call {
             // The moves in flight have begun under the present limit. `request_stops` must not take it for a new one.
             self.last_slots_per_second = rollout.slots_per_second;
         }
-        if self.last_state != Some(rollout.state) {
-            self.enter_state(rollout.state, now_ms);
+        if self.last_state != Some(state) {
+            self.enter_state(state, now_ms);
         }
         // Drop the driver's request to abort. An abort already fulfills it, and it must not cut a rollback short.
         if rollout.is_ending() {
@@ -60,12 +60,12 @@ impl LocalProgress {
     ///
     /// Suppose that action 7 fails in a paused rollout, the operator resumes, and only then is the failure committed.
     /// Action 7 would stay failed, and would block the rollout again.
-    fn track_failures_before_resume(&mut self, rollout: &Rollout) {
+    fn track_failures_before_resume(&mut self, state: PlanState, rollout: &Rollout) {
         // The failure is still uncommitted (`Begun`), or is committed and has not been retried (`Failed`).
         let awaits_retry =
             |id: &ActionId| matches!(rollout.state_of(*id), Some(ActionState::Begun | ActionState::Failed));
         self.failed_before_resume.retain(|id| awaits_retry(id) && !self.executing.contains(id));
-        if awaits_resume(rollout.state) {
+        if awaits_resume(state) {
             self.failed_before_resume.extend(self.failed.keys());
         }
         // After a loss of keys, the scheduler fails the actions that have not reached the driver.
@@ -76,7 +76,7 @@ impl LocalProgress {
     }
 
     /// Keeps only the deferred actions that the rollout still has to begin.
-    fn update_deferred(&mut self, rollout: &Rollout, now_ms: u64) {
+    fn update_deferred(&mut self, state: PlanState, rollout: &Rollout, now_ms: u64) {
         let has_revert_succeeded = self.deferred.keys().any(|id| rollout.state_of(*id) == Some(ActionState::Reverted));
         if has_revert_succeeded {
             // The problem may be fixed, so retry the other deferred actions immediately.
@@ -84,7 +84,7 @@ impl LocalProgress {
                 deferral.not_before_ms = deferral.not_before_ms.min(now_ms);
             }
         }
-        if rollout.state == RolloutState::Running {
+        if state == PlanState::Running(Activity::Moving) {
             // A pending action has not begun, or has stopped early. Any other has begun after all.
             self.deferred.retain(|id, _| rollout.is_pending(*id));
         } else {
@@ -96,7 +96,7 @@ impl LocalProgress {
     }
 
     /// Resets what applied only to the rollout's previous state.
-    fn enter_state(&mut self, state: RolloutState, now_ms: u64) {
+    fn enter_state(&mut self, state: PlanState, now_ms: u64) {
         self.last_state = Some(state);
         self.state_since_ms = now_ms;
         // The state machine clears `rollout.cause` when the rollout changes state, so the cause must be reported again
@@ -107,7 +107,7 @@ impl LocalProgress {
         // The servers may have changed during a pause, so do not merge moves on the basis of earlier transfers.
         self.transfers.clear();
         // The rollout was resumed, so forget the errors that blocked it and retry deferred actions.
-        if state == RolloutState::Running {
+        if state == PlanState::Running(Activity::Moving) {
             self.block_request = None;
             self.deferred.clear();
         }
@@ -129,8 +129,8 @@ impl LocalProgress {
     }
 }
 
-const fn awaits_resume(state: RolloutState) -> bool {
-    matches!(state, RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked)
+const fn awaits_resume(state: PlanState) -> bool {
+    state.is_paused() || state.is_blocked() || state.is_restored()
 }
 
 fn signed(ms: u64) -> i64 {

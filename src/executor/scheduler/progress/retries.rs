@@ -6,7 +6,7 @@
 //! | It is partly applied | `mark_incomplete` | 1, 2, 4, 5, 5, ... | An abort or a repair gives it up |
 //! | It could not begin or be reverted | `defer` | 1, 2, 4, 8, 16, 30, ... | The rollout blocks; a rollback goes on |
 
-use slotkeeper_core::domain::{ActionId, Cause, RolloutState};
+use slotkeeper_core::domain::{ActionId, Activity, Cause, PlanState};
 
 use super::LocalProgress;
 
@@ -81,7 +81,8 @@ impl LocalProgress {
 
     /// Returns whether an abort has waited long enough, and leaves partly applied actions to a repair.
     pub fn is_abort_overdue(&self, now_ms: u64) -> bool {
-        self.last_state == Some(RolloutState::Aborting) && now_ms >= self.state_since_ms + ABORT_RETRY_MS
+        self.last_state == Some(PlanState::Running(Activity::Aborting))
+            && now_ms >= self.state_since_ms + ABORT_RETRY_MS
     }
 
     /// Postpones an action that could not begin or could not be reverted.

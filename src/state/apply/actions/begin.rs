@@ -4,7 +4,7 @@
 //! Each claim gets a higher *fencing number*, with which the data nodes can refuse an earlier mover.
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionState, CauseCode, Epoch, PlanId, Rejection, Rollout, RolloutState,
+    Action, ActionId, ActionKind, ActionState, Activity, CauseCode, Epoch, PlanId, PlanState, Rejection, Rollout,
     ValueHandling, Version, opens_at, plural,
 };
 
@@ -31,7 +31,7 @@ pub(in crate::state::apply) fn begin(
     let (actions, rollout) = resolve(cluster, context, id, ids, BEGIN_VERB)?;
     // A rollout that was restored from a backup accepts no starts until it is resumed. This includes repeated starts,
     // because an action recorded as in flight may have finished after the backup was taken.
-    if rollout.restored {
+    if cluster.plans[id].state.is_restored() {
         return Err(reject(actions[0].id, "the rollout was restored and not resumed".to_owned()));
     }
     let pending: Vec<_> = actions.iter().filter(|action| !is_repeated_start(cluster, rollout, action.id)).collect();
@@ -119,7 +119,7 @@ fn is_repeated_start(cluster: &Cluster, rollout: &Rollout, action: ActionId) -> 
     if cluster.driver.capabilities().external_movers {
         return false;
     }
-    if rollout.state == RolloutState::RollingBack {
+    if rollout.is_rolling_back() {
         is_in(rollout, action, &[ActionState::Reverting, ActionState::Reverted])
     } else {
         is_in(rollout, action, &[ActionState::Begun, ActionState::Done])
@@ -135,10 +135,10 @@ fn check_may_begin(
 ) -> Result<Direction, Rejection> {
     let rollout = active_rollout(cluster, id, BEGIN_VERB)?;
     let first = pending[0].id;
-    let direction = match rollout.state {
-        RolloutState::Running => Direction::Forward,
-        RolloutState::RollingBack => Direction::Reverse,
-        state => return Err(reject(first, format!("the rollout is {}", state.as_str()))),
+    let direction = match cluster.plans[id].state_without_interruption() {
+        PlanState::Running(Activity::Moving) => Direction::Forward,
+        PlanState::Running(Activity::RollingBack) => Direction::Reverse,
+        state => return Err(reject(first, format!("the rollout is {state}"))),
     };
     // An urgent plan has set this rollout aside, or is waiting for its actions in flight to end.
     if cluster.is_interrupted(id) || cluster.must_yield() {

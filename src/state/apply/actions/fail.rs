@@ -1,6 +1,6 @@
 //! Records that an action of a rollout has failed, or that a rollback has failed to revert it.
 
-use slotkeeper_core::domain::{Action, ActionId, ActionState, Cause, CauseCode, PlanId, Rejection, RolloutState};
+use slotkeeper_core::domain::{Action, ActionId, ActionState, Cause, CauseCode, PlanId, Rejection};
 
 use super::{direction_in_flight, resolve, set_progress, with_merged};
 use crate::state::apply::active::{active_rollout, active_rollout_mut, end_when_idle};
@@ -39,7 +39,7 @@ fn fail_one(
         Direction::Reverse if rollout.actions[&action.id].moved.is_empty() => ActionState::Done,
         Direction::Reverse => ActionState::Stopped,
     };
-    let is_left_to_repair = error.code == CauseCode::ActionIncomplete && rollout.state != RolloutState::Aborting;
+    let is_left_to_repair = error.code == CauseCode::ActionIncomplete && !rollout.is_aborting();
     if is_left_to_repair {
         // This entry says which keys the Redis target has taken. The repair returns those keys to the source, and the
         // leader's next check for lost keys would then miss them on the target.

@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{
     ActionKind, Maintenance, MaintenanceKey, MaintenanceState, NodeId, Permission, Plan, PlanBody, PlanState,
-    Rejection, RolloutState, Version,
+    Rejection, Version,
 };
 
 use super::{Context, Outcome, propose, review, roll, rollout};
@@ -163,11 +163,10 @@ fn rejoin(
 /// Rolls back the plan of a rejoin if it is blocked, so that another can replace it.
 fn undo_rejoin(cluster: &mut Cluster, context: &Context<'_>, key: &MaintenanceKey) -> Result<Outcome, Rejection> {
     let Some(record) = cluster.maintenance_plan(key) else { return Ok(Outcome::default()) };
-    let Some(rollout) = &record.rollout else { return Ok(Outcome::default()) };
     // A maintenance has only two kinds of plan: switchovers and rejoins.
     let is_rejoin = !record.plan.intent.switchover;
     // After a restore from a backup, only an operator may decide how a rollout goes on.
-    if !is_rejoin || rollout.state != RolloutState::Blocked || rollout.restored {
+    if !is_rejoin || !record.state.is_blocked() {
         return Ok(Outcome::default());
     }
     let plan = record.plan.id.clone();

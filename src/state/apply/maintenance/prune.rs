@@ -1,6 +1,6 @@
 //! Adapts each *maintenance*, which reserves nodes for a restart, to the nodes and plans that a command has changed.
 
-use slotkeeper_core::domain::{Address, MaintenanceState, PlanState};
+use slotkeeper_core::domain::{Address, MaintenanceState};
 
 use crate::state::{AuditEvent, Change, Cluster};
 
@@ -16,10 +16,10 @@ impl Cluster {
             maintenance.nodes.retain(|node| self.nodes.contains_key(node));
             maintenance.former_primaries.retain(|node| self.nodes.contains_key(node));
             let plan = maintenance.plan.as_ref().and_then(|id| self.plans.get(id)).map(|record| record.state);
-            let final_plan_state = plan.filter(|state| state.is_final());
+            let final_plan_state = plan.filter(|state| !state.can_act());
             let is_over = match (maintenance.state, final_plan_state) {
                 // After a successful switchover, the maintenance stays, and the caller's next request is granted.
-                (MaintenanceState::Requested, Some(state)) => state != PlanState::Succeeded,
+                (MaintenanceState::Requested, Some(state)) => !state.has_succeeded(),
                 (MaintenanceState::Restoring, Some(_)) => true,
                 _ => false,
             };

@@ -30,7 +30,7 @@ impl Cluster {
     /// Returns the plan of the maintenance that has this key, if that plan is open or running.
     #[must_use]
     pub fn maintenance_plan(&self, key: &MaintenanceKey) -> Option<&Arc<PlanRecord>> {
-        self.plans.get(self.maintenance_of(key)?.plan.as_ref()?).filter(|record| !record.state.is_final())
+        self.plans.get(self.maintenance_of(key)?.plan.as_ref()?).filter(|record| record.state.can_act())
     }
 
     /// Returns the nodes that are in any maintenance.

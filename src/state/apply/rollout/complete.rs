@@ -1,11 +1,12 @@
 //! Ends a *rollout*, which is the execution of a plan.
 
-use slotkeeper_core::domain::{ActionState, Plan, PlanId, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb};
+use slotkeeper_core::domain::{ActionState, Activity, Plan, PlanId, PlanState, Rejection, Rollout};
 
 use crate::state::apply::active::{
-    active_rollout, active_rollout_mut, end_when_idle, final_transition, finish_rollout, invalid_rollout_state,
-    rollout_outcome,
+    active_rollout, active_rollout_mut, end_when_idle, find_early_end, finish_rollout, set_rollout_state,
 };
+use crate::state::apply::review::plan_outcome;
+use crate::state::apply::staleness::invalid_plan_state;
 use crate::state::apply::{Context, Outcome, actions};
 use crate::state::{AuditEvent, Cluster};
 
@@ -20,26 +21,20 @@ pub(in crate::state::apply) fn complete(
         return Err(Rejection::conflict(format!("cannot complete plan {id}: its rollout has yielded to urgent work")));
     }
     // An abort or a rollback ends here. The rest of the function is for a rollout that has run to its end.
-    if let Some(transition) = final_transition(rollout) {
-        let audit = finish_rollout(cluster, context, id, transition);
-        return Ok(rollout_outcome(cluster, id, audit));
+    let record = &cluster.plans[id];
+    if let Some(event) = find_early_end(record) {
+        let audit = finish_rollout(cluster, context, id, event);
+        return Ok(plan_outcome(cluster, id, audit));
     }
-    if rollout.state.after(RolloutVerb::Succeed).is_none() {
-        return Err(invalid_rollout_state(rollout, "complete"));
+    if record.state != PlanState::Running(Activity::Moving) {
+        return Err(invalid_plan_state(id, record.state, "complete"));
     }
-    let plan = &cluster.plans[id].plan;
+    let plan = &record.plan;
     check_all_done(cluster, plan, rollout)?;
     let actions = plan.body.actions.len();
     let event = AuditEvent::RolloutCompleted { actions, data_loss: rollout.data_loss.is_certain() };
-    let transition = if rollout.data_loss.is_empty() {
-        (RolloutVerb::Succeed, PlanVerb::Succeed, event)
-    } else if rollout.data_loss.is_certain() {
-        (RolloutVerb::CompleteWithDataLoss, PlanVerb::CompleteWithDataLoss, event)
-    } else {
-        (RolloutVerb::CompleteWithPossibleLoss, PlanVerb::CompleteWithPossibleLoss, event)
-    };
-    let audit = finish_rollout(cluster, context, id, transition);
-    Ok(rollout_outcome(cluster, id, audit))
+    let audit = finish_rollout(cluster, context, id, event);
+    Ok(plan_outcome(cluster, id, audit))
 }
 
 /// Checks that every action is done, and that its slots belong to its target.
@@ -74,8 +69,8 @@ pub(in crate::state::apply) fn abort_at_once(
     context: &Context<'_>,
 ) -> Result<Outcome, Rejection> {
     let Some(id) = cluster.active.clone() else { return Ok(Outcome::default()) };
+    set_rollout_state(cluster, &id, PlanState::Running(Activity::Aborting));
     let rollout = active_rollout_mut(cluster, &id)?;
-    rollout.state = RolloutState::Aborting;
     rollout.reason = context.reason.map(str::to_owned);
     let in_flight: Vec<_> = rollout.in_flight().collect();
     let mut outcome = if in_flight.is_empty() {

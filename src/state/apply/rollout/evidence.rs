@@ -7,7 +7,8 @@ use slotkeeper_core::domain::{
     ActionId, ActionState, Arrival, Checkpoint, Migrated, PlanId, Rejection, ShardId, TargetMemory,
 };
 
-use crate::state::apply::active::{active_rollout, active_rollout_mut, rollout_outcome};
+use crate::state::apply::active::{active_rollout, active_rollout_mut};
+use crate::state::apply::review::plan_outcome;
 use crate::state::apply::{Context, Outcome};
 use crate::state::{AuditEvent, Cluster};
 
@@ -26,7 +27,7 @@ pub(in crate::state::apply) fn add_checkpoints(
         evidence.add_checkpoint(shard, context.now, checkpoint.clone());
         audit.push(AuditEvent::CheckpointAdded { shard: shard.clone(), node: checkpoint.node.clone() });
     }
-    Ok(rollout_outcome(cluster, id, audit))
+    Ok(plan_outcome(cluster, id, audit))
 }
 
 /// Records the slots that the target of an unfinished move has announced as its own, or is about to, with their key
@@ -48,7 +49,7 @@ pub(in crate::state::apply) fn set_claim(
         None => rollout.evidence.claims.remove(&action),
     };
     let slots = claim.iter().flat_map(|claim| &claim.keys).map(|(slot, _)| *slot).collect();
-    Ok(rollout_outcome(cluster, id, vec![AuditEvent::SlotsClaimed { action, slots }]))
+    Ok(plan_outcome(cluster, id, vec![AuditEvent::SlotsClaimed { action, slots }]))
 }
 
 /// Records what the executor has measured on a shard that receives slots: its memory growth and its evictions.
@@ -60,7 +61,7 @@ pub(in crate::state::apply) fn set_target_memory(
 ) -> Result<Outcome, Rejection> {
     active_rollout(cluster, id, "record the memory of a target")?;
     active_rollout_mut(cluster, id)?.evidence.memory.insert(shard.clone(), memory);
-    Ok(rollout_outcome(cluster, id, vec![AuditEvent::MemoryMeasured { shard: shard.clone(), memory }]))
+    Ok(plan_outcome(cluster, id, vec![AuditEvent::MemoryMeasured { shard: shard.clone(), memory }]))
 }
 
 /// Records how many keys and bytes the rollout has moved so far.
@@ -71,5 +72,5 @@ pub(in crate::state::apply) fn set_migrated(
 ) -> Result<Outcome, Rejection> {
     active_rollout(cluster, id, "record progress")?;
     active_rollout_mut(cluster, id)?.migrated = total;
-    Ok(rollout_outcome(cluster, id, vec![AuditEvent::KeysMigrated { keys: total.keys, bytes: total.bytes }]))
+    Ok(plan_outcome(cluster, id, vec![AuditEvent::KeysMigrated { keys: total.keys, bytes: total.bytes }]))
 }

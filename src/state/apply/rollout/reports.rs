@@ -1,9 +1,13 @@
 //! Records what the leader tells operators about a rollout: its warnings, its lost keys, and its *cause*, which is the
 //! message that says why it waits or is blocked.
 
-use slotkeeper_core::domain::{Cause, CauseCode, DataLossReport, PlanId, Rejection, RolloutState, RolloutVerb};
+use slotkeeper_core::domain::{
+    Activity, Cause, CauseCode, DataLossReport, PlanId, PlanState, PlanVerb, Rejection, StopReason,
+};
 
-use crate::state::apply::active::{active_rollout, active_rollout_mut, invalid_rollout_state, rollout_outcome};
+use crate::state::apply::active::{active_rollout, active_rollout_mut, set_rollout_state};
+use crate::state::apply::review::plan_outcome;
+use crate::state::apply::staleness::invalid_plan_state;
 use crate::state::apply::{Outcome, TEXT_MAX_BYTES};
 use crate::state::{AuditEvent, Cluster};
 
@@ -12,19 +16,20 @@ const WARNINGS_MAX: usize = 16;
 
 /// Records that the executor cannot make progress, and why.
 pub(in crate::state::apply) fn block(cluster: &mut Cluster, id: &PlanId, cause: &Cause) -> Result<Outcome, Rejection> {
-    let rollout = active_rollout(cluster, id, "block")?;
-    let state = match rollout.state {
+    active_rollout(cluster, id, "block")?;
+    let record = &cluster.plans[id];
+    let state = match record.state_without_interruption() {
         // An abort or a rollback keeps its state. Only its cause is updated.
-        RolloutState::Aborting | RolloutState::RollingBack => rollout.state,
+        PlanState::Running(Activity::Aborting | Activity::RollingBack) => record.state,
         // The actions in flight continue while a rollout is blocked, and can meet another obstacle.
-        RolloutState::Blocked if cause.code == CauseCode::ActionIncomplete => rollout.state,
-        state => state.after(RolloutVerb::Block).ok_or_else(|| invalid_rollout_state(rollout, "block"))?,
+        PlanState::Stopped(StopReason::Blocked) if cause.code == CauseCode::ActionIncomplete => record.state,
+        state => state.after(PlanVerb::Block).ok_or_else(|| invalid_plan_state(id, record.state, "block"))?,
     };
+    set_rollout_state(cluster, id, state);
     let rollout = active_rollout_mut(cluster, id)?;
-    rollout.state = state;
     let cause = cause.truncated(TEXT_MAX_BYTES);
     rollout.cause = Some(cause.clone());
-    Ok(rollout_outcome(cluster, id, vec![AuditEvent::RolloutBlocked { cause }]))
+    Ok(plan_outcome(cluster, id, vec![AuditEvent::RolloutBlocked { cause }]))
 }
 
 /// Sets or clears `cause`, which tells operators why the rollout is waiting. During an abort or rollback, this function
@@ -34,16 +39,17 @@ pub(in crate::state::apply) fn set_cause(
     id: &PlanId,
     cause: Option<&Cause>,
 ) -> Result<Outcome, Rejection> {
-    let rollout = active_rollout(cluster, id, "update")?;
-    match rollout.state {
-        RolloutState::Running | RolloutState::Pausing | RolloutState::Paused => {}
-        RolloutState::Aborting | RolloutState::RollingBack if cause.is_none() => {}
-        _ => return Err(invalid_rollout_state(rollout, "update")),
+    active_rollout(cluster, id, "update")?;
+    let record = &cluster.plans[id];
+    match record.state_without_interruption() {
+        PlanState::Running(Activity::Moving | Activity::Pausing) | PlanState::Stopped(StopReason::Paused) => {}
+        PlanState::Running(Activity::Aborting | Activity::RollingBack) if cause.is_none() => {}
+        _ => return Err(invalid_plan_state(id, record.state, "update")),
     }
     let cause = cause.map(|cause| cause.truncated(TEXT_MAX_BYTES));
     let event = AuditEvent::RolloutWaiting { cause: cause.clone() };
     active_rollout_mut(cluster, id)?.cause = cause;
-    Ok(rollout_outcome(cluster, id, vec![event]))
+    Ok(plan_outcome(cluster, id, vec![event]))
 }
 
 /// Records a report of lost keys. If keys are missing, the rollout is blocked until an operator acknowledges that,
@@ -65,15 +71,15 @@ pub(in crate::state::apply) fn report_data_loss(
     if !report.kind.is_missing() {
         // The report is about values that conflict, or about a loss that an operator has chosen.
         rollout.data_loss.add_without_ack(report);
-        return Ok(rollout_outcome(cluster, id, vec![event]));
+        return Ok(plan_outcome(cluster, id, vec![event]));
     }
     // With the old key counts, the next check would find the same loss again.
     rollout.evidence.forget_keys(&report.slots);
     rollout.data_loss.reports.push(report);
-    // The state becomes `Blocked`, so remember that a resume must continue the rollback and not the plan.
-    rollout.rollback_interrupted |= rollout.state == RolloutState::RollingBack;
-    rollout.state = rollout.state.after(RolloutVerb::ReportDataLoss).unwrap_or(rollout.state);
-    Ok(rollout_outcome(cluster, id, vec![event]))
+    if let Some(blocked) = cluster.plans[id].state_without_interruption().after(PlanVerb::ReportDataLoss) {
+        set_rollout_state(cluster, id, blocked);
+    }
+    Ok(plan_outcome(cluster, id, vec![event]))
 }
 
 /// Records a warning. Duplicates are ignored, because the executor retries if it misses the response.
@@ -88,5 +94,5 @@ pub(in crate::state::apply) fn warn(cluster: &mut Cluster, id: &PlanId, warning:
         warnings.remove(0);
     }
     warnings.push(warning);
-    Ok(rollout_outcome(cluster, id, vec![event]))
+    Ok(plan_outcome(cluster, id, vec![event]))
 }

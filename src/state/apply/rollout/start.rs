@@ -8,7 +8,6 @@ use std::sync::Arc;
 use slotkeeper_core::domain::{HealthStatus, PlanId, PlanVerb, Rejection, Rollout, SHORTFALLS_MAX};
 
 use super::complete;
-use crate::state::apply::active::rollout_outcome;
 use crate::state::apply::edit::apply_changes;
 use crate::state::apply::policy::check_policy;
 use crate::state::apply::staleness::{check_startable, invalid_plan_state};
@@ -44,7 +43,7 @@ pub(in crate::state::apply) fn start(
 fn conclude_at_once(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Vec<AuditEvent>, Rejection> {
     let record = cluster.record(id)?;
     let Some(expectation) = &record.derivation.expectation else { return Ok(Vec::new()) };
-    if expectation.follow_up.is_some() {
+    if expectation.follow_up.is_some() || !record.awaits_verdict() {
         return Ok(Vec::new());
     }
     let mut shortfalls = Vec::new();
@@ -100,12 +99,11 @@ pub(in crate::state::apply) fn open_rollout(
     cluster.active = Some(id.clone());
     // If the plan belongs to a rolling restart, its approvals also cover the later plans of that restart.
     roll::record_start(cluster, id, context.now);
-    let mut outcome = rollout_outcome(cluster, id, audit);
+    let mut outcome = review::plan_outcome(cluster, id, audit);
     if !cluster.driver.capabilities().moves_data {
         // Only the drivers `redis` and `manual` move data. For the others, such as `cache`, a new owner is only a
         // change of the slot table, so slots without a live owner get one in this same log entry.
         outcome.audit.extend(actions::restore_service(cluster, context, id)?);
     }
-    outcome.events.insert(0, cluster.plan_changed(id));
     Ok(outcome)
 }

@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Ack, ActionState, CauseCode, PlanId, Rejection, Rollout, RolloutState, RolloutVerb};
+use slotkeeper_core::domain::{Ack, ActionState, Activity, CauseCode, PlanId, PlanState, PlanVerb, Rejection, Rollout};
 
 use super::acks::{check_rollback, resolve_action_acks};
-use crate::state::apply::active::{
-    active_rollout, active_rollout_mut, end_when_idle, invalid_rollout_state, rollout_outcome,
-};
+use crate::state::apply::active::{active_rollout, active_rollout_mut, end_when_idle, set_rollout_state};
+use crate::state::apply::review::plan_outcome;
+use crate::state::apply::staleness::invalid_plan_state;
 use crate::state::apply::{Context, Outcome, problems};
-use crate::state::{AuditEvent, Cluster, SteerVerb};
+use crate::state::{AuditEvent, Cluster, PlanRecord, SteerVerb};
 
 /// Pauses, resumes, aborts or rolls back a rollout at the request of an operator.
 pub(in crate::state::apply) fn steer(
@@ -22,27 +22,28 @@ pub(in crate::state::apply) fn steer(
     command: SteerVerb,
     acks: &BTreeSet<Ack>,
 ) -> Result<Outcome, Rejection> {
-    let (verb, name) = match command {
-        SteerVerb::Pause => (RolloutVerb::Pause, "pause"),
-        SteerVerb::Resume => (RolloutVerb::Resume, "resume"),
-        SteerVerb::Abort => (RolloutVerb::Abort, "abort"),
-        SteerVerb::RollBack => (RolloutVerb::RollBack, "roll back"),
+    let name = match command {
+        SteerVerb::Pause => "pause",
+        SteerVerb::Resume => "resume",
+        SteerVerb::Abort => "abort",
+        SteerVerb::RollBack => "roll back",
     };
     let rollout = active_rollout(cluster, id, name)?;
+    let record = &cluster.plans[id];
     // A running action can wait for an ack, for example when it meets a big key, or a node that seems to be dead.
     let action_acks = resolve_action_acks(cluster, acks)?;
-    let state = match next_state(rollout, verb) {
+    let state = match next_state(record, rollout, command) {
         Some(state) => state,
         // A resume also delivers the acks for which an action in flight waits. That can happen in any state, even
         // during an abort or a rollback, so such a resume is accepted and leaves the state as it is.
-        None if verb == RolloutVerb::Resume && !action_acks.is_empty() => rollout.state,
-        None => return Err(invalid_rollout_state(rollout, name)),
+        None if command == SteerVerb::Resume && !action_acks.is_empty() => record.state_without_interruption(),
+        None => return Err(invalid_plan_state(id, record.state, name)),
     };
-    if verb == RolloutVerb::RollBack {
+    if command == SteerVerb::RollBack {
         check_rollback(cluster, id, rollout, acks)?;
     }
     // After a report of lost keys, no more slots move until an operator has acknowledged the loss.
-    let moves_slots = matches!(state, RolloutState::Running | RolloutState::RollingBack);
+    let moves_slots = matches!(state, PlanState::Running(Activity::Moving | Activity::RollingBack));
     if moves_slots
         && let Some(ack) = rollout.data_loss.required_ack()
         && !acks.contains(&ack)
@@ -50,12 +51,13 @@ pub(in crate::state::apply) fn steer(
         return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing: vec![ack] });
     }
 
+    set_rollout_state(cluster, id, state);
     let rollout = active_rollout_mut(cluster, id)?;
     if moves_slots {
         // The check above has passed, so all reports so far count as acknowledged.
         rollout.data_loss.acknowledged = rollout.data_loss.reports.len();
     }
-    enter_state(rollout, state, verb, context.reason);
+    enter_state(rollout, state, command, context.reason);
 
     let in_flight = rollout.in_flight().count();
     let mut events = vec![AuditEvent::RolloutControlled { command, in_flight }];
@@ -70,50 +72,42 @@ pub(in crate::state::apply) fn steer(
     Ok(end_when_idle(cluster, context, id, events))
 }
 
-/// Returns the rollout's state after the operator command `verb`, or `None` if the command is not allowed now.
-fn next_state(rollout: &Rollout, verb: RolloutVerb) -> Option<RolloutState> {
-    // A report of lost keys has blocked a rollback. Resuming must continue that rollback, and not the plan.
-    if rollout.rollback_interrupted && verb == RolloutVerb::Resume {
-        return Some(RolloutState::RollingBack);
-    }
-    // An operator must be able to keep a blocked rollout from resuming by itself.
-    if verb == RolloutVerb::Pause && resumes_by_itself(rollout) {
-        return Some(RolloutState::Pausing);
-    }
-    // A restore from a backup suspends an abort or a rollback. The operator continues it by resuming, or by repeating
-    // the original command.
-    let continues = match rollout.state {
-        RolloutState::Aborting => matches!(verb, RolloutVerb::Resume | RolloutVerb::Abort),
-        RolloutState::RollingBack => matches!(verb, RolloutVerb::Resume | RolloutVerb::RollBack),
-        _ => false,
+/// Returns the state after the operator's `command`, or `None` if the command is not allowed now.
+fn next_state(record: &PlanRecord, rollout: &Rollout, command: SteerVerb) -> Option<PlanState> {
+    let verb = match command {
+        // An operator must be able to keep a blocked rollout from resuming by itself.
+        SteerVerb::Pause if resumes_by_itself(record.state, rollout) => {
+            return Some(PlanState::Running(Activity::Pausing));
+        }
+        SteerVerb::Pause => PlanVerb::Pause,
+        SteerVerb::Resume => PlanVerb::Resume(rollout.direction),
+        SteerVerb::Abort => PlanVerb::Abort,
+        SteerVerb::RollBack => PlanVerb::RollBack,
     };
-    if rollout.restored && continues { Some(rollout.state) } else { rollout.state.after(verb) }
+    record.state_without_interruption().after(verb)
 }
 
 /// Returns whether the rollout is blocked by a cause that another attempt can end, so that [`retry`] resumes it. Other
 /// causes, such as a full target, need an operator.
-fn resumes_by_itself(rollout: &Rollout) -> bool {
+fn resumes_by_itself(state: PlanState, rollout: &Rollout) -> bool {
     use CauseCode::{ActionFailed, ActionIncomplete, FencingFailed, MoverFailed, Outage, VerificationFailed};
-    if rollout.state != RolloutState::Blocked || !rollout.data_loss.unacknowledged().is_empty() {
+    if !state.is_blocked() || !rollout.data_loss.unacknowledged().is_empty() {
         return false;
     }
     let Some(cause) = &rollout.cause else { return false };
     matches!(cause.code, ActionFailed | ActionIncomplete | FencingFailed | MoverFailed | Outage | VerificationFailed)
 }
 
-/// Puts the rollout into the `state` to which `verb` leads, and clears what held it in its former state.
-fn enter_state(rollout: &mut Rollout, state: RolloutState, verb: RolloutVerb, reason: Option<&str>) {
-    match verb {
-        RolloutVerb::Resume if state == RolloutState::Running => rollout.reason = None,
+/// Clears what held the rollout in its former state, now that `command` has led to `state`.
+fn enter_state(rollout: &mut Rollout, state: PlanState, command: SteerVerb, reason: Option<&str>) {
+    match command {
+        SteerVerb::Resume if state == PlanState::Running(Activity::Moving) => rollout.reason = None,
         // A resumed abort or rollback keeps its original reason.
-        RolloutVerb::Resume => {}
+        SteerVerb::Resume => {}
         _ => rollout.reason = reason.map(str::to_owned),
     }
-    rollout.state = state;
     rollout.cause = None;
-    rollout.rollback_interrupted = false;
-    rollout.restored = false;
-    if state == RolloutState::Running {
+    if state == PlanState::Running(Activity::Moving) {
         // Retry failed actions. Their errors remain in the audit log.
         rollout.actions.forget_failed();
     }
@@ -129,20 +123,21 @@ pub(in crate::state::apply) fn retry(
     id: &PlanId,
 ) -> Result<Outcome, Rejection> {
     let rollout = active_rollout(cluster, id, "retry")?;
-    if rollout.restored || !rollout.data_loss.unacknowledged().is_empty() {
+    let state = cluster.plans[id].state_without_interruption();
+    if state.is_restored() || !rollout.data_loss.unacknowledged().is_empty() {
         return Ok(Outcome::default());
     }
-    if resumes_by_itself(rollout) {
+    if resumes_by_itself(state, rollout) {
         return steer(cluster, context, id, SteerVerb::Resume, &BTreeSet::new());
     }
     let has_failures = rollout.in_state(&[ActionState::Failed]).next().is_some();
-    if rollout.state != RolloutState::Running || !has_failures {
+    if state != PlanState::Running(Activity::Moving) || !has_failures {
         return Ok(Outcome::default());
     }
     let in_flight = rollout.in_flight().count();
     active_rollout_mut(cluster, id)?.actions.forget_failed();
     let event = AuditEvent::RolloutControlled { command: SteerVerb::Resume, in_flight };
-    Ok(rollout_outcome(cluster, id, vec![event]))
+    Ok(plan_outcome(cluster, id, vec![event]))
 }
 
 /// Sets a rate in slots per second that is at most the plan's approved limit. `None` returns to that limit.
@@ -169,5 +164,5 @@ pub(in crate::state::apply) fn throttle(
         Some(slots_per_second) => AuditEvent::ThrottleSet { slots_per_second },
         None => AuditEvent::ThrottleCleared { slots_per_second: limit },
     };
-    Ok(rollout_outcome(cluster, id, vec![event]))
+    Ok(plan_outcome(cluster, id, vec![event]))
 }

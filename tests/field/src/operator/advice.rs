@@ -20,7 +20,7 @@ fn list_messages(output: &str) -> Vec<String> {
         let text = line.trim_start();
         let indent = line.len() - text.len();
         if indent == 0 {
-            is_progress = text.starts_with("running, ") || text.starts_with("aborting, ");
+            is_progress = text.starts_with("running, ") || text.starts_with("running (aborting), ");
         }
         if is_progress {
             open_indent = None;

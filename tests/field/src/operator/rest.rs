@@ -148,12 +148,12 @@ impl Group {
         let approved_at = Instant::now();
         retry(TIMEOUT, || {
             let outcome = author.get(&format!("{href}/outcome"))?;
-            ensure!(outcome["plan"]["rollout_state"].is_string(), "the urgent plan has not started: {outcome}");
+            ensure!(outcome["plan"]["started_at"].is_string(), "the urgent plan has not started: {outcome}");
             Ok(())
         })?;
         let delay = approved_at.elapsed();
         let outcome = author.wait_for_outcome(&href)?;
-        ensure!(outcome["status"] == "done", "the urgent request has ended as {outcome}");
+        ensure!(outcome["state"] == "done", "the urgent request has ended as {outcome}");
         Ok(delay)
     }
 
@@ -179,10 +179,10 @@ impl Group {
         let path = format!("{CLUSTER}/plans/{plan}/rollout");
         let mut rollout = operator.post(&format!("{path}/pause"), &json!({}))?["rollout"].take();
         let started = Instant::now();
-        while rollout["state"] == "pausing" && started.elapsed() < TIMEOUT {
-            rollout = operator.get(&format!("{path}?wait=10s&known_state=pausing"))?;
+        while rollout["state_reason"] == "pausing" && started.elapsed() < TIMEOUT {
+            rollout = operator.get(&format!("{path}?wait=10s&known_state=running"))?;
         }
-        ensure!(rollout["state"] == "paused", "the rollout has not paused: {rollout}");
+        ensure!(rollout["state_reason"] == "paused", "the rollout has not paused: {rollout}");
         Ok(())
     }
 
@@ -339,8 +339,11 @@ impl Caller {
     /// Repeats the call that has proposed `plan`. It must return the same plan, unless that has ended meanwhile.
     fn repeat(&self, call: &Call, plan: &Value) -> Result<()> {
         let response = self.send(call)?;
-        if response.is_satisfied() && self.get(&read_text(plan, "href")?)?["state"] == "succeeded" {
-            return Ok(());
+        if response.is_satisfied() {
+            let plan = self.get(&read_text(plan, "href")?)?;
+            if plan["state"] == "done" || plan["state"] == "continued" || plan["state_reason"] == "verifying" {
+                return Ok(());
+            }
         }
         let id = &response.into_success().context("the repeated call failed")?["plan"]["id"];
         ensure!(*id == plan["id"], "the repeated call returned the plan {id} instead of {}", plan["id"]);
@@ -358,23 +361,25 @@ impl Caller {
             let rollout = self.get(path)?;
             submission.reports.lock().unwrap().extend(list_reports(&rollout)?);
             submission.read_warnings(&rollout["warnings"].to_string());
-            let status =
-                format!("the request is {}: {} {}", outcome["status"], outcome["shortfalls"], rollout["cause"]);
+            let (state, reason) = (&outcome["state"], &outcome["state_reason"]);
+            let status = format!("the request is {state} ({reason}): {} {}", outcome["failures"], rollout["cause"]);
             log(&status);
             let lacks_memory = submission.shortage.is_active() && status.contains("memory");
             if lacks_memory {
                 submission.shortage.end(deployment)?;
             }
-            match outcome["status"].as_str() {
+            let has_lost_keys = reports_loss(&outcome);
+            let is_stuck = is_stuck(&outcome);
+            match state.as_str() {
                 Some("done") => return Ok(()),
-                Some("failed") if outcome["shortfalls"][0]["code"] == "data-loss" && retries > 0 => return Ok(()),
+                Some("failed") if has_lost_keys && retries > 0 => return Ok(()),
                 // Such a report did not need to block the rollout. It still needs a fault that explains it.
-                Some("failed") if outcome["shortfalls"][0]["code"] == "data-loss" && has_only_conflicts(&rollout) => {
+                Some("failed") if has_lost_keys && has_only_conflicts(&rollout) => {
                     return submission.wait_to_retry(&mut retries).context(status);
                 }
-                Some("in_progress") if started.elapsed() < REQUEST_TIMEOUT => {}
-                Some("blocked") if lacks_memory => _ = self.post(&format!("{path}/resume"), &json!({}))?,
-                Some("blocked") => {
+                _ if is_in_progress(&outcome) && started.elapsed() < REQUEST_TIMEOUT => {}
+                _ if is_stuck && lacks_memory => _ = self.post(&format!("{path}/resume"), &json!({}))?,
+                _ if is_stuck => {
                     submission.wait_to_retry(&mut retries).context(status)?;
                     let blocked = self.get(path)?;
                     let mut acks = Vec::from_iter(submission.choose_values(&blocked.to_string()));
@@ -392,7 +397,7 @@ impl Caller {
     fn wait_for_outcome(&self, href: &str) -> Result<Value> {
         retry(REQUEST_TIMEOUT, || {
             let outcome = self.get(&format!("{href}/outcome?wait=10s"))?;
-            ensure!(outcome["status"] != "in_progress", "the request does not end: {outcome}");
+            ensure!(!is_in_progress(&outcome), "the request does not end: {outcome}");
             Ok(outcome)
         })
     }
@@ -434,6 +439,25 @@ impl Caller {
         command.args(["--oauth2-bearer", &self.token]).arg(format!("{endpoint}{path}"));
         command
     }
+}
+
+/// Returns whether the request of `outcome` has ended.
+pub fn has_ended(outcome: &Value) -> bool {
+    !matches!(outcome["state"].as_str(), Some("proposed" | "approved" | "running" | "stopped"))
+}
+
+fn is_in_progress(outcome: &Value) -> bool {
+    !has_ended(outcome) && outcome["needs_person"] == false
+}
+
+/// Returns whether the request of `outcome` needs a person for more than a review or a start.
+pub fn is_stuck(outcome: &Value) -> bool {
+    outcome["needs_person"] == true && !matches!(outcome["waiting_for"]["code"].as_str(), Some("review" | "start"))
+}
+
+/// Returns whether `resource` shows a plan that has failed because it has lost keys, or may have.
+pub fn reports_loss(resource: &Value) -> bool {
+    matches!(resource["state_reason"].as_str(), Some("data-loss" | "possible-data-loss"))
 }
 
 /// Returns whether all data loss reports are about keys with two values, a conflict that a client's delete can end.

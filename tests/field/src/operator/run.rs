@@ -74,7 +74,7 @@ impl Run {
             react(&line)?;
             if line.starts_with("running, ") {
                 running_since.get_or_insert_with(Instant::now);
-            } else if line.starts_with("succeeded, ") {
+            } else if line.starts_with("done, ") || line.starts_with("continued, ") {
                 rollouts.extend(running_since.take().map(|since| since..Instant::now()));
             }
             text.extend([&line, "\n"]);

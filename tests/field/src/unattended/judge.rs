@@ -12,7 +12,7 @@ use super::{Seed, wait};
 use crate::judge::{SETTLE_TIMEOUT, check_removals, wait_for_shape};
 use crate::layout::{Layout, SLOTS, list_hosts};
 use crate::losses::Report;
-use crate::operator::rest::{ADMIN, CLUSTER, Caller, list_cli_options, list_reports, read_text};
+use crate::operator::rest::{ADMIN, CLUSTER, Caller, list_cli_options, list_reports, read_text, reports_loss};
 use crate::operator::run_once;
 use crate::process::log;
 use crate::request::Goal;
@@ -71,7 +71,7 @@ fn check_silence(seed: &Seed) -> Result<()> {
             continue;
         }
         let plan = seed.members.admin.get(&read_text(&item, "href")?)?;
-        let has_successor = plan["superseded_by"].is_string() || plan["continued_by"].is_string();
+        let has_successor = plan["next"].is_string();
         ensure!(has_successor, "the plan {id} is {} and has no request.finished", plan["state"]);
     }
     Ok(())
@@ -84,7 +84,7 @@ fn judge_messages(seed: &Seed) -> Result<String> {
         .find(|message| message.body["data"]["request"] == seed.rollout.request)
         .context("the rollout has no request.finished")?;
     let state = end.read("state")?;
-    let is_loss = ["completed_with_possible_loss", "completed_with_data_loss"].contains(&state.as_str());
+    let is_loss = reports_loss(&end.body["data"]);
     let may_report_loss = seed.incidents.iter().any(|incident| incident.exposure.is_some());
     ensure!(state == "done" || (is_loss && may_report_loss), "the rollout has ended with {}", end.body["data"]);
 
@@ -126,7 +126,7 @@ fn judge_keys(seed: &Seed, keys: &Keys, layout: &Layout) -> Result<String> {
 fn collect_reports(admin: &Caller) -> Result<Vec<Report>> {
     let mut reports = Vec::new();
     for plan in list_plans(admin)? {
-        if plan["rollout_state"].is_string() {
+        if plan["started_at"].is_string() {
             let path = read_text(&plan, "href")? + "/rollout";
             reports.extend(list_reports(&wait(SETTLE_TIMEOUT, || admin.get(&path))?)?);
         }

@@ -10,7 +10,7 @@ use slotkeeper_test_support::TIMEOUT;
 use super::{HEALING_TIMEOUT, wait};
 use crate::deployment::Deployment;
 use crate::draw::RestStyle;
-use crate::operator::rest::{Caller, build_call, read_text};
+use crate::operator::rest::{Caller, build_call, has_ended, is_stuck, read_text};
 use crate::process::{log, retry_every};
 use crate::request::Request;
 
@@ -60,8 +60,8 @@ impl Rollout {
     pub fn wait_until_unblocked(&self) -> Result<Value> {
         retry_every(POLL_INTERVAL, BLOCK_TIMEOUT, || {
             let outcome = self.read_outcome()?;
-            let cause = &outcome["shortfalls"];
-            ensure!(outcome["status"] != "blocked", "the rollout stays blocked for a person: {cause}");
+            let cause = &outcome["waiting_for"];
+            ensure!(!is_stuck(&outcome), "the rollout stays blocked for a person: {cause}");
             Ok(outcome)
         })
     }
@@ -71,7 +71,7 @@ impl Rollout {
         let started = Instant::now();
         loop {
             let outcome = self.wait_until_unblocked()?;
-            if outcome["status"] == "done" || outcome["status"] == "failed" {
+            if has_ended(&outcome) {
                 log(format_args!("The rollout has ended: {outcome}"));
                 return Ok(());
             }

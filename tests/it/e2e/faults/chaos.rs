@@ -45,7 +45,7 @@ async fn history_is_linearizable_under_random_faults() {
         registers.wait_for_writes(&testbed, 5).await;
     }
     // The rollout must complete and execute each action exactly once.
-    wait_for_state(testbed.member(0), &plan, "succeeded").await;
+    wait_for_state(testbed.member(0), &plan, "done").await;
     assert_eq!(slot_counts(testbed.member(0)).await, target_counts(&plan));
     assert_actions_ran_once(testbed.member(0), &plan).await;
     watcher.finish();

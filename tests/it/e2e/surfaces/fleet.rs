@@ -11,6 +11,7 @@ use super::model::Layout;
 use super::request::{Request, Surface};
 use super::{items, text};
 use crate::e2e::{CLUSTER, configure, set_limits};
+use crate::plan_state::is_in_progress;
 use crate::support::harness::{Member, eventually};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -187,8 +188,8 @@ impl Fleet {
         eventually("the request is done", || async {
             self.approve_scheduled_plans().await;
             let outcome = self.get(&path).await;
-            assert!(outcome["status"] != "failed" && outcome["status"] != "blocked", "{outcome}");
-            (outcome["status"] == "done").then_some(())
+            assert!(outcome["state"] == "done" || is_in_progress(&outcome), "{outcome}");
+            (outcome["state"] == "done").then_some(())
         })
         .await;
     }

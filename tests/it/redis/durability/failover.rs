@@ -22,6 +22,7 @@ use slotkeeper_test_support::{Flavor, test_on, until};
 use tokio::time::sleep;
 
 use super::load::pipeline;
+use crate::plan_state::{has_succeeded, state_of};
 use crate::redis::client::{Client, Outcome, slot_of};
 use crate::redis::cluster::Cluster;
 use crate::redis::lifecycle::{CLUSTER, Fixture, controller};
@@ -198,7 +199,7 @@ impl Scenario {
     async fn select_victim(&self, path: &str, fault: Fault) -> (usize, usize) {
         eventually("an action to interrupt", || async {
             let rollout = self.fixture.member.get(path).await.expect(200);
-            assert_eq!(rollout["state"], "running", "the rollout stopped before the fault: {rollout}");
+            assert_eq!(rollout["state_reason"], "moving", "the rollout stopped before the fault: {rollout}");
             let overdue = rollout["progress"]["actions_done"].as_u64().unwrap().checked_sub(fault.after_actions)?;
             let find =
                 |state: &str| rollout["actions"].as_array().unwrap().iter().find(|action| action["state"] == state);
@@ -290,7 +291,7 @@ impl Scenario {
         loop {
             let mut rollout = self.fixture.member.get(path).await.expect(200);
             rollout.as_object_mut().unwrap().remove("actions");
-            match rollout["state"].as_str().filter(|_| Instant::now() < deadline) {
+            match Some(state_of(&rollout)).filter(|_| Instant::now() < deadline) {
                 Some("blocked") if rollout["required_ack"].is_string() => {
                     let body = json!({"acks": [rollout["required_ack"]]});
                     let response = self.fixture.member.post(&format!("{path}/resume"), body).await;
@@ -334,14 +335,13 @@ impl Scenario {
         assert!(fits, "{} keys are lost in slots {slots:?}", lost.len());
         let was_held_back = matches!(fault.disturbance, Disturbance::CutReplication | Disturbance::FreezeReplica);
         assert!(lost.is_empty() || was_held_back && !fault.on_source, "keys are lost in slots {slots:?}");
-        let expected = if reports.is_empty() || fault.on_source {
-            "succeeded"
+        if reports.is_empty() || fault.on_source {
+            assert!(has_succeeded(rollout), "{rollout:#}");
         } else if reports.iter().any(|report| report["evidence"]["code"] == "data-loss") {
-            "completed_with_data_loss"
+            assert_eq!(state_of(rollout), "data-loss", "{rollout:#}");
         } else {
-            "completed_with_possible_loss"
-        };
-        assert_eq!(rollout["state"], expected, "{rollout:#}");
+            assert_eq!(state_of(rollout), "possible-data-loss", "{rollout:#}");
+        }
         write_keys(&self.fixture.cluster, lost);
     }
 }

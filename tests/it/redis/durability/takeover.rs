@@ -4,6 +4,7 @@ use serde_json::json;
 
 use super::fixture::CrashFixture;
 use super::load::DataSize;
+use crate::plan_state::has_succeeded;
 use crate::redis::server::Options;
 use crate::support::harness::eventually;
 
@@ -21,7 +22,7 @@ async fn member_with_access_finishes_the_rollout() {
         server.query(&["ACL", "DELUSER", &format!("member-{}", leader + 1)]);
     }
     eventually("the rollout succeeds without an operator", || async {
-        (fixture.rollout(&plan).await?["state"] == "succeeded").then_some(())
+        has_succeeded(&fixture.rollout(&plan).await?).then_some(())
     })
     .await;
     assert_ne!(fixture.group.leader().await, leader);

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use slotkeeper_test_support::{Flavor, TIMEOUT, free_port, test_on};
 
 use super::{CLUSTER, Fixture, controller};
+use crate::plan_state::{has_succeeded, state_of};
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
@@ -124,7 +125,7 @@ async fn wait_for_rollout(fixture: &Fixture, path: &str, condition: &str, is_met
 }
 
 async fn wait_for_state(fixture: &Fixture, path: &str, state: &str) {
-    wait_for_rollout(fixture, path, state, |rollout| rollout["state"] == state).await;
+    wait_for_rollout(fixture, path, state, |rollout| state_of(rollout) == state).await;
 }
 
 async fn repair(fixture: &Fixture, stale_nodes: usize) {
@@ -155,7 +156,7 @@ async fn rollout_survives_restart_of_every_server_at_a_new_address(flavor: Flavo
         let has_moved = |rollout: &Value| rollout["progress"]["slots_done"].as_u64().unwrap() > slots;
         wait_for_rollout(&fixture, &path, "more slots move", has_moved).await;
     }
-    wait_for_state(&fixture, &path, "succeeded").await;
+    wait_for_rollout(&fixture, &path, "the rollout succeeds", has_succeeded).await;
     assert_healthy(&fixture).await;
     assert_eq!(fixture.cluster.primaries()[1].1.slots.len(), 5461 + 1024);
 }
@@ -171,7 +172,7 @@ async fn source_and_target_swap_addresses_during_a_rollout() {
     let moves = [(source, address_of(&fixture, 1)), (1, address_of(&fixture, source))];
     restart_at(&mut fixture, &moves);
     std::fs::remove_file(hold).unwrap();
-    wait_for_state(&fixture, &path, "succeeded").await;
+    wait_for_rollout(&fixture, &path, "the rollout succeeds", has_succeeded).await;
     assert_healthy(&fixture).await;
     let target_commands = fixture.cluster.servers[1].query(&["INFO", "commandstats"]).text();
     assert!(!target_commands.contains("cmdstat_migrate:"), "{target_commands}");
@@ -280,7 +281,7 @@ async fn address_outside_the_allowed_networks_is_not_followed() {
 
     // The blocked rollout resumes without an operator.
     restart_at(&mut fixture, &[(1, new_address(1))]);
-    wait_for_state(&fixture, &path, "succeeded").await;
+    wait_for_rollout(&fixture, &path, "the rollout succeeds", has_succeeded).await;
     assert_healthy(&fixture).await;
 }
 

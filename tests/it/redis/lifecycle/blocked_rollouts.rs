@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::{CLUSTER, Fixture};
+use crate::plan_state::has_succeeded;
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::Options;
@@ -94,15 +95,15 @@ async fn running_rollout_reports_unreachable_source() {
         rollout["cause"]["message"].as_str().is_some_and(|cause| cause.contains(&address)).then_some(rollout)
     })
     .await;
-    assert_eq!(waiting["state"], "running", "{waiting}");
+    assert_eq!(waiting["state_reason"], "moving", "{waiting}");
     assert!(waiting["cause"]["hint"].as_str().unwrap().starts_with("start the node"), "{waiting}");
     fixture.cluster.servers[0].restart();
     eventually("the rollout succeeds", || async {
         let rollout = fixture.member.get(&path).await.expect(200);
-        if rollout["state"] == "blocked" {
+        if rollout["state_reason"] == "blocked" {
             drop(fixture.member.post(&format!("{path}/resume"), json!({})).await);
         }
-        (rollout["state"] == "succeeded").then_some(())
+        has_succeeded(&rollout).then_some(())
     })
     .await;
 }
@@ -127,7 +128,7 @@ async fn blocked_rollout_names_the_dead_node_instead_of_a_symptom() {
     eventually("the cluster is down", || async { is_down().then_some(()) }).await;
     std::fs::remove_file(&hold).unwrap();
     eventually("blocked", || async {
-        (fixture.member.get(&path).await.expect(200)["state"] == "blocked").then_some(())
+        (fixture.member.get(&path).await.expect(200)["state_reason"] == "blocked").then_some(())
     })
     .await;
     let shown = fixture.member.cli_ok(&["rollout", "show"]);

@@ -7,6 +7,7 @@ use slotkeeper_test_support::{Flavor, test_on};
 
 use super::{CLUSTER, Fixture, check, controller};
 use crate::e2e::cli_json;
+use crate::plan_state::state_of;
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
@@ -39,7 +40,8 @@ fn rollout_path(plan: &Value) -> String {
 }
 
 async fn wait_for_state(fixture: &Fixture, path: &str, state: &str) {
-    eventually(state, || async { (fixture.member.get(path).await.expect(200)["state"] == state).then_some(()) }).await;
+    eventually(state, || async { (state_of(&fixture.member.get(path).await.expect(200)) == state).then_some(()) })
+        .await;
 }
 
 #[track_caller]
@@ -220,7 +222,7 @@ async fn rollback_to_older_servers_is_refused(flavor: Flavor) {
     let path = rollout_path(&plan);
     fixture.member.post(&path, json!({})).await.expect(201);
     assert_refused(&fixture, &["rollout", "rollback", plan["id"].as_str().unwrap(), "--yes"], "cannot roll back");
-    assert_eq!(fixture.member.get(&path).await.expect(200)["state"], "running");
+    assert_eq!(fixture.member.get(&path).await.expect(200)["state_reason"], "moving");
     fixture.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
     wait_for_state(&fixture, &path, "aborted").await;
 }

@@ -64,7 +64,7 @@ fn follow(member: &Member, mut output: String) {
     println!("{output}");
     for _ in 0..6 {
         output = run_printed(member, &output).unwrap_or_else(|| panic!("no command in: {output}"));
-        if output.lines().last().is_some_and(|line| line.contains("succeeded")) {
+        if output.lines().last().is_some_and(|line| line.starts_with("done, ")) {
             return;
         }
     }

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use super::outcomes::{start_with_webhook, wait_for_outcome};
 use super::{CLUSTER, Fixture, check};
 use crate::e2e::monitoring::accept_until;
+use crate::plan_state::has_succeeded;
 use crate::redis::client::slot_of;
 use crate::redis::server::Server;
 use crate::support::harness::eventually;
@@ -136,7 +137,7 @@ async fn request_repairs_a_replica_that_has_lost_its_role_during_the_rollout() {
     fixture.member.post(&format!("{rollout}/resume"), json!({})).await.expect(200);
 
     let outcome = wait_for_outcome(&fixture, &plan).await;
-    assert_eq!(outcome["status"], "done", "{outcome}");
+    assert_eq!(outcome["state"], "done", "{outcome}");
     assert_ne!(outcome["plan"]["id"], plan["id"]);
     assert_eq!(count_keys(&fixture, REPLICA), 1);
     fixture.wait_for_drift(&[]).await;
@@ -219,7 +220,7 @@ async fn empty_replica_of_a_draining_shard_is_healed_and_leaves_with_it() {
     let (_, review) = accept_until(&mut receiver, "plan.awaiting_review").await.pop().unwrap();
     fixture.execute(&read_plan(&fixture, &review["data"]).await).await;
     let outcome = wait_for_outcome(&fixture, &plan).await;
-    assert_eq!(outcome["status"], "done", "{outcome}");
+    assert_eq!(outcome["state"], "done", "{outcome}");
     assert_eq!(fixture.cluster.view(OTHER_REPLICA).len(), 4);
     assert_eq!(fixture.topology().await["shards"].as_array().unwrap().len(), 2);
     fixture.cluster.skip_final_check("the drained servers have left the cluster");
@@ -248,7 +249,7 @@ async fn rejected_plan_is_not_proposed_again() {
     expect_next(&mut receiver, "problem.began").await;
     let plan = read_plan(&fixture, &expect_next(&mut receiver, "plan.awaiting_review").await).await;
     fixture.member.post(&format!("{}/rejection", plan["href"].as_str().unwrap()), json!({})).await.expect(200);
-    assert_eq!(expect_next(&mut receiver, "request.finished").await["state"], "rejected");
+    assert_eq!(expect_next(&mut receiver, "request.finished").await["state_reason"], "rejected");
 
     // A new leader has no memory of the attempt, and has to wait for the grace period again.
     fixture.member.kill_9();
@@ -362,7 +363,7 @@ async fn plan_with_a_risk_awaits_a_person_and_is_withdrawn_when_its_problem_ends
     std::fs::rename(&backup, &identity).unwrap();
     replica.restart();
     let (_, finished) = accept_until(&mut receiver, "request.finished").await.pop().unwrap();
-    assert_eq!(finished["data"]["state"], "withdrawn");
+    assert_eq!(finished["data"]["state_reason"], "withdrawn");
     assert_eq!(list_plans(&fixture).await.len(), 1);
 }
 
@@ -384,7 +385,7 @@ async fn dead_replica_is_never_given_up_and_one_request_replaces_it() {
     let body = request["body"].to_string().replace("HOST:PORT", &fixture.cluster.servers[new].address().to_string());
     let plan = fixture.propose(serde_json::from_str(&body).unwrap()).await;
     fixture.execute(&plan).await;
-    assert_eq!(wait_for_outcome(&fixture, &plan).await["status"], "done");
+    assert_eq!(wait_for_outcome(&fixture, &plan).await["state"], "done");
     assert_eq!(count_keys(&fixture, new), 1);
     fixture.wait_for_drift(&[]).await;
 }
@@ -455,7 +456,7 @@ async fn nearly_full_shard_gets_a_rebalance_and_a_full_cache_raises_nothing() {
     accept_until(&mut receiver, "problem.ended").await;
     // Thousands of slots move, which takes minutes on a busy machine.
     fixture.wait_for_success(&format!("{}/rollout", plan["href"].as_str().unwrap())).await;
-    assert_eq!(wait_for_outcome(&fixture, &plan).await["status"], "done");
+    assert_eq!(wait_for_outcome(&fixture, &plan).await["state"], "done");
     assert_eq!(find_warning().await, None);
 }
 
@@ -469,7 +470,7 @@ async fn paused_server_of_a_removal_is_no_drift_and_its_shard_lacks_a_replica_af
     let plan = fixture.propose(json!({"drain": [replica.address()]})).await;
     let rollout = fixture.start(&plan).await;
     let deadline = Instant::now() + Duration::from_secs(90);
-    while fixture.member.get(&rollout).await.expect(200)["state"] != "succeeded" {
+    while !has_succeeded(&fixture.member.get(&rollout).await.expect(200)) {
         let drift = fixture.drift().await;
         assert!(drift.iter().all(|item| item["code"] != "unreachable"), "{drift:?}");
         assert!(Instant::now() < deadline, "the removal does not end");

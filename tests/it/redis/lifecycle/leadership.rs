@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use super::CLUSTER;
 use crate::e2e::cli_json;
+use crate::plan_state::has_succeeded;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
 use crate::support::event_stream::EventStream;
@@ -49,8 +50,7 @@ async fn start(member: &Member, command: &[&str]) -> String {
 }
 
 async fn wait_for_success(member: &Member, rollout: &str) {
-    let state = || async { member.get(rollout).await.body["state"].clone() };
-    eventually("the rollout succeeds", || async { (state().await == "succeeded").then_some(()) }).await;
+    eventually("the rollout succeeds", || async { has_succeeded(&member.get(rollout).await.body).then_some(()) }).await;
 }
 
 fn hold_file(dir: &Path, member: &str) -> PathBuf {

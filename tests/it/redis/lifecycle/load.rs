@@ -117,7 +117,7 @@ async fn routine_plan_has_no_warnings_and_predicts_memory(flavor: Flavor) {
     })
     .await;
     let summary = member.cli_ok(&["rollout", "show"]);
-    assert!(summary.contains("succeeded, 8192/8192 slots, 4k keys, ") && summary.contains(" MiB, took "), "{summary}");
+    assert!(summary.contains("done, 8192/8192 slots, 4k keys, ") && summary.contains(" MiB, took "), "{summary}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

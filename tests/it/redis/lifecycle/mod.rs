@@ -34,6 +34,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::e2e::cli_json;
+use crate::plan_state::{has_succeeded, state_of};
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
 use crate::support::harness::{Member, eventually};
@@ -114,7 +115,7 @@ impl Fixture {
     /// Waits until the rollout at `path` is in this state, and returns it.
     async fn wait_for_state(&self, path: &str, state: &str) -> Value {
         eventually(&format!("the rollout is {state}"), || async {
-            Some(self.member.get(path).await.expect(200)).filter(|rollout| rollout["state"] == state)
+            Some(self.member.get(path).await.expect(200)).filter(|rollout| state_of(rollout) == state)
         })
         .await
     }
@@ -122,12 +123,12 @@ impl Fixture {
     /// Waits until the rollout at `path` succeeds. Panics if it blocks or stops making progress.
     async fn wait_for_success(&self, path: &str) {
         let mut last = Value::Null;
-        while last["state"] != "succeeded" {
+        while !has_succeeded(&last) {
             last = eventually("the rollout makes progress", || async {
                 let rollout = self.member.get(path).await.expect(200);
-                assert_ne!(rollout["state"], "blocked", "{rollout}");
+                assert_ne!(rollout["state_reason"], "blocked", "{rollout}");
                 let has_advanced = rollout["progress"]["slots_done"] != last["progress"]["slots_done"];
-                (has_advanced || rollout["state"] == "succeeded").then_some(rollout)
+                (has_advanced || has_succeeded(&rollout)).then_some(rollout)
             })
             .await;
         }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use slotkeeper_test_support::{Flavor, test_on, until};
 
 use super::{CLUSTER, Fixture, controller};
+use crate::plan_state::state_of;
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::Options;
@@ -50,7 +51,7 @@ impl PausedRollout {
         }
         rollout.wait_for("the first action is done", |rollout| rollout["progress"]["actions_done"] != 0).await;
         rollout.post("pause", json!({})).await;
-        rollout.wait_for("the rollout is paused", |rollout| rollout["state"] == "paused").await;
+        rollout.wait_for("the rollout is paused", |rollout| rollout["state_reason"] == "paused").await;
         rollout.wait_for("no action is in flight", |rollout| rollout["actions"] == json!([])).await;
         rollout
     }
@@ -78,14 +79,14 @@ impl PausedRollout {
     }
 
     async fn assert_loss_is_reported(&self) {
-        let blocked = self.wait_for("the loss is found", |rollout| rollout["state"] != "paused").await;
+        let blocked = self.wait_for("the loss is found", |rollout| state_of(rollout) != "paused").await;
         assert_eq!(
-            (&blocked["state"], &blocked["cause"]["code"]),
+            (&blocked["state_reason"], &blocked["cause"]["code"]),
             (&json!("blocked"), &json!("data-loss")),
             "{blocked}"
         );
         assert!(blocked["cause"]["message"].as_str().unwrap().contains(&format!("slots {}", self.slot)), "{blocked}");
-        assert_eq!(self.resume(json!({"acks": ["keys-lost-1"]})).await["state"], "completed_with_data_loss");
+        assert_eq!(self.resume(json!({"acks": ["keys-lost-1"]})).await["state_reason"], "data-loss");
     }
 }
 
@@ -122,6 +123,6 @@ async fn restart_with_persistence_is_not_reported() {
     let mut rollout = PausedRollout::start(dir.path(), &Options::default(), 0).await;
     rollout.restart(TARGET);
     let finished = rollout.resume(json!({})).await;
-    assert_eq!(finished["state"], "succeeded", "{finished}");
+    assert_eq!(finished["state"], "done", "{finished}");
     assert!(finished["warnings"].as_array().is_none_or(Vec::is_empty), "{finished}");
 }

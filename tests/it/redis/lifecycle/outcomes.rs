@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::{CLUSTER, Fixture};
 use crate::e2e::monitoring::{accept_until, webhook_env};
+use crate::plan_state::is_in_progress;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::Options;
 use crate::support::harness::{Member, eventually};
@@ -29,7 +30,7 @@ async fn accept_result(receiver: &mut MockServer) -> Value {
 pub(super) async fn wait_for_outcome(fixture: &Fixture, plan: &Value) -> Value {
     let path = format!("{CLUSTER}/plans/{}/outcome?wait=2s", plan["id"].as_str().unwrap());
     eventually("the request is no longer in progress", || async {
-        Some(fixture.member.get(&path).await.expect(200)).filter(|outcome| outcome["status"] != "in_progress")
+        Some(fixture.member.get(&path).await.expect(200)).filter(|outcome| !is_in_progress(outcome))
     })
     .await
 }
@@ -59,7 +60,7 @@ async fn approval_and_scheduled_start_survive_a_failover() {
     fixture.member.post(&format!("{rollout}/abort"), json!({})).await.expect(200);
 
     let outcome = wait_for_outcome(&fixture, &plan).await;
-    assert_eq!(outcome["status"], "done", "{outcome}");
+    assert_eq!(outcome["state"], "done", "{outcome}");
     assert_ne!(outcome["plan"]["id"], plan["id"]);
     let last = fixture.member.get(outcome["plan"]["href"].as_str().unwrap()).await.expect(200);
     assert_eq!(last["approvals"].as_array().unwrap().len(), 1);
@@ -81,13 +82,13 @@ async fn controller_proposes_the_second_plan_of_a_rejoin() {
     fixture.wait_for_success(&rollout).await;
 
     let outcome = wait_for_outcome(&fixture, &plan).await;
-    assert_eq!(outcome["status"], "awaiting_approval", "{outcome}");
+    assert_eq!(outcome["waiting_for"]["code"], "review", "{outcome}");
     let first = fixture.member.get(&format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap())).await.expect(200);
-    assert_eq!((&first["state"], &first["continued_by"]), (&json!("succeeded"), &outcome["plan"]["id"]));
+    assert_eq!((&first["state"], &first["next"]), (&json!("continued"), &outcome["plan"]["id"]));
     fixture.approve(&outcome["plan"]).await;
 
     let outcome = wait_for_outcome(&fixture, &plan).await;
-    assert_eq!(outcome["status"], "done", "{outcome}");
+    assert_eq!(outcome["state"], "done", "{outcome}");
     assert_eq!((fixture.cluster.view(0).len(), fixture.cluster.primaries().len()), (2, 1));
     assert!(servers.iter().all(|server| server.query(&["DBSIZE"]).number() == 1));
     let result = accept_result(&mut receiver).await;
@@ -107,7 +108,7 @@ async fn rejoin_does_not_get_the_open_plan_of_a_plain_drain() {
     let growth = json!({"add": [small], "move_slots": {"ranges": [[866, 866]], "to": small}});
     let growth = fixture.propose(growth).await;
     fixture.execute(&growth).await;
-    assert_eq!(wait_for_outcome(&fixture, &growth).await["status"], "done");
+    assert_eq!(wait_for_outcome(&fixture, &growth).await["state"], "done");
 
     let drain = fixture.propose(json!({"drain": [small]})).await;
     let shards = json!([{"nodes": [first, small]}, {"nodes": [second]}, {"nodes": [third]}]);
@@ -116,11 +117,11 @@ async fn rejoin_does_not_get_the_open_plan_of_a_plain_drain() {
     fixture.approve(&plan).await;
 
     let outcome = wait_for_outcome(&fixture, &plan).await;
-    assert_eq!(outcome["status"], "awaiting_approval", "{outcome}");
+    assert_eq!(outcome["waiting_for"]["code"], "review", "{outcome}");
     let follow_up = fixture.member.get(outcome["plan"]["href"].as_str().unwrap()).await.expect(200);
     fixture.approve(&follow_up).await;
     let outcome = wait_for_outcome(&fixture, &plan).await;
-    assert_eq!(outcome["status"], "done", "{outcome}");
+    assert_eq!(outcome["state"], "done", "{outcome}");
     let id = servers[index].id();
     let line = fixture.cluster.view(index).into_iter().find(|line| line.id == id).unwrap();
     assert_eq!(line.primary, Some(servers[0].id()));
@@ -139,11 +140,11 @@ async fn request_fails_if_a_listed_node_is_down_after_the_rollout() {
     fixture.approve(&plan).await;
 
     let outcome = wait_for_outcome(&fixture, &plan).await;
-    assert_eq!((&outcome["status"], &outcome["plan"]["state"]), (&json!("failed"), &json!("succeeded")), "{outcome}");
-    let codes: Vec<&Value> = outcome["shortfalls"].as_array().unwrap().iter().map(|item| &item["code"]).collect();
+    assert_eq!((&outcome["state"], &outcome["plan"]["state"]), (&json!("failed"), &json!("failed")), "{outcome}");
+    let codes: Vec<&Value> = outcome["failures"].as_array().unwrap().iter().map(|item| &item["code"]).collect();
     assert_eq!(codes, ["node-down"]);
     let result = accept_result(&mut receiver).await;
-    assert_eq!((&result["state"], &result["shortfalls"][0]["code"]), (&json!("failed"), &json!("node-down")));
+    assert_eq!((&result["state"], &result["failures"][0]["code"]), (&json!("failed"), &json!("node-down")));
     let watch = fixture.member.cli(&["rollout", "watch", plan["id"].as_str().unwrap()]);
     assert_eq!(watch.status.code(), Some(7), "{watch:?}");
 }

@@ -132,14 +132,14 @@ async fn key_loss_in_a_merged_move_blocks_the_rollout(flavor: Flavor) {
     std::fs::remove_file(&hold_file).unwrap();
 
     let rollout = wait_for(&fixture, &path, "the rollout stops", |rollout| rollout["state"] != "running").await;
-    assert!(rollout["state"] == "blocked" && rollout["cause"]["code"] == "data-loss", "{rollout}");
+    assert!(rollout["state_reason"] == "blocked" && rollout["cause"]["code"] == "data-loss", "{rollout}");
     let ranges: Vec<[u16; 2]> = serde_json::from_value(rollout["data_loss"][0]["slots"].clone()).unwrap();
     let is_named = |slot: &u16| ranges.iter().any(|[first, last]| (first..=last).contains(&slot));
     let filled: BTreeSet<u16> = (0..KEYS).map(|n| slot_of(format!("key:{n}").as_bytes())).collect();
     // The middle of the moved range belongs neither to the first transfer nor to the first action of the second.
     assert!(moved[192..320].iter().all(|slot| is_named(slot) == filled.contains(slot)), "{rollout}");
     fixture.member.post(&format!("{path}/resume"), json!({"acks": [rollout["required_ack"]]})).await.expect(200);
-    wait_for(&fixture, &path, "the rollout ends", |rollout| rollout["state"] == "completed_with_data_loss").await;
+    wait_for(&fixture, &path, "the rollout ends", |rollout| rollout["state_reason"] == "data-loss").await;
 }
 test_on!(key_loss_in_a_merged_move_blocks_the_rollout: redis8; matrix: valkey);
 
@@ -228,7 +228,7 @@ async fn wait_for_backoff(fixture: &Fixture, path: &str, server: usize, text: &s
         let rollout = fixture.member.get(path).await.expect(200);
         let progress = &rollout["progress"];
         assert!(
-            rollout["state"] == "running" && progress["slots_done"] == 0 && progress["slots_in_flight"] == 0,
+            rollout["state_reason"] == "moving" && progress["slots_done"] == 0 && progress["slots_in_flight"] == 0,
             "{rollout}"
         );
         let message = rollout["cause"]["message"].as_str()?;

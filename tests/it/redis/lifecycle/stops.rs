@@ -70,7 +70,7 @@ impl SlowMove {
 
     async fn pause(&self) -> i64 {
         self.post("pause", json!({})).await;
-        self.wait_for_stop(|rollout| rollout["state"] == "paused").await
+        self.wait_for_stop(|rollout| rollout["state_reason"] == "paused").await
     }
 }
 
@@ -142,7 +142,7 @@ async fn blocked_move_can_be_paused_before_it_continues() {
     let target = &slow.fixture.cluster.servers[1];
     target.query(&["CONFIG", "SET", "maxmemory", "1"]);
     slow.fixture.wait_for_state(&slow.path, "blocked").await;
-    assert_eq!(slow.post("pause", json!({})).await["state"], "pausing");
+    assert_eq!(slow.post("pause", json!({})).await["state_reason"], "pausing");
     target.query(&["CONFIG", "SET", "maxmemory", "0"]);
-    slow.wait_for_stop(|rollout| rollout["state"] == "paused").await;
+    slow.wait_for_stop(|rollout| rollout["state_reason"] == "paused").await;
 }

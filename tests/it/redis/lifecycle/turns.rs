@@ -6,6 +6,7 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 use super::{CLUSTER, Fixture};
+use crate::plan_state::is_in_progress;
 use crate::redis::client::slot_of;
 use crate::support::harness::{TIMEOUT, eventually};
 
@@ -61,7 +62,7 @@ impl Fixture {
     }
 
     async fn wait_until_done(&self, plan: &Value) -> Value {
-        self.wait_for_outcome(plan, "the request is done", |outcome| outcome["status"] == "done").await
+        self.wait_for_outcome(plan, "the request is done", |outcome| outcome["state"] == "done").await
     }
 
     /// Proposes an urgent request, approves it once, and waits until it is done.
@@ -73,7 +74,7 @@ impl Fixture {
         // A stuck action is given up only at the end of an attempt, which can last almost as long as one wait.
         let path = format!("{}/outcome?wait=5s", plan["href"].as_str().unwrap());
         let started = Instant::now();
-        while started.elapsed() < 2 * TIMEOUT && self.member.get(&path).await.expect(200)["status"] == "in_progress" {}
+        while started.elapsed() < 2 * TIMEOUT && is_in_progress(&self.member.get(&path).await.expect(200)) {}
         self.wait_until_done(&plan).await;
     }
 }
@@ -121,7 +122,7 @@ async fn dead_target_is_given_up_while_a_slot_is_half_moved() {
 
     fixture.run_urgent(json!({"drain": [fixture.address(TARGET)], "lost": true})).await;
     // The slots cannot reach the shard that the request names.
-    fixture.wait_for_outcome(&long, "the request fails", |outcome| outcome["status"] == "failed").await;
+    fixture.wait_for_outcome(&long, "the rollback ends", |outcome| outcome["state"] == "rolled_back").await;
     fixture.wait_for_drift(&[]).await;
 }
 
@@ -193,7 +194,7 @@ async fn approved_start_waits_for_a_stalled_server() {
     fixture.approve(&plan).await;
     let waiting =
         fixture.wait_for_outcome(&plan, "it waits", |outcome| outcome["waiting_for"]["code"] == "server").await;
-    assert_eq!(waiting["status"], "in_progress");
+    assert!(is_in_progress(&waiting), "{waiting}");
     fixture.cluster.servers[BYSTANDER].signal("CONT");
     fixture.wait_until_done(&plan).await;
 }
@@ -211,9 +212,9 @@ async fn join_of_a_replica_yields_to_the_removal_of_its_dead_primary() {
     let is_replica = || fixture.cluster.view(spare).iter().any(|line| line.flags.contains(&"slave".to_owned()));
     eventually("the sync begins", || async { is_replica() }).await;
     fixture.kill(TARGET).await;
-    fixture.wait_for_outcome(&join, "the join stalls", |outcome| outcome["status"] == "blocked").await;
+    fixture.wait_for_outcome(&join, "the join stalls", |outcome| outcome["needs_person"] == true).await;
 
     fixture.run_urgent(json!({"drain": [fixture.address(TARGET)], "lost": true})).await;
-    fixture.wait_for_outcome(&join, "the request fails", |outcome| outcome["status"] == "failed").await;
+    fixture.wait_for_outcome(&join, "the abort ends", |outcome| outcome["state"] == "aborted").await;
     fixture.wait_for_drift(&[]).await;
 }

@@ -8,19 +8,17 @@
 //! changes meanwhile, the controller replaces the plan by a new one for the same request, its *refresh*.
 
 use slotkeeper_client::PlanHandle;
-use slotkeeper_core::domain::{Ack, FindingCode, NodeRepair, PlanState, RequestStatus};
+use slotkeeper_core::domain::{Ack, FindingCode, NodeRepair, PlanState, WaitKind};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{ApprovalRequest, OutcomeView, PlanView, ReasonRequest};
 
 use super::Apply;
-use super::execution::has_started;
 use super::review::required_acks;
-use crate::commands::rollout::{describe_shortfalls, wait_in_queue};
+use crate::commands::rollout::{describe_obstacle, wait_in_queue};
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::shared::prompt::confirm;
 use crate::shared::proposal::review_url;
-use crate::shared::session::is_open;
 
 impl Apply<'_> {
     /// Gets a stored plan approved, and runs it. `confirmed` is the preview that the user has agreed to, if any. Unless
@@ -94,11 +92,9 @@ impl Apply<'_> {
         let is_queued =
             |outcome: &OutcomeView| outcome.plan.starts_on_approval && outcome.plan.state == PlanState::Approved;
         let outcome = wait_in_queue(api, handle, "stopping the unfinished rollout", settings, is_queued)?;
-        // Before a start, the shortfalls say why the plan cannot run. After it, the rollout reports its own result.
-        let reason = describe_shortfalls(&outcome.shortfalls, &api.add_node_addresses(settings));
-        match reason {
-            Some(reason) if !has_started(outcome.plan.state) => Err(CliError::conflict(reason)),
-            _ => api.call(api.cluster.plan(&outcome.plan.id).show()),
+        match describe_obstacle(&outcome, &api.add_node_addresses(settings)) {
+            Some(obstacle) => Err(CliError::conflict(obstacle)),
+            None => api.call(api.cluster.plan(&outcome.plan.id).show()),
         }
     }
 
@@ -117,8 +113,8 @@ impl Apply<'_> {
             settings.output.note(&format!("The cluster has changed, and plan {} has replaced {}.", newest.id, plan.id));
             self.report.borrow_mut().plan = Some(api.call(handle.show())?);
         }
-        // The controller withdraws a waiting plan if its refresh finds nothing left to do.
-        if newest.state == PlanState::Withdrawn {
+        // A waiting plan is done without a rollout if its refresh finds nothing left to do.
+        if newest.state == PlanState::Done && newest.started_at.is_none() {
             return self.print_notes(vec!["another plan has done what this request asks for".to_owned()]);
         }
         self.execute(&handle)
@@ -130,14 +126,13 @@ impl Apply<'_> {
             format!("waiting for the approval and the turn of {} (it starts then, even after Ctrl-C)", handle.id());
         // A plan is open until it starts or is closed. If it is approved but not set to start, the caller starts it.
         let is_waiting = |outcome: &OutcomeView| {
-            is_open(outcome.plan.state)
-                && (outcome.plan.starts_on_approval || outcome.status == RequestStatus::AwaitingApproval)
+            let awaits_review = outcome.waiting_for.as_ref().is_some_and(|wait| wait.code == WaitKind::Review);
+            outcome.plan.starts_on_approval || awaits_review
         };
         let outcome = wait_in_queue(self.api, handle, &activity, self.settings, is_waiting)?;
-        let reason = describe_shortfalls(&outcome.shortfalls, &self.api.add_node_addresses(self.settings));
-        match reason {
-            Some(reason) if !has_started(outcome.plan.state) => Err(CliError::conflict(reason)),
-            _ => Ok(outcome),
+        match describe_obstacle(&outcome, &self.api.add_node_addresses(self.settings)) {
+            Some(obstacle) => Err(CliError::conflict(obstacle)),
+            None => Ok(outcome),
         }
     }
 }

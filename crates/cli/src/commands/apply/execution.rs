@@ -6,7 +6,7 @@
 //! A *blocked* rollout has stopped at an obstacle, and starts no new action.
 
 use slotkeeper_client::PlanHandle;
-use slotkeeper_core::domain::{PlanState, RolloutState};
+use slotkeeper_core::domain::{PlanState, ShortfallCode};
 use slotkeeper_core::wire::{ReasonRequest, RolloutView};
 
 use super::Apply;
@@ -23,7 +23,7 @@ impl Apply<'_> {
             let request = ReasonRequest { reason: args.reason.text()? };
             match api.call_while("checking the nodes again", handle.start(&request)) {
                 // A refusal does not matter if another user has started the plan meanwhile.
-                Err(error) if !has_started(api.call(handle.show())?.state) => Err(error),
+                Err(error) if api.call(handle.show())?.started_at.is_none() => Err(error),
                 // The plan is queued behind other work.
                 Ok(None) => rollout::wait_for_start(api, handle, self.settings).map(drop),
                 _ => Ok(()),
@@ -58,10 +58,10 @@ impl Apply<'_> {
             self.watch(handle, &signals, settings)?
         };
         self.report.borrow_mut().rollout = Some(rollout.clone());
-        if self.interrupts.is_received() || matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused) {
+        if self.interrupts.is_received() || rollout.state.is_paused() {
             let status = rollout::status_line(&rollout);
             let next =
-                if rollout.state.is_final() { "" } else { "\n  run the same command to continue, abort or roll back" };
+                if rollout.has_ended() { "" } else { "\n  run the same command to continue, abort or roll back" };
             return Err(CliError::Exit(Exit::Interrupted, format!("{}{next}", settings.describe(&status))));
         }
         Ok(rollout)
@@ -85,20 +85,16 @@ impl Apply<'_> {
 
     /// Fails with [`Exit::RolloutStopped`] unless the rollout has succeeded.
     pub(super) fn require_success(&self, rollout: &RolloutView) -> Result<(), CliError> {
-        let state = rollout.state.as_str().replace('_', " ");
-        let message = match rollout.state {
-            RolloutState::Succeeded => return Ok(()),
-            RolloutState::Aborted | RolloutState::RolledBack => format!("the rollout was {state}"),
-            RolloutState::CompletedWithDataLoss => format!("the rollout {state}"),
-            RolloutState::CompletedWithPossibleLoss => "the rollout completed, but may have lost data".to_owned(),
+        let state = rollout.state;
+        let message = match state {
+            // The command reports a request that is not fulfilled at its end.
+            _ if state.has_succeeded() => return Ok(()),
+            PlanState::Aborted | PlanState::RolledBack => format!("the rollout was {state}"),
+            PlanState::Failed(ShortfallCode::DataLoss) => "the rollout completed with data loss".to_owned(),
+            PlanState::Failed(_) => "the rollout completed, but may have lost data".to_owned(),
             _ if !self.session.is_local() => format!("the rollout is {state}"),
             _ => format!("the rollout is {state}\n  run the same command to continue, abort or roll back"),
         };
         Err(CliError::Exit(Exit::RolloutStopped, message))
     }
-}
-
-/// Returns whether a plan in `state` has a rollout, which may have ended.
-pub(super) const fn has_started(state: PlanState) -> bool {
-    state.is_complete() || matches!(state, PlanState::Running | PlanState::Aborted | PlanState::RolledBack)
 }

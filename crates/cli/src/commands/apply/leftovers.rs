@@ -10,7 +10,7 @@
 
 use std::time::{Duration, Instant};
 
-use slotkeeper_core::domain::{FindingCode, PlanState, RemedyStep};
+use slotkeeper_core::domain::{Activity, FindingCode, PlanState, RemedyStep};
 use slotkeeper_core::wire::{FindingView, PlanRequest};
 
 use super::Apply;
@@ -49,7 +49,7 @@ impl Apply<'_> {
         let api = self.api;
         if self.session.is_local()
             && let Some(newest) = api.call(api.cluster.plans())?.first()
-            && newest.state == PlanState::Succeeded
+            && newest.state == PlanState::Running(Activity::Verifying)
         {
             wait_for_verdict(api, &api.cluster.plan(&newest.id))?;
         }

@@ -7,12 +7,11 @@
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
-use slotkeeper_core::domain::{CauseCode, RolloutState};
+use slotkeeper_core::domain::{Activity, CauseCode, PlanState};
 use slotkeeper_core::wire::{RolloutView, SteerRequest};
 
 use super::Apply;
 use super::interrupts::DeferredSignals;
-use super::obstacles::is_ending;
 use crate::commands::rollout;
 use crate::error::CliError;
 use crate::local::LocalController;
@@ -74,7 +73,7 @@ impl Apply<'_> {
             // The moves that were in flight can have reported more than the watch has shown.
             warn_about_new_data_loss(&rollout, watched.data_loss.len(), settings);
             // A blocked rollout runs again by itself once an outage is over. In that case, the watch resumes.
-            if rollout.state != RolloutState::Running {
+            if rollout.state.without_interruption(rollout.direction) != PlanState::Running(Activity::Moving) {
                 return Ok(rollout);
             }
         }
@@ -111,7 +110,7 @@ impl Apply<'_> {
             std::thread::sleep(BLOCKED_POLL_INTERVAL);
             let previous = std::mem::replace(&mut rollout, self.api.call(handle.rollout())?);
             let is_due = previous.cause != rollout.cause || shown_at.elapsed() >= REMINDER_INTERVAL;
-            if is_due && rollout.state == RolloutState::Blocked {
+            if is_due && rollout.state.is_blocked() {
                 warn_line(rollout::render_status(&rollout, settings).trim_end());
                 shown_at = Instant::now();
             }
@@ -127,9 +126,10 @@ async fn wait_until_idle(handle: &PlanHandle, settings: &Settings) -> Result<Rol
     let mut shown_at = Instant::now();
     loop {
         // An abort or a rollback goes on by itself, even if no action is in flight at this moment.
-        let is_idle = !is_ending(&rollout) && rollout.progress.actions_in_flight == 0;
+        let goes_on = rollout.is_ending() && !rollout.state.is_blocked();
+        let is_idle = !goes_on && rollout.progress.actions_in_flight == 0;
         let is_stalled = rollout.cause.is_some() && progressed_at.elapsed() >= STALL_TIMEOUT;
-        if is_idle || is_stalled || rollout.state.is_final() {
+        if is_idle || is_stalled || rollout.has_ended() {
             return Ok(rollout);
         }
         if shown_at.elapsed() >= PROGRESS_INTERVAL {
@@ -147,7 +147,7 @@ async fn wait_until_idle(handle: &PlanHandle, settings: &Settings) -> Result<Rol
 
 /// Returns whether a blocked rollout can get further by itself, so that the command should keep the executor running.
 fn can_unblock_itself(rollout: &RolloutView) -> bool {
-    if rollout.state != RolloutState::Blocked {
+    if !rollout.state.is_blocked() {
         return false;
     }
     let Some(cause) = &rollout.cause else { return false };
@@ -177,7 +177,7 @@ fn restore_settings_and_list_changes(local: &dyn LocalController, rollout: &Roll
     local.restore_settings();
     let changes = local.list_temporary_changes();
     if !changes.is_empty() {
-        let until = if rollout.state.is_final() { "a repair" } else { "the next run" };
+        let until = if rollout.has_ended() { "a repair" } else { "the next run" };
         let heading = format!("These changes stay on the servers until {until}, and can make requests fail:");
         warn_line(&format_changes(&heading, &changes, settings));
     }

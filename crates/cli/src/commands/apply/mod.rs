@@ -38,8 +38,7 @@ use secrecy::ExposeSecret as _;
 use serde::Serialize;
 use slotkeeper_core::domain::{Address, PlanId};
 use slotkeeper_core::wire::{
-    ClusterPatch, DataLossView, DesiredState, LimitsPatch, PlanRequest, PlanView, PolicyPatch, RolloutView,
-    ShortfallView,
+    ClusterPatch, DataLossView, DesiredState, FailureView, LimitsPatch, PlanRequest, PlanView, PolicyPatch, RolloutView,
 };
 
 pub use self::args::ApplyArgs;
@@ -82,7 +81,7 @@ struct ApplyReport {
     notes: Vec<String>,
     /// Why the request is not fulfilled.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    shortfalls: Vec<ShortfallView>,
+    failures: Vec<FailureView>,
     /// The servers that the last plan removes, so that the next one can add them in another place.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     rejoining: Vec<Address>,

@@ -2,7 +2,7 @@
 //!
 //! A rollout that waits or has stopped has a `cause`. Its `remedy` lists the steps that the user can take.
 
-use slotkeeper_core::domain::{Ack, CauseCode, RemedyStep, RolloutState};
+use slotkeeper_core::domain::{Ack, Activity, CauseCode, PlanState, RemedyStep, StopReason};
 use slotkeeper_core::wire::RolloutView;
 
 use super::Apply;
@@ -26,7 +26,7 @@ impl Apply<'_> {
     pub(super) fn is_stuck(&self, rollout: &RolloutView) -> Result<bool, CliError> {
         // No process is running a local rollout, so only a clean pause shows that it has left nothing half done.
         if self.session.is_local() {
-            let is_cleanly_paused = rollout.state == RolloutState::Paused && rollout.cause.is_none();
+            let is_cleanly_paused = rollout.state == PlanState::Stopped(StopReason::Paused) && rollout.cause.is_none();
             return Ok(!is_cleanly_paused);
         }
         // The controller cannot repair a cluster whose nodes it cannot query, so an abort would gain nothing.
@@ -34,17 +34,12 @@ impl Apply<'_> {
             return Ok(false);
         }
         let cause = rollout.cause.as_ref().map(|cause| cause.code);
-        Ok(match rollout.state {
-            RolloutState::Blocked | RolloutState::Aborting => true,
+        Ok(match rollout.state.without_interruption(rollout.direction) {
+            PlanState::Stopped(StopReason::Blocked) | PlanState::Running(Activity::Aborting) => true,
             // A pause that waits for a server leaves slots open.
-            RolloutState::Pausing => cause.is_some(),
+            PlanState::Running(Activity::Pausing) => cause.is_some(),
             // Waiting for a node and backing off from a loaded server are ordinary waits. Any other cause means stuck.
             _ => !matches!(cause, None | Some(CauseCode::ActionWaiting | CauseCode::BackingOff)),
         })
     }
-}
-
-/// Returns whether an abort or a rollback has begun and has not finished.
-pub(super) const fn is_ending(rollout: &RolloutView) -> bool {
-    matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack)
 }

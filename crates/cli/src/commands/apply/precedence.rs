@@ -6,11 +6,10 @@
 //! runs before the rest of the rollout.
 
 use slotkeeper_client::ClientError;
-use slotkeeper_core::domain::{PlanId, PlanState};
+use slotkeeper_core::domain::PlanId;
 use slotkeeper_core::wire::{NodeRole, PlanRequest, RolloutView};
 
 use super::Apply;
-use super::obstacles::is_ending;
 use crate::api;
 use crate::error::CliError;
 
@@ -61,7 +60,7 @@ impl Apply<'_> {
 
     fn choose_locally(&self, rollout: &RolloutView, request: &PlanRequest) -> Result<FirstStep, CliError> {
         // An abort or a rollback cannot pause for an urgent plan.
-        if is_ending(rollout) {
+        if rollout.is_ending() {
             return Ok(FirstStep::FinishRollout);
         }
         // An urgent plan waits until the moves in flight have stopped, which they cannot do if a primary is lost. The
@@ -83,7 +82,7 @@ impl Apply<'_> {
         match self.api.try_while(api::PLANNING, self.api.cluster.propose(request, true)) {
             Ok(response) => Ok(match response.plan {
                 // The controller answers an equal request with the running plan.
-                Some(plan) if plan.state == PlanState::Running => RequestKind::Repetition,
+                Some(plan) if plan.state.is_rolling_out() => RequestKind::Repetition,
                 Some(plan) if plan.urgent => RequestKind::Urgent,
                 Some(_) => RequestKind::Ordinary,
                 None => RequestKind::NeedsNoPlan,

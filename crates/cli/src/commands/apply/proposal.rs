@@ -80,7 +80,7 @@ impl Apply<'_> {
         })?;
         let notes = self.list_notes(&response);
         self.report.borrow_mut().rejoining.clone_from(&response.rejoining);
-        self.report.borrow_mut().shortfalls.clone_from(&response.shortfalls);
+        self.report.borrow_mut().failures.clone_from(&response.failures);
         self.print_notes(notes)?;
         // The real request returns the same changes as its preview, and they should be printed only once.
         let shown = std::mem::replace(&mut self.report.borrow_mut().changes, response.changes.clone());

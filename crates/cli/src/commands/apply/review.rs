@@ -38,7 +38,7 @@ impl Apply<'_> {
         let Self { args, settings, .. } = *self;
         self.report.borrow_mut().plan = Some(plan.clone());
         self.show(&plan)?;
-        if plan.has_failures() {
+        if plan.has_failed_checks() {
             let mut message = format!("the plan cannot run, because a check fails; {}", self.describe_effect());
             // The plan itself is fine, but a server is unreachable or differs from the recorded topology.
             if fails_node_check(&plan) {
@@ -113,7 +113,7 @@ fn is_same_proposal(confirmed: &PlanView, plan: &PlanView) -> bool {
     confirmed.actions == plan.actions
         && plan.checks.iter().flat_map(|check| &check.risks).all(is_confirmed)
         && required_acks(confirmed).eq(required_acks(plan))
-        && !plan.has_failures()
+        && !plan.has_failed_checks()
 }
 
 pub(super) fn required_acks(plan: &PlanView) -> impl Iterator<Item = Ack> {

@@ -2,7 +2,7 @@
 //! aborts or rolls it back. A `Steer` is one of the controller's commands pause, resume, abort and rollback.
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
-use slotkeeper_core::domain::{Ack, RolloutState};
+use slotkeeper_core::domain::{Ack, Activity, PlanState, StopReason};
 use slotkeeper_core::wire::{RolloutView, SteerRequest};
 
 use super::Apply;
@@ -34,10 +34,10 @@ impl Apply<'_> {
             text.extend(["Its state is in ", &local.state_dir().display().to_string(), "\n"]);
         }
         // The stored state of a killed run still says `running`, but no process has been executing the rollout.
-        let is_interrupted =
-            self.session.is_local() && matches!(rollout.state, RolloutState::Running | RolloutState::Pausing);
+        let is_interrupted = self.session.is_local()
+            && matches!(rollout.state, PlanState::Running(Activity::Moving | Activity::Pausing));
         let shown = if is_interrupted {
-            RolloutView { state: RolloutState::Paused, eta_seconds: None, ..rollout.clone() }
+            RolloutView { state: PlanState::Stopped(StopReason::Paused), eta_seconds: None, ..rollout.clone() }
         } else {
             rollout.clone()
         };
@@ -49,7 +49,8 @@ impl Apply<'_> {
     /// Sends the commands that `decision` needs, and follows the rollout until it ends or is blocked.
     pub(super) fn carry_out(&self, decision: Decision, handle: &PlanHandle) -> Result<RolloutView, CliError> {
         let Self { api, args, .. } = *self;
-        let state = api.call(handle.rollout())?.state;
+        let rollout = api.call(handle.rollout())?;
+        let state = rollout.state.without_interruption(rollout.direction);
         let commands = select_commands(decision, state, &args.ack);
         let request = SteerRequest { acks: args.ack.clone(), reason: args.reason.text()? };
         self.follow(handle, || {
@@ -62,15 +63,15 @@ impl Apply<'_> {
 }
 
 /// Returns the commands that make a rollout in `state` do what the user has decided.
-fn select_commands(decision: Decision, state: RolloutState, acks: &[Ack]) -> &'static [Steer] {
+fn select_commands(decision: Decision, state: PlanState, acks: &[Ack]) -> &'static [Steer] {
     match (decision, state) {
-        (Decision::Continue, RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked) => &[Steer::Resume],
+        (Decision::Continue, PlanState::Running(Activity::Pausing) | PlanState::Stopped(_)) => &[Steer::Resume],
         // Only a resume retries failed actions, and a running rollout must be paused before it can be resumed.
-        (Decision::Continue, RolloutState::Running) => &[Steer::Pause, Steer::Resume],
+        (Decision::Continue, PlanState::Running(Activity::Moving)) => &[Steer::Pause, Steer::Resume],
         // The rollout already does what was decided. A resume only delivers acknowledgements to its actions.
         (Decision::Continue, _)
-        | (Decision::Abort, RolloutState::Aborting)
-        | (Decision::RollBack, RolloutState::RollingBack) => {
+        | (Decision::Abort, PlanState::Running(Activity::Aborting))
+        | (Decision::RollBack, PlanState::Running(Activity::RollingBack)) => {
             if acks.iter().any(Ack::answers_action) {
                 &[Steer::Resume]
             } else {

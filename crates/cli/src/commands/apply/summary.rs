@@ -1,12 +1,12 @@
 //! The end of `slotkeeper apply`: prints the result with the problems that remain, and chooses the exit code.
 //!
-//! A *shortfall* is the controller's reason why the request is not fulfilled.
+//! A *failure* is the controller's reason why the request is not fulfilled.
 
 use slotkeeper_core::domain::FindingCode;
 
 use super::Apply;
 use crate::commands::check::HealthSummary;
-use crate::commands::rollout::{describe_running_servers, describe_shortfalls};
+use crate::commands::rollout::{describe_failures, describe_running_servers};
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::term::output::OutputFormat;
@@ -30,16 +30,16 @@ impl Apply<'_> {
         let health = self.read_final_health(changed)?;
         // With these settings, messages show addresses instead of node IDs.
         let settings = &health.add_node_addresses(self.settings);
-        let shortfall = describe_shortfalls(&self.report.borrow().shortfalls, settings);
+        let failure = describe_failures(&self.report.borrow().failures, settings);
         if !matches!(settings.output.format, OutputFormat::Json | OutputFormat::Jsonl) {
-            let headline = self.choose_headline(no_plan_reason, shortfall.as_deref(), settings);
+            let headline = self.choose_headline(no_plan_reason, failure.as_deref(), settings);
             let problems = health.format_problems(settings);
             settings.output.text(&format!("{headline} The cluster has {}.\n{problems}", health.size()))?;
             if let Some(rollout) = &self.report.borrow().rollout {
                 settings.output.text(&describe_running_servers(rollout, settings))?;
             }
         }
-        self.require_fulfilled(&health, shortfall)
+        self.require_fulfilled(&health, failure)
     }
 
     /// Reads the problems that the cluster has at the end of the command.
@@ -54,9 +54,9 @@ impl Apply<'_> {
         Ok(health)
     }
 
-    fn choose_headline(&self, no_plan_reason: Option<&str>, shortfall: Option<&str>, settings: &Settings) -> String {
+    fn choose_headline(&self, no_plan_reason: Option<&str>, failure: Option<&str>, settings: &Settings) -> String {
         let report = self.report.borrow();
-        let is_full_success = shortfall.is_none() && report.earlier_data_loss.is_empty();
+        let is_full_success = failure.is_none() && report.earlier_data_loss.is_empty();
         match no_plan_reason {
             Some(reason) if !report.changed => format!("No changes: {}.", settings.describe(reason)),
             _ if is_full_success => "Done.".to_owned(),
@@ -64,8 +64,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Fails unless the cluster is as the user has asked. `shortfall` is the controller's reason why it is not.
-    fn require_fulfilled(&self, health: &HealthSummary, shortfall: Option<String>) -> Result<(), CliError> {
+    /// Fails unless the cluster is as the user has asked. `failure` is the controller's reason why it is not.
+    fn require_fulfilled(&self, health: &HealthSummary, failure: Option<String>) -> Result<(), CliError> {
         let report = self.report.borrow();
         if self.args.repair && !health.is_ok() {
             return Err(CliError::conflict("problems remain that a repair cannot fix"));
@@ -82,7 +82,7 @@ impl Apply<'_> {
             let message = "the cluster is repaired, but the aborted rollout may have lost keys, as reported above";
             return Err(CliError::Exit(Exit::RolloutStopped, message.to_owned()));
         }
-        match shortfall {
+        match failure {
             None => Ok(()),
             Some(reason) if report.changed => Err(CliError::Exit(Exit::RolloutStopped, reason)),
             Some(reason) => Err(CliError::Exit(Exit::Conflict, reason)),

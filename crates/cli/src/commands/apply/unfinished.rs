@@ -8,11 +8,10 @@
 //! addition.
 
 use slotkeeper_client::PlanHandle;
-use slotkeeper_core::domain::{Address, CauseCode, PlanId, RolloutState};
+use slotkeeper_core::domain::{Address, CauseCode, PlanId, PlanState};
 use slotkeeper_core::wire::{FindingView, PlanRequest, RolloutView};
 
 use super::Apply;
-use super::obstacles::is_ending;
 use super::precedence::RequestKind;
 use super::steering::Decision;
 use crate::commands::rollout;
@@ -26,9 +25,9 @@ impl Apply<'_> {
         let handle = self.api.cluster.plan(plan);
         self.show_unfinished(&handle)?;
         let (decision, question, goal) = if self.args.abort {
-            (Decision::Abort, "Abort it? Moved slots stay on their targets.", RolloutState::Aborted)
+            (Decision::Abort, "Abort it? Moved slots stay on their targets.", PlanState::Aborted)
         } else {
-            (Decision::RollBack, "Roll it back? Moved slots return to their sources.", RolloutState::RolledBack)
+            (Decision::RollBack, "Roll it back? Moved slots return to their sources.", PlanState::RolledBack)
         };
         confirm(self.settings, question)?;
         let rollout = self.carry_out(decision, &handle)?;
@@ -67,7 +66,7 @@ impl Apply<'_> {
         confirm(self.settings, "Abort it, and plan a repair? Moved slots stay on their targets.")?;
         self.print_notes(vec!["the repair aborts this rollout; to finish its change, request that again".to_owned()])?;
         let rollout = self.carry_out(Decision::Abort, handle)?;
-        if !rollout.state.is_final() {
+        if !rollout.has_ended() {
             return self.require_success(&rollout);
         }
         // The cluster may be down, so the repair runs first. The reports of lost keys fail the command afterwards.
@@ -93,12 +92,12 @@ impl Apply<'_> {
         // The remaining actions may no longer fit the servers. That is not checked if the rollout is ending anyway, or
         // if the user has specified with `--ack` how to go on.
         let continues_as_planned =
-            decision == Decision::Continue && !is_ending(rollout) && !self.has_awaited_ack(rollout);
+            decision == Decision::Continue && !rollout.is_ending() && !self.has_awaited_ack(rollout);
         if continues_as_planned && let Some(change) = self.find_conflicting_drift(handle)? {
             return self.abort_outdated_rollout(handle, &change, seed);
         }
         // With `--yes`, `choose` has picked "continue". That flag confirms only the request of this command.
-        if settings.yes && !is_ending(rollout) {
+        if settings.yes && !rollout.is_ending() {
             self.require_same_request(handle, request)?;
         }
         self.note_ignored_pace(handle, request)?;
@@ -120,7 +119,7 @@ impl Apply<'_> {
         settings.output.note(&format!("The cluster has changed since: {change}."));
         settings.output.note("A new plan replaces the rest of this rollout.");
         let rollout = self.carry_out(Decision::Abort, handle)?;
-        if rollout.state != RolloutState::Aborted {
+        if rollout.state != PlanState::Aborted {
             return self.require_success(&rollout);
         }
         if !rollout.data_loss.is_empty() {

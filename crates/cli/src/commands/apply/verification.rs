@@ -4,8 +4,7 @@
 //! each plan, the controller therefore looks at the servers again, and does one of two things:
 //!
 //! - It proposes a *follow-up* plan. The command shows, confirms and runs it like the first plan.
-//! - It ends the request as done or failed, which is its *verdict*. A *shortfall* is a part of the request that is not
-//!   fulfilled, such as a listed node that is down.
+//! - It ends the request as done or failed, for example because a listed node is down.
 
 use std::time::{Duration, Instant};
 
@@ -21,15 +20,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Apply<'_> {
-    /// Runs follow-up plans until the request has a verdict, and records its shortfalls.
+    /// Runs follow-up plans until the request has ended, and records why it has failed.
     pub(super) fn finish_request(&self) -> Result<(), CliError> {
         loop {
             // `run_plan` stores each plan in the report. Without one, there is nothing to verify.
             let Some(id) = self.report.borrow().plan.as_ref().map(|plan| plan.id.clone()) else { return Ok(()) };
             let request = wait_for_verdict(self.api, &self.api.cluster.plan(&id))?;
-            // A final status is the verdict. With any other, `request.plan` is the follow-up.
-            if request.status.is_final() {
-                self.report.borrow_mut().shortfalls = request.shortfalls;
+            // Unless the request has ended, `request.plan` is the follow-up.
+            if request.state.is_final() {
+                self.report.borrow_mut().failures = request.failures;
                 return Ok(());
             }
             // Some servers must leave the cluster before they can take their new place in it. The report lists them as

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{CauseCode, FindingCode, Remedy, RolloutState, Topology};
+use slotkeeper_core::domain::{CauseCode, FindingCode, Remedy, Topology};
 use slotkeeper_core::wire::{CauseView, ClusterView, DriftView, FindingView, RolloutView};
 use slotkeeper_render::addresses::Addresses;
 
@@ -111,7 +111,7 @@ impl HealthSummary {
             return None;
         }
         // If a rollout is active, `during` adds the advice to abort it first.
-        let active = self.rollout.as_ref().map(|rollout| (&rollout.plan, rollout.state));
+        let active = self.rollout.as_ref().map(|rollout| (&rollout.plan, rollout.direction));
         Some(Remedy::Cover.during(active))
     }
 
@@ -124,7 +124,7 @@ impl HealthSummary {
             CauseCode::NoMover => true,
             // A mover reports a wait only when a step has failed, and then retries it without end.
             CauseCode::ActionWaiting if self.has_movers => true,
-            _ => rollout.state == RolloutState::Blocked,
+            _ => rollout.state.is_blocked(),
         };
         is_obstacle.then_some(cause)
     }

@@ -11,7 +11,6 @@ use crate::api::Api;
 use crate::commands::check::format_drift;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
-use crate::shared::session::is_open;
 use crate::term::output::plural;
 use crate::term::table;
 
@@ -67,7 +66,7 @@ pub fn report(response: &AdoptResponse, source: ImportSource, api: &Api, setting
 pub fn add_withdrawal_hint(error: CliError, api: &Api, settings: &Settings) -> CliError {
     let CliError::Exit(Exit::Conflict, message) = &error else { return error };
     let plans = api.call(api.cluster.plans()).unwrap_or_default();
-    let mut waiting = plans.iter().filter(|plan| is_open(plan.state));
+    let mut waiting = plans.iter().filter(|plan| plan.state.is_open());
     let Some(plan) = waiting.next() else { return error };
     let command = format!("slotkeeper{} plan withdraw {}", settings.global_flags(), plan.id);
     CliError::conflict(format!(

@@ -52,10 +52,10 @@ fn format_node_problems(status: &StatusView, settings: &Settings) -> String {
     text
 }
 
-/// Formats the active plan and its rollout state: `p-7q2m4xkz blocked`.
+/// Formats the active plan and its rollout state: `p-7q2m4xkz stopped (blocked)`.
 pub(super) fn format_rollout(cluster: &ClusterView) -> Option<String> {
     let plan = cluster.active_plan.as_ref()?;
-    let state = cluster.rollout.as_ref().map(|rollout| rollout.state.as_str().replace('_', " "));
+    let state = cluster.rollout.as_ref().map(|rollout| rollout.state);
     Some(state.map_or_else(|| plan.to_string(), |state| format!("{plan} {state}")))
 }
 
@@ -78,7 +78,7 @@ pub(super) fn format_stall(cluster: &ClusterView, settings: &Settings) -> String
         return String::new();
     };
     let settings = settings.for_cluster(&cluster.name);
-    let state = rollout.state.as_str().replace('_', " ");
+    let state = rollout.state;
     let mut text = format!("{}: {state}: {}\n", cluster.name, settings.describe(&detail));
     text += &hints::line(rollout.cause.as_ref().and_then(CauseView::remedy), &settings);
     text.extend(["      slotkeeper", &settings.global_flags(), " rollout show\n"]);

@@ -11,7 +11,7 @@
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{Ack, CheckLevel, FindingCode, PlanId, PlanState, Remedy, RolloutState};
+use slotkeeper_core::domain::{Ack, CheckLevel, FindingCode, PlanId, PlanState, Remedy};
 use slotkeeper_core::wire::{
     ApprovalRequest, FindingView, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, PlanView,
     Problem,
@@ -210,8 +210,7 @@ impl<'a> SwitchoverSession<'a> {
         reason: &str,
     ) -> Result<Review, CliError> {
         let Session { api, local, .. } = self.session;
-        let is_stopped =
-            matches!(plan.rollout_state, Some(RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked));
+        let is_stopped = plan.state.is_rolling_out() && plan.needs_person;
         let again = "run this command again to continue, or end the maintenance to cancel";
         match plan.state {
             PlanState::Proposed if local.is_some() => {
@@ -224,14 +223,12 @@ impl<'a> SwitchoverSession<'a> {
             PlanState::Proposed if policy == WaitPolicy::Switchovers => {
                 Err(CliError::conflict(format!("{reason}: {}\n  {again}", plan_title(plan))))
             }
-            PlanState::Running if is_stopped && policy == WaitPolicy::Switchovers => {
+            _ if is_stopped && policy == WaitPolicy::Switchovers => {
                 Err(self.replace_ids_in_error(CliError::Exit(Exit::RolloutStopped, format!("{reason}\n  {again}"))))
             }
             // A plan is no longer fresh if the cluster has changed since it was made. No reviewer can approve it then.
             PlanState::Proposed if plan.freshness.fresh => Ok(Review::AwaitsReviewer),
-            PlanState::Proposed | PlanState::Approved | PlanState::Running | PlanState::Succeeded => {
-                Ok(Review::NotAwaited)
-            }
+            state if state.can_act() || state.has_succeeded() => Ok(Review::NotAwaited),
             // The plan has ended without success. For example, it was rejected, withdrawn or aborted.
             state => {
                 let state = state.as_str().replace('_', " ");

@@ -5,7 +5,7 @@
 //! *rollout*. To *drain* a node or shard is to move its work away, and a shard's *weight* sets its share of the slots.
 
 use clap::{Args, Subcommand};
-use slotkeeper_core::domain::Ack;
+use slotkeeper_core::domain::{Ack, PlanState};
 
 use crate::shared::args::{LimitArgs, MoveArgs};
 use crate::shared::rebalance::Measure;
@@ -125,7 +125,7 @@ pub struct PlanCreateArgs {
 #[derive(Args, Clone, Debug)]
 pub struct PlanListArgs {
     /// Only plans in this state
-    #[arg(long, value_name = "STATE")]
+    #[arg(long, value_name = "STATE", value_parser = PlanState::NAMES)]
     pub state: Option<String>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! `create` sends a *request*, such as "add this node". The controller answers with a plan, the list of actions that
 //! fulfills it. A change that needs no action applies at once, without a plan. `refresh` plans the same request again,
-//! after the cluster has changed. A *shortfall* is the controller's reason why a request cannot be fulfilled.
+//! after the cluster has changed. A *failure* is the controller's reason why a request cannot be fulfilled.
 
 use std::collections::BTreeMap;
 
@@ -141,7 +141,7 @@ pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
 }
 
 fn print_notes(response: &PlanResponse, settings: &Settings) {
-    for note in response.notes.iter().chain(response.shortfalls.iter().map(|shortfall| &shortfall.message)) {
+    for note in response.notes.iter().chain(response.failures.iter().map(|failure| &failure.message)) {
         settings.output.note(&format!("note: {}", escape(note)));
     }
 }
@@ -170,7 +170,7 @@ fn show_response(
 fn require_feasible(response: &PlanResponse) -> Result<(), CliError> {
     match &response.plan {
         Some(plan) => require_approvable(&plan.checks),
-        None if response.shortfalls.is_empty() => Ok(()),
+        None if response.failures.is_empty() => Ok(()),
         None => Err(CliError::conflict("the request is not fulfilled, for the reasons above")),
     }
 }

@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{Digest, PlanId, PlanState};
+use slotkeeper_core::domain::{Digest, PlanId};
 use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 use super::args::{ApproveArgs, PlanEndArgs, StartArgs};
@@ -56,8 +56,8 @@ fn show_state(response: &PlanResponse, settings: &Settings) -> Result<(), CliErr
         return settings.output.json(response);
     }
     let Some(plan) = &response.plan else { return settings.output.text("Done.") };
-    let mut text = format!("Plan {} is {}", plan.id, plan.state.as_str());
-    if matches!(plan.state, PlanState::Proposed | PlanState::Approved) {
+    let mut text = format!("Plan {} is {}", plan.id, plan.state);
+    if plan.state.is_open() {
         let _ = write!(text, " ({} of {} approvals)", plan.approvals.len(), plan.approvals_required);
     }
     text += ".\n";
@@ -95,7 +95,7 @@ pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
     let global_flags = settings.global_flags();
     settings.output.text(&format!(
         "The rollout of {plan} is {}.\nNext: slotkeeper{global_flags} rollout watch {plan}",
-        response.rollout.state.as_str()
+        response.rollout.state
     ))
 }
 

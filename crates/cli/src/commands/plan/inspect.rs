@@ -1,6 +1,6 @@
 //! `slotkeeper plan list` and `plan show`, which print the plans that a controller has stored.
 
-use slotkeeper_core::domain::{Address, PlanId, PlanState, ShardId, Slot, WaitKind};
+use slotkeeper_core::domain::{Address, PlanId, ShardId, Slot, WaitKind};
 use slotkeeper_core::wire::PlanItem;
 use slotkeeper_core::wire::plan::PlanView;
 use slotkeeper_render::addresses::Addresses;
@@ -31,12 +31,7 @@ pub fn list(args: &PlanListArgs, settings: &Settings) -> Result<(), CliError> {
     }
     let max_width = if settings.output.format == OutputFormat::Wide { usize::MAX } else { REASON_SHOWN };
     let row = |plan: &PlanItem| {
-        let state = match plan.rollout_state {
-            // The rollout's state says more, such as `paused` or `blocked`.
-            Some(rollout_state) if plan.state == PlanState::Running => rollout_state.as_str(),
-            _ if plan.shortfalls.is_empty() => plan.state.as_str(),
-            _ => "not fulfilled",
-        };
+        let state = plan.state.to_string();
         vec![
             plan.id.to_string(),
             state.to_owned(),

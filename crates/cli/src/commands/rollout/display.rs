@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use slotkeeper_client::ClientError;
-use slotkeeper_core::domain::RolloutState;
+use slotkeeper_core::domain::{Activity, PlanState};
 use slotkeeper_core::wire::RolloutView;
 
 use super::action::{action_line, is_failed};
 use super::show::format_warnings;
-use super::status::{ProgressCounts, describe_progress, describe_state, find_wait_for_turn, has_stopped, status_line};
+use super::status::{ProgressCounts, describe_progress, find_wait_for_turn, has_stopped, status_line};
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::shared::hints::HintedText;
@@ -178,8 +178,9 @@ fn should_announce(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
             || last.reason != rollout.reason
             || find_wait_for_turn(last) != find_wait_for_turn(rollout)
     };
-    let is_notable =
-        rollout.state != RolloutState::Running || rollout.cause.is_some() || find_wait_for_turn(rollout).is_some();
+    let is_notable = !matches!(rollout.state, PlanState::Running(Activity::Moving | Activity::Verifying))
+        || rollout.cause.is_some()
+        || find_wait_for_turn(rollout).is_some();
     let is_new = last.is_none_or(differs);
     is_notable && is_new && !has_stopped(rollout.state)
 }
@@ -187,7 +188,7 @@ fn should_announce(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
 /// Formats the status line below the progress bar. Omits the done/total count, which the bar shows, and the reason for
 /// waiting, which is printed above the bar.
 fn message(rollout: &RolloutView) -> String {
-    wrap_lines(&(describe_state(rollout) + &describe_progress(rollout)))
+    wrap_lines(&(rollout.state.to_string() + &describe_progress(rollout)))
 }
 
 /// Wraps each line and indents its continuation lines.
@@ -224,9 +225,11 @@ mod tests {
         Cause::new(CauseCode::ActionWaiting, "h:1 is unreachable")
     }
 
-    fn rollout(state: &str, done: u32) -> RolloutView {
+    fn rollout(reason: &str, done: u32) -> RolloutView {
+        let state = if reason == "moving" { "running" } else { "stopped" };
         serde_json::from_value(json!({
-            "plan": "p-1", "state": state, "started_by": {"kind": "program", "name": "ops"},
+            "plan": "p-1", "state": state, "state_reason": reason, "needs_person": false, "direction": "forward",
+            "started_by": {"kind": "program", "name": "ops"},
             "started_at": "2026-03-02T14:05:00Z",
             "progress": {"actions_total": 32, "actions_done": 7, "actions_in_flight": 1, "actions_failed": 0,
                          "slots_total": 4096, "slots_done": done, "slots_in_flight": 128},
@@ -237,7 +240,7 @@ mod tests {
 
     #[test]
     fn new_stall_cause_is_printed_above_the_bar() {
-        let runs = rollout("running", 960);
+        let runs = rollout("moving", 960);
         let stuck = RolloutView { cause: Some((&waiting()).into()), ..runs.clone() };
         let with_hint =
             RolloutView { cause: Some((&waiting().with_remedy(Remedy::StartOrFailOver)).into()), ..stuck.clone() };

@@ -23,7 +23,7 @@ use self::show::{Detail, print_response, print_rollout};
 pub use self::show::{describe_running_servers, render_status};
 pub use self::status::status_line;
 pub use self::verdict::{
-    RETRY_TIMEOUT, describe_shortfalls, is_transient, wait_for_start, wait_for_verdict, wait_in_queue,
+    RETRY_TIMEOUT, describe_failures, describe_obstacle, is_transient, wait_for_start, wait_for_verdict, wait_in_queue,
 };
 pub use self::watch::{follow, stopped_watching, watch};
 use crate::api::{Api, select_cluster};
@@ -183,7 +183,7 @@ fn find_latest_plan(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliEr
         return Ok(api.cluster.plan(&active));
     }
     // The list has the newest plan first.
-    let started = api.call(api.cluster.plans())?.into_iter().find(|plan| plan.rollout_state.is_some());
+    let started = api.call(api.cluster.plans())?.into_iter().find(|plan| plan.started_at.is_some());
     let missing = || CliError::Exit(Exit::NotFound, format!("no rollout in cluster {}", api.cluster.name()));
     started.map(|plan| api.cluster.plan(&plan.id)).ok_or_else(missing)
 }

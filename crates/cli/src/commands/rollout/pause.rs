@@ -3,9 +3,9 @@
 //! A failure in one cluster does not keep the command from trying the others. It prints one result per cluster.
 
 use serde::Serialize;
-use slotkeeper_client::{ClientError, Steer};
-use slotkeeper_core::domain::{ClusterName, PlanId};
-use slotkeeper_core::wire::SteerRequest;
+use slotkeeper_client::Steer;
+use slotkeeper_core::domain::{Activity, ClusterName, PlanId, PlanState};
+use slotkeeper_core::wire::{StateView, SteerRequest};
 
 use super::steer::steer_error;
 use crate::api::{Api, CONTROLLER_WAIT};
@@ -13,34 +13,14 @@ use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::output::escape_lines;
 
-/// The states, as an API error names them, in which the controller refuses a pause but the user's goal is met: the
-/// rollout starts no further action.
-///
-/// An `aborting` rollout only finishes the moves in flight, just as a `pausing` one does. A `blocked` one has stopped
-/// at an obstacle. If it could resume by itself, the controller would have accepted the pause.
-///
-/// `rolling_back` is not listed. A rollback cannot be paused either, but it keeps moving slots back to their sources,
-/// so the command must report it as not paused.
-const INACTIVE_STATES: [&str; 9] = [
-    "pausing",
-    "paused",
-    "blocked",
-    "aborting",
-    "succeeded",
-    "completed_with_data_loss",
-    "completed_with_possible_loss",
-    "aborted",
-    "rolled_back",
-];
-
 /// What happened in one cluster. This is the JSON output.
 #[derive(Serialize)]
 struct PauseResult {
     cluster: ClusterName,
     plan: PlanId,
-    /// The rollout's state, or `None` if the request failed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    state: Option<String>,
+    /// The state of the plan, or `None` if the request failed.
+    #[serde(flatten)]
+    state: Option<StateView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
 }
@@ -53,7 +33,7 @@ pub fn all(api: &Api, body: &SteerRequest, settings: &Settings) -> Result<(), Cl
     for cluster in api.call(api.client.clusters())? {
         let Some(plan) = cluster.active_plan else { continue };
         let (state, error) = match pause_one(api, &cluster.name, &plan, body, settings) {
-            Ok(state) => (Some(state), None),
+            Ok(state) => (Some(state.into()), None),
             Err(CliError::Exit(exit, message)) => {
                 first_failure.get_or_insert(exit);
                 (None, Some(message))
@@ -85,36 +65,33 @@ fn pause_one(
     plan: &PlanId,
     body: &SteerRequest,
     settings: &Settings,
-) -> Result<String, CliError> {
+) -> Result<PlanState, CliError> {
     let handle = api.client.cluster(cluster).plan(plan);
     // `try_while` sends the request once, and shows the text `CONTROLLER_WAIT` beside a spinner if the reply is slow.
     // Unlike `call`, it returns the API's own error, whose code is needed here.
     match api.try_while(CONTROLLER_WAIT, handle.steer(Steer::Pause, body)) {
-        Ok(response) => Ok(response.rollout.state.as_str().to_owned()),
-        Err(error) => match inactive_state(&error) {
-            Some(state) => Ok(state),
+        Ok(response) => Ok(response.rollout.state),
+        Err(error) => {
+            if error.code() == Some("invalid-plan-state") {
+                let rollout = api.call(handle.rollout())?;
+                // A rollout that is paused, blocked, aborting or over begins no further action. A rollback cannot be paused
+                // either, but it keeps moving slots.
+                let state = rollout.state.without_interruption(rollout.direction);
+                if !matches!(state, PlanState::Running(Activity::Moving | Activity::RollingBack)) {
+                    return Ok(rollout.state);
+                }
+            }
             // `steer_error` adds the command to try instead, such as `rollout abort` during a rollback.
-            None => Err(steer_error(error, Steer::Pause, plan, &settings.for_cluster(cluster))),
-        },
+            Err(steer_error(error, Steer::Pause, plan, &settings.for_cluster(cluster)))
+        }
     }
-}
-
-/// Returns the rollout's state if `error` shows that no pause is needed, because the rollout is already paused,
-/// blocked, aborting or finished.
-fn inactive_state(error: &ClientError) -> Option<String> {
-    // A `Problem` is an error response of the controller, as opposed to a failure of the connection.
-    let ClientError::Problem(problem) = error else { return None };
-    if problem.code != "invalid-rollout-state" {
-        return None;
-    }
-    problem.state.clone().filter(|state| INACTIVE_STATES.contains(&state.as_str()))
 }
 
 /// Formats one line of the text output. The error comes from the controller, so its control characters are escaped.
 fn format_result(result: &PauseResult) -> String {
     let PauseResult { cluster, plan, .. } = result;
-    match (&result.state, &result.error) {
-        (Some(state), _) => format!("{cluster}: {plan} is {}", state.replace('_', " ")),
+    match (result.state.as_ref().and_then(StateView::parse), &result.error) {
+        (Some(state), _) => format!("{cluster}: {plan} is {state}"),
         (None, message) => {
             format!("{cluster}: {plan} is NOT paused: {}", escape_lines(message.as_deref().unwrap_or_default()))
         }

@@ -3,10 +3,11 @@
 //! A *rollout* is the execution of an approved plan by the controller. `Steer` names one of these four commands.
 //!
 //! Suppose that a script pauses a rollout, the response is lost, and the script sends the command again. The rollout is
-//! now paused already, so the controller refuses the second command with the error `invalid-rollout-state`. The CLI
+//! now paused already, so the controller refuses the second command with the error `invalid-plan-state`. The CLI
 //! reports that refusal as a success, so that the script does not fail.
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
+use slotkeeper_core::domain::{Activity, PlanState};
 use slotkeeper_core::wire::RolloutResponse;
 
 use crate::api::Api;
@@ -29,22 +30,25 @@ pub fn already_applied(
 ) -> Result<Option<RolloutResponse>, CliError> {
     // A `Problem` is an error response of the controller. Other errors, such as a timeout, do not reveal the state.
     let ClientError::Problem(problem) = error else { return Ok(None) };
-    if problem.code != "invalid-rollout-state" {
+    if problem.code != "invalid-plan-state" {
         return Ok(None);
     }
-    // The refusal names the rollout's state. A state such as `pausing` counts too: the controller has accepted the
-    // command, and is still carrying it out.
-    let state = problem.state.as_deref();
+    // A plan that has not started has no rollout to read.
+    if problem.plan_state().is_none_or(|state| state.is_open() || matches!(state, PlanState::Closed(_))) {
+        return Ok(None);
+    }
+    let response = fetch(api, plan)?;
+    // A reason such as `pausing` counts too: the controller has accepted the command, and is still carrying it out.
+    let state = response.rollout.state.without_interruption(response.rollout.direction);
     let is_in_state = match verb {
-        Steer::Pause => matches!(state, Some("pausing" | "paused")),
-        Steer::Resume => state == Some("running"),
-        Steer::Abort => matches!(state, Some("aborting" | "aborted")),
-        Steer::RollBack => matches!(state, Some("rolling_back" | "rolled_back")),
+        Steer::Pause => state.is_paused(),
+        Steer::Resume => state == PlanState::Running(Activity::Moving),
+        Steer::Abort => matches!(state, PlanState::Running(Activity::Aborting) | PlanState::Aborted),
+        Steer::RollBack => matches!(state, PlanState::Running(Activity::RollingBack) | PlanState::RolledBack),
     };
     if !is_in_state {
         return Ok(None);
     }
-    let response = fetch(api, plan)?;
     // `resume` also retries the failed actions of a rollout, such as a slot move that has timed out. A rollout can be
     // running and still have a failed action. The refused command has not retried that action, so the error stands.
     if verb == Steer::Resume && response.rollout.progress.actions_failed > 0 {
@@ -66,6 +70,6 @@ fn fetch(api: &Api, plan: &PlanHandle) -> Result<RolloutResponse, CliError> {
 
 fn note_unchanged(response: &RolloutResponse, settings: &Settings) {
     let plan = &response.rollout.plan;
-    let state = response.rollout.state.as_str().replace('_', " ");
+    let state = response.rollout.state;
     settings.output.note(&format!("the rollout of {plan} is already {state}; nothing changed"));
 }

@@ -5,7 +5,7 @@
 
 use std::fmt::Write as _;
 
-use slotkeeper_core::domain::{CauseCode, RolloutState};
+use slotkeeper_core::domain::CauseCode;
 use slotkeeper_core::wire::{RolloutAction, RolloutResponse, RolloutView, UnhealthyNode};
 
 use super::action::{action_line, is_failed};
@@ -124,8 +124,7 @@ fn format_action(action: &RolloutAction, rollout: &RolloutView, settings: &Setti
         let _ = write!(line, " (at {failed_at})");
     }
     // An abort or a rollback does not retry a failed action, so the action's remedy would not help.
-    let is_abandoned =
-        is_failed(action.state) && matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack);
+    let is_abandoned = is_failed(action.state) && rollout.is_ending() && !rollout.has_ended();
     let repeats_rollout_hint = action.hint() == rollout.hint();
     let remedy = if is_abandoned || repeats_rollout_hint { None } else { action.remedy() };
     HintedText::entry(&line, remedy, settings)
@@ -160,31 +159,31 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::commands::rollout::watch::watch_result;
-    use crate::error::Exit;
     use crate::settings::GlobalArgs;
 
     #[test]
     fn data_loss_is_shown_and_fails_the_watch() {
         let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
         let rollout: RolloutView = serde_json::from_value(json!({
-            "plan": "p-1", "state": "completed_with_data_loss", "started_by": {"kind": "program", "name": "ops"},
+            "plan": "p-1", "state": "failed", "state_reason": "data-loss", "needs_person": false,
+            "direction": "forward", "started_by": {"kind": "program", "name": "ops"},
             "started_at": "2026-03-02T14:05:00Z", "progress": slotkeeper_core::wire::ProgressBody::default(), "actions": [],
             "data_loss": [{"slots": [[0, 3]], "acknowledged": true,
                            "evidence": {"code": "data-loss", "action": "a-1", "message": "7 keys are missing"}}],
         }))
         .unwrap();
         let text = render(&rollout, Detail::Brief, &settings);
-        assert!(text.contains(": completed with data loss, "), "{text}");
+        assert!(text.contains(": failed (data loss), "), "{text}");
         assert!(text.ends_with("data loss in slots 0-3: action a-1: 7 keys are missing\n"), "{text}");
-        assert!(matches!(watch_result(rollout.state), Some(Err(CliError::Exit(Exit::RolloutStopped, _)))));
+        assert!(has_stopped(rollout.state) && !rollout.state.has_succeeded());
     }
 
     #[test]
     fn warnings_are_shown_for_a_successful_rollout() {
         let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
         let rollout: RolloutView = serde_json::from_value(json!({
-            "plan": "p-1", "state": "succeeded", "started_by": {"kind": "program", "name": "ops"},
+            "plan": "p-1", "state": "done", "needs_person": false,
+            "direction": "forward", "started_by": {"kind": "program", "name": "ops"},
             "started_at": "2026-03-02T14:05:00Z", "ended_at": "2026-03-02T14:06:00Z",
             "warnings": [{"code": "action-warning", "action": "a-1", "message": "slot 5: a key is lost"},
                          {"code": "action-warning", "action": "a-2", "message": "slot 6: a key may come",
@@ -204,9 +203,10 @@ mod tests {
     #[test]
     fn failed_action_has_a_hint_only_if_it_can_be_retried() {
         let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
-        let shown = |state: &str| {
+        let shown = |reason: &str, direction: &str| {
             let rollout: RolloutView = serde_json::from_value(json!({
-                "plan": "p-1", "state": state, "started_by": {"kind": "program", "name": "ops"},
+                "plan": "p-1", "state": "running", "state_reason": reason, "needs_person": false,
+                "direction": direction, "started_by": {"kind": "program", "name": "ops"},
                 "started_at": "2026-03-02T14:05:00Z",
                 "progress": {"actions_total": 2, "actions_done": 0, "actions_in_flight": 1, "actions_failed": 1,
                              "slots_total": 0, "slots_done": 0, "slots_in_flight": 0},
@@ -221,9 +221,9 @@ mod tests {
         };
         let failed = "\n  a-1 n replica of s: failed: h:1 is unreachable (at 2026-03-02T14:06:00Z)\n";
         let advice = "      hint: start h:1 with its data, then run `slotkeeper rollout resume`\n";
-        assert!(shown("running").ends_with(&[failed, advice].concat()), "{}", shown("running"));
-        for state in ["aborting", "rolling_back"] {
-            assert!(shown(state).ends_with(failed), "{}", shown(state));
+        assert!(shown("moving", "forward").ends_with(&[failed, advice].concat()), "{}", shown("moving", "forward"));
+        for (reason, direction) in [("aborting", "abort"), ("rolling-back", "rollback")] {
+            assert!(shown(reason, direction).ends_with(failed), "{}", shown(reason, direction));
         }
     }
 
@@ -236,7 +236,8 @@ mod tests {
         };
         let actions = (1..=30).map(|n| action(n, if n > 28 { "failed" } else { "begun" })).collect::<Vec<_>>();
         let rollout: RolloutView = serde_json::from_value(json!({
-            "plan": "p-1", "state": "running", "started_by": {"kind": "program", "name": "ops"},
+            "plan": "p-1", "state": "running", "state_reason": "moving", "needs_person": false,
+            "direction": "forward", "started_by": {"kind": "program", "name": "ops"},
             "started_at": "2026-03-02T14:05:00Z",
             "progress": {"actions_total": 30, "actions_done": 0, "actions_in_flight": 28, "actions_failed": 2,
                          "slots_total": 0, "slots_done": 0, "slots_in_flight": 0},

@@ -3,7 +3,7 @@
 //!
 //! An action or a slot is *in flight* from the start of its work until the end.
 
-use slotkeeper_core::domain::RolloutState;
+use slotkeeper_core::domain::{Activity, PlanState, RolloutDirection};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{ActionStatus, RolloutAction, RolloutView, WaitView};
 use slotkeeper_render::format::{duration, iec, si, span};
@@ -14,7 +14,7 @@ use crate::term::output::escape;
 /// Formats a one-line summary of the rollout: its state, its progress and, if it is waiting or stopped, the reason.
 pub fn status_line(rollout: &RolloutView) -> String {
     let ProgressCounts { unit, done, total, .. } = ProgressCounts::of(rollout);
-    let text = format!("{}, {done}/{total} {unit}{}", describe_state(rollout), describe_progress(rollout));
+    let text = format!("{}, {done}/{total} {unit}{}", rollout.state, describe_progress(rollout));
     match hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) {
         Some(detail) => format!("{text}: {detail}"),
         None => text,
@@ -49,10 +49,6 @@ impl ProgressCounts {
             }
         }
     }
-}
-
-pub(super) fn describe_state(rollout: &RolloutView) -> String {
-    rollout.state.as_str().replace('_', " ")
 }
 
 /// Formats the progress other than the done/total count. Each part starts with a comma.
@@ -104,15 +100,11 @@ fn describe_moved_keys(rollout: &RolloutView) -> Option<String> {
         return None;
     }
     // The plan's estimate is a useful total only while the rollout still aims to move all keys to their targets.
-    let aims_to_finish = matches!(
-        rollout.state,
-        RolloutState::Running | RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked
-    );
     let total = match progress.keys_est {
-        Some(keys) if aims_to_finish => format!(" of ~{}", si(keys)),
+        Some(keys) if rollout.aims_to_finish() => format!(" of ~{}", si(keys)),
         _ => String::new(),
     };
-    let is_rollback = matches!(rollout.state, RolloutState::RollingBack | RolloutState::RolledBack);
+    let is_rollback = rollout.direction == RolloutDirection::Rollback;
     let directions = if is_rollback { " in both directions" } else { "" };
     Some(format!("{}{total} keys, {}{directions}", si(progress.keys_moved), iec(progress.bytes_moved)))
 }
@@ -147,27 +139,15 @@ pub(super) fn find_wait_for_turn(rollout: &RolloutView) -> Option<&WaitView> {
 
 fn describe_eta(rollout: &RolloutView) -> Option<String> {
     // A running rollout has a cause only while it waits, for example for a node. The length of that wait is unknown.
-    let is_stalled = rollout.state == RolloutState::Running && rollout.cause.is_some();
-    if rollout.state.is_final() || is_stalled {
+    let is_stalled = rollout.state == PlanState::Running(Activity::Moving) && rollout.cause.is_some();
+    if rollout.has_ended() || is_stalled {
         return None;
     }
     let (low, high) = rollout.eta_seconds?;
     Some(format!("ETA {}", span(low, high)))
 }
 
-/// Returns whether the rollout has ended or is blocked by an obstacle. A watch ends in these states.
-pub(super) const fn has_stopped(state: RolloutState) -> bool {
-    match state {
-        RolloutState::Succeeded
-        | RolloutState::Aborted
-        | RolloutState::RolledBack
-        | RolloutState::Blocked
-        | RolloutState::CompletedWithPossibleLoss
-        | RolloutState::CompletedWithDataLoss => true,
-        RolloutState::Running
-        | RolloutState::Pausing
-        | RolloutState::Paused
-        | RolloutState::Aborting
-        | RolloutState::RollingBack => false,
-    }
+/// Returns whether the plan has ended or is blocked by an obstacle. A watch ends in these states.
+pub(super) const fn has_stopped(state: PlanState) -> bool {
+    state.is_final() || state.is_blocked()
 }

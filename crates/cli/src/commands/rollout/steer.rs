@@ -2,7 +2,7 @@
 //! names one of these four commands.
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
-use slotkeeper_core::domain::{PlanId, Rollback};
+use slotkeeper_core::domain::{Activity, PlanId, PlanState, Rollback};
 use slotkeeper_core::wire::SteerRequest;
 
 use super::retry;
@@ -74,7 +74,7 @@ const fn describe_rollback(rollback: Rollback) -> &'static str {
 /// Converts the API error from a pause, resume, abort or rollback to a CLI error that suggests which command to run
 /// next.
 pub(super) fn steer_error(error: ClientError, verb: Steer, plan: &PlanId, settings: &Settings) -> CliError {
-    api::with_next_command(error, settings, |problem| match (problem.code.as_str(), verb, problem.state.as_deref()) {
+    api::with_next_command(error, settings, |problem| match (problem.code.as_str(), verb, problem.plan_state()) {
         ("acknowledgement-missing", Steer::RollBack, _) => {
             let acks: String = problem.missing.iter().flat_map(|name| [" --ack ", name]).collect();
             Some(format!("rollout rollback {plan}{acks}"))
@@ -84,19 +84,17 @@ pub(super) fn steer_error(error: ClientError, verb: Steer, plan: &PlanId, settin
         ("acknowledgement-missing", Steer::Resume, _) => Some(format!("rollout show {plan}")),
         // A running rollout cannot be resumed. Suggest pausing it first, so that `resume` retries its failed actions
         // immediately.
-        ("invalid-rollout-state", Steer::Resume, Some("running")) => {
+        ("invalid-plan-state", Steer::Resume, Some(PlanState::Running(Activity::Moving))) => {
             let resume = format!("slotkeeper{} rollout resume {plan}", settings.global_flags());
             Some(format!("rollout pause {plan} && {resume}    # retries failed actions"))
         }
-        ("invalid-rollout-state", Steer::Pause, Some("rolling_back")) => {
+        ("invalid-plan-state", Steer::Pause, Some(PlanState::Running(Activity::RollingBack))) => {
             Some(format!("rollout abort {plan}    # stops the rollback"))
         }
         // A finished rollout can only be undone by a new plan.
-        (
-            "invalid-rollout-state",
-            Steer::RollBack,
-            Some("aborted" | "succeeded" | "completed_with_data_loss" | "completed_with_possible_loss"),
-        ) => Some(format!("plan create --revert {plan}")),
+        ("invalid-plan-state", Steer::RollBack, Some(state)) if state.is_complete() || state == PlanState::Aborted => {
+            Some(format!("plan create --revert {plan}"))
+        }
         _ => None,
     })
 }

@@ -7,14 +7,14 @@
 //! A request can outlive its first plan. If the cluster changes while the plan waits in the queue, the controller
 //! replaces it by a *refresh*. If work remains after the plan has run, it proposes a *follow-up*. The *outcome* of a
 //! plan therefore names the newest plan of the same request. In the end it holds the *verdict*: the request is
-//! fulfilled, or each *shortfall* gives a reason why it is not.
+//! fulfilled, or each *failure* gives a reason why it is not.
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{RequestStatus, WaitKind};
-use slotkeeper_core::wire::{OutcomeView, ShortfallView};
+use slotkeeper_core::domain::{Activity, PlanState, WaitKind};
+use slotkeeper_core::wire::{FailureView, OutcomeView};
 
 use crate::api::Api;
 use crate::error::CliError;
@@ -61,8 +61,7 @@ pub fn wait_in_queue(
         let previous = last_wait.replace(wait.cloned());
         // The message of a window has the remaining time, so it keeps changing.
         let is_same_window = previous.iter().zip(wait).any(|(old, new)| [old.code, new.code] == [WaitKind::Window; 2]);
-        // A plan has a `rollout_state` once it has started.
-        let is_news = previous.as_ref() != wait && !is_same_window && outcome.plan.rollout_state.is_none();
+        let is_news = previous.as_ref() != wait && !is_same_window && outcome.plan.started_at.is_none();
         if is_news && let Some(wait) = wait {
             settings.output.note(&format!("Plan {} waits for {}.", outcome.plan.id, escape(&wait.message)));
         }
@@ -81,24 +80,43 @@ pub fn wait_for_start(api: &Api, handle: &PlanHandle, settings: &Settings) -> Re
     // plan starts, when it is closed, and when its start has failed.
     let is_queued = |outcome: &OutcomeView| outcome.plan.starts_on_approval;
     let outcome = wait_in_queue(api, handle, &activity, settings, is_queued)?;
-    if outcome.plan.rollout_state.is_some() {
+    if outcome.plan.started_at.is_some() {
         return Ok(api.cluster.plan(&outcome.plan.id));
     }
-    let reason = describe_shortfalls(&outcome.shortfalls, settings);
+    let reason = describe_obstacle(&outcome, settings);
     Err(CliError::conflict(reason.unwrap_or_else(|| format!("plan {} is no longer needed", outcome.plan.id))))
 }
 
-/// Waits until a plan that has succeeded has a verdict or a follow-up.
+/// Waits until the controller has verified the result of a plan.
 pub fn wait_for_verdict(api: &Api, handle: &PlanHandle) -> Result<OutcomeView, CliError> {
-    // The request stays in progress while the controller verifies the result. Another plan ID means a follow-up.
-    let is_waiting =
-        |outcome: &OutcomeView| outcome.status == RequestStatus::InProgress && outcome.plan.id == *handle.id();
+    // Another plan ID means a follow-up.
+    let is_waiting = |outcome: &OutcomeView| {
+        outcome.state == PlanState::Running(Activity::Verifying) && outcome.plan.id == *handle.id()
+    };
     api.call_while("verifying the result", poll_outcome(handle, is_waiting))
 }
 
-/// Returns one line per shortfall, or `None` if there is none.
-pub fn describe_shortfalls(shortfalls: &[ShortfallView], settings: &Settings) -> Option<String> {
-    let lines = shortfalls.iter().map(|shortfall| escape(&settings.describe(&shortfall.message)));
+/// Returns why the newest plan of a request has not started and will not start by itself. Returns `None` if it has
+/// started, is on its way, or is done without a rollout.
+pub fn describe_obstacle(outcome: &OutcomeView, settings: &Settings) -> Option<String> {
+    let plan = &outcome.plan;
+    if plan.started_at.is_some() {
+        return None;
+    }
+    if matches!(outcome.state, PlanState::Closed(_)) {
+        return Some(format!("plan {} is {}", plan.id, outcome.state));
+    }
+    match &outcome.waiting_for {
+        Some(wait) if wait.code == WaitKind::Operator => {
+            Some(format!("plan {} waits for {}", plan.id, escape(&settings.describe(&wait.message))))
+        }
+        _ => describe_failures(&outcome.failures, settings),
+    }
+}
+
+/// Returns one line per failure, or `None` if there is none.
+pub fn describe_failures(failures: &[FailureView], settings: &Settings) -> Option<String> {
+    let lines = failures.iter().map(|failure| escape(&settings.describe(&failure.message)));
     lines.reduce(|text, line| format!("{text}\n  {line}"))
 }
 

@@ -4,12 +4,12 @@
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::PlanHandle;
-use slotkeeper_core::domain::RolloutState;
+use slotkeeper_core::domain::{Activity, PlanState};
 use slotkeeper_core::wire::RolloutView;
 
 use super::display::ProgressDisplay;
 use super::status::has_stopped;
-use super::verdict::{RETRY_TIMEOUT, describe_shortfalls, is_transient, wait_for_verdict};
+use super::verdict::{RETRY_TIMEOUT, describe_failures, is_transient};
 use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
@@ -38,21 +38,21 @@ pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), 
     if settings.output.format == OutputFormat::Json {
         settings.output.json(&rollout)?;
     }
-    // A rollout that has not succeeded fails the command here. After a success, the controller still checks on the
-    // servers whether the user's request is fulfilled, and may propose another plan for the rest.
-    watch_result(rollout.state).transpose()?;
-    let verdict = wait_for_verdict(api, handle)?;
-    if verdict.plan.id != *handle.id() {
-        settings.output.note(&format!("Plan {} does the rest of the request.", verdict.plan.id));
+    // The watch has already printed the state and its cause, so the error needs no message.
+    if !rollout.state.has_succeeded() {
+        return Err(CliError::Exit(Exit::RolloutStopped, String::new()));
     }
-    // A shortfall is a reason why the cluster is not as the user has requested.
-    match describe_shortfalls(&verdict.shortfalls, settings) {
+    let plan = api.call(handle.show())?;
+    if let Some(next) = plan.next {
+        settings.output.note(&format!("Plan {next} does the rest of the request."));
+    }
+    match describe_failures(&plan.failures, settings) {
         Some(reason) => Err(CliError::Exit(Exit::RolloutStopped, format!("the plan has run, but {reason}"))),
         None => Ok(()),
     }
 }
 
-/// Shows the rollout's progress, and returns the rollout once it has ended or is blocked.
+/// Shows the rollout's progress, and returns the rollout once its plan has ended or is blocked.
 pub async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<RolloutView, CliError> {
     let mut display = ProgressDisplay::new(settings);
     let mut last_response = Instant::now();
@@ -86,17 +86,8 @@ pub async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<RolloutV
 /// Returns whether all remaining slots are in flight.
 fn is_finishing(rollout: &RolloutView) -> bool {
     let progress = &rollout.progress;
-    rollout.state == RolloutState::Running && progress.slots_done + progress.slots_in_flight >= progress.slots_total
-}
-
-/// Returns the result that `rollout watch` exits with in this state, or `None` if it should keep watching. The error
-/// has no message, because the watch has already printed the status.
-pub(super) fn watch_result(state: RolloutState) -> Option<Result<(), CliError>> {
-    match state {
-        RolloutState::Succeeded => Some(Ok(())),
-        _ if has_stopped(state) => Some(Err(CliError::Exit(Exit::RolloutStopped, String::new()))),
-        _ => None,
-    }
+    matches!(rollout.state, PlanState::Running(Activity::Moving | Activity::Verifying))
+        && progress.slots_done + progress.slots_in_flight >= progress.slots_total
 }
 
 /// Returns the error for a watch that the user has interrupted.

@@ -4,7 +4,7 @@
 use slotkeeper_core::domain::{Address, DriverKind};
 use slotkeeper_core::wire::{AdoptRequest, ClusterCreate, PolicyPatch, ReasonRequest};
 
-use super::{READING, Session, is_open};
+use super::{READING, Session};
 use crate::error::CliError;
 
 impl Session {
@@ -64,7 +64,7 @@ impl Session {
     /// plan waits.
     fn withdraw_open_plan(&self) -> Result<(), CliError> {
         let Self { api, .. } = self;
-        for plan in api.call(api.cluster.plans())?.iter().filter(|plan| is_open(plan.state)) {
+        for plan in api.call(api.cluster.plans())?.iter().filter(|plan| plan.state.is_open()) {
             api.call(api.cluster.plan(&plan.id).withdraw(&ReasonRequest::default()))?;
         }
         Ok(())

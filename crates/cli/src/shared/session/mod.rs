@@ -10,7 +10,7 @@
 mod import;
 mod server_args;
 
-use slotkeeper_core::domain::{Address, Pace, PlanState};
+use slotkeeper_core::domain::{Address, Pace};
 
 pub use self::server_args::{ServerArgs, StateUse, find_state_root};
 use crate::api::{Api, select_cluster};
@@ -156,11 +156,6 @@ fn choose_seeds(args: &ServerArgs, listed: Vec<Address>, state: StateUse, endpoi
         seeds.extend(listed.into_iter().filter(|address| *address != seed.address));
     }
     seeds
-}
-
-/// Returns whether a plan in this state is waiting to be approved or started.
-pub const fn is_open(state: PlanState) -> bool {
-    matches!(state, PlanState::Proposed | PlanState::Approved)
 }
 
 impl From<LocalError> for CliError {

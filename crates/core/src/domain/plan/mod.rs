@@ -2,7 +2,7 @@
 //!
 //! - The plan itself is in `body`. Its parts are in `goal`, `action`, `certificate`, `shard_change` and `limits`.
 //! - `effects`, `review`, `check`, `metrics` and `rollback` inform its reviewers, who approve it by its `digest`.
-//! - `state` and `outcome` say how far the plan and its request have come.
+//! - `state` and `outcome` say how far the plan has come, what it waits for and why it has failed.
 
 mod action;
 mod body;
@@ -27,7 +27,7 @@ pub use effects::PairMove;
 pub use goal::{Goal, Intent, LoadMetric, Resize, Resizes, SlotMove, Tolerance};
 pub use limits::{Limits, Pace};
 pub use metrics::{HotSlot, LoadReport, PlanMetrics, ShardLoad};
-pub use outcome::{RequestStatus, SHORTFALLS_MAX, Shortfall, ShortfallCode, Wait, WaitKind};
+pub use outcome::{SHORTFALLS_MAX, Shortfall, ShortfallCode, Wait, WaitKind};
 pub use rollback::Rollback;
 pub use shard_change::{Quota, ShardBounds, ShardChange, ShardMemory};
-pub use state::{PlanState, PlanVerb};
+pub use state::{Activity, Closure, PlanState, PlanVerb, StopReason};

@@ -1,39 +1,9 @@
-//! How far a *request*, such as adding a server, has come.
-//!
-//! A request becomes a plan, which is reviewed and then executed by a *rollout*. Afterwards the leader looks at the
-//! servers again and gives the *verdict*: whether the cluster is as requested. If it is not, a follow-up plan may be
-//! needed. These types sum all of that up for the user as one status, what the request waits for, and why it is not
-//! fulfilled.
+//! What a plan waits for, and why its request is not fulfilled.
 
 use serde::{Deserialize, Serialize};
+use strum::{IntoStaticStr, VariantArray};
 
 use crate::domain::{NewerName, PlanId};
-
-/// The progress of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum RequestStatus {
-    /// The current plan needs an approval.
-    AwaitingApproval,
-    /// The current plan is approved, and an operator must start it.
-    AwaitingStart,
-    /// The plan waits for its turn or runs, or the leader verifies its result.
-    InProgress,
-    /// The plan cannot start as it is, or its rollout is paused or blocked.
-    Blocked,
-    /// The cluster is as requested.
-    Done,
-    /// The request has ended without being fulfilled.
-    Failed,
-}
-
-impl RequestStatus {
-    /// Whether the status can no longer change.
-    #[must_use]
-    pub const fn is_final(self) -> bool {
-        matches!(self, Self::Done | Self::Failed)
-    }
-}
 
 /// What keeps a request from making progress now.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +22,9 @@ pub struct Wait {
 pub enum WaitKind {
     /// An approval of the plan.
     Review,
-    /// An operator, who must start, refresh or resume.
+    /// An operator, who must start the approved plan.
+    Start,
+    /// An operator, who must remove an obstacle, refresh or resume.
     Operator,
     /// Another request.
     Request,
@@ -77,10 +49,10 @@ impl WaitKind {
     }
 }
 
-/// The most shortfalls that a verdict lists.
+/// The most shortfalls that a failed plan lists.
 pub const SHORTFALLS_MAX: usize = 16;
 
-/// One reason why a request is not fulfilled.
+/// One reason why a request is not fulfilled. The API lists them as `failures`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shortfall {
     /// The kind of reason.
@@ -90,17 +62,14 @@ pub struct Shortfall {
 }
 
 /// The kinds of [`Shortfall`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr, VariantArray)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum ShortfallCode {
-    /// The plan is stale, fails a check, or was refused its start.
-    CannotStart,
-    /// The plan was rejected, withdrawn or replaced, or has expired.
-    PlanClosed,
-    /// The rollout is paused or blocked, or was aborted or rolled back.
-    RolloutStopped,
-    /// The rollout has reported a loss of keys, or a possible one.
+    /// The rollout has lost keys.
     DataLoss,
+    /// The rollout may have lost keys.
+    PossibleDataLoss,
     /// The cluster does not serve all slots.
     NotServing,
     /// A node that the request lists is down.

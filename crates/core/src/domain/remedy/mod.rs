@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::step::RemedyStep;
 pub use self::wording::Phrase;
-use crate::domain::{Ack, Address, Condition, Node, NodeId, PlanId, RolloutState, Slot};
+use crate::domain::{Ack, Address, Condition, Node, NodeId, PlanId, RolloutDirection, Slot};
 
 /// What an operator can do about a problem.
 ///
@@ -339,12 +339,12 @@ impl Remedy {
         Self::Then(Box::new(self), continuation)
     }
 
-    /// Wraps the remedy in `During`. `rollout` is the plan and the state of the cluster's active rollout. Without one,
+    /// Wraps the remedy in `During`. `rollout` is the plan and the direction of the cluster's active rollout. Without one,
     /// the remedy is unchanged.
     #[must_use]
-    pub fn during(self, rollout: Option<(&PlanId, RolloutState)>) -> Self {
-        let Some((plan, state)) = rollout else { return self };
-        Self::During { remedy: Box::new(self), plan: plan.clone(), is_aborting: state == RolloutState::Aborting }
+    pub fn during(self, rollout: Option<(&PlanId, RolloutDirection)>) -> Self {
+        let Some((plan, direction)) = rollout else { return self };
+        Self::During { remedy: Box::new(self), plan: plan.clone(), is_aborting: direction == RolloutDirection::Abort }
     }
 
     /// Returns whether a repair plan resolves the finding without giving up a recorded node.
@@ -400,8 +400,8 @@ impl Remedy {
 mod tests {
     use super::*;
 
-    fn during(remedy: Remedy, state: RolloutState) -> Remedy {
-        remedy.during(Some((&"p-1".parse().unwrap(), state)))
+    fn during(remedy: Remedy, direction: RolloutDirection) -> Remedy {
+        remedy.during(Some((&"p-1".parse().unwrap(), direction)))
     }
 
     #[test]
@@ -409,7 +409,7 @@ mod tests {
         let give_up = Remedy::GiveUp { nodes: Vec::new(), may_have_moved: true, may_have_successor: true };
         for (remedy, alternatives) in [(Remedy::Cover, 2), (Remedy::CollectKeys, 2), (Remedy::Forget, 2), (give_up, 3)]
         {
-            let remedy = during(remedy, RolloutState::Running);
+            let remedy = during(remedy, RolloutDirection::Forward);
             let aborts: Vec<bool> = remedy.steps().iter().map(|step| *step == RemedyStep::Abort).collect();
             assert_eq!(aborts, [true, false].repeat(alternatives), "{remedy:?}");
         }
@@ -417,8 +417,8 @@ mod tests {
 
     #[test]
     fn remedy_names_its_plan_and_asks_for_one_abort() {
-        let text = |state| during(Remedy::AbortAndProposeRest, state).to_string();
-        assert_eq!(text(RolloutState::Blocked), "abort the rollout, then refresh plan p-1");
-        assert_eq!(text(RolloutState::Aborting), "wait for the abort, then refresh plan p-1");
+        let text = |direction| during(Remedy::AbortAndProposeRest, direction).to_string();
+        assert_eq!(text(RolloutDirection::Forward), "abort the rollout, then refresh plan p-1");
+        assert_eq!(text(RolloutDirection::Abort), "wait for the abort, then refresh plan p-1");
     }
 }

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use crate::domain::{Action, ActionId, ActionState, Rollout, RolloutState};
+use crate::domain::{Action, ActionId, ActionState, Rollout, RolloutDirection};
 
 impl Rollout {
     /// Returns the state of an action, or `None` if it is pending.
@@ -48,7 +48,7 @@ impl Rollout {
     /// Returns whether an action waits to begin in the direction that the rollout has now.
     #[must_use]
     pub fn is_queued(&self, action: ActionId) -> bool {
-        if self.state == RolloutState::RollingBack { self.is_revertible(action) } else { self.is_pending(action) }
+        if self.is_rolling_back() { self.is_revertible(action) } else { self.is_pending(action) }
     }
 
     /// Returns the part of `action` that is in effect: all of it if it is done, and the moved slots if it has stopped.
@@ -75,7 +75,7 @@ impl Rollout {
             ActionState::Begun => false,
             ActionState::Reverting => true,
             // The action is not in flight, so the direction of the rollout decides which part is next.
-            _ => self.state == RolloutState::RollingBack,
+            _ => self.is_rolling_back(),
         };
         if is_reverting {
             Cow::Owned(action.filter_slots(|slot| progress.moved.contains(slot)))
@@ -90,10 +90,10 @@ impl Rollout {
     /// overlap.
     #[must_use]
     pub fn finishes_early(&self, action: ActionId) -> bool {
-        match self.state {
-            RolloutState::Aborting => true,
-            RolloutState::RollingBack => self.state_of(action) == Some(ActionState::Begun),
-            _ => false,
+        match self.direction {
+            RolloutDirection::Abort => true,
+            RolloutDirection::Rollback => self.state_of(action) == Some(ActionState::Begun),
+            RolloutDirection::Forward => false,
         }
     }
 

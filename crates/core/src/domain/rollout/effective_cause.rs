@@ -1,24 +1,25 @@
 //! Chooses the one explanation that an operator sees for a rollout.
 
-use crate::domain::{Ack, Cause, CauseCode, Remedy, Rollout, RolloutState};
+use crate::domain::{Ack, Cause, CauseCode, PlanState, Remedy, Rollout};
 
 impl Rollout {
     /// Returns the explanation to show to the operator of why the rollout is waiting, is blocked or needs attention.
+    /// `state` is the state of its plan.
     ///
     /// The messages about a restored backup and about data loss are built here instead of being stored, so they can be
     /// reworded without changing the replicated state.
     #[must_use]
-    pub fn effective_cause(&self) -> Option<Cause> {
-        if self.restored {
+    pub fn effective_cause(&self, state: PlanState) -> Option<Cause> {
+        if state.is_restored() {
             let message = "the controller state was restored; the rollout is suspended until an operator resumes it";
             return Some(Cause::new(CauseCode::Restored, message).with_remedy(Remedy::ReviewRestore));
         }
-        if self.state == RolloutState::Blocked
+        if state.is_blocked()
             && let Some(ack) = self.data_loss.required_ack()
         {
             return Some(self.explain_unacknowledged_loss(ack));
         }
-        if self.state.is_final() && !self.data_loss.is_empty() {
+        if self.has_ended() && !self.data_loss.is_empty() {
             return Some(self.data_loss.summary());
         }
         self.cause.clone()

@@ -1,6 +1,6 @@
 //! The types of a *rollout*, which is the execution of an approved plan.
 //!
-//! - State: `progress` stores it, and `transitions` lists how it can change.
+//! - How far it has come: `progress` stores it.
 //! - The state of each action: `action_progress` stores it, and `actions` reads it.
 //! - Why and when a rollout waits: `cause`, `effective_cause`, `window` and `backoff`.
 //! - Lost keys: `evidence`, `checkpoint_order` and `survival` detect them, and `data_loss` records them.
@@ -18,7 +18,6 @@ mod key_size;
 mod migration;
 mod progress;
 mod survival;
-mod transitions;
 mod window;
 
 pub use action_progress::{ActionProgress, ActionState, RolloutActions};
@@ -28,6 +27,5 @@ pub use data_loss::{DataLoss, DataLossReport, LossKind};
 pub use evidence::{Arrival, Checkpoint, Evidence, Fork};
 pub use key_size::{MIGRATE_BYTES_PER_MS, max_safe_key_bytes};
 pub use migration::{ASSUMED_NODE_TIMEOUT_MS, MethodChoice, MigrationMethod, Route, RouteError, RouteMethods, Timing};
-pub use progress::{Migrated, Rollout};
-pub use transitions::{RolloutState, RolloutVerb};
+pub use progress::{Migrated, Rollout, RolloutDirection};
 pub use window::{WINDOWS_MAX, Window, are_within, is_open, opens_at, stretch_over_windows};

@@ -3,19 +3,45 @@
 //! It is part of the replicated state, so a new leader continues where the old one stopped.
 
 use serde::{Deserialize, Serialize};
+use strum::{IntoStaticStr, VariantArray};
 
 use crate::domain::{
-    ActionId, ActionState, Cause, DataLoss, Evidence, Instant, PlanId, Principal, RolloutActions, RolloutState,
-    SharedMap, SlotSet,
+    ActionId, ActionState, Activity, Cause, DataLoss, Evidence, Instant, PlanId, Principal, RolloutActions, SharedMap,
+    SlotSet,
 };
 
-/// The execution state of a plan.
+/// The end that a rollout heads for, or has reached. A rollout keeps its direction while it is stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr, VariantArray)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum RolloutDirection {
+    /// It runs the remaining actions.
+    Forward,
+    /// It ends where it is.
+    Abort,
+    /// It reverts the actions that are in effect.
+    Rollback,
+}
+
+impl RolloutDirection {
+    /// Returns what the controller does while the rollout runs in this direction.
+    #[must_use]
+    pub const fn activity(self) -> Activity {
+        match self {
+            Self::Forward => Activity::Moving,
+            Self::Abort => Activity::Aborting,
+            Self::Rollback => Activity::RollingBack,
+        }
+    }
+}
+
+/// The progress of a plan that has started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
     /// The plan being executed.
     pub plan: PlanId,
-    /// The current state.
-    pub state: RolloutState,
+    /// The end that the rollout heads for.
+    pub direction: RolloutDirection,
     /// What the executor last reported as blocking or delaying the rollout. See also [`Self::effective_cause`].
     pub cause: Option<Cause>,
     /// The reason given with the pause, abort or rollback that is in effect.
@@ -27,9 +53,6 @@ pub struct Rollout {
     /// What the leader needs to detect the loss of moved keys, such as how far the primaries had written.
     #[serde(default, skip_serializing_if = "Evidence::is_empty")]
     pub evidence: Evidence,
-    /// True if a data loss report interrupted a rollback. Resuming then continues the rollback instead of the plan.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub rollback_interrupted: bool,
     /// The principal that started the rollout.
     pub started_by: Principal,
     /// Start time.
@@ -38,10 +61,6 @@ pub struct Rollout {
     pub ended_at: Option<Instant>,
     /// The rate limit that an operator set while the rollout was in progress. It cannot exceed the plan's rate limit.
     pub slots_per_second: Option<u32>,
-    /// Set after the controller state is restored from a backup, because the recorded progress may be outdated. No
-    /// action runs, including those in flight, until an operator resumes, aborts or rolls back.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub restored: bool,
     /// The most recent warnings about permanent side effects of actions, oldest first. They are kept after the rollout
     /// ends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -70,22 +89,20 @@ pub struct Rollout {
 }
 
 impl Rollout {
-    /// Creates a running rollout in which no action has begun.
+    /// Creates a rollout in which no action has begun.
     #[must_use]
     pub fn new(plan: PlanId, started_by: Principal, started_at: Instant) -> Self {
         Self {
             plan,
-            state: RolloutState::Running,
+            direction: RolloutDirection::Forward,
             cause: None,
             reason: None,
             data_loss: DataLoss::default(),
             evidence: Evidence::default(),
-            rollback_interrupted: false,
             started_by,
             started_at,
             ended_at: None,
             slots_per_second: None,
-            restored: false,
             warnings: Vec::new(),
             arrived_keys: 0,
             migrated: Migrated::default(),
@@ -109,10 +126,28 @@ impl Rollout {
         Migrated { keys: keys + uncounted_keys, bytes: bytes.saturating_add(uncounted_bytes) }
     }
 
-    /// Returns whether an abort or a rollback is in progress, including a rollback that is blocked.
+    /// Returns whether the direction is an abort or a rollback.
     #[must_use]
     pub const fn is_ending(&self) -> bool {
-        self.rollback_interrupted || matches!(self.state, RolloutState::Aborting | RolloutState::RollingBack)
+        !matches!(self.direction, RolloutDirection::Forward)
+    }
+
+    /// Returns whether the direction is an abort.
+    #[must_use]
+    pub const fn is_aborting(&self) -> bool {
+        matches!(self.direction, RolloutDirection::Abort)
+    }
+
+    /// Returns whether the direction is a rollback.
+    #[must_use]
+    pub const fn is_rolling_back(&self) -> bool {
+        matches!(self.direction, RolloutDirection::Rollback)
+    }
+
+    /// Returns whether the rollout has ended. Its plan may still be verifying the result.
+    #[must_use]
+    pub const fn has_ended(&self) -> bool {
+        self.ended_at.is_some()
     }
 
     /// Ids of the actions in one of the states, ascending.

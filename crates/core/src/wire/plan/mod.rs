@@ -37,7 +37,7 @@ use super::schema;
 use super::timestamp::Timestamp;
 use crate::domain::{
     Ack, ApprovalRules, CheckLevel, ClusterId, Digest, DriverKind, Fingerprint, Plan, PlanId, PlanState, Principal,
-    Rollback, RolloutState,
+    Rollback,
 };
 use crate::wire::FindingView;
 
@@ -71,9 +71,12 @@ pub struct PlanView {
     pub reason: String,
     /// Number of slots that change owner.
     pub slots: u32,
-    /// Lifecycle state.
-    #[cfg_attr(feature = "openapi", schema(schema_with = schema::plan_state))]
+    /// The state of the plan.
+    #[serde(flatten, with = "super::plan_state")]
+    #[cfg_attr(feature = "openapi", schema(value_type = super::StateView))]
     pub state: PlanState,
+    /// Whether the plan cannot go on without a person, for example for an approval or after a pause.
+    pub needs_person: bool,
     /// SHA-256 of the plan's `intent`, `base`, `driver`, nodes and their addresses, `actions`, `waves`, required
     /// acknowledgements, `limits` and approval rules. An approval must include this value.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
@@ -81,10 +84,10 @@ pub struct PlanView {
     /// The plan this one replaces.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub supersedes: Option<PlanId>,
-    /// The plan that replaced this one.
+    /// The plan that has superseded this one, or that does the rest of its request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
-    pub superseded_by: Option<PlanId>,
+    pub next: Option<PlanId>,
     /// Whether the plan starts as soon as it is approved.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
@@ -100,13 +103,9 @@ pub struct PlanView {
     /// Why the plan did not start after its approval, although its request asked for that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_failure: Option<String>,
-    /// The follow-up that does the rest of the request.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
-    pub continued_by: Option<PlanId>,
-    /// Why the request is not fulfilled, although the plan has nothing left to do.
+    /// Why the plan has failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub shortfalls: Vec<super::ShortfallView>,
+    pub failures: Vec<super::FailureView>,
     /// The plan this one reverts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
@@ -185,10 +184,10 @@ pub struct PlanView {
     /// Changes that were undone when the plan ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub discarded: Vec<String>,
-    /// Rollout state. Omitted until the plan is started.
+    /// When the rollout has started. Omitted if the plan has no rollout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollout_state))]
-    pub rollout_state: Option<RolloutState>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, format = DateTime))]
+    pub started_at: Option<Timestamp>,
     /// Revision of the plan's record. Omitted for offline plans.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<Revision>,
@@ -228,13 +227,13 @@ impl PlanView {
             state: status.state,
             digest: status.digest,
             supersedes: plan.supersedes.clone(),
-            superseded_by: status.superseded_by,
+            next: None,
+            needs_person: false,
             starts_on_approval: false,
             urgent: false,
             waiting_for: None,
             start_failure: None,
-            continued_by: None,
-            shortfalls: Vec::new(),
+            failures: Vec::new(),
             reverts: plan.reverts.clone(),
             intent: IntentView::from(&plan.intent),
             base: BaseView {
@@ -269,7 +268,7 @@ impl PlanView {
             ended: status.ended,
             changes: status.changes,
             discarded: status.discarded,
-            rollout_state: status.rollout_state,
+            started_at: None,
             revision: status.revision.map(Revision),
         }
     }
@@ -295,7 +294,7 @@ impl PlanView {
 
     /// Whether a failed check prevents the approval and the start.
     #[must_use]
-    pub fn has_failures(&self) -> bool {
+    pub fn has_failed_checks(&self) -> bool {
         self.checks.iter().any(|check| check.level == CheckLevel::Fail)
     }
 }

@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Ack, Digest, Plan, PlanId, PlanState, Principal, RolloutState};
+use crate::domain::{Ack, Digest, Plan, PlanState, Principal};
 #[cfg(feature = "openapi")]
 use crate::wire::schema;
 use crate::wire::timestamp::Timestamp;
@@ -28,10 +28,6 @@ pub struct PlanStatus {
     pub changes: Vec<String>,
     /// Changes that were undone when the plan ended.
     pub discarded: Vec<String>,
-    /// The plan that replaced this one.
-    pub superseded_by: Option<PlanId>,
-    /// Rollout state, once started.
-    pub rollout_state: Option<RolloutState>,
     /// Revision of the plan's record.
     pub revision: Option<u64>,
 }
@@ -50,8 +46,6 @@ impl PlanStatus {
             ended: None,
             changes: Vec::new(),
             discarded: Vec::new(),
-            superseded_by: None,
-            rollout_state: None,
             revision: None,
         }
     }

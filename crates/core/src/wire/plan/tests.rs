@@ -111,7 +111,8 @@ fn plan_serializes_to_the_documented_format() {
     json["digest"] = json!("sha256:…");
     json["base"]["fingerprint"] = json!("sha256:…");
     let expected = json!({
-        "format_version": "1.0", "id": "p-7q2m4xkz", "state": "proposed", "digest": "sha256:…", "supersedes": null,
+        "format_version": "1.0", "id": "p-7q2m4xkz", "state": "proposed", "needs_person": false,
+        "digest": "sha256:…", "supersedes": null,
         "href": "", "review_url": "", "title": "", "reason": "capacity", "slots": 8192,
         "intent": {"rebalance": {"by": "slots"}, "add": [{"shard": "b", "weight": 1}], "drain": [], "reweight": [],
             "reason": "capacity"},

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    Base, Check, CheckLevel, ClusterId, Digest, DriverKind, Epoch, FindingCode, Fingerprint, Generation, Goal, Instant,
-    Intent, Plan, PlanId, PlanState, Principal, Shard, ShardId, SlotTable, Tolerance, Version, Weight,
+    Activity, Base, Check, CheckLevel, ClusterId, Digest, DriverKind, Epoch, FindingCode, Fingerprint, Generation,
+    Goal, Instant, Intent, Plan, PlanId, PlanState, Principal, Shard, ShardId, SlotTable, Tolerance, Version, Weight,
 };
 use slotkeeper_core::wire::FindingView;
 use slotkeeper_core::wire::plan::{ApprovalView, FreshnessView, PlanStatus};
@@ -159,7 +159,7 @@ fn largest_deviation_names_shard_and_direction() {
 #[test]
 fn running_plan_suggests_watch() {
     let mut view = view();
-    view.state = PlanState::Running;
+    view.state = PlanState::Running(Activity::Moving);
     let text = render(&view, Format::Table, false);
     assert!(text.lines().next().unwrap().ends_with("  RUNNING"), "{text}");
     assert!(text.ends_with("Next: slotkeeper --cluster prod-eu rollout watch p-7q2m4xkz\n"), "{text}");

@@ -1,6 +1,6 @@
 //! Details that reviewers depend on: the reason, irreversible actions and node addresses.
 
-use slotkeeper_core::domain::ActionKind;
+use slotkeeper_core::domain::{ActionKind, PlanState};
 use slotkeeper_core::wire::plan::{ActionKindView, ActionView};
 
 use super::*;
@@ -62,13 +62,14 @@ fn lossy_plan_is_shown_as_irreversible() {
 fn revert_is_suggested_only_for_reversible_plans() {
     let undo = "\nTo undo: slotkeeper --cluster prod-eu plan create --revert p-7q2m4xkz\n";
     for (mut plan, state, expected) in [
-        (view(), PlanState::Succeeded, true),
+        (view(), PlanState::Done, true),
         (view(), PlanState::Aborted, true),
         (view(), PlanState::RolledBack, false),
-        (lossy_plan(true), PlanState::Succeeded, true),
-        (lossy_plan(false), PlanState::Succeeded, false),
+        (lossy_plan(true), PlanState::Done, true),
+        (lossy_plan(false), PlanState::Done, false),
     ] {
         plan.state = state;
+        plan.started_at = Some(plan.created_at);
         let text = render(&plan, Format::Table, false);
         assert_eq!(text.ends_with(undo), expected, "{state:?}: {text}");
     }

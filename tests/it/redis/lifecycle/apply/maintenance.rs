@@ -270,7 +270,7 @@ async fn roll_needs_one_approval_and_keeps_that_of_a_waiting_plan() {
     assert_contains(&team.group.members[0].cli_ok(&["plan", "show", &first]), "an approval covers the whole roll");
     team.approve(&first);
     assert_eq!(roll(&mut team, "60s", 0).0, 3);
-    assert_eq!(team.list_plans().iter().filter(|plan| plan["state"] == "succeeded").count(), 6);
+    assert_eq!(team.list_plans().iter().filter(|plan| plan["state"] == "done").count(), 6);
 
     team.execute(&join);
     assert_eq!(team.user.primaries(), [0, 1, 2]);

@@ -63,7 +63,7 @@ fn migration_by_redis_cli_is_not_taken_over() {
     until("a repair is refused", || {
         let output = user.command(&format!("apply --seed {seed} --repair --yes")).output().unwrap();
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(!text.contains("succeeded"), "{text}");
+        assert!(!text.contains("done, "), "{text}");
         if output.status.code() == Some(3) && text.contains("a client at 127.0.0.1:") { Ok(()) } else { Err(text) }
     });
     std::fs::write(user.home.path().join("stop"), "").unwrap();

@@ -120,7 +120,7 @@ fn user_chooses_between_two_values() {
         assert_eq!(servers[0].query(&["GET", &key]).text(), "rewritten");
         let output = user.command(&format!("apply --seed {} --yes {ack} -o json", user.address(0))).output().unwrap();
         let rollout = &serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()["rollout"];
-        assert_eq!((output.status.code(), &rollout["state"]), (Some(7), &json!("completed_with_data_loss")));
+        assert_eq!((output.status.code(), &rollout["state_reason"]), (Some(7), &json!("data-loss")));
         assert_eq!(rollout["data_loss"][0]["keys"], json!([format!("{key:?}")]));
         let expected = if loser == 0 { key.strip_prefix("key:").unwrap() } else { "rewritten" };
         assert_eq!(servers[0].query(&["GET", &key]).text(), expected);

@@ -125,7 +125,7 @@ async fn repeat_until_done(member: &Member, path: &str, body: &Value) -> String 
         let Some(href) = response.body["plan"]["href"].as_str() else { break };
         ids.push(href.to_owned());
         let rollout = member.get(&format!("{href}/rollout?wait=200ms")).await.expect(200);
-        assert!(rollout["state"] == "running" || rollout["state"] == "succeeded", "{rollout}");
+        assert!(rollout["state_reason"] == "moving" || rollout["state"] == "done", "{rollout}");
     }
     ids.dedup();
     assert_eq!(ids.len(), 1, "{ids:?}");
@@ -147,7 +147,7 @@ async fn outcome_names_the_servers_that_must_be_stopped() {
         .await
         .expect(200);
     let outcome = member.get(&format!("{href}/outcome?wait=55s")).await.expect(200);
-    assert_eq!((&outcome["status"], &outcome["warnings"][0]["code"]), (&json!("done"), &json!("shutdown-failed")));
+    assert_eq!((&outcome["state"], &outcome["warnings"][0]["code"]), (&json!("done"), &json!("shutdown-failed")));
     assert_removed(&user.cluster.servers[3]);
 }
 
@@ -163,7 +163,7 @@ async fn script_repeats_one_call_until_the_cluster_is_as_requested() {
         ("plans".to_owned(), json!({"drain_shards": [user.address(3)], "start": true})),
     ] {
         let plan = repeat_until_done(&member, &path, &body).await;
-        assert_eq!(member.get(&plan).await.expect(200)["state"], "succeeded");
+        assert_eq!(member.get(&plan).await.expect(200)["state"], "done");
         member.cli_ok(&["check"]);
     }
     assert_removed(&user.cluster.servers[3]);
