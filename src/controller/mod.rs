@@ -85,7 +85,7 @@ pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENC
 pub use crate::state::{
     Addition, Approval, AuditRecord, BoundsChange, Change, ClaimReport, Cluster, CommandReceipt, Credential, Departure,
     Derivation, DesiredNodes, Edit, Expectation, Failover, FollowUp, Idempotency, LastingProblem, Layout, Op, Patch,
-    Place, PlanRecord, Precedence, Precondition, Previous, ProblemSubject, Repair, ReplicaMigration, Request,
+    Place, PlanRecord, Precedence, Precondition, Previous, ProblemSubject, Proposal, Repair, ReplicaMigration, Request,
     RequestKind, RequestedShard, Resource, Source, StateChange, SteerVerb, Switchover, Token, Transition,
     UnresolvedRequest, Versioned,
 };

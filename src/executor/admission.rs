@@ -82,7 +82,8 @@ pub async fn stop_if_overloaded(
     // `local.stop_signals` has a signal for each move in flight. A move that is already stopping needs no check.
     let mut moving = Vec::new();
     for (id, signal) in &local.stop_signals {
-        if !signal.is_requested() {
+        let is_move = record.plan.body.action(*id).is_some_and(|action| route_of(action, false).is_some());
+        if is_move && !signal.is_requested() {
             moving.push(*id);
         }
     }
@@ -91,7 +92,7 @@ pub async fn stop_if_overloaded(
         violations.extend(check.violations);
     }
     if !violations.is_empty() {
-        for signal in local.stop_signals.values() {
+        for signal in moving.iter().map(|id| &local.stop_signals[id]) {
             // An atomic transfer may finish. If each overload cancelled it, a long one might never end.
             signal.request(StopMode::FinishTransfer);
         }

@@ -28,6 +28,7 @@ use slotkeeper_core::domain::{
     Shortfall, SlotTable, TokenId, Version,
 };
 
+use super::effects::{Excess, Exposures};
 use super::sessions::{Account, AccountId};
 use super::{
     AuditHead, Change, Derivation, Edit, FollowUp, IdempotencyCache, Interruption, LastingProblem, Members, Nodes,
@@ -234,6 +235,15 @@ pub struct PlanRecord {
     /// Whether the plan interrupts a running rollout instead of waiting for it, as a failover or a repair does. See
     /// [`Cluster::is_urgent`].
     pub is_urgent: bool,
+    /// Whether the plan is urgent because slots are not served. It then also interrupts other urgent work.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ends_outage: bool,
+    /// The exposures that the plan had when it was proposed, and those that an operator has accepted since.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub exposures: Exposures,
+    /// Set if the approvals of an earlier plan of the request do not cover this one: that plan, and the reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub excess: Option<(PlanId, Excess)>,
     /// The earlier plans of the same request, oldest first.
     pub earlier: Vec<PlanId>,
     /// The changes to nodes and shards that were reverted because the plan did not complete.
@@ -469,6 +479,20 @@ impl Cluster {
         self.nodes.at(&former.host, former.port)
     }
 
+    /// Returns the node to which a retained plan has given the address of node `id`, because its server had a new ID.
+    #[must_use]
+    pub fn find_successor(&self, id: &NodeId) -> Option<&NodeId> {
+        for record in self.plans.values().filter(|record| record.rollout.is_some()) {
+            let Some(old) = record.plan.nodes.values().flatten().find(|node| node.id == *id) else { continue };
+            for new in record.derivation.changes.iter().flat_map(Change::new_nodes) {
+                if Address::from(new).to_former().as_ref() == Some(&old.address) {
+                    return self.find_at(&Address::from(new)).filter(|present| *present != id);
+                }
+            }
+        }
+        None
+    }
+
     /// Whether `node` is draining, and has taken the address of another node. A repair adds such a node to a draining
     /// shard, so that the shard's remaining slots keep all their copies.
     #[must_use]
@@ -534,7 +558,7 @@ impl PlanRecord {
         request: Arc<Request>,
         derivation: Arc<Derivation>,
     ) -> Self {
-        Self {
+        let mut record = Self {
             digest: Digest::of_plan(&plan),
             // A plan that was computed for the result of the running rollout must wait for it, and cannot interrupt it.
             is_urgent: !derivation.follows_rollout && planned.is_urgent(&plan.body),
@@ -544,6 +568,9 @@ impl PlanRecord {
             request,
             derivation,
             edits: Arc::new(planned.list_edits_since(before)),
+            ends_outage: false,
+            exposures: Exposures::new(),
+            excess: None,
             earlier: Vec::new(),
             discarded: Arc::default(),
             state: PlanState::Proposed,
@@ -556,7 +583,10 @@ impl PlanRecord {
             start_delay: None,
             rollout: None,
             shortfalls: Vec::new(),
-        }
+        };
+        record.ends_outage = record.is_urgent && planned.is_outage_ended_by(&record);
+        record.exposures = planned.list_exposures(&record, &BTreeSet::new());
+        record
     }
 
     /// Whether the plan is proposed or approved.

@@ -33,7 +33,7 @@ use slotkeeper_core::domain::{
     TargetMemory, TokenId, Version, Weight, Zone, double_option,
 };
 
-use super::{Credential, Derivation, Precondition, ProblemSubject, Request, Source};
+use super::{Credential, Derivation, Precondition, ProblemSubject, Proposal, Request, Source};
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
@@ -226,7 +226,7 @@ pub enum Op {
         /// The nodes, replicas first.
         nodes: Vec<NodeId>,
     },
-    /// Apply the changes of an approved plan, and start its rollout.
+    /// Queue an approved plan whose servers the submitter has just checked. It starts in this command if it is next.
     Start {
         /// The cluster name.
         cluster: ClusterName,
@@ -519,7 +519,7 @@ pub enum Op {
         /// nodes.
         nodes: Vec<NodeId>,
         /// The plan that makes other nodes serve the slots of `nodes`. `None` if `nodes` serve no slots.
-        plan: Option<Arc<Plan>>,
+        proposal: Option<Proposal>,
     },
     /// Propose a plan that returns recovered nodes to service after a failover.
     Readmit {
@@ -528,9 +528,7 @@ pub enum Op {
         /// The nodes to undrain.
         nodes: Vec<NodeId>,
         /// The plan that moves slots back to `nodes`.
-        plan: Arc<Plan>,
-        /// Whether the leader has deleted all cached values on the nodes.
-        flushed: bool,
+        proposal: Proposal,
     },
     /// Expire plans and idempotency keys. Submitted by the leader.
     Expire,
@@ -610,7 +608,7 @@ pub enum Op {
     },
 }
 
-/// A step of a maintenance. A plan in a step only switches primaries over, and starts at once if it needs no review.
+/// A step of a maintenance. A plan in a step is queued, so it starts once it is approved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "step")]
 pub enum MaintenanceStep {
@@ -621,16 +619,12 @@ pub enum MaintenanceStep {
         /// The time from now after which the maintenance is overdue. `None` keeps that time, or uses the default.
         duration_ms: Option<u64>,
         /// The plan that moves the primaries away.
-        plan: Option<Arc<Plan>>,
+        proposal: Option<Proposal>,
     },
-    /// Start the approved plan of the maintenance.
-    Start,
     /// Take the servers that have lost their node IDs back as replicas. The maintenance continues.
     Rejoin {
-        /// The changes that give each old node's place to the new one.
-        changes: Vec<Change>,
         /// The plan that joins the new nodes and removes the old ones.
-        plan: Arc<Plan>,
+        proposal: Proposal,
     },
     /// Roll back the plan of a rejoin if it is blocked, so that another can replace it.
     UndoRejoin,
@@ -639,7 +633,7 @@ pub enum MaintenanceStep {
     /// Return the nodes to service. With a plan, the maintenance ends when that plan does.
     End {
         /// The plan that restores the former primaries.
-        plan: Option<Arc<Plan>>,
+        proposal: Option<Proposal>,
         /// Whether the controller has skipped its check of the nodes.
         forced: bool,
     },
@@ -945,7 +939,7 @@ impl Op {
             Self::Withdraw { .. } => "plan.withdraw",
             Self::ScheduleStart { .. } | Self::DelayStart { .. } => "plan.schedule",
             Self::RemoveDrained { .. } => "node.remove",
-            Self::Start { .. } | Self::Maintain { step: MaintenanceStep::Start, .. } => "rollout.start",
+            Self::Start { .. } => "rollout.start",
             Self::Steer { verb, .. } => match verb {
                 SteerVerb::Pause => "rollout.pause",
                 SteerVerb::Resume => "rollout.resume",
@@ -1071,7 +1065,7 @@ impl Op {
     #[cfg(feature = "test-util")]
     #[must_use]
     pub fn propose(cluster: ClusterName, changes: Vec<Change>, plan: Arc<Plan>) -> Self {
-        let request = Arc::new(Request::of(&plan, &changes));
+        let request = Arc::new(Request { kind: super::RequestKind::Change(super::Patch::of(&changes)), limits: None });
         let derivation = Arc::new(Derivation { changes, ..Derivation::default() });
         Self::Propose { cluster, request, derivation, plan }
     }

@@ -13,6 +13,7 @@ mod apply;
 mod audit;
 mod cluster;
 mod command;
+mod effects;
 mod event;
 #[cfg(test)]
 pub(crate) mod fixture;
@@ -43,6 +44,7 @@ pub use command::{
     Idempotency, MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, ReplicaMigration,
     StateVersion, SteerVerb,
 };
+pub use effects::{Effects, Excess, Exposures};
 pub use event::{Applied, CommandReceipt, Event};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};
 pub use members::{Invited, Members};
@@ -51,7 +53,7 @@ pub use precondition::{Precondition, Resource};
 pub use problem::{LastingProblem, PROBLEMS_MAX, ProblemSubject};
 pub use request::{
     Addition, BoundsChange, Departure, Derivation, DesiredNodes, Expectation, FollowUp, Layout, Patch, Previous,
-    Repair, Request, RequestKind, RequestedShard, Switchover, UnresolvedRequest,
+    Proposal, Repair, Request, RequestKind, RequestedShard, Switchover, UnresolvedRequest,
 };
 pub use restore::Restoration;
 pub use sessions::{Account, AccountId, Credential, Source};

@@ -20,6 +20,7 @@
 //! gets a new ID whenever it is reset.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
@@ -75,7 +76,7 @@ pub enum RequestKind<N = NodeId, S = ShardId> {
 }
 
 /// A patch of the desired state. It says what should hold, so a part that already holds changes nothing.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Eq, Serialize, Deserialize)]
 pub struct Patch<N = NodeId, S = ShardId> {
     /// The servers of a cluster file.
     pub layout: Option<Layout>,
@@ -198,6 +199,17 @@ pub enum Switchover<N = NodeId, S = ShardId> {
     Balance,
 }
 
+/// A request with its plan, as a failover or a maintenance submits it within a command of its own.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Proposal {
+    /// What the plan was asked to do.
+    pub request: Arc<Request>,
+    /// The changes that the start of the plan applies.
+    pub derivation: Arc<Derivation>,
+    /// The plan, computed from the state after those changes.
+    pub plan: Arc<Plan>,
+}
+
 /// What the controller has derived from a request for one plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Derivation {
@@ -208,8 +220,7 @@ pub struct Derivation {
     /// What the leader verifies after the rollout. `None` if it cannot query or probe the servers and no follow-up is
     /// due. The request is then done as soon as the rollout has succeeded.
     pub expectation: Option<Expectation>,
-    /// Whether the leader starts a follow-up as soon as it is approved. True if the user has asked for that for this
-    /// plan.
+    /// Whether the author has asked that each plan of the request start as soon as it is approved.
     pub starts_follow_up: bool,
     /// Whether the plan waits for a rollout that was unfinished when it was made. It was then computed for the cluster
     /// as that rollout will leave it.
@@ -218,6 +229,9 @@ pub struct Derivation {
     /// request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_follow_up_repair: bool,
+    /// Whether the leader has deleted all values on the cache servers that the plan returns to service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_flushed_nodes: bool,
 }
 
 /// The plan from which a new one follows.
@@ -277,20 +291,27 @@ impl<N, S> Request<N, S> {
 }
 
 impl Request {
-    /// Reconstructs a request from a plan that the leader has made by itself, such as a failover, because every stored
-    /// plan needs one. `changes` are the plan's changes to nodes and shards.
+    /// Returns the request with which the leader takes the dead `nodes` of a cache or a plain table out of service.
     #[must_use]
-    pub fn of(plan: &Plan, changes: &[Change]) -> Self {
-        let departure = if plan.list_removals().next().is_some() { Departure::Remove } else { Departure::Keep };
-        let patch = Patch { departure, ..Patch::of(changes) };
-        let kind = if plan.intent.switchover {
-            RequestKind::Switchover(Switchover::of(plan.body.actions.iter().map(|action| &action.kind)))
-        } else if let Some(goal) = plan.requested_goal() {
-            RequestKind::Rebalance { patch, goal, statistics_sha256: None }
-        } else {
-            RequestKind::Change(patch)
-        };
-        Self { kind, limits: None }
+    pub fn failover(nodes: Vec<NodeId>) -> Self {
+        let patch = Patch { drain: nodes, lost: true, departure: Departure::Keep, ..Patch::default() };
+        Self { kind: RequestKind::Rebalance { patch, goal: Goal::DrainOnly, statistics_sha256: None }, limits: None }
+    }
+
+    /// Returns the request with which the leader returns the recovered `nodes` to service.
+    #[must_use]
+    pub fn readmission(nodes: Vec<NodeId>) -> Self {
+        let patch = Patch { undrain: nodes, departure: Departure::Keep, ..Patch::default() };
+        Self { kind: RequestKind::Change(patch), limits: None }
+    }
+}
+
+impl Proposal {
+    /// Returns the proposal of a plan that starts as soon as it is approved, and whose start applies `changes`.
+    #[must_use]
+    pub fn queued(request: Request, changes: Vec<Change>, plan: Plan) -> Self {
+        let derivation = Derivation { changes, starts_follow_up: true, ..Derivation::default() };
+        Self { request: Arc::new(request), derivation: Arc::new(derivation), plan: Arc::new(plan) }
     }
 }
 
@@ -298,6 +319,24 @@ impl<N, S> Default for Repair<N, S> {
     fn default() -> Self {
         Self { servers: Vec::new(), lost: Vec::new(), departure: Departure::Remove, discards_stray_keys: false }
     }
+}
+
+/// The order of `add` decides which names new nodes get, so it is kept, but it does not make another request.
+impl<N: PartialEq, S: PartialEq> PartialEq for Patch<N, S> {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { layout, add, undrain, drain, drain_shards, lost, departure, weights, bounds } = self;
+        let has_same_additions = *add == other.add || sort_by_address(add) == sort_by_address(&other.add);
+        has_same_additions
+            && (layout, undrain, drain, drain_shards)
+                == (&other.layout, &other.undrain, &other.drain, &other.drain_shards)
+            && (lost, departure, weights, bounds) == (&other.lost, &other.departure, &other.weights, &other.bounds)
+    }
+}
+
+fn sort_by_address(additions: &[Addition]) -> Vec<&Addition> {
+    let mut sorted: Vec<_> = additions.iter().collect();
+    sorted.sort_by_key(|addition| &addition.address);
+    sorted
 }
 
 impl<N, S> Default for Patch<N, S> {

@@ -3,7 +3,7 @@
 //! Only one rollout, the execution of a plan, may act at a time: it is *active*, or *has the turn*. It *yields* its
 //! turn to two kinds of work, and is *interrupted* until they have ended:
 //!
-//! - An urgent plan, once it is *ready*: approved, and waiting only for its turn.
+//! - An urgent plan, once it is *queued*: approved, and asked to start.
 //! - A maintenance, which reserves servers so that they may be stopped, if the rollout has yet to change their shards.
 //!
 //! This file has only queries. After every command, `apply::turns` asks [`Cluster::find_precedence`] again and acts on
@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionKind, ActionState, Activity, Maintenance, MaintenanceState, NodeId, NodeState, PlanId, PlanState,
-    Rejection, Rollout, ShardId,
+    Ack, ActionKind, ActionState, Activity, Instant, Maintenance, MaintenanceState, NodeId, NodeState, PlanId,
+    PlanState, Rejection, Rollout, ShardId,
 };
 
 use super::{Cluster, Edit, PlanRecord, UndoLog};
@@ -111,7 +111,7 @@ impl Cluster {
         let mut waiting: Vec<_> = self.open_plans().collect();
         waiting.sort_by_key(|open| {
             // Each of these flags sends a plan behind those that lack it. The earlier flags weigh more.
-            let is_not_ready = !self.is_ready(open);
+            let is_not_queued = !open.is_queued();
             let is_ordinary = !open.is_urgent;
             // An urgent plan that cannot start lets the next one pass, which may be the one that removes the obstacle.
             let is_delayed = open.is_urgent && open.start_delay.is_some();
@@ -119,16 +119,30 @@ impl Cluster {
             // Otherwise the oldest goes first. If a request is planned again, the new plan has a new sequence number
             // but the old expiry time, so it keeps its place.
             let age = (open.plan.expires_at, open.sequence);
-            (is_not_ready, is_ordinary, is_delayed, is_no_repair, age)
+            (is_not_queued, is_ordinary, is_delayed, !open.ends_outage, is_no_repair, age)
         });
         waiting
     }
 
-    /// Returns whether the plan is approved, and will start without a further command from a user: it is queued for the
-    /// leader to start, or it belongs to a maintenance.
+    /// Returns whether the plan of `record` may start now, as far as the state can tell: it is queued and current, and
+    /// neither a rollout nor another queued plan goes first.
     #[must_use]
-    pub fn is_ready(&self, record: &PlanRecord) -> bool {
-        record.is_queued() || (record.state == PlanState::Approved && self.is_for_maintenance(&record.plan.id))
+    pub fn is_next(&self, record: &PlanRecord, now: Instant) -> bool {
+        let is_due = |open: &PlanRecord| {
+            open.is_queued() && self.find_start_window(open, now).is_none() && self.stale_reasons(open).is_empty()
+        };
+        if self.ensure_turn(record).is_err() || !is_due(record) {
+            return false;
+        }
+        let mut ahead = self.list_waiting_plans().into_iter().take_while(|open| open.plan.id != record.plan.id);
+        ahead.all(|open| self.lets_others_pass(open) || !is_due(open))
+    }
+
+    /// Returns whether later plans may start while the leader tries to start this one. They would make it stale, but a
+    /// plan that waits for a worker must not block all changes of a plain table.
+    #[must_use]
+    pub fn lets_others_pass(&self, record: &PlanRecord) -> bool {
+        self.driver.capabilities().runs_at_once && record.start_delay.is_some()
     }
 
     /// Returns whether plan `id` is the latest plan of a maintenance.
@@ -138,7 +152,7 @@ impl Cluster {
     }
 
     fn list_ready_urgent_plans(&self) -> impl Iterator<Item = &Arc<PlanRecord>> {
-        self.open_plans().filter(|open| open.is_urgent && self.is_ready(open))
+        self.open_plans().filter(|open| open.is_urgent && open.is_queued())
     }
 
     /// Returns whether the active rollout must yield. It then begins no further action, and is interrupted once those
@@ -161,18 +175,25 @@ impl Cluster {
             return Some(Precedence::Plan(first));
         }
         let has_urgent_work = record.has_urgent_work();
-        let may_yield = match record.state.without_interruption(record.rollout.as_ref()?.direction) {
+        match record.state.without_interruption(record.rollout.as_ref()?.direction) {
             // An abort ends by itself within a minute.
-            PlanState::Running(Activity::Aborting) => false,
-            // Urgent work yields only while it is paused or blocked. The next urgent plan may then remove its obstacle.
-            PlanState::Running(Activity::Moving | Activity::RollingBack) => !has_urgent_work,
-            _ => true,
-        };
-        if !may_yield {
-            return None;
+            PlanState::Running(Activity::Aborting) => return None,
+            // Urgent work that is paused or blocked yields to the next urgent plan, which may remove its obstacle.
+            // Otherwise it yields only to the end of an outage.
+            PlanState::Running(Activity::Moving | Activity::RollingBack) if has_urgent_work => {
+                let mut rescues = self.list_ready_urgent_plans().filter(|ready| ready.ends_outage);
+                return if record.ends_outage { None } else { rescues.next().map(|ready| Precedence::Plan(ready)) };
+            }
+            _ => {}
         }
         if let Some(ready) = self.list_ready_urgent_plans().min_by_key(|ready| ready.sequence) {
             return Some(Precedence::Plan(ready));
+        }
+        // The end of an outage keeps its place during a second review. More moves would make it stale once more.
+        let is_reviewed_again =
+            |open: &&Arc<PlanRecord>| open.ends_outage && open.excess.is_some() && open.starts_on_approval();
+        if is_interrupted && let Some(open) = self.open_plans().find(is_reviewed_again) {
+            return Some(Precedence::Plan(open));
         }
         // After an urgent rollout, the leader checks the servers for its verdict. No slots may be moving then, and the
         // check can lead to another urgent plan.
@@ -191,10 +212,8 @@ impl Cluster {
     fn find_holding_maintenance(&self, record: &PlanRecord) -> Option<&Maintenance> {
         let started_at = record.rollout.as_ref()?.started_at;
         for maintenance in &self.maintenance {
-            let plan = self.maintenance_plan(&maintenance.key);
-            // A maintenance whose switchover still waits for a reviewer is not about to stop anything.
-            let awaits_review = plan.is_some_and(|plan| plan.state == PlanState::Proposed);
-            let may_stop_nodes = maintenance.state == MaintenanceState::Granted || !awaits_review;
+            // Nothing is stopped before the grant, and the caller may never ask for that again.
+            let may_stop_nodes = maintenance.state != MaintenanceState::Requested;
             let is_own = maintenance.plan.as_ref() == Some(&record.plan.id);
             if maintenance.began_at < started_at || !may_stop_nodes || is_own {
                 continue;
@@ -253,7 +272,23 @@ impl Cluster {
                 }
             }
         }
+        // A removal that waits for the dead node must not go on if it would now erase a copy that the shard needs.
+        if acks.iter().any(|ack| matches!(ack, Ack::LostNode(_)))
+            && !record.rollout.as_ref().is_some_and(Rollout::is_ending)
+        {
+            for shard in self.list_new_exposures(record, &acks).keys() {
+                for node in self.shards[shard].value.nodes() {
+                    acks.remove(&Ack::LostNode(node.clone()));
+                }
+            }
+        }
         acks
+    }
+
+    /// Returns whether the active rollout yields to a plan that ends an outage.
+    #[must_use]
+    pub fn yields_to_outage(&self) -> bool {
+        self.must_yield() && self.list_ready_urgent_plans().any(|ready| ready.ends_outage)
     }
 
     /// Returns whether the active rollout yields to a plan that repairs or assigns slots. The executor may then give up

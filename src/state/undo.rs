@@ -18,7 +18,7 @@ use slotkeeper_core::domain::{
     Address, NodeId, NodeState, Shard, ShardId, ShardState, SharedMap, SlotRange, SlotSet, Weight, Zone,
 };
 
-use super::{Cluster, PlanRecord};
+use super::{Change, Cluster, Place, PlanRecord};
 
 /// The values that the changes of a plan replaced. Every entry refers to an existing node or shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +85,14 @@ impl PlanRecord {
         self.edits.iter().any(|edit| match edit {
             Edit::AddNode { node, .. } | Edit::SetState { node, .. } => node == id,
             _ => false,
+        })
+    }
+
+    /// Returns the shards that the start of the plan creates.
+    pub fn list_founded_shards(&self) -> impl Iterator<Item = &ShardId> {
+        self.derivation.changes.iter().filter_map(|change| match change {
+            Change::AddNode { place: Place::NewShard { shard, .. }, .. } => Some(shard),
+            _ => None,
         })
     }
 

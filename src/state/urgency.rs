@@ -5,7 +5,8 @@
 //! The queries of `Cluster` here read its *undo log*, which lists the nodes and shards that a plan adds or changes.
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, HealthStatus, Instant, NodeId, NodeState, PlanBody, Shard, ShardState, Window, opens_at,
+    ActionKind, ActionState, FindingCode, HealthStatus, Instant, NodeId, NodeState, PlanBody, Shard, ShardState,
+    Window, opens_at,
 };
 
 use super::{Cluster, Edit, PlanRecord};
@@ -38,6 +39,15 @@ impl Cluster {
             | ActionKind::MoveSlots { .. }
             | ActionKind::AssignSlots { .. } => false,
         })
+    }
+
+    /// Returns whether the plan of `record` restores service. The cluster must have the changes of the plan.
+    pub(super) fn is_outage_ended_by(&self, record: &PlanRecord) -> bool {
+        let effects = record.effects();
+        let replaces_dead_primary = effects.promotions.values().any(|(from, _)| self.is_lost(from));
+        let mut drift = record.derivation.expectation.iter().flat_map(|expectation| &expectation.known_drift);
+        let is_down = drift.any(|(code, _)| matches!(code, FindingCode::ClusterDown | FindingCode::Uncovered));
+        replaces_dead_primary || !effects.given_up.is_empty() || (is_down && record.request.is_repair())
     }
 
     /// Returns whether the edits in the undo log change the share of the slots that a shard should own: they add, drain
@@ -135,11 +145,10 @@ impl PlanRecord {
         if self.has_urgent_work() { &[] } else { &self.plan.limits.windows }
     }
 
-    /// Returns whether the time in which this open plan had to start is over. A plan that is queued for its time window
-    /// does not expire, just like a rollout that waits for one.
+    /// Returns whether the time is over in which this open plan had to be approved and asked to start. A queued plan
+    /// does not expire, just like a rollout that waits.
     #[must_use]
     pub fn has_expired(&self, now: Instant) -> bool {
-        let starts_in_window = self.plan.driver.capabilities().runs_at_once && !self.windows().is_empty();
-        now >= self.plan.expires_at && !(starts_in_window && self.is_queued())
+        now >= self.plan.expires_at && !self.is_queued()
     }
 }

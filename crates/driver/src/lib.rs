@@ -45,7 +45,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
     Ack, Action, ActionKind, Address, Cause, CauseCode, Check, Checkpoint, ClusterName, DriverKind, Evidence, Limits,
-    Node, PlanId, Risk, Sample, ShardId, SlotSet, Topology, TopologyShard,
+    Node, NodeId, PlanId, Risk, Sample, ShardId, SlotSet, Topology, TopologyShard,
 };
 use tracing::warn;
 
@@ -118,6 +118,36 @@ impl Job {
     #[must_use]
     pub fn is_ending(&self) -> bool {
         self.direction == Direction::Forward && (self.ending || self.progress.is_ending())
+    }
+
+    /// Returns whether this action on a node must make way for an urgent plan, instead of waiting any longer.
+    ///
+    /// The join of a replica then stops, and its first copy goes on. A promotion or the move of a replica is abandoned.
+    #[must_use]
+    pub fn must_make_way(&self) -> bool {
+        use ActionKind::{Join, Promote, SetReplicaOf};
+        let can_make_way = matches!(self.action.kind, Join { .. } | Promote { .. } | SetReplicaOf { .. });
+        can_make_way && self.direction == Direction::Forward && self.stop.is_requested()
+    }
+
+    /// Returns whether `node` is on record as a member.
+    #[must_use]
+    pub fn has_joined(&self, node: &NodeId) -> bool {
+        self.topology.nodes().any(|member| member.id == *node)
+    }
+
+    /// Returns the nodes that leave if this job undoes a join, replicas first. A node that has founded a shard takes all
+    /// present nodes of that shard along.
+    #[must_use]
+    pub fn list_leaving_nodes(&self) -> Vec<&NodeId> {
+        let ActionKind::Join { node, replica_of } = &self.action.kind else { return Vec::new() };
+        let mut shards = self.topology.shards.iter();
+        match shards.find(|shard| shard.nodes().any(|member| member.id == *node)) {
+            Some(shard) if replica_of.is_none() => {
+                shard.replicas.iter().chain([&shard.primary]).map(|member| &member.id).collect()
+            }
+            _ => vec![node],
+        }
     }
 
     /// Returns whether the reviewers have seen and acknowledged `risk`.

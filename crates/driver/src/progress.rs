@@ -230,6 +230,12 @@ impl ProgressReporter {
         self.0.unmoved.lock().insert(action, slots);
     }
 
+    /// Returns whether `record_unmoved` has reported that `action` has stopped.
+    #[must_use]
+    pub fn has_stopped(&self, action: ActionId) -> bool {
+        self.0.unmoved.lock().contains_key(&action)
+    }
+
     /// Removes and returns what `record_unmoved` stored for `action`.
     #[must_use]
     pub fn take_unmoved(&self, action: ActionId) -> Option<SlotSet> {

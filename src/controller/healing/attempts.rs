@@ -2,7 +2,7 @@
 //!
 //! While the [`Situation`] stays the same, the waits between attempts are 15 s, 30 s, 60 s and so on, up to 30 minutes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use slotkeeper_core::domain::{FindingCode, HealingMode};
@@ -14,8 +14,8 @@ use crate::controller::{Cluster, LastingProblem, ProblemSubject};
 const BACKOFF_MIN: Duration = Duration::from_secs(15);
 const BACKOFF_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// What the leader's choice of a plan depends on. If this changes, a plan that still waits for approval is withdrawn,
-/// and the next attempt does not wait for the backoff.
+/// What the leader's choice of a plan depends on. If this changes, a plan that still waits for approval is planned
+/// again, and the next attempt does not wait for the backoff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Situation {
     mode: HealingMode,
@@ -32,10 +32,17 @@ impl Situation {
     }
 }
 
+/// What has changed since the leader made a plan.
+pub(super) enum SituationChange {
+    None,
+    Mode,
+    Problems,
+}
+
 /// The leader's attempts to heal one cluster during one term.
 pub(super) struct Attempts {
-    /// What the last attempt was for.
-    last: Option<Situation>,
+    /// What the last attempt at each treatment was for.
+    last: BTreeMap<Treatment, Situation>,
     /// The wait that follows the last attempt.
     backoff: Duration,
     retry_at: Instant,
@@ -43,17 +50,17 @@ pub(super) struct Attempts {
 
 impl Attempts {
     pub(super) const fn new(now: Instant) -> Self {
-        Self { last: None, backoff: BACKOFF_MIN, retry_at: now }
+        Self { last: BTreeMap::new(), backoff: BACKOFF_MIN, retry_at: now }
     }
 
     /// Returns whether an attempt for `situation` may be made now, and counts it if so.
-    pub(super) fn begin_if_due(&mut self, situation: Situation) -> bool {
-        let is_repeat = self.last.as_ref() == Some(&situation);
+    pub(super) fn begin_if_due(&mut self, treatment: Treatment, situation: Situation) -> bool {
+        let is_repeat = self.last.get(&treatment) == Some(&situation);
         if is_repeat && Instant::now() < self.retry_at {
             return false;
         }
         self.backoff = if is_repeat { (2 * self.backoff).min(BACKOFF_MAX) } else { BACKOFF_MIN };
-        self.last = Some(situation);
+        self.last.insert(treatment, situation);
         true
     }
 
@@ -64,13 +71,21 @@ impl Attempts {
 
     /// Makes the next attempt count as the first.
     pub(super) fn forget(&mut self) {
-        self.last = None;
+        self.last.clear();
     }
 
-    /// Returns whether the last attempt was for another situation. A new leader does not know what its predecessor
-    /// proposed a plan for, and assumes the `present` situation.
-    pub(super) fn has_situation_changed(&mut self, present: &Situation) -> bool {
-        *self.last.get_or_insert_with(|| present.clone()) != *present
+    /// Notes that the open plan for `treatment` is now for the `present` situation, and returns how that differs from the
+    /// former one. A new leader does not know what its predecessor proposed a plan for, and assumes no change.
+    pub(super) fn note_situation(&mut self, treatment: Treatment, present: Situation) -> SituationChange {
+        match self.last.get(&treatment) {
+            // The plan is withdrawn. The former situation stays, so that the next attempt does not wait.
+            Some(former) if former.mode != present.mode => SituationChange::Mode,
+            Some(former) if *former == present => SituationChange::None,
+            _ => match self.last.insert(treatment, present) {
+                Some(_) => SituationChange::Problems,
+                None => SituationChange::None,
+            },
+        }
     }
 }
 
@@ -82,13 +97,13 @@ mod tests {
     async fn leader_that_inherits_a_plan_backs_off() {
         let situation = Situation { mode: HealingMode::Automatic, problems: BTreeSet::new() };
         let mut attempts = Attempts::new(Instant::now());
-        assert!(!attempts.has_situation_changed(&situation));
+        assert!(matches!(attempts.note_situation(Treatment::Repair, situation.clone()), SituationChange::None));
         for wait_secs in [15, 30, 60] {
             attempts.restart_wait();
             tokio::time::advance(Duration::from_secs(wait_secs - 1)).await;
-            assert!(!attempts.begin_if_due(situation.clone()), "before {wait_secs} s");
+            assert!(!attempts.begin_if_due(Treatment::Repair, situation.clone()), "before {wait_secs} s");
             tokio::time::advance(Duration::from_secs(1)).await;
-            assert!(attempts.begin_if_due(situation.clone()), "after {wait_secs} s");
+            assert!(attempts.begin_if_due(Treatment::Repair, situation.clone()), "after {wait_secs} s");
         }
     }
 }

@@ -9,8 +9,10 @@
 //!
 //! 1. Get the present findings (`checkup`).
 //! 2. Commit the problems that have begun or ended (`tracker`).
-//! 3. If the leader has no unfinished plan, propose one for the most urgent problem. Repeated `attempts` back off.
-//! 4. Otherwise, withdraw that plan if it is outdated, or abort its rollout if it stays blocked.
+//! 3. Withdraw the leader's open plans that it would not ask for now.
+//! 4. Ask for the remedy of the most urgent problem. Repeated `attempts` back off.
+//!
+//! The healer only decides what to ask for. The queue starts, refreshes and gives up its plans.
 //!
 //! The cluster's setting `healing` decides what follows. With `report` the leader proposes nothing, with `propose` a
 //! person must approve, and with `automatic` the state machine approves harmless plans (`state::apply::healing`).
@@ -22,7 +24,6 @@ mod attempts;
 pub(super) mod checkup;
 mod tracker;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,13 +31,13 @@ use slotkeeper_core::domain::{Activity, ClusterName, Goal, HealingMode, LoadMetr
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use self::attempts::{Attempts, Situation};
+use self::attempts::{Attempts, Situation, SituationChange};
 use self::checkup::{Checkup, Restraint};
 pub use self::tracker::Treatment;
-use self::tracker::{GRACE_PERIOD, ProblemTracker, ProblemUpdate};
+use self::tracker::{ProblemTracker, ProblemUpdate};
 use super::{
     Caller, Cluster, ControlError, Controller, LastingProblem, Op, Patch, PlanRecord, Repair, Request, RequestKind,
-    SteerVerb, Submission,
+    Submission,
 };
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,8 +52,6 @@ pub struct Healer {
     started: Instant,
     tracker: ProblemTracker,
     attempts: Attempts,
-    /// Since when the leader's own plan has been unable to start, or its rollout has been blocked.
-    stuck_since: Option<Instant>,
 }
 
 impl Healer {
@@ -67,7 +66,6 @@ impl Healer {
             started,
             tracker: ProblemTracker::default(),
             attempts: Attempts::new(started),
-            stuck_since: None,
         }
     }
 
@@ -106,17 +104,13 @@ impl Healer {
         }
 
         let cluster = self.controller.cluster(&self.cluster)?;
-        let Some(own) = find_own_plan(&cluster) else {
-            self.stuck_since = None;
-            return Box::pin(self.propose_if_due(&cluster, &checkup)).await;
-        };
-        // The wait before another attempt begins only when this one has ended.
-        self.attempts.restart_wait();
-        if own.is_open() {
-            self.withdraw_if_outdated(&cluster, &checkup, own).await
-        } else {
-            self.abort_if_stuck(own).await
+        for own in list_own_plans(&cluster).filter(|own| own.is_open()) {
+            if let Some(reason) = Box::pin(self.find_reason_to_withdraw(&cluster, &checkup, own)).await {
+                let op = Op::Withdraw { cluster: self.cluster.clone(), plan: own.plan.id.clone() };
+                return self.submit(Some(reason), op).await;
+            }
         }
+        Box::pin(self.propose_if_due(&cluster, &checkup)).await
     }
 
     async fn record_problems(&mut self, cluster: &Cluster, checkup: &Checkup) -> Result<(), ControlError> {
@@ -136,7 +130,13 @@ impl Healer {
             return Ok(());
         }
         let Some((treatment, problem)) = self.choose_problem(cluster) else { return Ok(()) };
-        if !self.attempts.begin_if_due(Situation::of(cluster)) {
+        // A plan for a less urgent problem, such as a rebalance that waits for its window, is no obstacle.
+        if list_own_plans(cluster).any(|own| find_treatment(own) <= treatment) {
+            // The wait before another attempt begins only when this one has ended.
+            self.attempts.restart_wait();
+            return Ok(());
+        }
+        if !self.attempts.begin_if_due(treatment, Situation::of(cluster)) {
             return Ok(());
         }
 
@@ -166,61 +166,47 @@ impl Healer {
         due.into_iter().min_by_key(|(treatment, _)| *treatment)
     }
 
-    /// Withdraws the leader's open plan if the leader would not propose it now.
-    async fn withdraw_if_outdated(
+    /// Returns why the leader would not propose its open plan `own` now. If only the problems have changed, plans its
+    /// request again instead, so that the reviewers keep an equal plan.
+    async fn find_reason_to_withdraw(
         &mut self,
         cluster: &Cluster,
         checkup: &Checkup,
         own: &PlanRecord,
-    ) -> Result<(), ControlError> {
-        let has_changed = self.attempts.has_situation_changed(&Situation::of(cluster));
-        let has_treatable_problem = cluster.problems.iter().any(|problem| Treatment::of(&problem.finding).is_some());
-        // The servers may have changed for good, and a new plan is then quicker than more retries.
-        let is_start_delayed = own.start_delay.is_some();
-        let has_start_failed = own.start_failure.is_some();
-        let cannot_start = self.has_been_stuck(is_start_delayed) || has_start_failed;
-        let reason = if cluster.policy.healing == HealingMode::Report {
-            "the cluster only reports its problems now"
-        } else if cannot_start {
-            "the plan could not start"
-        } else if checkup.restraint.is_some() {
-            "a repair would now undo a reshard or act on a node in maintenance"
-        } else if is_follow_up(cluster, own) {
-            // It can fix something that the leader's polls do not show, such as keys on the wrong node.
-            return Ok(());
-        } else if !has_treatable_problem {
-            "its problem has ended, or needs another remedy"
-        } else if has_changed && own.state == PlanState::Proposed {
-            "the problems or the setting `healing` have changed"
-        } else {
-            return Ok(());
-        };
-        self.submit(Some(reason), Op::Withdraw { cluster: self.cluster.clone(), plan: own.plan.id.clone() }).await
-    }
-
-    /// Aborts a repair that stays blocked, for example because its server has crashed again. This applies only if the
-    /// leader alone has approved it, because no operator is then watching who could unblock it. The next attempt is
-    /// planned from the state of the servers at that time.
-    async fn abort_if_stuck(&mut self, own: &PlanRecord) -> Result<(), ControlError> {
-        let is_unattended = own.request.is_repair() && own.approvals.iter().all(|approval| approval.by.is_system());
-        // After a loss of data or a restore from a backup, a person must decide how the rollout goes on.
-        let is_stuck =
-            own.rollout.as_ref().is_some_and(|rollout| own.state.is_blocked() && rollout.data_loss.is_empty());
-        if !self.has_been_stuck(is_unattended && is_stuck) {
-            return Ok(());
+    ) -> Option<&'static str> {
+        if cluster.policy.healing == HealingMode::Report {
+            return Some("the cluster only reports its problems now");
         }
-        let plan = own.plan.id.clone();
-        let op = Op::Steer { cluster: self.cluster.clone(), plan, verb: SteerVerb::Abort, acks: BTreeSet::new() };
-        self.submit(Some("the repair stayed blocked"), op).await
-    }
-
-    /// Notes whether the leader's plan is stuck now, and returns whether it has been for a whole grace period.
-    fn has_been_stuck(&mut self, is_stuck: bool) -> bool {
-        if !is_stuck {
-            self.stuck_since = None;
-            return false;
+        if own.start_failure.is_some() {
+            return Some("the plan could not start");
         }
-        self.stuck_since.get_or_insert_with(Instant::now).elapsed() >= GRACE_PERIOD
+        if checkup.restraint.is_some() {
+            return Some("a repair would now undo a reshard or act on a node in maintenance");
+        }
+        // A follow-up can fix something that the leader's polls do not show, such as keys on the wrong node.
+        if is_follow_up(cluster, own) {
+            return None;
+        }
+        let treatment = find_treatment(own);
+        let mut problems = cluster.problems.iter().filter(|problem| Treatment::of(&problem.finding) == Some(treatment));
+        if !problems.any(|problem| build_request(cluster, treatment, problem) == *own.request) {
+            return Some("its problem has ended, or needs another remedy");
+        }
+        if own.state != PlanState::Proposed {
+            return None;
+        }
+        match self.attempts.note_situation(treatment, Situation::of(cluster)) {
+            SituationChange::None => None,
+            SituationChange::Mode => Some("the setting `healing` has changed"),
+            SituationChange::Problems => {
+                let reason = own.plan.intent.reason.clone();
+                let submission = Submission { reason, ..Submission::new(Request::clone(&own.request)) };
+                match self.controller.requests().propose_remedy(&create_caller(None), cluster, &submission).await {
+                    Ok(Some(_)) => None,
+                    Ok(None) | Err(_) => Some("the problems have changed"),
+                }
+            }
+        }
     }
 
     async fn submit(&self, reason: Option<&str>, op: Op) -> Result<(), ControlError> {
@@ -239,10 +225,19 @@ fn create_caller(reason: Option<&str>) -> Caller {
     Caller { reason: reason.map(str::to_owned), ..Caller::system("healing") }
 }
 
-/// Returns the leader's plan that is open, is being rolled out, or awaits its verdict. The leader has one at a time.
-fn find_own_plan(cluster: &Cluster) -> Option<&Arc<PlanRecord>> {
-    let mut own = cluster.plans.values().filter(|record| record.plan.author.is_system());
-    own.find(|record| !record.state.is_final())
+/// Returns the leader's plans that are open, are being rolled out, or await their verdict.
+fn list_own_plans(cluster: &Cluster) -> impl Iterator<Item = &Arc<PlanRecord>> {
+    let own = cluster.plans.values().filter(|record| record.plan.author.is_system());
+    own.filter(|record| !record.state.is_final())
+}
+
+/// Returns the treatment for which `build_request` has made the request of `own`.
+fn find_treatment(own: &PlanRecord) -> Treatment {
+    match own.request.kind {
+        RequestKind::Repair(_) => Treatment::Repair,
+        RequestKind::Rebalance { .. } => Treatment::Rebalance,
+        _ => Treatment::Removal,
+    }
 }
 
 /// Returns whether an earlier plan of the same request has run.

@@ -1,7 +1,7 @@
 //! Begins a maintenance: moves the primaries away from its nodes, and then permits the operator to stop them.
 //!
-//! If one of the nodes is a primary, that takes three steps. The first stores a plan of switchovers, the second runs
-//! it, and the third finds no primary and grants the maintenance.
+//! If one of the nodes is a primary, that takes three steps. The first stores a plan of switchovers, the second waits
+//! for it, and the third finds no primary and grants the maintenance.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,9 +10,7 @@ use slotkeeper_core::domain::{ClusterName, Maintenance, MaintenanceState, Mainte
 use slotkeeper_driver::nodes::Depth;
 use slotkeeper_planner::{Refusal, Roles};
 
-use super::{
-    MaintenanceCall, STEPS_MAX, cache, has_started, is_cache, is_restoring, keeps_changing, refuse, switch_over,
-};
+use super::{MaintenanceCall, STEPS_MAX, cache, has_started, is_cache, is_restoring, keeps_changing, refuse};
 use crate::controller::nodes::hold::take_hold;
 use crate::controller::planning::inputs::Observations;
 use crate::controller::request::proposal::is_concurrent_change;
@@ -69,7 +67,7 @@ impl MaintenanceCall<'_> {
         }
         let nodes = cluster.select_maintenance_nodes(&self.key)?;
         if let Some(record) = self.find_plan_to_finish_before_grant(&cluster) {
-            self.advance_plan(&cluster, record).await?;
+            self.await_plan(&cluster, record).await?;
             return Ok(None);
         }
 
@@ -82,9 +80,9 @@ impl MaintenanceCall<'_> {
             let observations = self.controller.nodes().observe_nodes(&cluster, Depth::Keys).await?;
             (evacuate_redis(&cluster, &nodes, &observations)?, Some(observations))
         };
-        let plan = self.plan(&cluster.at_interruption(), switch_over(switchover), "begin", observations.as_ref())?;
-        let needs_switchovers = plan.is_some();
-        self.submit(MaintenanceStep::Begin { base: cluster.version(), duration_ms, plan }).await?;
+        let proposal = self.plan_switchover(&cluster.at_interruption(), switchover, "begin", observations.as_ref())?;
+        let needs_switchovers = proposal.is_some();
+        self.submit(MaintenanceStep::Begin { base: cluster.version(), duration_ms, proposal }).await?;
         if needs_switchovers {
             return Ok(None);
         }
@@ -110,7 +108,7 @@ impl MaintenanceCall<'_> {
         if cluster.must_yield() {
             // A rollout has yet to stop for this maintenance. The nodes were checked while it moved slots, so the next
             // step checks them again.
-            self.wait_for_rollout(Cluster::must_yield).await?;
+            self.wait_until_rollout_yields().await?;
             return Ok(None);
         }
         let run_ids = list_run_ids(&cluster, nodes, observations);

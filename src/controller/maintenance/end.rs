@@ -10,7 +10,7 @@ use slotkeeper_core::domain::{
 use slotkeeper_driver::nodes::Depth;
 use slotkeeper_planner::Roles;
 
-use super::{MaintenanceCall, STEPS_MAX, cache, has_started, is_cache, is_restoring, keeps_changing, switch_over};
+use super::{MaintenanceCall, STEPS_MAX, cache, has_started, is_cache, is_restoring, keeps_changing};
 use crate::controller::nodes::hold::prolong_hold;
 use crate::controller::planning::inputs::Observations;
 use crate::controller::request::proposal::is_concurrent_change;
@@ -95,12 +95,12 @@ impl MaintenanceCall<'_> {
         options: &EndOptions,
     ) -> Result<(), ControlError> {
         if options.force {
-            return self.submit(MaintenanceStep::End { plan: None, forced: true }).await;
+            return self.submit(MaintenanceStep::End { proposal: None, forced: true }).await;
         }
         if let Some(record) = self.find_usable_plan(cluster)
             && must_finish_before_end(record, maintenance, options)
         {
-            return self.advance_plan(cluster, record).await;
+            return self.await_plan(cluster, record).await;
         }
 
         // Nodes that another maintenance reserves need not be back yet.
@@ -138,8 +138,9 @@ impl MaintenanceCall<'_> {
         // Without switchovers there is no plan, and the commit ends the maintenance at once.
         let switchovers =
             if options.restore { list_restorations(cluster, maintenance, &still_reserved) } else { Vec::new() };
-        let plan = self.plan(&after_end, switch_over(Switchover::Shards(switchovers)), "end", observations.as_ref())?;
-        self.submit(MaintenanceStep::End { plan, forced: false }).await
+        let proposal =
+            self.plan_switchover(&after_end, Switchover::Shards(switchovers), "end", observations.as_ref())?;
+        self.submit(MaintenanceStep::End { proposal, forced: false }).await
     }
 }
 

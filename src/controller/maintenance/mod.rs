@@ -10,7 +10,7 @@
 //!    primaries again. Memcached servers are filled with their shard's values in this state.
 //!
 //! Each request takes the steps that are possible now, and succeeds only if its goal is reached. Otherwise the caller
-//! repeats it, at any member. No task runs between requests, so a leader change loses nothing.
+//! repeats it, at any member. Its plans are in the queue, which starts them like any other.
 
 mod begin;
 mod cache;
@@ -28,8 +28,7 @@ use slotkeeper_planner::Refusal;
 
 pub use self::begin::{StopPermit, begin_maintenance};
 pub use self::end::{EndOptions, end_maintenance};
-use super::planning::task::{Strategy, Task};
-use super::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, Switchover};
+use super::{Caller, Cluster, ControlError, Controller, Op, PlanRecord};
 use crate::state::MaintenanceStep;
 
 /// A request takes at most this many steps, including those that it repeats because the cluster has changed.
@@ -70,10 +69,6 @@ impl<'a> MaintenanceCall<'a> {
         let op = Op::Maintain { cluster: self.name.clone(), key: self.key.clone(), step };
         self.controller.submit(&self.caller, op).await.map(drop)
     }
-}
-
-fn switch_over(switchover: Switchover) -> Task {
-    Task::new(Strategy::Switchover(switchover), Vec::new())
 }
 
 /// Returns whether the cluster is a cache. The leader's probes record the state of its servers, whereas the nodes of a

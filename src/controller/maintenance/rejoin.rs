@@ -11,7 +11,7 @@ use slotkeeper_core::domain::{Activity, Address, NodeId, PlanState, Rejection, S
 use super::MaintenanceCall;
 use crate::controller::planning::inputs::Observations;
 use crate::controller::planning::task::{Strategy, Task};
-use crate::controller::{Change, Cluster, ControlError, PlanRecord};
+use crate::controller::{Change, Cluster, ControlError, Patch, PlanRecord, RequestKind};
 use crate::state::MaintenanceStep;
 
 impl MaintenanceCall<'_> {
@@ -32,13 +32,14 @@ impl MaintenanceCall<'_> {
             return Ok(None);
         }
         let after = cluster.with_changes(&changes)?;
-        let mut task = Task::new(Strategy::ReplaceReplicas, changes.clone());
+        let request = RequestKind::Change(Patch { drain: old_nodes.clone(), lost: true, ..Patch::of(&changes) });
+        let mut task = Task::new(Strategy::ReplaceReplicas, changes);
         task.difference.node_actions.removals = old_nodes;
         let Some(observations) = self.controller.nodes().observe_for_plan(&self.caller, cluster, &task).await else {
             return Ok(None);
         };
-        let plan = self.plan(&after, task, "end", Some(&observations))?;
-        Ok(plan.map(|plan| MaintenanceStep::Rejoin { changes, plan }))
+        let proposal = self.plan(&after, request, task, "end", Some(&observations))?;
+        Ok(proposal.map(|proposal| MaintenanceStep::Rejoin { proposal }))
     }
 
     /// Rolls back a blocked rejoin if its server has lost its node ID once more, so that a new plan can replace it.

@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, future, stream};
-use slotkeeper_core::domain::{HealthStatus, Node, NodeId, NodeState, ProbeKind, ShardId};
+use slotkeeper_core::domain::{
+    Finding, FindingCode, HealthStatus, Node, NodeId, NodeState, ProbeKind, Rejection, ShardId,
+};
 use slotkeeper_driver::health::{Prober, Protocol};
 
 use super::fitness::{CONCURRENT_PROBES_MAX, ServerRole, check_servers};
@@ -33,6 +35,40 @@ impl NodeQueries<'_> {
             result.map_err(|error| ControlError::NodeUnreachable(format!("cannot use {node}: {error}")))?;
         }
         Ok(())
+    }
+
+    /// Refuses to give up a node of the `manual` driver that passes its probe, because its data is not lost. The checks
+    /// of a Redis cluster do the same. A cache may give up the values of a running server.
+    pub(in crate::controller) async fn refuse_lost_nodes_that_pass(
+        self,
+        cluster: &Cluster,
+        changes: &[Change],
+    ) -> Result<(), ControlError> {
+        if !cluster.policy.health.is_enabled() || !cluster.driver.capabilities().external_movers {
+            return Ok(());
+        }
+        let Some(prober) = self.access.prober.get() else { return Ok(()) };
+        let mut servers = Vec::new();
+        for change in changes {
+            if let Change::DrainNode { node, lost: true } = change
+                && cluster.nodes.contains_key(node)
+                && cluster.serves_slots(node)
+            {
+                let node = &cluster.nodes[node].value;
+                servers.push((node, ServerRole::of(cluster, node)));
+            }
+        }
+        let mut running = Vec::new();
+        for (node, result) in check_servers(prober.as_ref(), cluster, servers, None).await {
+            if result.is_ok() {
+                running.push(node.to_string());
+            }
+        }
+        if running.is_empty() {
+            return Ok(());
+        }
+        let reason = format!("{}: {}", FindingCode::LostNodeRunning, Finding::LostNodesRunning(running));
+        Err(Rejection::conflict(reason).into())
     }
 
     /// Returns the error of each of `workers` that fails its probe. The caller must have authorized new addresses.

@@ -92,7 +92,8 @@ fn plan_slot_moves(
     })?;
     // Each call puts its waves before all others, so steps 3 to 1 are added in reverse.
     let body = planner::with_leading_waves(body, order_replica_moves(cluster, replica_moves));
-    let body = planner::with_leading_waves(body, order_joins(cluster));
+    let joins = if task.strategy.is_failover() { Vec::new() } else { order_joins(cluster) };
+    let body = planner::with_leading_waves(body, joins);
     let mut body = planner::with_leading_waves(body, vec![early_promotions]);
 
     let needs_repairs = task.strategy.repairs() || recovery::has_lost_primary(cluster);
@@ -113,6 +114,11 @@ fn list_promotions(cluster: &Cluster, task: &Task, facts: Option<&Facts>) -> Vec
     let NodeActions { replica_moves, primaries, .. } = &task.difference.node_actions;
     let mut promotions = choose_promotions(cluster, facts, replica_moves, &task.difference.failing);
     promote_placed(&mut promotions, cluster, facts, primaries);
+    if task.strategy.is_failover() {
+        promotions.retain(
+            |kind| matches!(kind, ActionKind::Promote { from, to, .. } if cluster.is_lost(from) && cluster.has_joined(to)),
+        );
+    }
     if let Some(facts) = facts
         && task.strategy.repairs()
     {

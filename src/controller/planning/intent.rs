@@ -20,7 +20,7 @@ pub fn describe_intent(cluster: &Cluster, task: &Task, scope: MoveScope) -> Inte
     let mut add = list_added_shards(cluster, task);
     let mut drain = list_drained_shards(cluster, task);
     let interrupts_rollout = cluster.has_rollout();
-    if interrupts_rollout {
+    if interrupts_rollout || task.strategy.is_failover() {
         // Leave out the shards of the interrupted plan. If that drains shard A, and this one gives up the dead shard B,
         // both are draining, but only B belongs here. An interrupting plan can drain only a shard with a lost primary.
         let is_changed_by_task = |id: &ShardId| cluster.changes_nodes_of(&cluster.shards[id].value);
@@ -63,7 +63,9 @@ fn list_added_shards(cluster: &Cluster, task: &Task) -> Vec<(ShardId, Weight)> {
         let shard = &shard.value;
         let awaits_slots = slots == 0 && shard.state == ShardState::Active && shard.weight.get() > 0;
         let gets_first_slots = fills_all_empty_shards && !refilled.contains(&shard.id);
-        if awaits_slots && (new_nodes.contains(&shard.primary) || gets_first_slots) {
+        // A reviewer must also see a new server that gets no slots, if no action joins it.
+        let is_idle_and_new = task.needs_plan && new_nodes.contains(&shard.primary);
+        if is_idle_and_new || (awaits_slots && (new_nodes.contains(&shard.primary) || gets_first_slots)) {
             added.push((shard.id.clone(), shard.weight));
         }
     }

@@ -62,11 +62,12 @@ pub fn order_removals(
         let slots = body.shards.iter().find(|change| change.id == shard.id).map_or(0, |change| change.after);
 
         // A repair moves only the slots of lost shards, so a half-drained shard keeps its slots and needs its nodes.
-        // The exception is a replica whose address now belongs to another server, which has taken its place. Such a
-        // node is on record under a placeholder address (`is_former`).
+        // The exceptions are a lost replica, and one whose address now belongs to another server, which has taken its
+        // place. Such a node is on record under a placeholder address (`is_former`).
         let is_half_drained = slots > 0 && shard.state == ShardState::Draining;
         let is_replaced = Address::from(&cluster.nodes[node].value).is_former() && primary != node;
-        if strategy.repairs() && is_half_drained && !is_replaced {
+        let is_dead_replica = cluster.is_lost(node) && primary != node;
+        if strategy.repairs() && is_half_drained && !is_replaced && !is_dead_replica {
             continue;
         }
         if primary != node {

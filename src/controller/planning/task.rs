@@ -29,6 +29,10 @@ pub struct Task {
     pub previous: Option<Previous>,
     /// Whether the plan is for the cluster that the unfinished rollouts will leave, instead of the present one.
     pub follows_rollout: bool,
+    /// Whether the task gets a plan even if it needs no action, because it must be reviewed or wait for its turn.
+    pub needs_plan: bool,
+    /// The name of the roll that the plan belongs to.
+    pub roll: Option<String>,
 }
 
 /// How the actions of a plan are found.
@@ -120,6 +124,8 @@ impl Task {
             reason: String::new(),
             previous: None,
             follows_rollout: false,
+            needs_plan: false,
+            roll: None,
         }
     }
 
@@ -140,6 +146,11 @@ impl Strategy {
     /// Returns whether the plan repairs drift.
     pub const fn repairs(&self) -> bool {
         matches!(self, Self::Repair { .. } | Self::Recovery { .. } | Self::CleanUp)
+    }
+
+    /// Returns whether the plan only has other nodes serve the slots of dead ones.
+    pub const fn is_failover(&self) -> bool {
+        matches!(self, Self::Rebalance(Goal::DrainOnly))
     }
 
     pub const fn named_move(&self) -> Option<&SlotMove> {

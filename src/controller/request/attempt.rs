@@ -2,12 +2,12 @@
 //!
 //! - the plan that is already running for an equal request,
 //! - no plan, because the cluster is as requested however an unfinished rollout ends,
-//! - a proposed plan, which is new or was already open,
+//! - a proposed plan, which is new or was already open, and which can be without actions,
 //! - no plan, because the changes need no action and were applied at once.
 
 use std::sync::Arc;
 
-use super::{Attempt, ChangeResult, Commit, relate, replace};
+use super::{Attempt, ChangeResult, Commit, immediate, relate, replace};
 use crate::controller::planning::task::Task;
 use crate::controller::{Cluster, ControlError, Op, PlanRecord};
 
@@ -44,7 +44,10 @@ impl Attempt<'_> {
             let mut result = Box::pin(self.propose(&cluster, task.clone())).await?;
             // A task without actions may still have changes to record, such as a new zone.
             let needs_no_action = result.plan.is_none() && result.receipt.is_none();
-            if needs_no_action {
+            task.needs_plan = needs_no_action && immediate::needs_plan(&task, &result)?;
+            if task.needs_plan {
+                result = Box::pin(self.propose(&cluster, task.clone())).await?;
+            } else if needs_no_action {
                 result = Box::pin(self.apply_at_once(&task, result)).await?;
                 self.end_without_plan(&task, &mut result).await?;
             }

@@ -123,15 +123,25 @@ impl Attempt<'_> {
             limits,
             statistics,
             reason: submission.reason.clone(),
+            roll: cluster.find_predecessor(previous.as_ref()).and_then(|old| old.plan.intent.roll.clone()),
             previous,
             follows_rollout: false,
+            needs_plan: false,
         })
     }
 
     /// Compares the cluster with `patch`, the part of a request that lists servers to add, nodes to drain and new
     /// weights. Asks the listed servers for their node IDs first.
     async fn compare(self, cluster: &Cluster, patch: &Patch) -> Result<Difference, ControlError> {
-        let mut difference = Box::pin(self.controller.nodes().compare(self.caller, cluster, patch)).await?;
+        let mut patch = patch.clone();
+        // A drain is about a server. If a repair has since given that server a new node, the drain applies to it too.
+        if self.submission.previous.is_some() && !patch.lost {
+            for index in 0..patch.drain.len() {
+                let successor = cluster.find_successor(&patch.drain[index]).filter(|id| !patch.drain.contains(id));
+                patch.drain.extend(successor.cloned());
+            }
+        }
+        let mut difference = Box::pin(self.controller.nodes().compare(self.caller, cluster, &patch)).await?;
         set_departure(cluster, &mut difference, patch.departure)?;
         Box::pin(self.fit_to_health(cluster, &mut difference)).await?;
         Ok(difference)

@@ -90,18 +90,9 @@ impl Attempt<'_> {
     /// `drafted` is the result of planning: the unchanged cluster, and the reason why no plan is needed. It is returned
     /// as it is if nothing is to be applied.
     pub(super) async fn apply_at_once(self, task: &Task, drafted: ChangeResult) -> Result<ChangeResult, ControlError> {
-        if task.follows_rollout {
-            // A rollout is unfinished, and the task was planned for the cluster as that rollout will leave it. For
-            // example, the request adds a node that the rollout is still adding. Only a plan can wait for a rollout,
-            // and a success now would tell the author that the node is ready. The request is therefore refused, unless
-            // it changes nothing and is a follow-up, or a rebalance that names no node.
-            let is_follow_up = matches!(task.previous, Some(Previous::Finished(_)));
-            let only_balances = matches!(task.strategy, Strategy::Rebalance(_)) && task.difference.named.is_empty();
-            if (is_follow_up || only_balances) && task.difference.changes.is_empty() {
-                return Ok(drafted);
-            }
-            // This is the refusal. It does not apply if the rollouts have ended in the meantime.
-            drafted.cluster.ensure_no_rollout()?;
+        // `needs_plan` has found nothing that would have to wait for the rollout.
+        if task.follows_rollout && drafted.cluster.has_rollout() {
+            return Ok(drafted);
         }
         // A revert undoes an earlier plan. Its changes make drained nodes active again, but only so that they can take
         // slots or roles back. With nothing to take back, they stay as they are.
@@ -167,7 +158,7 @@ impl Attempt<'_> {
         let expectation = derive_expectation(&result.cluster, &task.difference);
         let requests = self.controller.requests();
         let assessment =
-            Box::pin(requests.find_shortfalls(&cluster, expectation.as_ref(), DriftScope::Ignored)).await?;
+            Box::pin(requests.find_shortfalls(&cluster, expectation.as_ref(), DriftScope::Ignored, None)).await?;
         result.shortfalls.extend(assessment.shortfalls);
 
         let superseded = task.superseded().and_then(|id| result.cluster.plans.get(id));
@@ -185,6 +176,31 @@ impl Attempt<'_> {
         };
         self.controller.submit(&self.caller.for_later_command(), op).await.map(drop)
     }
+}
+
+/// Returns whether a task that needs no action gets a plan all the same. `drafted` is the result of planning it.
+///
+/// Only a plan can be reviewed, and a new server needs that even if it gets no slot today, because a failover can give
+/// it some. And only a plan can wait for a rollout. Suppose that the request lists a node which the rollout is still
+/// adding. A success now would tell the author that the node is ready.
+pub(super) fn needs_plan(task: &Task, drafted: &ChangeResult) -> Result<bool, Rejection> {
+    let cluster = &drafted.cluster;
+    let changes = &task.difference.changes;
+    let admits_server = changes.iter().any(|change| !change.new_nodes().is_empty());
+    let is_follow_up = matches!(task.previous, Some(Previous::Finished(_)));
+    let only_balances = matches!(task.strategy, Strategy::Rebalance(_)) && task.difference.named.is_empty();
+    let holds_already = (is_follow_up || only_balances) && changes.is_empty();
+
+    let must_wait = task.follows_rollout && cluster.has_rollout() && !holds_already;
+    if !must_wait && (!admits_server || cluster.policy.approvals == 0) {
+        return Ok(false);
+    }
+    if let Strategy::Revert(_) = task.strategy {
+        return cluster.ensure_no_rollout().map(|()| false);
+    }
+    let after = cluster.at_plan_start(task.follows_rollout).with_changes(&omit_ejections(changes))?;
+    check_no_move_is_due(&after, task, drafted.no_plan_reason.as_deref().unwrap_or_default())?;
+    Ok(true)
 }
 
 /// Refuses changes that need slots to move, when the plan was empty only because something forbade the moves: the

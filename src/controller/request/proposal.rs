@@ -64,6 +64,7 @@ impl Attempt<'_> {
         if !self.probes_list(cluster) {
             self.controller.nodes().probe_new_addresses(at_start, changes).await?;
         }
+        self.controller.nodes().refuse_lost_nodes_that_pass(cluster, changes).await?;
         membership::check_request(self.controller, cluster, &task.difference).await?;
         Ok(())
     }
@@ -166,6 +167,7 @@ impl Attempt<'_> {
             // The user's choice to start on approval holds for the whole request, so a follow-up inherits it.
             starts_follow_up: self.submission.start == StartMode::OnApproval,
             follows_rollout: task.follows_rollout,
+            has_flushed_nodes: false,
         }
     }
 }

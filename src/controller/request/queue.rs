@@ -1,5 +1,5 @@
-//! The leader's background task that starts approved plans, replaces stale ones, and checks the results of finished
-//! ones.
+//! The part of the queue that needs the servers. It is a background task of the leader, which checks the servers for the
+//! next plan, replaces stale plans, and judges the results of finished ones. `state::apply::turns` has the other part.
 //!
 //! [`queue_loop`] derives each [`Step`] that is due from the replicated state, so a new leader continues them.
 //!
@@ -18,7 +18,7 @@ use tracing::warn;
 use super::Commit;
 use super::workers::lists_workers;
 use crate::controller::rollouts::StartFailure;
-use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord};
+use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb};
 
 /// The minimum time between two looks at the plans.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
@@ -29,7 +29,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// How long a start or a refresh may fail for a reason that can pass, such as a server that restarts.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
-/// The leader stops refreshing a request that has had this many plans, so that refreshes cannot go on forever.
+/// How long the leader keeps to a repair of its own that cannot start or go on. The servers may have changed for good,
+/// and a new plan is then quicker than more retries.
+const REMEDY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The leader stops refreshing a request that has had this many plans for the same nodes, so that refreshes cannot go
+/// on forever.
 const PLANS_MAX: usize = 32;
 
 /// What the leader does for a plan.
@@ -41,6 +45,8 @@ enum Step {
     Refresh,
     /// Commit the verdict on a successful rollout, or propose its follow-up.
     Conclude,
+    /// Abort a repair that stays blocked, and that no person is watching.
+    Abort,
 }
 
 /// Spawns a task for each step that is due while this member is the leader. Never returns.
@@ -95,38 +101,59 @@ fn list_due_steps(cluster: &Cluster, now: domain::Instant) -> Vec<(Step, &Arc<Pl
             steps.push((Step::Conclude, record));
         }
     }
-    // Verdicts come first. The next rollout would change the cluster while it is being judged.
-    if !steps.is_empty() {
-        return steps;
-    }
+    // Verdicts come first, because the next rollout would change the cluster while it is being judged. Only the end of
+    // an outage cannot wait for them.
+    let is_judging = !steps.is_empty();
+
     // The leader looks after the plans that start on approval, and after its own. They are in the order of their
     // starts.
     for open in cluster.list_waiting_plans().into_iter().filter(|open| open.is_kept_fresh()) {
         let is_next = has_turn(cluster, open);
-        if !is_next && !may_refresh_before_turn(cluster, open) {
+        if (is_judging && !open.ends_outage) || (!is_next && !may_refresh_before_turn(cluster, open)) {
             continue;
         }
-        if let Some(step) = choose_start_or_refresh(cluster, open, now) {
+        let Some(step) = choose_start_or_refresh(cluster, open, now) else { continue };
+        if is_next || step == Step::Refresh {
             steps.push((step, open));
         }
-        // The plans behind this one would be stale as soon as it starts. But a plan that waits for a worker must not
-        // block all changes of a plain table.
-        let lets_others_pass = cluster.driver.capabilities().runs_at_once && open.start_delay.is_some();
-        if is_next && !steps.is_empty() && !lets_others_pass {
+        // The plans behind this one would be stale as soon as it starts.
+        if is_next && !cluster.lets_others_pass(open) {
             break;
         }
     }
+    if let Some(record) = cluster.active_plan().filter(|record| is_blocked_unattended(record)) {
+        steps.push((Step::Abort, record));
+    }
     steps
+}
+
+/// Returns whether `record` is a blocked repair that only the leader has approved, for example one whose server has
+/// crashed again. After a loss of data, a person must decide how it goes on.
+fn is_blocked_unattended(record: &PlanRecord) -> bool {
+    let is_unattended = is_remedy(record) && record.approvals.iter().all(|approval| approval.by.is_system());
+    let has_lost_keys = record.rollout.as_ref().is_some_and(|rollout| !rollout.data_loss.is_empty());
+    is_unattended && record.state.is_blocked() && !has_lost_keys && record.request.is_repair()
+}
+
+/// Returns whether the leader has proposed the plan for a problem, and proposes another as long as that lasts.
+fn is_remedy(record: &PlanRecord) -> bool {
+    record.plan.author.is_system() && record.plan.driver.capabilities().observes_nodes
 }
 
 fn has_turn(cluster: &Cluster, record: &PlanRecord) -> bool {
     cluster.ensure_turn(record).is_ok()
 }
 
-/// A plan under review is refreshed at once, because its reviewers need a current plan. While a rollout is interrupted,
-/// that applies only to urgent plans.
+/// A stale plan is refreshed at once, so that its reviewers hear now if they are needed again. The exceptions are the
+/// moments around an interruption, after which it would be stale again.
 fn may_refresh_before_turn(cluster: &Cluster, open: &PlanRecord) -> bool {
-    open.state == PlanState::Proposed && (open.is_urgent || cluster.interrupted.is_empty())
+    if open.is_urgent {
+        return open.state == PlanState::Proposed;
+    }
+    let runs_urgent_work = cluster.active_plan().is_some_and(|active| {
+        active.has_urgent_work() && active.rollout.as_ref().is_some_and(|rollout| rollout.cause.is_none())
+    });
+    cluster.interrupted.is_empty() || !runs_urgent_work
 }
 
 fn choose_start_or_refresh(cluster: &Cluster, open: &PlanRecord, now: domain::Instant) -> Option<Step> {
@@ -144,16 +171,32 @@ fn is_due(controller: &Controller, cluster: &Cluster, step: Step, plan: &PlanId)
     list_due_steps(cluster, controller.now()).iter().any(|(due, record)| *due == step && record.plan.id == *plan)
 }
 
+/// Returns whether `step` is due throughout [`REMEDY_TIMEOUT`].
+async fn stays_due(controller: &Controller, name: &ClusterName, step: Step, plan: &PlanId) -> bool {
+    let deadline = Instant::now() + REMEDY_TIMEOUT;
+    while Instant::now() < deadline {
+        sleep(RETRY_DELAY).await;
+        let is_leader = controller.leading().borrow().is_some();
+        if !is_leader || !controller.cluster(name).is_ok_and(|cluster| is_due(controller, &cluster, step, plan)) {
+            return false;
+        }
+    }
+    true
+}
+
 /// Takes one step, and tries again for as long as it is due and its failure can pass.
 async fn take_step(controller: &Controller, name: &ClusterName, step: Step, record: &PlanRecord) {
     let plan = &record.plan.id;
     let started = Instant::now();
+    if step == Step::Abort && !stays_due(controller, name, step, plan).await {
+        return;
+    }
     loop {
         let Err(failure) = try_step(controller, name, step, record).await else { return };
         let Ok(cluster) = controller.cluster(name) else { return };
         // The loop takes the step again if it is still due once this task has ended. The delay keeps that from
         // spinning.
-        if step == Step::Conclude || !is_due(controller, &cluster, step, plan) {
+        if matches!(step, Step::Conclude | Step::Abort) || !is_due(controller, &cluster, step, plan) {
             return sleep(RETRY_DELAY).await;
         }
         let reason = failure.error.to_string();
@@ -163,15 +206,19 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
                 let current = &cluster.plans[plan];
                 if current.is_queued() && current.start_delay.is_none() {
                     let op = Op::DelayStart { cluster: name.clone(), plan: plan.clone(), reason };
-                    record_failure(controller, plan, op).await;
+                    record_failure(controller, plan, op, None).await;
                 }
             }
             Reaction::WaitForRollout => return wait_for_other_rollout(controller, &cluster).await,
             Reaction::Retry => {}
             Reaction::GiveUp => {
                 warn!(cluster = %name, %plan, error = reason, "could not start the plan");
-                let op = Op::ScheduleStart { cluster: name.clone(), plan: plan.clone(), failure: Some(reason) };
-                if record_failure(controller, plan, op).await {
+                let (op, reason) = if is_remedy(record) {
+                    (Op::Withdraw { cluster: name.clone(), plan: plan.clone() }, Some("the plan could not start"))
+                } else {
+                    (Op::ScheduleStart { cluster: name.clone(), plan: plan.clone(), failure: Some(reason) }, None)
+                };
+                if record_failure(controller, plan, op, reason).await {
                     return;
                 }
             }
@@ -199,7 +246,8 @@ enum Reaction {
 }
 
 fn choose_reaction(cluster: &Cluster, record: &PlanRecord, failure: &StartFailure, elapsed: Duration) -> Reaction {
-    if failure.may_pass && elapsed < RETRY_TIMEOUT {
+    let timeout = if is_remedy(record) { REMEDY_TIMEOUT } else { RETRY_TIMEOUT };
+    if failure.may_pass && elapsed < timeout {
         Reaction::WaitForServers
     } else if !has_turn(cluster, record) {
         Reaction::WaitForRollout
@@ -220,6 +268,12 @@ async fn try_step(
     let system = Caller::system("executor");
     match (step, record.start_by.clone()) {
         (Step::Conclude, _) => Ok(Box::pin(controller.requests().conclude(&system, name, record)).await?),
+        (Step::Abort, _) => {
+            let caller = Caller { reason: Some("the repair stayed blocked".to_owned()), ..system };
+            let plan = record.plan.id.clone();
+            let op = Op::Steer { cluster: name.clone(), plan, verb: SteerVerb::Abort, acks: BTreeSet::new() };
+            Ok(controller.submit(&caller, op).await.map(drop)?)
+        }
         (Step::Start, Some(actor)) => {
             // The plan starts in the name of the user who has asked for that.
             let caller = Caller { actor, ..system.clone() };
@@ -244,7 +298,9 @@ async fn refresh(
     name: &ClusterName,
     record: &PlanRecord,
 ) -> Result<(), StartFailure> {
-    if record.earlier.len() >= PLANS_MAX {
+    let cluster = controller.cluster(name)?;
+    let earlier = record.earlier.iter().filter_map(|id| cluster.plans.get(id));
+    if earlier.filter(|old| old.plan.base.version.epoch >= cluster.members_epoch).count() >= PLANS_MAX {
         let reason = format!("the plan is stale again after {PLANS_MAX} refreshes");
         return Err(ControlError::from(Rejection::conflict(reason)).into());
     }
@@ -261,8 +317,9 @@ async fn refresh(
 }
 
 /// Commits why a plan has not started. Returns whether that has succeeded.
-async fn record_failure(controller: &Controller, plan: &PlanId, op: Op) -> bool {
-    let result = controller.submit(&Caller::system("executor"), op).await;
+async fn record_failure(controller: &Controller, plan: &PlanId, op: Op, reason: Option<&str>) -> bool {
+    let caller = Caller { reason: reason.map(str::to_owned), ..Caller::system("executor") };
+    let result = controller.submit(&caller, op).await;
     result.inspect_err(|error| warn!(%plan, %error, "could not record the failed start")).is_ok()
 }
 

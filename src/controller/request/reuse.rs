@@ -23,10 +23,8 @@ pub(super) fn find_open_plan<'c>(
         }
         // If the task replaces or follows up a plan, the open plan must do so too.
         let has_same_origin = task.previous.is_none() || task.previous == open.derivation.previous;
-        // A maintenance starts its own plan, so no other request may reuse that.
-        let belongs_to_maintenance =
-            cluster.maintenance.iter().any(|maintenance| maintenance.plan.as_ref() == Some(&open.plan.id));
-        has_same_origin && !belongs_to_maintenance
+        // The plan of a maintenance is withdrawn with it, so no other request may reuse that.
+        has_same_origin && !cluster.is_for_maintenance(&open.plan.id)
     })
 }
 

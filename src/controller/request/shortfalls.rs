@@ -3,16 +3,17 @@
 //!
 //! The plan's [`Expectation`] lists the nodes that must be running, and the drift that was there before the plan.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    ClusterName, Drift, Finding, FindingCode, HealthStatus, NodeId, Remedy, SHORTFALLS_MAX, Shortfall, ShortfallCode,
-    WrongRole,
+    ClusterName, Drift, Finding, FindingCode, HealthStatus, NodeId, Remedy, SHORTFALLS_MAX, ShardId, Shortfall,
+    ShortfallCode, WrongRole,
 };
 use slotkeeper_driver::nodes::Depth;
 
 use crate::controller::healing::checkup::find_restraint;
-use crate::controller::{Cluster, ControlError, Expectation, FollowUp, Requests};
+use crate::controller::{Cluster, ControlError, Expectation, FollowUp, PlanRecord, Requests};
 
 /// How long a difference may last before a repair is planned, because gossip can still resolve it.
 pub(super) const GOSSIP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,12 +44,14 @@ pub(super) struct Assessment {
 }
 
 impl Requests<'_> {
-    /// Observes the cluster once, and returns how it falls short.
+    /// Observes the cluster once, and returns how it falls short. If the request is about some `shards` only, an outage
+    /// of another does not count.
     pub(super) async fn find_shortfalls(
         self,
         name: &ClusterName,
         expectation: Option<&Expectation>,
         scope: DriftScope,
+        shards: Option<&BTreeSet<ShardId>>,
     ) -> Result<Assessment, ControlError> {
         let expectation = expectation.cloned().unwrap_or_default();
         let is_repair = expectation.follow_up == Some(FollowUp::Repair);
@@ -65,10 +68,10 @@ impl Requests<'_> {
         }
         let cluster = self.controller.cluster(name)?;
 
-        let mut shortfalls = find_outages(&cluster, &expectation, &drift);
+        let mut shortfalls = find_outages(&cluster, &expectation, &drift, shards);
         shortfalls.extend(self.find_replaced_nodes(&cluster, &expectation, &drift).await);
         let mut can_repair = false;
-        for item in &drift {
+        for item in drift.iter().filter(|item| !is_outage_elsewhere(&cluster, &expectation, item, shards)) {
             let is_harmful = match (scope, is_repair) {
                 // The leader's own repair answers only for the drift that a repair or some more time can end.
                 (DriftScope::LeaderPlan, true) => item.remedy.is_repair() || matches!(item.remedy, Remedy::Wait(_)),
@@ -123,9 +126,21 @@ impl Requests<'_> {
 }
 
 /// Reports slots that are not served, and requested nodes that are down.
-fn find_outages(cluster: &Cluster, expectation: &Expectation, drift: &[Drift]) -> Vec<Shortfall> {
+fn find_outages(
+    cluster: &Cluster,
+    expectation: &Expectation,
+    drift: &[Drift],
+    shards: Option<&BTreeSet<ShardId>>,
+) -> Vec<Shortfall> {
     let mut shortfalls = Vec::new();
-    if !serves_all_slots(cluster, drift) {
+    let is_serving = match shards {
+        Some(shards) => {
+            let mut primaries = shards.iter().filter_map(|id| Some(&cluster.shards.get(id)?.value.primary));
+            !primaries.any(|id| is_down(cluster, drift, id) && cluster.serves_slots(id))
+        }
+        None => serves_all_slots(cluster, drift),
+    };
+    if !is_serving {
         shortfalls.push(ShortfallCode::NotServing.with("the cluster does not serve all of its slots"));
     }
     for id in &expectation.nodes {
@@ -149,6 +164,39 @@ fn find_outages(cluster: &Cluster, expectation: &Expectation, drift: &[Drift]) -
         shortfalls.push(ShortfallCode::Unverified.with(message));
     }
     shortfalls
+}
+
+/// Returns whether `item` is about the failure of a server that is neither requested nor in one of `shards`.
+fn is_outage_elsewhere(
+    cluster: &Cluster,
+    expectation: &Expectation,
+    item: &Drift,
+    shards: Option<&BTreeSet<ShardId>>,
+) -> bool {
+    let (Some(shards), Some(node)) = (shards, &item.node) else { return false };
+    let is_concerned =
+        expectation.nodes.contains(node) || cluster.shards.containing(node).is_some_and(|id| shards.contains(id));
+    item.code() == FindingCode::OtherNode && !is_concerned
+}
+
+/// Returns the shards that the plan of `record` has changed, or `None` if its request is about the whole cluster.
+pub(super) fn list_concerned_shards(record: &PlanRecord) -> Option<BTreeSet<ShardId>> {
+    let lists_cluster = record.request.patch().is_some_and(|patch| patch.layout.is_some());
+    if lists_cluster || record.ends_outage || record.request.is_repair() || record.derivation.is_follow_up_repair {
+        return None;
+    }
+    let mut shards = BTreeSet::new();
+    let mut nodes = BTreeSet::new();
+    for action in &record.plan.body.actions {
+        shards.extend(action.kind.source().into_iter().chain(action.kind.target()).cloned());
+        nodes.extend(action.kind.nodes());
+    }
+    for (shard, members) in &record.plan.nodes {
+        if members.iter().any(|member| nodes.contains(&member.id)) {
+            shards.insert(shard.clone());
+        }
+    }
+    Some(shards)
 }
 
 fn serves_all_slots(cluster: &Cluster, drift: &[Drift]) -> bool {

@@ -30,7 +30,7 @@ impl Cluster {
         if !self.stale_reasons(record).is_empty() {
             return !record.is_kept_fresh() || self.awaits_former_primary(record);
         }
-        !self.is_ready(record)
+        !record.is_queued()
     }
 
     /// Returns whether the refresh of a stale plan should wait for the end of a maintenance.

@@ -22,6 +22,7 @@ impl Attempt<'_> {
         // Every strategy that is left asks for slots to move, except `Resize`, which moves only what the changes need.
         // It needs moves if they alter how many slots a shard should own, as adding, draining or reweighting one does.
         let asks_for_moves = task.strategy != Strategy::Resize || changed_cluster.changes_shares();
+        let may_overtake = task.difference.changes.iter().all(|change| cluster.may_overtake_rollouts(change));
         // Compute a trial plan, which is not stored, to see which actions the request needs. `None` means no action.
         match self.draft(&changed_cluster, &task, None).map(|draft| draft.plan) {
             // An *assignment* gives an owner to slots that no node serves, which cannot wait. A plan that interrupts a
@@ -34,7 +35,7 @@ impl Attempt<'_> {
             Ok(Some(plan)) if !asks_for_moves && changed_cluster.is_urgent(&plan.body) => Ok(task),
             // The request only edits the record of nodes and shards, so it takes effect at once. Draining a replica of
             // a cache is an example.
-            Ok(None) if !asks_for_moves && !changed_cluster.has_same_members(cluster) => Ok(task),
+            Ok(None) if !asks_for_moves && !changed_cluster.has_same_members(cluster) && may_overtake => Ok(task),
             // The request waits. So does one whose trial has failed, because it may be possible after the rollouts.
             _ => {
                 let later = Box::pin(self.derive_task(&cluster.after_rollouts())).await?;

@@ -14,7 +14,7 @@ use slotkeeper_core::domain::{ClusterName, Rejection, ShortfallCode};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::shortfalls::{Assessment, DriftScope, GOSSIP_TIMEOUT};
+use super::shortfalls::{Assessment, DriftScope, GOSSIP_TIMEOUT, list_concerned_shards};
 use super::{Attempt, ChangeResult, Commit, Submission};
 use crate::controller::{Caller, ControlError, FollowUp, Op, PlanRecord, Previous, Requests};
 
@@ -41,11 +41,12 @@ impl Requests<'_> {
             warn!(cluster = %name, %error, "could not read the servers again after the repair");
         }
         let scope = if record.plan.author.is_system() { DriftScope::LeaderPlan } else { DriftScope::UserPlan };
+        let shards = list_concerned_shards(record);
         let started = Instant::now();
         let mut has_tried_repair = false;
         loop {
             let Assessment { mut shortfalls, can_repair, timeout } =
-                self.find_shortfalls(name, expectation, scope).await?;
+                self.find_shortfalls(name, expectation, scope, shards.as_ref()).await?;
             let has_timed_out = started.elapsed() >= timeout;
             // A repair is tried early, and once more at the end, when a failover may have cleared its way.
             let is_repair_due = has_timed_out || (!has_tried_repair && started.elapsed() >= GOSSIP_TIMEOUT);

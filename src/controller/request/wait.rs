@@ -6,7 +6,7 @@ use slotkeeper_core::domain::{
     Activity, CauseCode, Instant, Maintenance, MaintenanceTarget, PlanState, Rollout, Wait, WaitKind, opens_at, plural,
 };
 
-use crate::controller::{Cluster, PlanRecord, Precedence};
+use crate::controller::{Cluster, PlanRecord, Precedence, Previous};
 
 impl Cluster {
     /// Returns what the plan of `record` or its rollout waits for, or `None` if it makes progress or has ended.
@@ -15,6 +15,11 @@ impl Cluster {
         match (record.state, &record.rollout) {
             (state, Some(rollout)) if state.is_rolling_out() => self.find_rollout_wait(record, rollout, now),
             (PlanState::Proposed | PlanState::Approved, _) => self.find_start_wait(record, now),
+            // A follow-up is planned only when no rollout is in its way.
+            _ if record.awaits_verdict() && record.follow_up().is_some() && self.ensure_turn(record).is_err() => {
+                let running = self.first_rollout()?;
+                Some(wait_for_plan(running, &format!("the rollout of plan {} to end", running.plan.id)))
+            }
             _ => None,
         }
     }
@@ -31,10 +36,13 @@ impl Cluster {
         }
         if record.state == PlanState::Proposed {
             let missing = usize::from(record.plan.approvals_required).saturating_sub(record.approvals.len());
-            return Some(WaitKind::Review.with(plural(missing.max(1), "approval")));
+            let mut message = plural(missing.max(1), "approval");
+            if let Some(reason) = record.explain_review() {
+                message = format!("{message}, because {reason}");
+            }
+            return Some(WaitKind::Review.with(message));
         }
-        // The plan is approved, but neither the leader nor a maintenance has been asked to start it.
-        if !self.is_ready(record) {
+        if !record.is_queued() {
             return Some(WaitKind::Start.with("an operator to start it"));
         }
         if let Some(opens_at) = self.find_start_window(record, now) {
@@ -68,7 +76,10 @@ impl Cluster {
             return Some(WaitKind::Operator.with("an operator to resume it"));
         }
         // An urgent plan and a maintenance go before a rollout, which stops until they have ended.
+        // Until its actions have stopped, it is the other work that waits.
+        let is_stopping = rollout.in_flight().next().is_some() && rollout.cause.is_some();
         match self.find_precedence(record) {
+            _ if is_stopping => {}
             Some(Precedence::Plan(urgent)) => {
                 return Some(wait_for_plan(urgent, &format!("the urgent plan {}", urgent.plan.id)));
             }
@@ -81,6 +92,7 @@ impl Cluster {
             let has_movers = self.driver.capabilities().external_movers;
             let (kind, subject) = match cause.code {
                 _ if cause.needs_decision => (WaitKind::Operator, "an operator"),
+                _ if cause.may_pass => (WaitKind::Server, "a server"),
                 CauseCode::NoMover => (WaitKind::Mover, "a mover"),
                 CauseCode::ActionWaiting if has_movers => (WaitKind::Mover, "a mover"),
                 CauseCode::ActionWaiting
@@ -110,6 +122,19 @@ impl Cluster {
             target => target.to_string(),
         };
         WaitKind::Maintenance.with(format!("the end of the maintenance of {subject}"))
+    }
+}
+
+impl PlanRecord {
+    /// Returns why the plan needs a review although an earlier plan of its request has had one.
+    fn explain_review(&self) -> Option<String> {
+        if let Some((approved, excess)) = &self.excess {
+            return Some(format!("the cluster has changed since plan {approved} was approved, and this plan {excess}"));
+        }
+        match &self.derivation.previous {
+            Some(Previous::Finished(id)) => Some(format!("it does what plan {id} has left undone")),
+            _ => None,
+        }
     }
 }
 

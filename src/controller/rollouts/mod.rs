@@ -58,7 +58,7 @@ impl From<ControlError> for StartFailure {
 }
 
 impl Rollouts<'_> {
-    /// Repeats the preflight checks against the live nodes, then starts an approved plan.
+    /// Repeats the preflight checks against the live nodes, and queues an approved plan. It starts at once if it is next.
     ///
     /// # Errors
     /// Returns [`Rejection::ChecksFailed`] with the failed checks, and the errors of [`Controller::submit`].
@@ -105,7 +105,8 @@ impl Rollouts<'_> {
                     return Err(ControlError::NodeUnreachable(reason).into());
                 }
             }
-            if nodes.inspector(current.driver).is_some() {
+            nodes.refuse_lost_nodes_that_pass(&current, &record.derivation.changes).await?;
+            if nodes.inspector(current.driver).is_some() && !record.plan.body.actions.is_empty() {
                 // The checks take the *hold*, a lock that keeps any other slotkeeper from changing the servers. Keep
                 // the guard until the start is committed. From then on, the rollout keeps the lock.
                 let _hold = nodes.repeat_preflight(&current, record).await?;

@@ -216,7 +216,13 @@ async fn concurrent_identical_drains_create_one_plan() {
         .unwrap();
         let (duplicate, changes) = (Arc::new(duplicate.plan.unwrap()), changes.clone());
         let first = duplicate.id.clone();
-        fixture.group.inject_before_next(command(0, Op::propose(main(), changes.clone(), duplicate)));
+        let mut request = balance().request;
+        if let RequestKind::Rebalance { patch, .. } | RequestKind::Change(patch) = &mut request.kind {
+            *patch = Patch { departure: Departure::Keep, ..Patch::of(&changes) };
+        }
+        let derivation = Arc::new(Derivation { changes: changes.clone(), ..Derivation::default() });
+        let propose = Op::Propose { cluster: main(), request: Arc::new(request), derivation, plan: duplicate };
+        fixture.group.inject_before_next(command(0, propose));
         let result = fixture.change(changes, balance()).await.unwrap();
         assert_eq!(result.plan.unwrap().plan.id, first);
         assert_eq!(fixture.cluster().plans.keys().collect::<Vec<_>>(), [&first], "drained before: {drained_before}");

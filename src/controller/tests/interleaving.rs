@@ -128,16 +128,19 @@ impl Proposal {
     /// approves only that the remaining shards inherit them.
     fn is_approved(&self) -> bool {
         let own = Effect::announced_by(&self.plan);
-        self.approved.iter().filter(|seen| seen.limits == self.plan.limits).any(|seen| {
-            let reviewed = Effect::announced_by(seen);
-            if !self.plan.body.has_assignments() || self.plan.body.has_moves() {
-                return own == reviewed;
-            }
-            let lost: BTreeSet<_> = reviewed.moves.values().map(|(from, _)| from).collect();
-            let remains = |to: &Option<ShardId>| !lost.contains(to) && seen.nodes.contains_key(to.as_ref().unwrap());
-            own.moves.values().all(|(from, to)| lost.contains(from) && remains(to))
-                && Effect { moves: BTreeMap::new(), ..Effect::announced_by(&self.plan) }.is_part_of(&reviewed)
-        })
+        // A plan that only waits for its turn needs no review.
+        own == Effect::default()
+            || self.approved.iter().filter(|seen| seen.limits == self.plan.limits).any(|seen| {
+                let reviewed = Effect::announced_by(seen);
+                if !self.plan.body.has_assignments() || self.plan.body.has_moves() {
+                    return own.is_part_of(&reviewed);
+                }
+                let lost: BTreeSet<_> = reviewed.moves.values().map(|(from, _)| from).collect();
+                let remains =
+                    |to: &Option<ShardId>| !lost.contains(to) && seen.nodes.contains_key(to.as_ref().unwrap());
+                own.moves.iter().all(|(slot, (_, to))| reviewed.moves.contains_key(slot) && remains(to))
+                    && Effect { moves: BTreeMap::new(), ..Effect::announced_by(&self.plan) }.is_part_of(&reviewed)
+            })
     }
 }
 

@@ -24,7 +24,7 @@ async fn import_keeps_a_stopped_former_primary_in_its_shard_and_in_maintenance()
         let before = fixture.cluster();
         let key =
             MaintenanceKey { target: MaintenanceTarget::Node(stopped_id.clone()), by: admin().actor.principal.id() };
-        let step = MaintenanceStep::Begin { base: before.version(), duration_ms: None, plan: None };
+        let step = MaintenanceStep::Begin { base: before.version(), duration_ms: None, proposal: None };
         fixture.submit(Op::Maintain { cluster: main(), key, step }).await.unwrap();
 
         import(&role).await;

@@ -300,7 +300,7 @@ async fn recovering_worker_gets_slots_only_if_no_other_passes() {
 /// The leader returns an ejected worker without a review, so recording one must not avoid the review of its addition.
 #[tokio::test]
 async fn new_worker_that_fails_does_not_avoid_a_required_review() {
-    // With an uneven slot, the list has a plan of one move, which the policy approves as small.
+    // With an uneven slot, the list has a plan of one move, which would be small without the new worker.
     for uneven_slots in [0, 1] {
         let mut workers = Workers::start(4).await;
         if uneven_slots > 0 {
@@ -313,13 +313,14 @@ async fn new_worker_that_fails_does_not_avoid_a_required_review() {
         workers.fixture.configure(policy).await.unwrap();
         workers.kill(3);
         let result = workers.list(&[0, 1, 3]).await.unwrap();
-        assert_eq!(result.plan.map_or(0, |record| record.plan.body.touched()), uneven_slots);
+        let proposed = result.plan.unwrap();
+        assert_eq!((proposed.state, proposed.plan.body.touched()), (PlanState::Proposed, uneven_slots));
         workers.revive(3).await;
         workers.probe(3).await;
-        assert_eq!(workers.count_slots()[3], Some(0));
-        let proposed = Arc::clone(workers.fixture.cluster().open_failover().unwrap());
+        assert_eq!(workers.count_slots()[3], None);
         workers.fixture.approve_plan(&proposed).await;
         workers.fixture.await_outcome(&proposed).await;
+        workers.probe(12).await;
         assert_eq!(workers.count_slots()[3], Some(5461));
     }
 }

@@ -95,14 +95,17 @@ async fn checks_are_sorted_by_level_and_name_the_shards() {
     assert!(find_check(&record, "zone-single").unwrap().text.contains("all nodes of e are in one zone"));
 }
 
+/// The plan moves 4,096 slots, but its new server could inherit those of the largest shard, which has 5,462.
 #[tokio::test]
 async fn policy_auto_approves_small_plans() {
-    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
-    let policy = Policy { auto_approve_max_slots: Some(5000), ..fixture.cluster().policy.clone() };
-    let configure = Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy: Some(policy) };
-    fixture.submit(configure).await.unwrap();
-    let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
-    assert_eq!((record.state, record.plan.approvals_required), (PlanState::Approved, 0));
+    for (limit, expected) in [(5462, (PlanState::Approved, 0)), (5461, (PlanState::Proposed, 1))] {
+        let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+        let policy = Policy { auto_approve_max_slots: Some(limit), ..fixture.cluster().policy.clone() };
+        let configure = Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy: Some(policy) };
+        fixture.submit(configure).await.unwrap();
+        let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
+        assert_eq!((record.state, record.plan.approvals_required), expected);
+    }
 }
 
 #[tokio::test]

@@ -186,14 +186,18 @@ async fn drain_skips_the_moves_to_a_lost_shard_and_a_follow_up_does_the_rest() {
     fixture.step_rollout().await.unwrap();
     let urgent = fixture.ask("bob", on_approval(&[lose("replica-b"), lose("node-b")])).await;
 
-    // More slots reach the dead shard during the review. The approval covers them too.
+    // More slots reach the dead shard during the review. The approval does not cover their loss, and the rollout
+    // waits for the second review, so that it needs no third.
     while fixture.cluster().table.count_of(&id("b")) == 5462 {
         fixture.step_rollout().await.unwrap();
     }
     fixture.approve(&admin(), &fixture.latest(&urgent)).await.unwrap();
     fixture.settle().await;
+    assert_eq!(fixture.latest(&urgent).excess, Some((urgent.clone(), crate::state::Excess::Loss)));
+    assert_eq!(fixture.wait_of(&drain), Some((WaitKind::Request, Some(fixture.latest(&urgent).plan.id.clone()))));
+    fixture.approve(&admin(), &fixture.latest(&urgent)).await.unwrap();
+    fixture.settle().await;
     assert_eq!(fixture.state(&urgent), PlanState::Done);
-    assert_ne!(fixture.latest(&urgent).plan.id, urgent, "the plan must have been refreshed");
 
     // The reviewer of the drain has not seen where the slots for the lost shard go.
     assert_eq!(fixture.need(&drain), Some(WaitKind::Review));
@@ -267,16 +271,16 @@ async fn maintenance_holds_the_rollout_for_an_hour_unless_it_concerns_another_sh
         fixture.submit(Op::Maintain { cluster: main(), key, step }).await.unwrap();
     };
     // Slots have moved since the nodes were checked at `base`.
-    maintain("replica-c", MaintenanceStep::Begin { base, duration_ms: None, plan: None }).await;
+    maintain("replica-c", MaintenanceStep::Begin { base, duration_ms: None, proposal: None }).await;
     assert_eq!(fixture.wait_of(&long), None);
-    maintain("replica-b", MaintenanceStep::Begin { base, duration_ms: None, plan: None }).await;
+    maintain("replica-b", MaintenanceStep::Begin { base, duration_ms: None, proposal: None }).await;
     fixture.settle().await;
     fixture.advance_ms(3_600_000);
     fixture.settle().await;
     assert_eq!(fixture.wait_of(&long), Some((WaitKind::Maintenance, None)));
     assert_eq!(fixture.cluster().table.count_of(&id("b")), 5462 + 2 * 1024);
 
-    maintain("replica-b", MaintenanceStep::End { plan: None, forced: false }).await;
+    maintain("replica-b", MaintenanceStep::End { proposal: None, forced: false }).await;
     fixture.settle().await;
     assert_eq!(fixture.state(&long), PlanState::Done);
 }
@@ -336,7 +340,10 @@ async fn closed_window_holds_a_scale_out_but_not_the_end_of_an_outage() {
 async fn follow_up_does_not_add_the_node_that_was_given_up() {
     let fixture = Fixture::replicated().await;
     let long = fixture.start_slow(add("d", 7300)).await;
-    fixture.ask_and_approve("bob", on_approval(&[lose("node-d")])).await;
+    let urgent = fixture.ask_and_approve("bob", on_approval(&[lose("node-d")])).await;
+    fixture.settle().await;
+    // The move in flight has brought further slots to the dead shard.
+    fixture.approve(&admin(), &fixture.latest(&urgent)).await.unwrap();
     fixture.settle().await;
     assert_eq!(fixture.state(&long), PlanState::Failed(ShortfallCode::NodeDown));
     assert_eq!(fixture.cluster().open_plans().count(), 0);

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Action, ActionId, ActionKind, Arrival, CauseCode, Checkpoint};
-use slotkeeper_driver::{Direction, Driver, DriverError, Job};
+use slotkeeper_core::domain::{Action, ActionId, ActionKind, Arrival, Cause, CauseCode, Checkpoint};
+use slotkeeper_driver::{Direction, Driver, DriverError, Job, StopSignal};
 use tracing::{Instrument as _, info_span, warn};
 
 use super::record::{is_ending, is_reverting, merged_action, with_merged};
@@ -110,6 +110,11 @@ impl RolloutRunner {
                 local.retry_at(id, self.now_ms() + REJOIN_RETRY_MS);
                 "action failed after an address change; retrying"
             }
+            // The urgent plan may remove the obstacle, and the action is tried again after it.
+            DriverError::Retry(_) if local.yields_to_outage => {
+                local.failed.insert(id, Cause { may_pass: true, ..cause(CauseCode::ActionFailed) });
+                "action failed with a transient error, and makes way for an urgent plan"
+            }
             DriverError::Retry(_) => {
                 local.retry_later(id, cause(CauseCode::ActionFailed), self.now_ms());
                 "action failed with a transient error"
@@ -122,7 +127,8 @@ impl RolloutRunner {
             }
             // The servers are as they were before the action, so the other actions can continue.
             DriverError::Failed(_) => {
-                local.failed.insert(id, cause(CauseCode::ActionFailed));
+                let may_pass = local.must_yield && local.stop_signals.get(&id).is_some_and(StopSignal::is_requested);
+                local.failed.insert(id, Cause { may_pass, ..cause(CauseCode::ActionFailed) });
                 "action failed"
             }
             // A partly applied action is normally retried without a limit. It is given up if an abort has waited long

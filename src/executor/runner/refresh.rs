@@ -79,6 +79,7 @@ impl RolloutRunner {
     pub(super) fn update_progress(&self, cluster: &Cluster, record: &PlanRecord, local: &mut LocalProgress) {
         local.must_yield = cluster.must_yield();
         local.yields_to_repair = cluster.yields_to_repair();
+        local.yields_to_outage = cluster.yields_to_outage();
         if let Some(rollout) = &record.rollout {
             self.follow_rollout(record, rollout, local);
         }

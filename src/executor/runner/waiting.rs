@@ -3,10 +3,15 @@
 //!
 //! A *checkpoint* is a primary's replication offset. After a failover, the check compares the new primary with it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::executor::scheduler::HealthWatch;
+use crate::executor::shards::RolloutShards;
+use slotkeeper_core::domain::{ActionState, Cause, NodeState};
 use slotkeeper_driver::Driver;
+use slotkeeper_driver::nodes::Depth;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -67,7 +72,7 @@ impl RolloutRunner {
             Some(RunnerStep::AddCheckpoints(report.checkpoints))
         } else if let Some(cause) = &rollout.cause
             && may_resume_by_itself(record)
-            && shards.is_resolved(cause).await
+            && (shards.is_resolved(cause).await || has_health_improved(&shards, cause, &mut local.health).await)
         {
             // The rollout is blocked, no loss of data awaits an operator, and the cause, such as an outage, is over.
             Some(RunnerStep::Retry)
@@ -114,4 +119,21 @@ impl RolloutRunner {
     fn is_current(&self, cluster: &Arc<Cluster>) -> bool {
         self.controller.cluster(&self.cluster).is_ok_and(|latest| Arc::ptr_eq(&latest, cluster))
     }
+}
+
+/// Returns whether actions that have failed for a reason that can pass are worth another attempt.
+async fn has_health_improved(shards: &RolloutShards<'_>, cause: &Cause, watch: &mut HealthWatch) -> bool {
+    let Some(nodes) = shards.driver.nodes() else { return false };
+    if !cause.may_pass || shards.rollout.in_flight().next().is_some() {
+        return false;
+    }
+    let topology = shards.cluster.planned_topology();
+    let survey = nodes.survey(&topology, Depth::Views).await;
+    let mut silent = BTreeSet::new();
+    for node in topology.nodes() {
+        if node.state != NodeState::Lost && survey.report(&node.id).is_none() {
+            silent.insert(node.id.clone());
+        }
+    }
+    watch.is_retry_due(silent, shards.rollout.in_state(&[ActionState::Done]).count())
 }

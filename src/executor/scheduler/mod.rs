@@ -29,7 +29,7 @@ use slotkeeper_core::domain::{
 
 pub use self::limits::surveys_max;
 pub use self::merge::{MergeCandidates, route_of};
-pub use self::progress::{ATTEMPTS_MAX, LocalProgress, OutageWait};
+pub use self::progress::{ATTEMPTS_MAX, HealthWatch, LocalProgress, OutageWait};
 pub use self::step::RunnerStep;
 pub use self::stops::request_stops;
 use crate::controller::PlanRecord;

@@ -11,7 +11,7 @@
 //!
 //! The loop that runs the rollout calls `request_stops` before each decision. A request is never withdrawn.
 
-use slotkeeper_core::domain::{ActionKind, ActionState, Activity, Instant, PlanState, Rollout, opens_at};
+use slotkeeper_core::domain::{ActionKind, ActionState, Activity, CauseCode, Instant, PlanState, Rollout, opens_at};
 use slotkeeper_driver::StopMode;
 
 use super::LocalProgress;
@@ -41,6 +41,25 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
     // `jobs` lists the running actions. Moves that were merged into one transfer count as one.
     for id in rollout.jobs() {
         let action = record.plan.body.action(id).expect("the action is in the plan");
+        let must_make_way = match action.kind {
+            // The copy of a new replica goes on without its action.
+            ActionKind::Join { .. } => Some(local.must_yield),
+            // These must begin again, so they are abandoned only for an outage, or if they make no progress.
+            ActionKind::SetReplicaOf { .. } | ActionKind::Promote { .. } => {
+                let wait = local.action_wait.as_ref().filter(|wait| wait.action == Some(id));
+                let has_stalled = wait.is_some_and(|wait| wait.code == CauseCode::ActionStalled);
+                Some(
+                    local.yields_to_outage || (local.must_yield && (has_stalled || local.incomplete.contains_key(&id))),
+                )
+            }
+            _ => None,
+        };
+        if let Some(must_make_way) = must_make_way {
+            let signal = local.stop_signals.entry(id).or_default();
+            if must_make_way {
+                signal.request(StopMode::CancelTransfer);
+            }
+        }
         if !matches!(action.kind, ActionKind::MoveSlots { .. }) {
             continue;
         }

@@ -57,6 +57,9 @@ fn running(plan: Plan) -> PlanRecord {
         acks: BTreeSet::new(),
         ended: None,
         next: None,
+        ends_outage: false,
+        exposures: crate::state::Exposures::new(),
+        excess: None,
         start_by: None,
         start_failure: None,
         start_delay: None,
@@ -237,7 +240,8 @@ fn transient_error_gets_five_attempts_with_backoff() {
                 now += ms;
             }
             other => {
-                assert_eq!(other, RunnerStep::Fail(ActionId(1), failure(1, "node-a: busy (5 attempts)")));
+                let cause = Cause { may_pass: true, ..failure(1, "node-a: busy (5 attempts)") };
+                assert_eq!(other, RunnerStep::Fail(ActionId(1), cause));
                 break;
             }
         }

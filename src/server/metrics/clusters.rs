@@ -173,8 +173,11 @@ impl ClusterCollector {
         gauges(encoder, "rollout_slots", "Slots of the active rollout, by state", slots)?;
 
         let actions = self.series_by("state", |cluster| {
-            let ProgressBody { actions_total, actions_done, actions_in_flight, actions_failed, .. } = progress(cluster);
-            let others = split_progress(actions_total - actions_failed, actions_done, actions_in_flight);
+            let ProgressBody {
+                actions_total, actions_done, actions_skipped, actions_in_flight, actions_failed, ..
+            } = progress(cluster);
+            let others =
+                split_progress(actions_total - actions_skipped - actions_failed, actions_done, actions_in_flight);
             others.into_iter().chain([("failed", u64::from(actions_failed))])
         });
         gauges(encoder, "rollout_actions", "Actions of the active rollout, by state", actions)?;

@@ -140,6 +140,7 @@ async fn unmet_if_match_is_never_ignored() {
 async fn replay_does_not_restore_a_deleted_resource() {
     let server = Server::start().await;
     server.import_two().await;
+    server.require_approvals(0).await;
     let key = [JSON, "idempotency-key: k1"];
     let body = br#"{"host":"h","port":1,"weight":0}"#;
     let add = || server.send(Role::Admin, "POST", "/v1/clusters/default/nodes", &key, body);

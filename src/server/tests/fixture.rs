@@ -179,6 +179,12 @@ impl Server {
         self.send(role, method, path, json, body.as_bytes()).await
     }
 
+    /// Sets the number of approvals that plans need. Without any, a server that gets no slots needs no plan.
+    pub async fn require_approvals(&self, approvals: u8) {
+        let body = format!(r#"{{"policy":{{"approvals":{approvals}}}}}"#);
+        assert_eq!(200, self.as_role(Role::Admin, "PATCH", "/v1/clusters/default", &body).await.status);
+    }
+
     /// Imports two shards that own half of the slots each.
     pub async fn import_two(&self) {
         let text = include_str!("two.nodes.txt");

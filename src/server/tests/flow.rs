@@ -109,10 +109,17 @@ async fn nodes_are_added_drained_and_removed_with_their_plans() {
     let duplicate =
         server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes"), r#"{"host":"h","port":1}"#).await;
     assert_eq!((200, &plan["id"]), (duplicate.status, &duplicate.json()["plan"]["id"]));
-    // A node without weight needs no plan.
+    // A node without weight needs no action, and so it needs a plan only for its review.
     let spare = r#"{"host":"h","port":1,"weight":0}"#;
+    let reviewed = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes?dry_run=true"), spare).await.json();
+    assert_eq!(
+        (Some(0), Some(1)),
+        (reviewed["plan"]["slots"].as_u64(), reviewed["plan"]["approvals_required"].as_u64())
+    );
+    server.require_approvals(0).await;
     let spare = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes"), spare).await;
     assert_eq!((200, &Value::Null), (spare.status, &spare.json()["plan"]));
+    server.require_approvals(1).await;
     let shard = server.get(&path).await.json()["shard"].as_str().unwrap().to_owned();
     let heavier = r#"{"host":"h","port":1,"weight":2}"#;
     let heavier = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes?dry_run=true"), heavier).await;

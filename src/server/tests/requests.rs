@@ -358,7 +358,9 @@ async fn reviewer_can_approve_the_plan_that_they_have_refreshed() {
 #[tokio::test]
 async fn drain_without_a_plan_can_be_repeated() {
     let team = Team::start().await;
+    team.0.require_approvals(0).await;
     assert!(team.ask(Operator, "nodes", json!({"address": "10.0.0.5:7000", "weight": 0})).await.is_null());
+    team.0.require_approvals(1).await;
     for _ in 0..2 {
         assert_eq!(team.ask(Operator, "nodes/10.0.0.5:7000/drain", json!({})).await, Value::Null);
         assert_eq!(team.0.get(&format!("{CLUSTER}/nodes/10.0.0.5:7000")).await.status, 404);

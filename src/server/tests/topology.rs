@@ -74,6 +74,7 @@ async fn poll_returns_only_versions_newer_than_after() {
 #[tokio::test]
 async fn long_poll_returns_the_next_epoch() {
     let server = Server::start().await;
+    server.require_approvals(0).await;
     let (g, e) = server.import_published().await;
     let poll = server.request(Role::Client, "GET", &format!("{PATH}?after={g}.{e}&wait=50s"), &[], b"");
     let waiting = server.exchange(&poll);
@@ -135,6 +136,7 @@ async fn delta_is_returned_only_when_smaller() {
 #[tokio::test]
 async fn min_version_returns_own_writes_or_503() {
     let server = Server::start().await;
+    server.require_approvals(0).await;
     let (g, e) = server.import_published().await;
     let added = server.post("/v1/clusters/default/nodes", r#"{"host":"10.0.0.3","port":7000,"weight":0}"#).await.json();
     assert_eq!((g, e + 1), (added["generation"].as_u64().unwrap(), added["epoch"].as_u64().unwrap()));

@@ -11,7 +11,7 @@
 use slotkeeper_core::domain::{NodeId, Permission, Rejection, ShardId};
 
 use super::edit::apply_changes;
-use super::{ChangeLog, Context, Outcome, actions, health, remainder};
+use super::{ChangeLog, Context, Outcome, actions, health, remainder, rollout};
 use crate::state::{Change, Cluster, CommandReceipt, PlanRecord};
 
 /// Applies `changes` that need no plan.
@@ -56,6 +56,7 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
         CommandReceipt { revision: log.revision, node: log.node, shard: log.shard, ..CommandReceipt::default() };
     if affects_rollout && let Some(active) = cluster.active.clone() {
         outcome.audit.extend(remainder::adapt(cluster, context, &active)?);
+        outcome.audit.extend(rollout::stop_for_new_risk(cluster, &active)?);
     }
     Ok(outcome)
 }
@@ -82,8 +83,8 @@ pub(super) fn remove_drained(
 
 /// Rejects address changes with which an operator could redirect clients without a review.
 ///
-/// An admin may change any address. Others may set an address that the driver has not verified only if the node's shard
-/// has no slots and cannot be about to get any.
+/// An admin may change any address. Others may set an address that the driver has not verified only if the policy
+/// requires no review, and the node's shard has no slots and cannot be about to get any.
 pub(super) fn authorize_addresses(
     cluster: &Cluster,
     context: &Context<'_>,
@@ -95,9 +96,14 @@ pub(super) fn authorize_addresses(
     for node in changes.iter().filter_map(|change| unverified_move(cluster, change)) {
         let Some(shard) = cluster.shards.containing(node) else { continue };
         let serves_slots = cluster.table.count_of(shard) > 0;
-        if serves_slots || cluster.has_rollout() || is_target_of_open_plan(cluster, shard) {
+        // A failover can give slots to any shard.
+        if cluster.policy.approvals > 0
+            || serves_slots
+            || cluster.has_rollout()
+            || is_target_of_open_plan(cluster, shard)
+        {
             let action = format!(
-                "change the address of node {node}: its shard serves or is about to serve slots, and the driver could \
+                "change the address of node {node}: its shard serves or may come to serve slots, and the driver could \
                  not verify that the new address is the same server; propose a plan that adds the new address and \
                  drains this node, or ask an admin"
             );
@@ -157,7 +163,8 @@ impl Cluster {
     }
 
     /// Returns whether `change`, which needs no plan, may take effect before the unfinished rollouts have ended.
-    fn may_overtake_rollouts(&self, change: &Change) -> bool {
+    #[must_use]
+    pub fn may_overtake_rollouts(&self, change: &Change) -> bool {
         match change {
             // A node can die at any time, so declaring it lost never waits.
             Change::DrainNode { lost: true, .. } => true,

@@ -37,9 +37,34 @@ pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEve
     }
     let ending = if state == PlanState::Aborted { Ending::Abort } else { Ending::Rollback };
     let changes = discard_edits(cluster, ending);
+    retire_founded_shards(cluster, id, ending);
     let audit = changes.iter().map(|change| AuditEvent::ChangeDiscarded { change: change.clone() }).collect();
     cluster.record_mut(id).expect("the plan exists").discarded = Arc::new(changes);
     audit
+}
+
+/// Takes the shards that plan `id` has added out of service, with the nodes that other plans have given them since. A
+/// later request would otherwise fill them. An abort keeps those that have slots.
+fn retire_founded_shards(cluster: &mut Cluster, id: &PlanId, ending: Ending) {
+    let record = Arc::clone(&cluster.plans[id]);
+    for id in record.list_founded_shards() {
+        let Some(shard) = cluster.shards.get(id).map(|shard| shard.value.clone()) else { continue };
+        let has_slots = cluster.table.count_of(id) > 0;
+        let has_other_active_shard =
+            cluster.shards.values().any(|other| other.value.id != *id && other.value.state == ShardState::Active);
+        if has_slots && (ending == Ending::Abort || !has_other_active_shard) {
+            continue;
+        }
+        for node in shard.replicas.iter().chain([&shard.primary]) {
+            if !cluster.is_lost(node) {
+                nodes::set_node_state(cluster, node, NodeState::Draining);
+            }
+            if ending == Ending::Rollback && !has_slots && !cluster.needs_plan_to_remove(node) {
+                // The removal is refused if a replica stays. The primary then stays too, as draining.
+                _ = nodes::remove(cluster, node, None, &mut ChangeLog::default());
+            }
+        }
+    }
 }
 
 /// Removes the nodes that leave with the success of plan `id`, without an action of their own.

@@ -97,6 +97,16 @@ pub(super) fn apply_success(
         (ActionKind::Join { node, .. }, Direction::Forward) => {
             cluster.unjoined.remove(node);
         }
+        (ActionKind::Join { node, replica_of: None }, Direction::Reverse)
+            if cluster.driver.capabilities().changes_membership =>
+        {
+            let shard = cluster.shard_of(node).expect("every node is in a shard").value.clone();
+            for member in shard.nodes() {
+                if cluster.has_joined(member) {
+                    undo_join(cluster, member);
+                }
+            }
+        }
         (ActionKind::Join { node, .. }, Direction::Reverse) => undo_join(cluster, node),
         (ActionKind::Promote { shard, from, to }, Direction::Forward) => promote(cluster, shard, from, to, None),
         (ActionKind::Promote { shard, from, to }, Direction::Reverse) => promote(cluster, shard, to, from, None),

@@ -5,28 +5,26 @@
 //! - `Op::Readmit` proposes the plan for that return.
 //!
 //! The policy's `healing` mode says how far this goes. With `report`, both commands are rejected. With `propose`, each
-//! plan waits for a person. With `automatic`, the same command can also approve and start the plan. A failover then
-//! takes a single log entry, so a leader change cannot leave it half done.
+//! plan waits for a person. With `automatic`, the plan is approved with its proposal, and the queue starts it in the
+//! same log entry, so a leader change cannot leave a failover half done.
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{
-    ActionKind, ActionState, HealingMode, HealthStatus, NodeId, NodeState, Plan, PlanId, PlanState, Rejection,
-};
+use slotkeeper_core::domain::{HealingMode, HealthStatus, NodeId, NodeState, PlanId, Rejection};
 
-use super::{Context, Outcome, active, change, propose, review, rollout, turns};
-use crate::state::{Approval, AuditEvent, Change, Cluster, Edit, PlanRecord};
+use super::{Context, Outcome, change, propose, review};
+use crate::state::{AuditEvent, Change, Cluster, Edit, PlanRecord, Proposal};
 
-/// Proposes `plan`, which marks `nodes` as lost. With automatic failover, also approves the plan and runs it.
+/// Proposes the plan that marks `nodes` as lost.
 ///
 /// `nodes` has the failed primaries, and those of their replicas that are not known to be healthy, so that the plan
-/// does not promote them. `plan` is `None` if no slots need a new owner. If `nodes` is empty, this only withdraws the
-/// leader's open proposal.
+/// does not promote them. `proposal` is `None` if no slots need a new owner. If `nodes` is empty, this only withdraws
+/// the leader's open proposal.
 pub(super) fn eject(
     cluster: &mut Cluster,
     context: &Context<'_>,
     nodes: &[NodeId],
-    plan: Option<&Arc<Plan>>,
+    proposal: Option<&Proposal>,
 ) -> Result<Outcome, Rejection> {
     check_status(cluster, nodes, |status| status != HealthStatus::Healthy)?;
     // A replica's health may be unknown, but each primary must still be unhealthy. Its address may have been corrected
@@ -45,23 +43,17 @@ pub(super) fn eject(
 
     // The new proposal replaces the leader's earlier one.
     let mut outcome = withdraw_failover(cluster, context)?;
-    if !nodes.is_empty() {
+    if let Some(proposal) = proposal {
+        outcome.append(propose::submit(cluster, context, proposal)?);
+    } else if !nodes.is_empty() {
+        // The nodes serve no slots, so marking them as lost needs no action.
         let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
-        outcome.append(match plan {
-            Some(plan) => propose::propose_own(cluster, context, changes, plan)?,
-            // The nodes serve no slots, so marking them as lost needs no action.
-            None => change::change(cluster, context, &changes)?,
-        });
+        outcome.append(change::change(cluster, context, &changes)?);
     }
-    if let Some(plan) = plan
-        && cluster.policy.healing == HealingMode::Automatic
-    {
-        outcome.append(fail_over_at_once(cluster, context, plan)?);
-    }
+
     for (id, returns) in &later_returns {
         if let (Some(node), Some(health)) = (cluster.nodes.get(id), cluster.health.get_mut(id)) {
-            // If the plan still awaits a reviewer, the node is not lost yet. `mark_ejected` then sets this when the
-            // plan starts.
+            // A node of the plan is not lost yet. `mark_ejected` sets this for it when the plan starts.
             health.ejected = *returns && node.value.state == NodeState::Lost;
         }
     }
@@ -99,92 +91,27 @@ fn withdraw_failover(cluster: &mut Cluster, context: &Context<'_>) -> Result<Out
     Ok(outcome)
 }
 
-/// Approves the plan of an ejection, and runs it within this command if no rollout is in its way. Otherwise the leader
-/// starts it later. That happens if the active rollout has just moved one of its slots.
-fn fail_over_at_once(cluster: &mut Cluster, context: &Context<'_>, plan: &Plan) -> Result<Outcome, Rejection> {
-    let id = &plan.id;
-    let mut outcome = approve(cluster, context, id)?;
-    // The plan is urgent and now approved, so `take_turns` interrupts an active rollout.
-    let turns = turns::take_turns(cluster, context)?;
-    outcome.audit.extend(turns.audit);
-    outcome.events.extend(turns.events);
-    let record = cluster.record(id)?;
-    // Another rollout is still active, or has changed what the plan relies on. The leader starts or refreshes the plan
-    // later.
-    if cluster.ensure_turn(record).is_err() || !cluster.stale_reasons(record).is_empty() {
-        return Ok(outcome);
-    }
-    outcome.append(rollout::open_rollout(cluster, context, id)?);
-    // A failover only changes the slot table and the primaries, so that step has completed all its actions. The plan
-    // can have others too, because it also empties the shards that were already draining. Automatic failover may not
-    // approve those, so it aborts the rollout. An abort keeps the completed actions.
-    let done = active::active_rollout(cluster, id, "complete")?.in_state(&[ActionState::Done]).count();
-    outcome.append(if done == plan.body.actions.len() {
-        rollout::complete(cluster, context, id)?
-    } else {
-        rollout::abort_at_once(cluster, context)?
-    });
-    Ok(outcome)
-}
-
-/// Approves a plan on behalf of the setting `healing`, and queues it.
-fn approve(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
-    let record = cluster.record_mut(id)?;
-    review::check_acks(&record.plan, &record.acks)?;
-    record.approvals.push(Approval { by: context.by.principal.clone(), at: context.now, digest: record.digest });
-    record.state = PlanState::Approved;
-    record.start_by = Some(context.by.clone());
-    Ok(review::plan_outcome(cluster, id, vec![AuditEvent::LeaderApproved]))
-}
-
-/// Proposes `plan`, which reactivates the recovered nodes of a failover and gives them slots again. With
-/// automatic failover, also starts the plan if the nodes cannot serve old values and no other shard receives slots.
-///
-/// `flushed` says that the leader has deleted all values on the nodes.
+/// Proposes the plan that reactivates the recovered `nodes` of a failover, and gives them slots again.
 pub(super) fn readmit(
     cluster: &mut Cluster,
     context: &Context<'_>,
     nodes: &[NodeId],
-    plan: &Arc<Plan>,
-    flushed: bool,
+    proposal: &Proposal,
 ) -> Result<Outcome, Rejection> {
     check_status(cluster, nodes, |status| status == HealthStatus::Healthy)?;
     if !cluster.is_idle() || !nodes.iter().all(|node| cluster.health[node].ejected) {
         return Err(Rejection::conflict("another request changed the cluster".to_owned()));
     }
     let mut outcome = Outcome::default();
-    if flushed {
+    if proposal.derivation.has_flushed_nodes {
         outcome.audit.extend(nodes.iter().map(|node| AuditEvent::NodeFlushed { node: node.clone() }));
     }
-    let changes: Vec<_> = nodes.iter().map(|node| Change::UndrainNode { node: node.clone() }).collect();
-    outcome.append(propose::propose_own(cluster, context, changes, plan)?);
+    outcome.append(propose::submit(cluster, context, proposal)?);
     // The leader proposes a return only once. Otherwise it would repeat a plan that a person has rejected.
     for node in nodes {
         cluster.health.get_mut(node).expect("the node is healthy").ejected = false;
     }
-    if cluster.policy.healing == HealingMode::Automatic && is_harmless_return(cluster, nodes, plan, flushed) {
-        outcome.append(approve(cluster, context, &plan.id)?);
-        outcome.append(rollout::start(cluster, context, &plan.id)?);
-    }
     Ok(outcome)
-}
-
-/// Returns whether `plan` takes no risk, and does nothing but give `nodes` their work back.
-fn is_harmless_return(cluster: &Cluster, nodes: &[NodeId], plan: &Plan, flushed: bool) -> bool {
-    // Cache clients normally prefix keys with a number that changes with the slot's owner, so they never find the
-    // values from before the outage. `can_revive_values` is true if the cluster has turned that off. `needs_ack` marks
-    // a warning that a person must accept.
-    let may_serve_old_values = cluster.can_revive_values() && !flushed;
-    if may_serve_old_values || plan.checks.iter().any(|check| check.needs_ack) {
-        return false;
-    }
-    if cluster.policy.approvals > 0 && nodes.iter().any(|node| cluster.health[node].has_unreviewed_share) {
-        return false;
-    }
-    plan.body.actions.iter().all(|action| match &action.kind {
-        ActionKind::Join { node, .. } => nodes.contains(node),
-        kind => kind.target().is_some_and(|to| nodes.contains(&cluster.shards[to].value.primary)),
-    })
 }
 
 /// Checks that failover is enabled, and that `nodes` still have the health for which the leader has made its decision.

@@ -17,7 +17,9 @@ pub(super) fn can_run(cluster: &Cluster, rollout: &Rollout, action: &Action) -> 
         ActionKind::Join { node, replica_of } => {
             // `replica_of` is `None` if the node joins as the primary of a new shard.
             let has_primary = replica_of.as_ref().is_none_or(|shard| has_live_node(cluster, shard));
-            cluster.unjoined.contains_key(node) && !cluster.is_lost(node) && has_primary
+            // A join that has stopped during the first copy has made its node a member already.
+            let has_stopped = rollout.state_of(action.id).is_some() && cluster.has_joined(node);
+            (cluster.unjoined.contains_key(node) || has_stopped) && !cluster.is_lost(node) && has_primary
         }
         ActionKind::Promote { shard, from, to } => can_promote(cluster, shard, from, to),
         ActionKind::SetReplicaOf { node, shard } => {
@@ -45,16 +47,20 @@ pub(super) fn can_revert(cluster: &Cluster, record: &PlanRecord, action: &Action
             // The slots return to `from`, or become unassigned if there is none.
             from.as_ref().is_none_or(|from| cluster.shards.contains_key(from)) && can_run(cluster, rollout, action)
         }
-        ActionKind::Join { node, .. } => {
+        ActionKind::Join { node, replica_of } => {
             // Undoing a join makes the node leave again, so it must still exist and be alive.
             let Some(shard) = cluster.shard_of(node).map(|shard| &shard.value) else { return false };
             if cluster.is_lost(node) {
                 return false;
             }
-            // A primary cannot leave if another plan has given replicas to its shard.
+            let is_needed_for_slots = replica_of.is_none() || shard.primary == *node;
+            if is_needed_for_slots && keeps_slots_after_rollback(cluster, record, &shard.id) {
+                return false;
+            }
+            // A mover takes out one node at a time, so a primary cannot leave if another plan has given it replicas.
             let planned = record.plan.nodes.get(&shard.id).map_or(&[][..], Vec::as_slice);
             let has_other_replica = shard.replicas.iter().any(|id| planned.iter().all(|known| known.id != *id));
-            shard.primary != *node || !has_other_replica
+            shard.primary != *node || !has_other_replica || cluster.driver.capabilities().changes_membership
         }
         ActionKind::Promote { shard, from, to } => can_promote(cluster, shard, to, from),
         ActionKind::SetReplicaOf { node, shard } => {
@@ -66,6 +72,22 @@ pub(super) fn can_revert(cluster: &Cluster, record: &PlanRecord, action: &Action
         ActionKind::RepairSlot { owner, .. } => cluster.shards.contains_key(owner),
         ActionKind::RepairNode { .. } | ActionKind::Remove { .. } => true,
     }
+}
+
+/// Returns whether `shard` is new with the plan of `record`, and has slots that a rollback cannot return: another plan has
+/// brought them, or their former owner is gone.
+fn keeps_slots_after_rollback(cluster: &Cluster, record: &PlanRecord, shard: &ShardId) -> bool {
+    if record.list_founded_shards().all(|founded| founded != shard) {
+        return false;
+    }
+    let mut returnable = 0;
+    for action in record.plan.body.actions.iter().filter(|action| action.kind.target() == Some(shard)) {
+        if can_revert(cluster, record, action) {
+            let slots = action.kind.ranges().iter().flat_map(|range| range.slots());
+            returnable += slots.filter(|slot| cluster.table.owner(*slot) == Some(shard)).count();
+        }
+    }
+    cluster.table.count_of(shard) as usize > returnable
 }
 
 /// Returns whether the shard exists, and has a node that is not lost.

@@ -1,43 +1,24 @@
-//! Decides which plans of the leader may run on a Redis Cluster without a person. This is a part of *healing*, in which
-//! the leader fixes a cluster without being asked.
+//! Decides which plans the setting `healing` approves without a person. A plan that is not known to be harmless waits
+//! for one.
 //!
 //! For example, a replica restarts empty under a new node ID, and the leader proposes to replace the old node with the
-//! new one. The handler of that proposal calls [`schedule_leader_plan`], so that the plan starts once it is approved,
-//! and then [`approve_if_harmless`]. A plan that is not known to be harmless waits for a person.
+//! new one. That erases nothing, and admits no address that a person has not admitted before.
 
-use slotkeeper_core::domain::{
-    ActionKind, Actor, Address, FindingCode, HealingMode, Instant, NodeId, NodeRepair, NodeState, PlanState, Principal,
-    Slot,
-};
+use slotkeeper_core::domain::{Address, FindingCode, HealingMode, HealthStatus, NodeId, NodeRepair, NodeState, Slot};
 
-use crate::state::{Approval, AuditEvent, Cluster, Edit, PlanRecord};
+use crate::state::{Cluster, Edit, Effects, PlanRecord};
 
-/// Makes a new plan of the leader start on approval, because no operator is waiting to start it.
-pub(super) fn schedule_leader_plan(record: &mut PlanRecord) {
-    if let Principal::System { name } = &record.plan.author
-        && record.plan.list_failures().is_empty()
-    {
-        // The leader starts a plan in the name of `start_by`. A plan with a failed check could never start.
-        record.start_by = Some(Actor::system(name.as_str()));
+/// Returns whether the leader may approve the plan of `record`, which has `effects`. `cluster` is the present state,
+/// without the changes of the plan.
+pub(super) fn is_covered(cluster: &Cluster, record: &PlanRecord, effects: &Effects<'_>) -> bool {
+    if !effects.risks.is_empty() || !may_leader_approve(cluster, record) {
+        return false;
     }
-}
-
-/// Approves a new plan for Redis Cluster if no person has to see it. Returns the audit event of the approval, or `None`
-/// if it leaves the plan as it is. `cluster` is the present state, without the changes of the plan.
-pub(super) fn approve_if_harmless(cluster: &Cluster, record: &mut PlanRecord, now: Instant) -> Option<AuditEvent> {
-    // The module `failover` approves the leader's plans for the other drivers.
-    let is_redis_cluster = cluster.driver.capabilities().observes_nodes;
-    if record.state != PlanState::Proposed || !is_redis_cluster {
-        return None;
+    if cluster.driver.capabilities().observes_nodes {
+        is_harmless_repair(cluster, record, effects)
+    } else {
+        is_failover(cluster, effects) || is_harmless_return(cluster, record, effects)
     }
-    if !may_leader_approve(cluster, record) || needs_person(cluster, record) {
-        return None;
-    }
-    let leader = Actor::system("healing");
-    record.approvals.push(Approval { by: leader.principal.clone(), at: now, digest: record.digest });
-    record.state = PlanState::Approved;
-    record.start_by = Some(leader);
-    Some(AuditEvent::LeaderApproved)
 }
 
 /// Returns whether the policy lets the leader approve this kind of plan.
@@ -52,38 +33,74 @@ fn may_leader_approve(cluster: &Cluster, record: &PlanRecord) -> bool {
     heals_automatically || only_restores_approved_state
 }
 
-/// Returns whether the plan takes a risk, or decides something that the leader cannot know.
-fn needs_person(cluster: &Cluster, record: &PlanRecord) -> bool {
-    let plan = &record.plan;
-    let has_risk_to_acknowledge = plan.required_acks().next().is_some();
-    if has_risk_to_acknowledge || !plan.list_failures().is_empty() {
-        return true;
+/// Returns whether the plan does nothing but take failed nodes out of service, and have others serve their slots.
+fn is_failover(cluster: &Cluster, effects: &Effects<'_>) -> bool {
+    let ejects_failed_node = |edit: &Edit| match edit {
+        Edit::SetState { node, to: NodeState::Lost, .. } => cluster.health_status(node) != HealthStatus::Healthy,
+        _ => false,
+    };
+    let only_restores_service = effects.moved.is_empty() && effects.admitted.is_empty() && effects.erased.is_empty();
+    only_restores_service && effects.edits.iter().all(ejects_failed_node) && !cluster.is_failover_suspended()
+}
+
+/// Returns whether the plan does nothing but give recovered nodes their work back.
+fn is_harmless_return(cluster: &Cluster, record: &PlanRecord, effects: &Effects<'_>) -> bool {
+    // Cache clients normally prefix keys with a number that changes with the slot's owner, so they never find the
+    // values from before the outage.
+    if cluster.can_revive_values() && !record.derivation.has_flushed_nodes {
+        return false;
     }
+    let mut returning = Vec::new();
+    for edit in effects.edits {
+        let Edit::SetState { node, from: NodeState::Lost, to: NodeState::Active } = edit else { return false };
+        let Some(health) = cluster.health.get(node) else { return false };
+        if health.status != HealthStatus::Healthy || (health.has_unreviewed_share && cluster.policy.approvals > 0) {
+            return false;
+        }
+        returning.push(node);
+    }
+    let mut receivers = effects.moved.keys().map(|(_, to)| to).chain(&effects.heirs);
+    receivers.all(|shard| returning.contains(&&cluster.shards[*shard].value.primary))
+        && effects.admitted.keys().all(|node| returning.contains(node))
+        && effects.promotions.is_empty()
+        && effects.erased.is_empty()
+}
+
+/// Returns whether a plan for Redis Cluster can neither erase keys nor change which node is a primary, and decides
+/// nothing that the leader cannot know.
+fn is_harmless_repair(cluster: &Cluster, record: &PlanRecord, effects: &Effects<'_>) -> bool {
     // A repair ends all drift, so it would also do what a person has declined.
     let is_repair = record.request.is_repair() || record.derivation.is_follow_up_repair;
     if is_repair && cluster.problems.iter().any(|problem| problem.is_declined && problem.calls_for_repair()) {
-        return true;
+        return false;
     }
-    if !record.edits.iter().all(|edit| is_harmless_edit(cluster, record, edit)) {
-        return true;
+    if !effects.given_up.is_empty() || !effects.promotions.is_empty() {
+        return false;
     }
-    for action in &plan.body.actions {
-        let acts_in_maintenance = action.kind.nodes().into_iter().any(|node| cluster.is_reserved(node));
-        if acts_in_maintenance || !is_harmless_action(cluster, record, &action.kind) {
-            return true;
+    for (node, new_shard) in &effects.erased {
+        let is_gone = is_replaced(effects, node) || was_replaced_earlier(cluster, node);
+        if !is_gone || new_shard.is_some() || cluster.is_reserved(node) {
+            return false;
         }
     }
-    false
+    for (node, repair) in &effects.repaired_nodes {
+        if !matches!(repair, NodeRepair::Meet | NodeRepair::Reattach) || cluster.is_reserved(node) {
+            return false;
+        }
+    }
+    effects.admitted.keys().all(|node| !cluster.is_reserved(node))
+        && effects.edits.iter().all(|edit| is_harmless_edit(cluster, effects, edit))
+        && effects.repaired_slots.keys().all(|slot| !may_undo_other_tool(cluster, record, *slot))
 }
 
 /// Returns whether `edit`, a change that the plan's start makes to a node or shard record, only replaces a dead node
 /// with the server that now runs at its address.
-fn is_harmless_edit(cluster: &Cluster, record: &PlanRecord, edit: &Edit) -> bool {
+fn is_harmless_edit(cluster: &Cluster, effects: &Effects<'_>, edit: &Edit) -> bool {
     match edit {
         // The new node takes the address of a member, and someone has approved that address earlier.
         Edit::AddNode { address, .. } => cluster.find_at(address).is_some(),
         // Giving up the primary of a shard with slots could lose data.
-        Edit::SetState { node, to: NodeState::Lost, .. } => is_replaced(record, node) && !cluster.serves_slots(node),
+        Edit::SetState { node, to: NodeState::Lost, .. } => is_replaced(effects, node) && !cluster.serves_slots(node),
         Edit::SetState { .. }
         | Edit::SetShard { .. }
         | Edit::SetZone { .. }
@@ -92,25 +109,12 @@ fn is_harmless_edit(cluster: &Cluster, record: &PlanRecord, edit: &Edit) -> bool
     }
 }
 
-/// Returns whether `action` can neither erase keys nor change which node is a primary.
-fn is_harmless_action(cluster: &Cluster, record: &PlanRecord, action: &ActionKind) -> bool {
-    match action {
-        ActionKind::Join { .. } | ActionKind::MoveSlots { .. } => true,
-        // The removal of any other node erases its keys.
-        ActionKind::Remove { node } => is_replaced(record, node) || was_replaced_earlier(cluster, node),
-        ActionKind::RepairNode { repair, .. } => matches!(repair, NodeRepair::Meet | NodeRepair::Reattach),
-        ActionKind::RepairSlot { slot, .. } => !may_undo_other_tool(cluster, record, *slot),
-        ActionKind::AssignSlots { .. } | ActionKind::Promote { .. } | ActionKind::SetReplicaOf { .. } => false,
-    }
-}
-
 /// Returns whether the plan has found another server at the address of `node`. That shows that the node is gone, which
 /// its silence alone never does.
-fn is_replaced(record: &PlanRecord, node: &NodeId) -> bool {
+fn is_replaced(effects: &Effects<'_>, node: &NodeId) -> bool {
     // Two nodes cannot share an address, so the plan lists the old node under the made-up host `former.HOST.invalid`,
     // for which `is_former` is true.
-    let mut members = record.plan.nodes.values().flatten();
-    members.any(|member| member.id == *node && member.address.is_former())
+    effects.find_address(node).is_some_and(Address::is_former)
 }
 
 /// Returns whether an earlier plan has given the address of `node` to another server, and left it a placeholder.

@@ -17,6 +17,7 @@
 
 mod actions;
 mod active;
+mod approval;
 mod authorization;
 mod change;
 mod claims;
@@ -95,6 +96,8 @@ struct Outcome {
     receipt: CommandReceipt,
     /// Notifications for the other components of this process.
     events: Vec<Event>,
+    /// The queued plan whose servers the submitter has just checked, so that it may start within this command.
+    checked_plan: Option<PlanId>,
 }
 
 impl Outcome {
@@ -104,6 +107,7 @@ impl Outcome {
         self.events.extend(later.events);
         self.subject = later.subject;
         self.receipt = later.receipt;
+        self.checked_plan = later.checked_plan;
     }
 }
 
@@ -241,7 +245,7 @@ impl State {
         let mut after = Cluster::clone(before);
         let mut outcome = operation(&mut after)?;
         outcome.cluster = Some(name.clone());
-        if outcome.audit.is_empty() {
+        if outcome.audit.is_empty() && outcome.checked_plan.is_none() {
             outcome.receipt.version = Some(before.version());
             return Ok(outcome);
         }
@@ -249,9 +253,8 @@ impl State {
         // A *maintenance* reserves nodes so that an operator can stop them, and a rollout may have to wait for it.
         // Finished ones are therefore removed first, before `take_turns` decides which rollout runs.
         outcome.audit.extend(after.prune_maintenance());
-        // Only one rollout may act at a time. This sets it aside for an urgent plan, such as a failover, or lets it
-        // continue after that plan.
-        let turns = turns::take_turns(&mut after, context)?;
+        // No handler starts, interrupts or continues a rollout. The queue does that here.
+        let turns = turns::take_turns(&mut after, context, outcome.checked_plan.as_ref())?;
         if !turns.audit.is_empty() {
             outcome.audit.extend(turns.audit);
             outcome.events.extend(turns.events);
@@ -306,7 +309,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::Maintain { key, step, .. } => maintenance::advance(cluster, context, key, step),
 
         // The state of a rollout.
-        Op::Start { plan, .. } => rollout::start(cluster, context, plan),
+        Op::Start { plan, .. } => turns::enqueue(cluster, context, plan),
         Op::Steer { plan, verb, acks, .. } => rollout::steer(cluster, context, plan, *verb, acks),
         Op::Throttle { plan, slots_per_second, .. } => rollout::throttle(cluster, plan, *slots_per_second),
         Op::Block { plan, cause, .. } => rollout::block(cluster, plan, cause),
@@ -345,8 +348,8 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::ReportRunIds { run_ids, .. } => Ok(restarts::report_run_ids(cluster, context, run_ids)),
         Op::ReportHealth { reports, .. } => health::report_health(cluster, context, reports),
         Op::ReportProblems { found, ended, .. } => Ok(problems::report_problems(cluster, context, found, ended)),
-        Op::Eject { nodes, plan, .. } => failover::eject(cluster, context, nodes, plan.as_ref()),
-        Op::Readmit { nodes, plan, flushed, .. } => failover::readmit(cluster, context, nodes, plan, *flushed),
+        Op::Eject { nodes, proposal, .. } => failover::eject(cluster, context, nodes, proposal.as_ref()),
+        Op::Readmit { nodes, proposal, .. } => failover::readmit(cluster, context, nodes, proposal),
         Op::ReturnReplicas { .. } => Ok(restarts::return_replicas(cluster)),
         Op::EndFill { node, number, is_complete, .. } => Ok(values::end_fill(cluster, node, *number, *is_complete)),
 

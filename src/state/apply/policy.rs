@@ -4,23 +4,16 @@
 //! A plan carries its own review rules and limits, which may be stricter than the policy but never looser. The check
 //! runs when the plan is proposed, approved and started, because the policy can change in between.
 
-use slotkeeper_core::domain::{CheckLevel, Limits, Plan, PlanBody, Rejection, are_within};
+use slotkeeper_core::domain::{Limits, PlanState, Rejection, are_within};
 
-use crate::state::Cluster;
+use crate::state::{Cluster, PlanRecord};
 
 /// The most approvals that a plan can require.
 const APPROVALS_MAX: u8 = 2;
 
-impl Cluster {
-    /// Returns whether the policy finds a plan small enough to need no approval.
-    #[must_use]
-    pub fn is_small_plan(&self, body: &PlanBody) -> bool {
-        self.policy.is_small(body, self.driver, |node| self.shards.containing(node))
-    }
-}
-
-/// Checks that `plan` is at least as strict as the cluster's policy. Returns `true` if it needs no approval.
-pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejection> {
+/// Checks that the plan of `record` is at least as strict as the cluster's policy.
+pub(super) fn check_policy(cluster: &Cluster, record: &PlanRecord) -> Result<(), Rejection> {
+    let plan = &record.plan;
     let policy = &cluster.policy;
     // Some plans gain nothing from small actions, such as the first assignment of slots in a new Redis cluster.
     let slots_per_move = if plan.body.allows_large_actions(cluster.driver) {
@@ -30,9 +23,8 @@ pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejec
     };
     check_limits(&plan.limits, &Limits { slots_per_move, ..policy.limits.clone() })?;
 
-    let has_risk_to_acknowledge = plan.checks.iter().any(|check| check.needs_ack);
-    let is_exempt_as_small = cluster.is_small_plan(&plan.body) && !has_risk_to_acknowledge;
-    let requires_too_few = plan.approvals_required < policy.approvals && !is_exempt_as_small;
+    let effects = record.effects();
+    let requires_too_few = plan.approvals_required < policy.approvals && !cluster.is_small(&effects);
     if plan.approvals_required > APPROVALS_MAX || requires_too_few {
         let reason = format!("is {}, but the policy requires {}", plan.approvals_required, policy.approvals);
         return Err(Rejection::invalid("approvals_required", &reason));
@@ -44,15 +36,10 @@ pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejec
         return Err(Rejection::invalid("tokens_may_approve", &"the policy does not allow it"));
     }
 
-    // The leader's own plans start as soon as they are approved. If the policy's exemptions applied to them, the leader
-    // would change the cluster unattended. Only the setting `healing` may allow that.
-    if plan.author.is_system() {
-        return Ok(false);
+    if record.state == PlanState::Approved && record.approvals.is_empty() && !cluster.is_exempt(plan, &effects) {
+        return Err(Rejection::conflict("it was approved automatically, but now requires an approval"));
     }
-    if has_risk_to_acknowledge || plan.checks.iter().any(|check| check.level == CheckLevel::Fail) {
-        return Ok(false);
-    }
-    Ok(plan.approvals_required == 0 || is_exempt_as_small)
+    Ok(())
 }
 
 /// Checks that no limit of a plan is looser than that of the policy.

@@ -10,23 +10,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Actor, Address, Plan, PlanId, PlanState, PlanVerb, Rejection};
+use slotkeeper_core::domain::{Actor, Address, Plan, PlanId, PlanState, PlanVerb, Principal, Rejection};
 
 use super::edit::apply_changes;
 use super::inherit::inherit;
 use super::policy::check_policy;
 use super::staleness::invalid_plan_state;
 use super::structure::check_actions;
-use super::{Context, Outcome, change, healing, rollout};
+use super::{Context, Outcome, approval, change, maintenance};
 use crate::state::{
-    AuditEvent, Change, Cluster, CommandReceipt, Derivation, PlanRecord, Previous, ProposedPlan, Request,
+    AuditEvent, Change, Cluster, CommandReceipt, Derivation, PlanRecord, Previous, Proposal, ProposedPlan, Request,
 };
 
 /// Maximum number of open plans that one principal has in a cluster.
 const OPEN_PLANS_MAX: usize = 16;
 
-/// Validates and stores a plan. The nodes, the shards and the epoch stay as they are, unless the plan also runs in this
-/// command (`starts_with_proposal`).
+/// Validates and stores a plan, and approves it if it has a ground. The nodes, the shards and the epoch stay as they are.
 pub(super) fn propose(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -53,9 +52,17 @@ pub(super) fn propose(
     }
     check_plan(&planned, context, plan)?;
 
-    let auto_approved = check_policy(cluster, plan)?;
-    record.state = if auto_approved { PlanState::Approved } else { PlanState::Proposed };
+    check_policy(cluster, &record)?;
     check_author(cluster, context, &record)?;
+    maintenance::adopt_plan(cluster, &record)?;
+
+    let mut approval_events = Vec::new();
+    if let Some(predecessor) = cluster.find_predecessor(derivation.previous.as_ref()) {
+        approval_events.extend(inherit(&mut record, predecessor, context.now));
+    }
+    let is_queued_now = queue_if_asked(cluster, context, &mut record);
+    approval_events.extend(approval::grant(cluster, &mut record, context.now));
+    let auto_approved = record.state == PlanState::Approved && record.approvals.is_empty();
     let mut outcome = Outcome::default();
     outcome.audit.push(AuditEvent::PlanProposed(ProposedPlan {
         plan: plan.id.clone(),
@@ -67,13 +74,7 @@ pub(super) fn propose(
         digest: record.digest,
     }));
     outcome.audit.extend(record.edits.iter().map(|edit| AuditEvent::ChangeRequested { change: edit.clone() }));
-    if let Some(predecessor) = cluster.find_predecessor(derivation.previous.as_ref()) {
-        outcome.audit.extend(inherit(&mut record, predecessor, context.now));
-    }
-    // The leader also proposes plans by itself, to heal the cluster. They start as soon as they are approved. If the
-    // policy allows it, a plan that takes no risk is approved here, without a person.
-    healing::schedule_leader_plan(&mut record);
-    outcome.audit.extend(healing::approve_if_harmless(cluster, &mut record, context.now));
+    outcome.audit.extend(approval_events);
 
     // The previous plan is closed first, so that it does not count against the limit or hold on to its node IDs.
     let closed = close_previous(cluster, &record)?;
@@ -82,8 +83,9 @@ pub(super) fn propose(
     cluster.plans_proposed += 1;
     cluster.plans.insert(plan.id.clone(), Arc::new(record));
     outcome.events.push(cluster.plan_changed(&plan.id));
-    if starts_with_proposal(cluster, &plan.id) {
-        outcome.append(rollout::start(cluster, context, &plan.id)?);
+    // The proposer has just probed the servers. A Redis cluster also needs its hold and a rehearsal before a start.
+    if is_queued_now && !cluster.driver.capabilities().observes_nodes {
+        outcome.checked_plan = Some(plan.id.clone());
     }
     outcome.subject = Some(plan.id.to_string());
     outcome.receipt =
@@ -91,26 +93,32 @@ pub(super) fn propose(
     Ok(outcome)
 }
 
-/// Returns whether the new plan `id` runs at once, needs no review, and is to start on approval. A later plan of a
-/// request is left to the leader, which starts it in the name of the user who has asked for that.
-fn starts_with_proposal(cluster: &Cluster, id: &PlanId) -> bool {
-    let record = &cluster.plans[id];
+/// Makes a new plan start on approval if its author has asked for that, and returns whether it has done so. A later plan
+/// of a user's request inherits its start instead.
+///
+/// If the plan moves data, a user's call queues it with its next command, after the checks whose failure it must report.
+fn queue_if_asked(cluster: &Cluster, context: &Context<'_>, record: &mut PlanRecord) -> bool {
+    // A plan with a failed check could never start.
+    if !record.plan.list_failures().is_empty() {
+        return false;
+    }
+    // No operator is waiting to start a plan of the leader.
+    if let Principal::System { name } = &record.plan.author {
+        record.start_by = Some(Actor::system(name.as_str()));
+        return true;
+    }
     let is_first_plan = matches!(record.derivation.previous, None | Some(Previous::Amended(_)));
-    let is_wanted = record.state == PlanState::Approved && record.derivation.starts_follow_up;
-    cluster.driver.capabilities().runs_at_once && is_first_plan && is_wanted
+    let has_no_next_command = cluster.driver.capabilities().runs_at_once || cluster.is_for_maintenance(&record.plan.id);
+    if !is_first_plan || !record.derivation.starts_follow_up || !has_no_next_command {
+        return false;
+    }
+    record.start_by = Some(context.by.clone());
+    true
 }
 
-/// Like [`propose`], for the plan of a failover or a maintenance. No user has written a request for it, so one is
-/// derived from the plan.
-pub(super) fn propose_own(
-    cluster: &mut Cluster,
-    context: &Context<'_>,
-    changes: Vec<Change>,
-    plan: &Arc<Plan>,
-) -> Result<Outcome, Rejection> {
-    let request = Arc::new(Request::of(plan, &changes));
-    let derivation = Arc::new(Derivation { changes, ..Derivation::default() });
-    propose(cluster, context, &request, &derivation, plan)
+/// Calls [`propose`] for the plan of a failover or a maintenance.
+pub(super) fn submit(cluster: &mut Cluster, context: &Context<'_>, proposal: &Proposal) -> Result<Outcome, Rejection> {
+    propose(cluster, context, &proposal.request, &proposal.derivation, &proposal.plan)
 }
 
 /// Checks that `plan` can run on `cluster`, which has its changes.

@@ -69,11 +69,12 @@ pub(super) fn adapt(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     Ok(rollout::warn(cluster, id, &Cause::new(CauseCode::ActionsObsolete, message))?.audit)
 }
 
-/// Makes the rollout skip `action`. It counts as done, so that the rollout can complete.
+/// Makes the rollout skip `action`. It gets the state `Done`, so that the rollout can complete.
 fn mark_obsolete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, action: ActionId) -> Result<(), Rejection> {
+    let was_completed = active_rollout_mut(cluster, id)?.state_of(action) == Some(ActionState::Done);
     actions::set_progress(cluster, context, id, action, ActionState::Done, |progress| progress.error = None)?;
     let rollout = active_rollout_mut(cluster, id)?;
-    rollout.obsolete.insert(action, ());
+    rollout.obsolete.insert(action, was_completed);
     // Drop the record of the slots that the move's target was taking over. The leader would otherwise keep checking
     // them for lost keys.
     rollout.evidence.claims.remove(&action);

@@ -20,7 +20,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::staleness::{check_startable, invalid_plan_state};
-use super::{Context, Outcome, problems};
+use super::{Context, Outcome, approval, problems};
 use crate::state::{Approval, AuditEvent, Cluster, CommandReceipt, PlanClosure, PlanRecord};
 
 /// Maximum stored length of the reason why a start has failed or is delayed.
@@ -59,14 +59,14 @@ pub(super) fn approve(
     all_acks.extend(acks.iter().cloned());
     check_acks(plan, &all_acks)?;
 
-    let record = cluster.record_mut(id)?;
+    let mut record = PlanRecord::clone(record);
     record.acks = all_acks;
     record.approvals.push(Approval { by: context.by.principal.clone(), at: context.now, digest });
     let given = record.approvals.len();
     let needed = record.plan.approvals_required;
-    if given >= usize::from(needed) {
-        record.state = record.state.after(PlanVerb::Approve).expect("proposed plans can be approved");
-    }
+    approval::grant(cluster, &mut record, context.now);
+    *cluster.record_mut(id)? = record;
+
     // A plan that requires 0 approvals can still be proposed, for example because it has a risk to acknowledge. It then
     // takes one approval.
     let event = AuditEvent::PlanApproved { approvals: given, required: needed.max(1), acks: acks.clone(), digest };
@@ -88,15 +88,9 @@ fn check_approver(record: &PlanRecord, approver: &Principal) -> Result<(), Rejec
     Err(Rejection::ApprovalRefused { plan, who, reason })
 }
 
-/// Returns those of `approvals`, which were given for an earlier plan, that the review rules of `plan` also accept.
-pub(super) fn select_approvals(plan: &Plan, approvals: &[Approval]) -> Vec<Approval> {
-    let counts = |approval: &&Approval| plan.approval_rules().check(&approval.by, []).is_ok();
-    approvals.iter().filter(counts).cloned().collect()
-}
-
 /// Checks the approvers' acknowledgements. Every entry of `acks` must be `hidden-keys` or one of the plan's checks,
 /// and every check that requires acknowledgement must be listed.
-pub(super) fn check_acks(plan: &Plan, acks: &BTreeSet<Ack>) -> Result<(), Rejection> {
+fn check_acks(plan: &Plan, acks: &BTreeSet<Ack>) -> Result<(), Rejection> {
     if let Some(ack) = acks.iter().find(|ack| !applies_to(ack, plan)) {
         return Err(Rejection::invalid("acks", &format!("plan {} has no check \"{ack}\"", plan.id)));
     }

@@ -112,9 +112,18 @@ fn adds_replica_for(cluster: &Cluster, join: &Action, transfer: &Action) -> bool
     transfer.kind.target() == Some(shard) && !cluster.is_drained(node)
 }
 
-/// Returns whether a failover in a `manual` cluster has left a mover nothing to do for an action, for example because
-/// it has already promoted the planned replica. The caller then finishes the action at once, without a mover.
+/// Returns whether a change of roles has left nothing to do for an action. For example, a failover in a `manual` cluster
+/// has already promoted the planned replica. The caller then finishes the action at once.
 pub(super) fn is_overtaken(cluster: &Cluster, kind: &ActionKind, direction: Direction) -> bool {
+    // A replica of a new shard has become its primary. It leaves with that shard, when the founder's join is undone.
+    if let (ActionKind::Join { node, replica_of: Some(shard) }, Direction::Reverse) = (kind, direction)
+        && cluster.is_primary(node)
+        && cluster.table.count_of(shard) == 0
+        && cluster.changes_node(node)
+        && cluster.driver.capabilities().changes_membership
+    {
+        return true;
+    }
     if !cluster.driver.capabilities().external_movers {
         return false;
     }
@@ -142,8 +151,13 @@ fn membership_blocker(cluster: &Cluster, kind: &ActionKind, direction: Direction
         // A removal is final, so its revert does nothing.
         (ActionKind::Remove { .. }, Direction::Reverse) => Vec::new(),
         // A primary cannot leave again while slots or replicas depend on it.
-        (ActionKind::Join { node, .. }, Direction::Reverse) => {
+        (ActionKind::Join { node, replica_of }, Direction::Reverse) => {
             let shard = &cluster.shard_of(node)?.value;
+            if replica_of.is_none() && cluster.driver.capabilities().changes_membership {
+                // The driver takes the whole shard out.
+                let has_slots = cluster.table.count_of(&shard.id) > 0;
+                return has_slots.then(|| format!("shard {} still has slots", shard.id));
+            }
             let is_needed =
                 cluster.table.count_of(&shard.id) > 0 || shard.replicas.iter().any(|r| cluster.has_joined(r));
             return (shard.primary == *node && is_needed)

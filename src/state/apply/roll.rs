@@ -7,42 +7,34 @@
 //!
 //! 1. When the first reviewed plan of a roll starts, [`record_start`] stores that plan (`reviewed`) and its approvals
 //!    in `Cluster::rolls`, which has one entry per author.
-//! 2. When a maintenance proposes a later plan, [`approve_if_covered`] copies them to it, provided that it stays within
+//! 2. A later plan of the roll gets these approvals if [`find_covering_roll`] finds that it stays within
 //!    what the reviewers agreed to: the same servers, two switchovers per shard, and no new risk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{
-    Action, ActionKind, CheckLevel, Closure, Instant, NodeId, Plan, PlanId, PlanState, Rejection, ShardId,
-};
+use slotkeeper_core::domain::{ActionKind, Closure, Instant, NodeId, Plan, PlanId, PlanState, ShardId};
 
-use super::review::select_approvals;
-use crate::state::{ApprovedRoll, AuditEvent, Cluster};
+use super::approval::select_approvals;
+use crate::state::{ApprovedRoll, Cluster, Effects};
 
 /// A roll moves each primary role away and back.
 const SWITCHOVERS_PER_SHARD: u8 = 2;
 
-/// Approves the new plan of a maintenance if the approved roll of its author covers it. Returns the event for the audit
-/// log, or `None` if the plan is left as it is.
-pub(super) fn approve_if_covered(
-    cluster: &mut Cluster,
+/// Returns the approved roll that covers the new `plan` of a maintenance, which has `effects`.
+pub(super) fn find_covering_roll<'c>(
+    cluster: &'c Cluster,
     plan: &Plan,
+    effects: &Effects<'_>,
     now: Instant,
-) -> Result<Option<AuditEvent>, Rejection> {
-    let Some(roll) = cluster.rolls.get(&plan.author.id()) else { return Ok(None) };
-    let is_covered = roll.is_continued_by(cluster, plan, now)
-        && roll.suffices_for(plan)
-        && plan.body.actions.iter().all(|action| roll.covers(plan, action));
-    if !is_covered {
-        return Ok(None);
-    }
-    let event = AuditEvent::RollContinued { reviewed: roll.reviewed.id.clone() };
-    let approvals = select_approvals(plan, &roll.approvals);
-    let record = cluster.record_mut(&plan.id)?;
-    record.approvals = approvals;
-    record.state = PlanState::Approved;
-    Ok(Some(event))
+) -> Option<&'c ApprovedRoll> {
+    let roll = cluster.rolls.get(&plan.author.id())?;
+    let has_enough_approvals = select_approvals(plan, &roll.approvals).len() >= usize::from(plan.approvals_required);
+    let is_covered = cluster.is_for_maintenance(&plan.id)
+        && has_enough_approvals
+        && roll.is_continued_by(cluster, plan, now)
+        && roll.covers(plan, effects);
+    is_covered.then_some(roll)
 }
 
 impl ApprovedRoll {
@@ -65,29 +57,24 @@ impl ApprovedRoll {
         })
     }
 
-    /// Whether enough of the approvals are valid under the review rules of `plan`, and none of its checks fails or has
-    /// found a risk that a reviewer must accept explicitly.
-    fn suffices_for(&self, plan: &Plan) -> bool {
-        select_approvals(plan, &self.approvals).len() >= usize::from(plan.approvals_required)
-            && plan.checks.iter().all(|check| !check.needs_ack && check.level != CheckLevel::Fail)
-    }
-
-    /// Whether the approval covers `action` of `plan`. A promotion must be between servers that the reviewers saw in
-    /// its shard, and the shard must have a switchover left.
+    /// Whether the approval covers the `effects` of `plan`. A promotion must be between servers that the reviewers saw
+    /// in its shard, and the shard must have a switchover left.
     ///
-    /// A server can also come back from its restart with a new node ID. The plan then joins the new ID as a replica and
-    /// removes the old one, and both actions are covered.
-    fn covers(&self, plan: &Plan, action: &Action) -> bool {
-        match &action.kind {
-            ActionKind::Promote { shard, from, to } => {
-                self.has_reviewed(plan, shard, from)
-                    && self.has_reviewed(plan, shard, to)
-                    && self.switchovers.get(shard).is_none_or(|count| *count < SWITCHOVERS_PER_SHARD)
-            }
-            ActionKind::Join { node, replica_of: Some(shard) } => self.has_reviewed(plan, shard, node),
-            ActionKind::Remove { node } => self.reviewed.nodes.values().flatten().any(|seen| seen.id == *node),
-            _ => false,
+    /// A server can also come back from its restart with a new node ID. The plan then admits the new ID and removes the
+    /// old one, and both are covered.
+    fn covers(&self, plan: &Plan, effects: &Effects<'_>) -> bool {
+        if !effects.risks.is_empty() || effects.touches_data() {
+            return false;
         }
+        for (shard, (from, to)) in &effects.promotions {
+            let has_switchover_left = self.switchovers.get(*shard).is_none_or(|count| *count < SWITCHOVERS_PER_SHARD);
+            if !has_switchover_left || !self.has_reviewed(plan, shard, from) || !self.has_reviewed(plan, shard, to) {
+                return false;
+            }
+        }
+        let was_shown = |node: &NodeId| self.reviewed.nodes.values().flatten().any(|seen| seen.id == *node);
+        effects.admitted.iter().all(|(node, shard)| self.has_reviewed(plan, shard, node))
+            && effects.erased.iter().all(|(node, new_shard)| new_shard.is_none() && was_shown(node))
     }
 
     /// Whether the reviewers saw node `id` of `plan` in `shard`. A server can get a new ID when it restarts, so the

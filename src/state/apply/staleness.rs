@@ -46,8 +46,13 @@ impl Cluster {
         if reasons.is_empty() {
             reasons.extend(changed.find_edit_change(&at_start, record));
         }
+        if reasons.is_empty() {
+            for (shard, exposure) in changed.list_new_exposures(record, &record.acks) {
+                reasons.push(changed.describe_exposure(&shard, exposure));
+            }
+        }
         // A stricter policy also applies to plans that were proposed earlier.
-        if let Err(reason) = check_policy(self, plan) {
+        if let Err(reason) = check_policy(self, record) {
             reasons.push(format!("the policy is stricter now: {reason}"));
         }
         reasons

@@ -7,9 +7,6 @@ use slotkeeper_core::domain::{Action, ActionKind, Plan, Rejection, SlotSet};
 /// Checks the plan's structure: consecutive action ids, action sizes, no repeated slots and one wave per action.
 pub(super) fn check_actions(plan: &Plan) -> Result<(), Rejection> {
     let actions = &plan.body.actions;
-    if actions.is_empty() {
-        return Err(invalid_actions("must not be empty"));
-    }
     let mut seen_slots = SlotSet::new();
     let mut seen_keys = BTreeSet::new();
     for (number, action) in (1..).zip(actions) {

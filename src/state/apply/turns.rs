@@ -1,32 +1,62 @@
-//! Interrupts the active rollout for urgent work, and continues it afterwards.
+//! The queue of a cluster: the one place that starts, interrupts and continues rollouts.
 //!
-//! A *rollout* is the execution of a plan. Only one may act on a cluster at a time: it is *active*, or *has the turn*.
-//! An *urgent* plan, such as a failover, must not wait for hours behind a rebalance. Neither must a *maintenance*, in
-//! which an operator stops a node that the rollout still needs. [`take_turns`] runs after every command that has
-//! changed a cluster:
+//! Users, maintenances and the leader only *queue* a plan, by setting its `start_by`. [`take_turns`] runs after every
+//! command that has changed a cluster, and decides what acts next:
 //!
-//! 1. An urgent plan is approved and ready to start. `must_yield` becomes true, and the active rollout begins no more
-//!    actions.
-//! 2. When its last action has stopped, it is set aside on the stack `Cluster::interrupted`. Its *undo log*, which has
-//!    the values that a rollback would restore, goes with it. The urgent plan can now start.
-//! 3. When no work goes before it any more, the rollout becomes active again. It skips the actions that the urgent work
-//!    has made impossible.
+//! 1. If an urgent plan is queued, `must_yield` is true, and the active rollout begins no more actions. When its last
+//!    action has stopped, it is set aside on the stack `Cluster::interrupted`, together with its undo log.
+//! 2. The next queued plan starts. The state machine cannot query servers, so this needs a command whose submitter has
+//!    just checked them: the plan's proposal, or `Op::Start`. A failover thus takes a single log entry.
+//! 3. When no work goes before an interrupted rollout any more, it becomes active again. It skips the actions that the
+//!    urgent work has made impossible, and stops if the others now do more than was approved.
 //!
 //! The same steps, applied to a copy, predict the cluster that a new plan will find when it starts.
 
-use slotkeeper_core::domain::{PlanId, Rejection};
+use slotkeeper_core::domain::{PlanId, PlanState, Rejection};
 
 use super::active::{active_rollout, active_rollout_mut, end_when_idle, set_rollout_state};
-use super::{Context, Outcome, actions, remainder, rollout};
+use super::staleness::{check_startable, invalid_plan_state};
+use super::{Context, Outcome, actions, remainder, review, rollout};
 use crate::state::{AuditEvent, Cluster, Interruption};
 
-/// Interrupts the active rollout if other work must go first, and continues an interrupted one once none does. Starting
-/// the urgent plan is a separate command. The returned `Outcome` has the events for the audit log.
-pub(super) fn take_turns(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+/// Handles `Op::Start`: queues an approved plan in the name of the submitter.
+pub(super) fn enqueue(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
+    let record = cluster.record(id)?;
+    if record.state != PlanState::Approved {
+        return Err(invalid_plan_state(id, record.state, "start"));
+    }
+    // The submitter's check of the servers says nothing about the time after another rollout.
+    cluster.ensure_turn(record)?;
+    check_startable(cluster, record, context.now, "start")?;
+
+    let mut outcome = review::schedule_start(cluster, context, id, None)?;
+    if cluster.is_next(&cluster.plans[id], context.now) {
+        // The audit log shows the start instead.
+        outcome.audit.clear();
+        outcome.events.clear();
+    }
+    outcome.checked_plan = Some(id.clone());
+    Ok(outcome)
+}
+
+/// Interrupts the active rollout if other work must go first, starts the plan `checked` if it is next, and continues an
+/// interrupted rollout once nothing goes before it. The returned `Outcome` has the events for the audit log.
+pub(super) fn take_turns(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    checked: Option<&PlanId>,
+) -> Result<Outcome, Rejection> {
     let mut outcome = Outcome::default();
     if cluster.must_yield() {
         outcome.append(interrupt(cluster, context)?);
     }
+
+    if let Some(id) = checked
+        && cluster.is_next(&cluster.plans[id], context.now)
+    {
+        outcome.append(rollout::start(cluster, context, id)?);
+    }
+
     // This is a loop because a rollout that was aborted meanwhile can end as soon as it continues. No rollout is active
     // here, so `first_rollout` is the one that was interrupted last.
     while cluster.active.is_none() {
@@ -70,8 +100,9 @@ fn continue_next(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome
     // Mark the remaining actions that can no longer run, so that the rollout skips them.
     audit.extend(remainder::adapt(cluster, context, &id)?);
     let mut outcome = Outcome { audit, ..Outcome::default() };
-    // The urgent plan may have removed what had blocked the rollout.
+    // The urgent plan may have removed what had blocked the rollout, or added a risk that nobody has accepted.
     outcome.append(rollout::retry(cluster, context, &id)?);
+    outcome.audit.extend(rollout::stop_for_new_risk(cluster, &id)?);
     // If an operator has aborted the rollout during its interruption, it can end now.
     if cluster.active.is_some() {
         outcome.append(end_when_idle(cluster, context, &id, Vec::new()));

@@ -95,7 +95,7 @@ impl Model {
             }
             ActionKind::AssignSlots { .. } if is_rollback => Err(fail("an assignment is final".to_owned())),
             ActionKind::AssignSlots { from, to, ranges } => self.assign_slots(job, from.as_ref(), to, ranges),
-            ActionKind::Join { node, .. } if is_rollback => self.undo_join(job, node),
+            ActionKind::Join { .. } if is_rollback => self.undo_join(job),
             ActionKind::Join { node, replica_of } => self.join(job, node, replica_of.as_ref()),
             ActionKind::Remove { node } => self.remove(job, &job.topology, node),
             ActionKind::Promote { shard, from, .. } if is_rollback => self.switch_over(job, shard, from),
@@ -198,6 +198,7 @@ impl Model {
             self.admit(job, id);
         }
         match replica_of {
+            Some(_) if job.has_joined(id) && !self.entries[id].slots.is_empty() => Ok(()),
             Some(shard) if !is_returning => self.attach(&job.planned, id, shard),
             _ => Ok(()),
         }
@@ -208,14 +209,19 @@ impl Model {
         self.deeds.push(Deed { plan: job.plan.to_string(), server: number_of(id), kind: DeedKind::Joined });
     }
 
-    fn undo_join(&mut self, job: &Job, id: &NodeId) -> Result<(), Obstacle> {
-        match self.remove(job, &job.topology, id) {
-            Err(Obstacle::Error(error)) => {
-                let reason = Reason::new(error.to_string(), Remedy::AbortKeepingServer);
-                Err(Obstacle::Error(DriverError::Failed(reason)))
+    fn undo_join(&mut self, job: &Job) -> Result<(), Obstacle> {
+        let mut topology = Topology::clone(&job.topology);
+        for node in job.list_leaving_nodes() {
+            match self.remove(job, &topology, node) {
+                Err(Obstacle::Error(error)) => {
+                    let reason = Reason::new(error.to_string(), Remedy::AbortKeepingServer);
+                    return Err(Obstacle::Error(DriverError::Failed(reason)));
+                }
+                result => result?,
             }
-            result => result,
+            topology = topology.without(|id| id == node);
         }
+        Ok(())
     }
 
     /// Makes a node a replica of `shard`, and requires its link to be up.
@@ -335,7 +341,7 @@ impl Model {
 
     /// Ends an action that has stalled.
     fn give_up(&mut self, job: &Job, reason: Reason) -> DriverError {
-        if !job.ending && !job.is_ending() {
+        if !job.ending && !job.is_ending() && !job.must_make_way() {
             return DriverError::Incomplete(reason);
         }
         if let ActionKind::Join { node, .. } = &job.action.kind {
@@ -377,7 +383,15 @@ impl Servers {
                     (Reason::new("a replica is receiving a full copy", Remedy::AwaitSync), progressed_at)
                 }
             };
-            if stalled_since.elapsed() > STALL_TIMEOUT {
+            let has_stalled = stalled_since.elapsed() > STALL_TIMEOUT;
+            if let ActionKind::Join { node, replica_of: Some(_) } = &job.action.kind
+                && self.read().entries.contains_key(node)
+                && (job.must_make_way() || (has_stalled && job.is_ending() && job.has_joined(node)))
+            {
+                job.progress.record_unmoved(job.action.id, SlotSet::new());
+                return Ok(());
+            }
+            if has_stalled || job.must_make_way() {
                 return Err(self.read().give_up(job, reason));
             }
             if started.elapsed() >= REPORT_AFTER {

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use slotkeeper::state::{
     Change, ClaimReport, Cluster, Command, Derivation, Failover, HealthReport, Idempotency, MaintenanceStep,
-    ObservedAddress, Op, Place, Previous, ReplicaMigration, Request, State, SteerVerb,
+    ObservedAddress, Op, Patch, Place, Previous, Proposal, ReplicaMigration, Request, RequestKind, State, SteerVerb,
+    Switchover,
 };
 use slotkeeper_core::domain::{
     Ack, Action, ActionId, ActionKind, Actor, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterName,
@@ -209,10 +210,11 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
 fn health_op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
     let (cluster, node) = (id(words.word(1)), node_at(words.word(2), None, None));
     let nodes = vec![node.id.clone()];
-    let plan = |change| {
+    let propose = |request, change: Change| {
         let before = &state.clusters[&id::<slotkeeper_core::domain::ClusterName>(words.word(1))];
-        let after = before.with_changes(&[change]).unwrap();
-        Arc::new(parse_plan(&after, &Words::of(words.line.split_once("=>").unwrap().1), by, at))
+        let after = before.with_changes(std::slice::from_ref(&change)).unwrap();
+        let plan = parse_plan(&after, &Words::of(words.line.split_once("=>").unwrap().1), by, at);
+        Proposal::queued(request, vec![change], plan)
     };
     match words.word(0) {
         "health" => {
@@ -224,35 +226,37 @@ fn health_op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
             let from = variant(words.word(4).to_owned());
             Op::ReportElection { cluster, failover: Failover { shard, from, to: node.id } }
         }
-        "eject" => Op::Eject { cluster, nodes, plan: Some(plan(Change::DrainNode { node: node.id, lost: true })) },
-        "readmit" => Op::Readmit {
-            cluster,
-            nodes,
-            plan: plan(Change::UndrainNode { node: node.id }),
-            flushed: words.has("flushed"),
-        },
+        "eject" => {
+            let proposal = propose(Request::failover(nodes.clone()), Change::DrainNode { node: node.id, lost: true });
+            Op::Eject { cluster, nodes, proposal: Some(proposal) }
+        }
+        "readmit" => {
+            let mut proposal = propose(Request::readmission(nodes.clone()), Change::UndrainNode { node: node.id });
+            Arc::make_mut(&mut proposal.derivation).has_flushed_nodes = words.has("flushed");
+            Op::Readmit { cluster, nodes, proposal }
+        }
         other => panic!("unknown command {other:?}"),
     }
 }
 
-/// `maintain C begin|start|end KIND:NAME [of=OWNER] [base=V] [duration=MS] [forced] [=> P ACTION…]`.
+/// `maintain C begin|end KIND:NAME [of=OWNER] [base=V] [duration=MS] [forced] [=> P ACTION…]`.
 fn maintain(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
     let cluster: ClusterName = id(words.word(1));
     let current = &state.clusters[&cluster];
     let (kind, name) = words.word(3).split_once(':').unwrap();
     let target = serde_json::from_value(serde_json::json!({kind: name})).unwrap();
-    let plan = words.line.split_once("=>").map(|(_, line)| {
+    let proposal = words.line.split_once("=>").map(|(_, line)| {
         let mut plan = parse_plan(current, &Words::of(line), by, at);
         plan.intent.switchover = true;
-        Arc::new(plan)
+        let kind = RequestKind::Switchover(Switchover::of(plan.body.actions.iter().map(|action| &action.kind)));
+        Proposal::queued(Request { kind, limits: None }, Vec::new(), plan)
     });
     let step = match words.word(2) {
         "begin" => {
             let base = words.get("base").unwrap_or_else(|| current.version());
-            MaintenanceStep::Begin { base, duration_ms: words.get("duration"), plan }
+            MaintenanceStep::Begin { base, duration_ms: words.get("duration"), proposal }
         }
-        "start" => MaintenanceStep::Start,
-        _ => MaintenanceStep::End { plan, forced: words.has("forced") },
+        _ => MaintenanceStep::End { proposal, forced: words.has("forced") },
     };
     Op::Maintain {
         cluster,
@@ -333,7 +337,7 @@ fn change(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         Some(Arc::new(parse_plan(&after, &Words::of(line), by, at)))
     });
     let Some(plan) = plan else { return Op::Change { cluster, changes } };
-    let request = Arc::new(Request::of(&plan, &changes));
+    let request = Arc::new(Request { kind: RequestKind::Change(Patch::of(&changes)), limits: None });
     let amended = words.get("amends").map(Previous::Amended);
     let previous = words.get("refreshes").map(Previous::Refreshed).or(amended);
     let derivation = Derivation { previous, changes, ..Derivation::default() };

@@ -19,8 +19,8 @@ pub struct CauseView {
     /// A stable code: `action-waiting`, `action-failed`, `action-incomplete`, `action-rejected`, `action-warning`,
     /// `unsafe-to-continue`, `mover-failed`, `no-mover`, `fencing-failed`, `verification-failed`, `slots-open`,
     /// `commit-rejected`, `driver-unavailable`, `backing-off`, `outage`, `target-full`, `keys-evicted`, `restored`,
-    /// `action-stalled`, `actions-obsolete`, `clients-remain`, `shutdown-failed`, `values-left`, `data-loss` or
-    /// `possible-data-loss`.
+    /// `action-stalled`, `actions-obsolete`, `clients-remain`, `shutdown-failed`, `values-left`, `new-risk`,
+    /// `data-loss` or `possible-data-loss`.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub code: CauseCode,
     /// The id of the affected action, such as `a-1`.
@@ -95,7 +95,7 @@ impl CauseView {
 
 impl From<&Cause> for CauseView {
     fn from(cause: &Cause) -> Self {
-        let Cause { code, action, message, remedy, needs_decision } = cause.clone();
+        let Cause { code, action, message, remedy, needs_decision, .. } = cause.clone();
         let hint = remedy.as_ref().map(ToString::to_string);
         Self { code, action: action.map(|id| id.to_string()), message, hint, remedy_data: remedy, needs_decision }
     }

@@ -31,7 +31,7 @@ pub enum ActionStatus {
     Begun,
     /// Completed.
     Done,
-    /// Stopped part of the way, for example by a pause. The target owns the slots in `moved`.
+    /// Stopped part of the way, for example by a pause. The target owns the slots in `moved`, or a new replica still copies.
     Stopped,
     /// Failed. The source still owns the slots, except those in `moved`.
     Failed,
@@ -106,6 +106,9 @@ pub struct ProgressBody {
     pub actions_total: u32,
     /// Actions completed and not rolled back.
     pub actions_done: u32,
+    /// Actions that were left out, because an urgent plan has made them impossible.
+    #[serde(default)]
+    pub actions_skipped: u32,
     /// Actions in progress.
     pub actions_in_flight: u32,
     /// Actions that failed.
@@ -418,6 +421,7 @@ impl ProgressBody {
                 progress.slots_done += count_slots(&part);
             }
             match rollout.state_of(action.id) {
+                Some(ActionState::Done) if rollout.is_skipped(action.id) => progress.actions_skipped += 1,
                 Some(ActionState::Done) => progress.actions_done += 1,
                 Some(ActionState::Begun | ActionState::Reverting) => {
                     progress.actions_in_flight += 1;

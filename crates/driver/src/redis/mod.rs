@@ -288,9 +288,11 @@ impl Redis {
             {
                 Ok(())
             }
-            ActionKind::Join { node, .. } if is_rollback => {
-                self.restore_before_reset(job, node).await;
-                membership::undo_join(&self.servers, job, node).await
+            ActionKind::Join { .. } if is_rollback => {
+                for node in job.list_leaving_nodes() {
+                    self.restore_before_reset(job, node).await;
+                }
+                membership::undo_join(&self.servers, job).await
             }
             ActionKind::Join { node, replica_of } => {
                 membership::join(&self.pool, &self.servers, job, node, replica_of.as_ref()).await

@@ -68,6 +68,7 @@ pub(super) fn plan_title(
         parts.push(format!("balance {}", metric.as_str()));
     }
     match parts.as_slice() {
+        [] if actions.is_empty() => "Update the cluster without moving slots".to_owned(),
         [] => "Rebalance the cluster".to_owned(),
         [only] => only.sentence(),
         [first @ .., last] => format!("{} and {last}", first.join(", ")).sentence(),

@@ -5,11 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Goal, HealingMode, HealthStatus, NodeId, NodeState, Shard, ShardState};
+use slotkeeper_core::domain::{HealingMode, HealthStatus, NodeId, NodeState, Shard, ShardState};
 
 use super::{HealthChecker, failover_caller};
-use crate::controller::planning::task::Strategy;
-use crate::controller::{Caller, Change, Cluster, ControlError, Op};
+use crate::controller::{Caller, Change, Cluster, ControlError, Op, Request};
 use crate::state::Edit;
 
 impl HealthChecker {
@@ -21,9 +20,9 @@ impl HealthChecker {
         }
         let has_slots = cluster.table.count_of(&shard.id) > 0;
         if cluster.policy.healing == HealingMode::Automatic {
-            // An automatic failover normally runs in the log entry that proposes it. If it could not start, the next
-            // proposal replaces it.
-            has_slots || is_awaited_by_rollout(cluster, shard)
+            // An automatic failover normally runs in the log entry that proposes it. Otherwise the queue starts it.
+            let is_queued = cluster.open_failover().is_some_and(|open| open.is_queued() && open.changes_node(node));
+            !is_queued && (has_slots || is_awaited_by_rollout(cluster, shard))
         } else {
             // Reviewers are asked only once per outage.
             has_slots && !self.has_proposed_failover(cluster, node)
@@ -51,13 +50,15 @@ impl HealthChecker {
         let interrupted = cluster.at_interruption();
         let nodes = list_nodes_to_eject(&interrupted, failed);
         let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
-        // `DrainOnly` hands out the slots of the lost shards, and moves no others.
-        let strategy = Strategy::Rebalance(Goal::DrainOnly);
-        let plan = self.plan(caller, &interrupted.with_changes(&changes)?, &changes, strategy)?;
+        let after = interrupted.with_changes(&changes)?;
         // `nodes` is empty if the recorded health still calls the primaries healthy, although this leader's probes
         // fail. The operation then only closes the leader's earlier proposal.
-        let plan = if nodes.is_empty() { None } else { plan };
-        Ok(Op::Eject { cluster: self.cluster.clone(), plan, nodes })
+        let proposal = if nodes.is_empty() {
+            None
+        } else {
+            self.plan(caller, Request::failover(nodes.clone()), &after, &changes)?
+        };
+        Ok(Op::Eject { cluster: self.cluster.clone(), proposal, nodes })
     }
 
     /// Withdraws a proposed failover whose nodes have all recovered, or a return that another plan has done.

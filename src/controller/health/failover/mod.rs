@@ -2,19 +2,17 @@
 //! recovered ones back (`readmit`).
 //!
 //! Both are plans. The cluster's setting `healing` says who approves them: a person with `propose`, and the state
-//! machine with `automatic` (see `state::apply::failover`). With `report`, the leader proposes nothing.
+//! machine with `automatic` (see `state::apply::healing`). With `report`, the leader proposes nothing.
 
 mod eject;
 mod readmit;
 
-use std::sync::Arc;
-
-use slotkeeper_core::domain::{HealingMode, NodeId, Plan};
+use slotkeeper_core::domain::{HealingMode, NodeId};
 
 use super::HealthChecker;
 use crate::controller::planning::draft::draft;
 use crate::controller::planning::task::{Strategy, Task};
-use crate::controller::{Caller, Change, Cluster, ControlError, Op};
+use crate::controller::{Caller, Change, Cluster, ControlError, Op, Proposal, Request, RequestKind};
 
 impl HealthChecker {
     /// Takes the step that the health of the nodes calls for, if there is one.
@@ -46,20 +44,25 @@ impl HealthChecker {
         }
     }
 
-    /// Plans for the cluster `after`, which already has `changes`. Returns `None` if no action is needed.
+    /// Plans `request` for the cluster `after`, which already has `changes`. Returns `None` if no action is needed.
     fn plan(
         &self,
         caller: &Caller,
+        request: Request,
         after: &Cluster,
         changes: &[Change],
-        strategy: Strategy,
-    ) -> Result<Option<Arc<Plan>>, ControlError> {
+    ) -> Result<Option<Proposal>, ControlError> {
+        let strategy = match request.kind {
+            RequestKind::Rebalance { goal, .. } => Strategy::Rebalance(goal),
+            _ => Strategy::Resize,
+        };
         let mut task = Task::new(strategy, changes.to_vec());
         task.difference.failing = self.tracker.list_failing(after);
         task.reason = caller.reason.clone().unwrap_or_default();
         let now = self.controller.now();
         let random = &|| self.controller.random().bits();
-        Ok(draft(after, &task, caller, now, random, None)?.plan.map(Arc::new))
+        let plan = draft(after, &task, caller, now, random, None)?.plan;
+        Ok(plan.map(|plan| Proposal::queued(request, changes.to_vec(), plan)))
     }
 }
 

@@ -3,13 +3,14 @@
 //! Such a server can still have cached values from before its outage, which may be stale by now. With the policy
 //! `flush_on_return`, the leader deletes them first. Otherwise the plan warns of them.
 
+use std::sync::Arc;
+
 use slotkeeper_core::domain::{HealthStatus, NodeId, Shard};
 use slotkeeper_driver::health::contains_server;
 use tracing::warn;
 
 use super::{HealthChecker, failover_caller};
-use crate::controller::planning::task::Strategy;
-use crate::controller::{Change, Cluster, ControlError, Op};
+use crate::controller::{Change, Cluster, ControlError, Op, Request};
 use crate::state::UndoLog;
 
 impl HealthChecker {
@@ -21,7 +22,8 @@ impl HealthChecker {
         let caller = failover_caller("return of", cluster, nodes.iter());
         let changes: Vec<_> = nodes.iter().map(|node| Change::UndrainNode { node: node.clone() }).collect();
         let mut after = cluster.with_changes(&changes)?;
-        let Some(mut plan) = self.plan(&caller, &after, &changes, Strategy::Resize)? else { return Ok(()) };
+        let request = Request::readmission(nodes.clone());
+        let Some(mut proposal) = self.plan(&caller, request.clone(), &after, &changes)? else { return Ok(()) };
 
         let may_flush = cluster.policy.health.flush_on_return && self.are_exclusive(cluster, &nodes).await;
         // Confirm that the topology is still current. Otherwise, a deposed leader could flush a node that the new
@@ -30,13 +32,13 @@ impl HealthChecker {
         if self.controller.cluster(&self.cluster)?.version() != cluster.version() {
             return Ok(());
         }
-        let flushed = may_flush && self.flush(cluster, &nodes).await;
-        if flushed {
+        if may_flush && self.flush(cluster, &nodes).await {
             // Flushed nodes have no stale values, so plan again without the warning.
             forget_that_nodes_were_lost(&mut after);
-            plan = self.plan(&caller, &after, &changes, Strategy::Resize)?.unwrap_or(plan);
+            proposal = self.plan(&caller, request, &after, &changes)?.unwrap_or(proposal);
+            Arc::make_mut(&mut proposal.derivation).has_flushed_nodes = true;
         }
-        self.submit(&caller, Op::Readmit { cluster: self.cluster.clone(), nodes, plan, flushed }).await
+        self.submit(&caller, Op::Readmit { cluster: self.cluster.clone(), nodes, proposal }).await
     }
 
     fn list_recovered_primaries(&self, cluster: &Cluster) -> Vec<NodeId> {

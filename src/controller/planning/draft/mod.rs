@@ -11,14 +11,14 @@ mod review;
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    Base, Goal, Instant, Intent, Invalid, NodeId, Plan, PlanBody, PlanId, Rejection, Shard, ShardBounds, ShardId,
-    ShardState, Statistics, Weight,
+    Base, Instant, Intent, Invalid, NodeId, Plan, PlanBody, PlanId, Rejection, Shard, ShardBounds, ShardId, ShardState,
+    Statistics, Weight,
 };
 use slotkeeper_planner::Input;
 
 use self::action_size::ActionSize;
 use self::no_plan::describe_no_plan;
-use self::review::{count_required_approvals, run_checks};
+use self::review::{add_to_roll, run_checks};
 use super::actions::plan_actions;
 use super::estimates::add_estimates;
 use super::inputs::{Observations, lost_shards};
@@ -27,6 +27,7 @@ use super::roles::{order_removals, will_join};
 use super::scope::find_scope;
 use super::task::{Strategy, Task};
 use crate::controller::{Caller, Cluster, ControlError, ids};
+use crate::state::Effects;
 
 /// A plan's JSON may take this many bytes, plus [`PLAN_BYTES_PER_NODE`] for each node. This bounds the state's size.
 const PLAN_BASE_BYTES: usize = 512 * 1024;
@@ -73,7 +74,7 @@ pub fn draft(
     let remove = list_removals_without_action(cluster, task, &body)?;
     // A server is stopped by the action that removes it, so without such an action the option has no effect.
     let shutdown = task.difference.node_actions.shutdown && body.removed_nodes().next().is_some();
-    if body.actions.is_empty() {
+    if body.actions.is_empty() && !task.needs_plan {
         let reason = describe_no_plan(cluster, &task.strategy, body, &scope, facts);
         return Ok(Draft { plan: None, no_plan_reason: Some(reason) });
     }
@@ -95,8 +96,7 @@ pub fn draft(
         Some(predecessor) => predecessor.plan.author.clone(),
         None => caller.actor.principal.clone(),
     };
-    let approvals_required = count_required_approvals(cluster, &author, &body, &checks);
-    let plan = Plan {
+    let mut plan = Plan {
         id: new_plan_id(cluster, random),
         supersedes: task.superseded().cloned(),
         reverts: task.strategy.reverted_plan().cloned(),
@@ -107,13 +107,18 @@ pub fn draft(
         body,
         checks,
         limits,
-        approvals_required,
+        approvals_required: 0,
         author_may_approve: cluster.policy.author_may_approve,
         tokens_may_approve: cluster.policy.tokens_may_approve,
         author,
         created_at: now,
         expires_at: now.plus_ms(cluster.policy.ttl_ms),
     };
+    let edits = cluster.list_edits();
+    plan.approvals_required = cluster.count_required_approvals(&plan, &Effects::new(&plan, &edits));
+    if let Some(roll) = &task.roll {
+        add_to_roll(&mut plan, roll);
+    }
     check_size(&plan, cluster.nodes.len())?;
     Ok(Draft { plan: Some(plan), no_plan_reason: None })
 }
@@ -135,14 +140,13 @@ fn check_statistics_age(statistics: Option<&Statistics>, now: Instant) -> Result
 /// Returns the shards as the planner should see them. Those that must not get slots have the weight zero.
 fn list_shards(cluster: &Cluster, strategy: &Strategy, lost: &BTreeSet<ShardId>) -> Vec<Shard> {
     let reassigns_during_rollout = cluster.has_rollout() && !lost.is_empty();
-    let is_cache_failover = *strategy == Strategy::Rebalance(Goal::DrainOnly);
     let mut shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
     for shard in &mut shards {
         if reassigns_during_rollout && is_joining_or_leaving(cluster, shard) {
             shard.weight = Weight::ZERO;
         }
         // A dead primary stays in service if a person has rejected its failover, but it must not get more slots.
-        if is_cache_failover && cluster.is_ejection_declined(&shard.primary) {
+        if strategy.is_failover() && cluster.is_ejection_declined(&shard.primary) {
             shard.weight = Weight::ZERO;
         }
     }

@@ -1,8 +1,8 @@
-//! Determines what the review of a plan involves: the results of its checks, and the number of approvals.
+//! Determines what the review of a plan involves: the results of its checks, and what an approval covers.
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{Check, FindingCode, Goal, Limits, PlanBody, Principal};
+use slotkeeper_core::domain::{Check, Finding, FindingCode, Goal, Limits, Plan, PlanBody};
 use slotkeeper_planner::{self as planner, Facts, Input, ReviewInput};
 
 use crate::controller::Cluster;
@@ -20,6 +20,9 @@ pub(super) fn run_checks(
     limits: &Limits,
     facts: Option<&Facts>,
 ) -> Vec<Check> {
+    if body.actions.is_empty() {
+        return Vec::new();
+    }
     let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
     let mut checks = planner::checks(&ReviewInput {
         input,
@@ -39,8 +42,8 @@ pub(super) fn run_checks(
     });
     checks.retain(|check| is_relevant(&task.strategy, check.name));
     let interrupts_rollout = cluster.has_rollout();
-    if interrupts_rollout {
-        // Uneven and half-drained shards are the work that the interrupted rollout has left to do.
+    if interrupts_rollout || task.strategy.is_failover() {
+        // Uneven and half-drained shards are the work that other rollouts have left to do.
         checks.retain(|check| !matches!(check.name, FindingCode::OffBalance | FindingCode::NotEmptied));
     }
     let has_later_moves = body.has_moves() && !cluster.driver.capabilities().runs_at_once;
@@ -68,15 +71,16 @@ const fn is_relevant(strategy: &Strategy, check: FindingCode) -> bool {
     }
 }
 
-/// Returns how many approvals the plan needs. A small plan of a user needs none, unless it has a risk to acknowledge.
-pub(super) fn count_required_approvals(cluster: &Cluster, author: &Principal, body: &PlanBody, checks: &[Check]) -> u8 {
-    if author.is_system() {
-        // The leader has proposed this plan itself, so it needs an approval even if users' plans need none. The
-        // policy's `healing` setting decides whether the leader may go ahead without a person.
-        cluster.policy.approvals.max(1)
-    } else if cluster.is_small_plan(body) && !checks.iter().any(|check| check.needs_ack) {
-        0
-    } else {
-        cluster.policy.approvals
+/// Adapts `plan` to a roll, which restarts every node under one approval.
+pub(super) fn add_to_roll(plan: &mut Plan, roll: &str) {
+    // This check warns that the former primary runs an older version, and could not load a full copy from the promoted
+    // replica. A roll upgrades the former primary next, so the warning does not apply.
+    plan.checks.retain(|check| check.name != FindingCode::DataFormat);
+    // The approval of this plan also covers the later switchovers of the roll, and the reviewers must see that.
+    if plan.approvals_required > 0 {
+        plan.intent.roll = Some(roll.to_owned());
+        let nodes = plan.nodes.values().flatten().count() - plan.body.removed_nodes().count();
+        let finding = Finding::CoversRoll { author: Box::new(plan.author.clone()), nodes };
+        plan.checks.push(finding.into());
     }
 }

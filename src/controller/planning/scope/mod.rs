@@ -39,9 +39,9 @@ pub struct MoveScope {
 /// Returns the scope of `task`. `cluster` must already have the task's changes, and `input` is the planner's view of
 /// it.
 pub fn find_scope(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<MoveScope, PlanError> {
-    if cluster.has_rollout() {
-        // The plan interrupts a rollout, whose moves it must leave alone. It only gives new owners to the slots of
-        // shards whose nodes are all dead, because no node serves those.
+    if cluster.has_rollout() || task.strategy.is_failover() {
+        // The plan must leave the moves of other requests alone, such as those of the rollout that it interrupts. It only
+        // gives new owners to the slots of shards whose nodes are all dead, because no node serves those.
         let unserved = count_lost_slots(cluster, input);
         let goal = Some(Goal::Budget { max_moves: unserved });
         return Ok(MoveScope { goal, shards: Some(Resizes::new()), forbids_moves: unserved == 0, note: None });

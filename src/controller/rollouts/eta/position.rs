@@ -40,7 +40,9 @@ impl Position {
             total += count_slots(action);
             // A move can stop halfway, for example for a pause. Its *completed part* is the slots that have moved and
             // are not being moved back. Its *active part* is the slots that it is working on.
-            if let Some(part) = rollout.completed_part(action) {
+            if rollout.is_skipped(action.id) {
+                done += count_slots(action);
+            } else if let Some(part) = rollout.completed_part(action) {
                 done += count_slots(&part);
             }
             if rollout.state_of(action.id).is_some_and(ActionState::is_in_flight) {

@@ -13,7 +13,7 @@ use slotkeeper_core::domain::{ActionId, Arrival, Cause, DataLossReport, NodeId, 
 use slotkeeper_driver::{StopSignal, Transfer};
 
 use self::observe::ActionStart;
-pub use self::retries::ATTEMPTS_MAX;
+pub use self::retries::{ATTEMPTS_MAX, HealthWatch};
 use self::retries::{Backoff, Deferral};
 use super::limits;
 use crate::executor::backoff::{AutomaticBackoff, RecoveryWait};
@@ -105,6 +105,10 @@ pub struct LocalProgress {
     /// Whether that work is a plan that repairs or assigns slots. It will also close the slots that a stuck move has
     /// left `MIGRATING`, so the runner may give that move up.
     pub yields_to_repair: bool,
+    /// Whether it must yield to a plan that ends an outage.
+    pub yields_to_outage: bool,
+    /// What the runner has seen of the servers while the rollout was blocked.
+    pub health: HealthWatch,
     /// The promotions of replicas that must not begin yet, because the leader is still copying values to or from their
     /// shard. Only a *cache* has these, whose standalone servers cannot migrate keys themselves.
     pub held_promotions: BTreeSet<ActionId>,
@@ -137,7 +141,7 @@ pub struct OutageWait {
 }
 
 impl LocalProgress {
-    pub const fn new(now_ms: u64) -> Self {
+    pub fn new(now_ms: u64) -> Self {
         Self {
             undispatched: BTreeSet::new(),
             executing: BTreeSet::new(),
@@ -168,6 +172,8 @@ impl LocalProgress {
             transfers: BTreeMap::new(),
             must_yield: false,
             yields_to_repair: false,
+            yields_to_outage: false,
+            health: HealthWatch::default(),
             held_promotions: BTreeSet::new(),
             filling: BTreeSet::new(),
             surveys_max: limits::SURVEYS_MAX,

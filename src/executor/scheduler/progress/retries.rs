@@ -6,7 +6,9 @@
 //! | It is partly applied | `mark_incomplete` | 1, 2, 4, 5, 5, ... | An abort or a repair gives it up |
 //! | It could not begin or be reverted | `defer` | 1, 2, 4, 8, 16, 30, ... | The rollout blocks; a rollback goes on |
 
-use slotkeeper_core::domain::{ActionId, Activity, Cause, PlanState};
+use std::collections::BTreeSet;
+
+use slotkeeper_core::domain::{ActionId, Activity, Cause, NodeId, PlanState};
 
 use super::LocalProgress;
 
@@ -52,12 +54,37 @@ impl Deferral {
     }
 }
 
+/// Decides when a rollout that a passing failure has blocked is tried again. A failure that the health of the servers
+/// does not explain thus gets one more attempt, instead of endless ones.
+#[derive(Debug, Default)]
+pub struct HealthWatch {
+    /// The nodes that did not reply at the last look.
+    silent: BTreeSet<NodeId>,
+    /// The number of actions that were done at the last retry.
+    done_at_retry: Option<usize>,
+}
+
+impl HealthWatch {
+    /// Takes in the nodes that are `silent` now, and the number of `done` actions.
+    pub fn is_retry_due(&mut self, silent: BTreeSet<NodeId>, done: usize) -> bool {
+        let has_recovery = !self.silent.is_subset(&silent);
+        // The trouble can have ended before this first look.
+        let is_first_look = self.done_at_retry != Some(done) && silent.is_empty();
+        self.silent = silent;
+        if has_recovery || is_first_look {
+            self.done_at_retry = Some(done);
+        }
+        has_recovery || is_first_look
+    }
+}
+
 impl LocalProgress {
     /// Schedules a retry after a transient error, or fails the action after [`ATTEMPTS_MAX`] attempts.
     pub fn retry_later(&mut self, id: ActionId, cause: Cause, now_ms: u64) {
         let attempts = self.retries.get(&id).map_or(0, |retry| retry.attempts) + 1;
         if attempts >= ATTEMPTS_MAX {
-            self.failed.insert(id, Cause { message: format!("{} ({attempts} attempts)", cause.message), ..cause });
+            let message = format!("{} ({attempts} attempts)", cause.message);
+            self.failed.insert(id, Cause { message, may_pass: true, ..cause });
         } else {
             let not_before_ms = now_ms + (RETRY_MS << (attempts - 1));
             self.retries.insert(id, Backoff { attempts, not_before_ms });

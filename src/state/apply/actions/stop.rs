@@ -3,12 +3,12 @@
 //! If a move of the slots 0-99 stops after slot 39, the slots 0-39 get their new owner and the action is `Stopped`. A
 //! resume then moves 40-99, and a rollback returns 0-39.
 
-use slotkeeper_core::domain::{ActionId, ActionKind, ActionState, Arrival, PlanId, Rejection, SlotSet};
+use slotkeeper_core::domain::{Action, ActionId, ActionKind, ActionState, Arrival, PlanId, Rejection, SlotSet};
 
 use super::finish::record_arrival;
 use super::{direction_in_flight, reject, resolve, set_progress, with_merged};
 use crate::state::apply::active::{active_rollout, active_rollout_mut, end_when_idle};
-use crate::state::apply::effect::{Direction, apply_stop};
+use crate::state::apply::effect::{Direction, apply_stop, apply_success};
 use crate::state::apply::{Context, Outcome};
 use crate::state::{AuditEvent, Cluster};
 
@@ -25,6 +25,10 @@ pub(in crate::state::apply) fn stop(
     let (parts, _) = resolve(cluster, context, id, &with_merged(cluster, id, &[job]), "stop")?;
     for part in &parts {
         let is_redis_cluster = cluster.driver.capabilities().observes_nodes;
+        if is_redis_cluster && let ActionKind::Join { replica_of: Some(_), .. } = &part.kind {
+            stop_join(cluster, context, id, part)?;
+            continue;
+        }
         if !is_redis_cluster || !matches!(part.kind, ActionKind::MoveSlots { .. }) {
             return Err(reject(part.id, "only a move between two servers can stop part of the way".to_owned()));
         }
@@ -36,6 +40,15 @@ pub(in crate::state::apply) fn stop(
     }
     let event = AuditEvent::ActionStopped { action: job, unmoved_slots: unmoved.len() };
     Ok(end_when_idle(cluster, context, id, vec![event]))
+}
+
+/// Records that a replica is a member, and has yet to finish its first copy. The action runs again to wait for that.
+fn stop_join(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, join: &Action) -> Result<(), Rejection> {
+    if direction_in_flight(active_rollout(cluster, id, "stop")?, join.id)? == Direction::Reverse {
+        return Err(reject(join.id, "the rollback of a join cannot stop part of the way".to_owned()));
+    }
+    apply_success(cluster, join, Direction::Forward, None);
+    set_progress(cluster, context, id, join.id, ActionState::Stopped, |progress| progress.error = None)
 }
 
 /// Gives a move that has stopped the state that matches the owners of its slots.

@@ -9,7 +9,7 @@
 //! 3. `Restoring`: the script has asked to end the maintenance, and a plan makes A the primary again. For memcached,
 //!    the leader copies the cached values back to A. The maintenance ends after that.
 //!
-//! A plan may need approvals. It is *open* until it starts, and its execution is a *rollout*.
+//! Each plan is reviewed and queued like any other, so it runs even if the script does not come back.
 //!
 //! The controller has checked the live servers before it submits a step, but two requests can pass that check at the
 //! same time, one for A and one for B. `check_primaries` therefore refuses a request that would leave a shard with a
@@ -20,15 +20,13 @@ mod prune;
 mod queries;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionKind, Maintenance, MaintenanceKey, MaintenanceState, NodeId, Permission, Plan, PlanBody, PlanState,
-    Rejection, Version,
+    ActionKind, Maintenance, MaintenanceKey, MaintenanceState, NodeId, Permission, PlanBody, Rejection, Version,
 };
 
-use super::{Context, Outcome, propose, review, roll, rollout};
-use crate::state::{AuditEvent, Change, Cluster, MaintenanceStep, SteerVerb};
+use super::{Context, Outcome, propose, review, rollout};
+use crate::state::{AuditEvent, Change, Cluster, MaintenanceStep, PlanRecord, Previous, Proposal, SteerVerb};
 
 /// The longest expected duration of a maintenance.
 const DURATION_MAX_MS: u64 = 365 * 24 * 3_600_000;
@@ -46,24 +44,18 @@ pub(super) fn advance(
         return Err(Rejection::Forbidden { role: context.by.role.to_string(), action });
     }
     let outcome = match step {
-        MaintenanceStep::Begin { base, duration_ms, plan } => {
-            begin(cluster, context, key, *base, *duration_ms, plan.as_ref())?
+        MaintenanceStep::Begin { base, duration_ms, proposal } => {
+            begin(cluster, context, key, *base, *duration_ms, proposal.as_ref())?
         }
-        MaintenanceStep::Start => {
-            let record = cluster.maintenance_plan(key);
-            let plan =
-                record.ok_or_else(|| Rejection::not_found("plan for the maintenance of", &key.target))?.plan.id.clone();
-            return rollout::start(cluster, context, &plan);
-        }
-        MaintenanceStep::Rejoin { changes, plan } => rejoin(cluster, context, key, changes, plan)?,
+        MaintenanceStep::Rejoin { proposal } => rejoin(cluster, context, key, proposal)?,
         MaintenanceStep::Refill => refill(cluster, context, key)?,
         MaintenanceStep::UndoRejoin => return undo_rejoin(cluster, context, key),
-        MaintenanceStep::End { plan, forced } => end(cluster, context, key, plan.as_ref(), *forced)?,
+        MaintenanceStep::End { proposal, forced } => end(cluster, context, key, proposal.as_ref(), *forced)?,
     };
     Ok(Outcome { subject: Some(key.target.name().to_owned()), ..outcome })
 }
 
-/// Creates a maintenance or repeats its request. Without a `plan`, also grants it. `base` is the topology version for
+/// Creates a maintenance or repeats its request. Without a `proposal`, also grants it. `base` is the topology version for
 /// which the controller has checked the live nodes.
 fn begin(
     cluster: &mut Cluster,
@@ -71,7 +63,7 @@ fn begin(
     key: &MaintenanceKey,
     base: Version,
     duration_ms: Option<u64>,
-    plan: Option<&Arc<Plan>>,
+    proposal: Option<&Proposal>,
 ) -> Result<Outcome, Rejection> {
     if duration_ms.is_some_and(|duration_ms| !(1..=DURATION_MAX_MS).contains(&duration_ms)) {
         return Err(Rejection::invalid("duration", &"must be between 1ms and 365d"));
@@ -81,6 +73,7 @@ fn begin(
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
     let nodes = cluster.select_maintenance_nodes(key)?;
+    let plan = proposal.map(|proposal| &proposal.plan);
     // This request replaces the plan of an earlier one, if that has not started.
     let mut outcome = withdraw_plan(cluster, context, key)?;
     let before = cluster.maintenance_of(key).cloned();
@@ -116,9 +109,9 @@ fn begin(
     store(cluster, maintenance.clone());
     check_primaries(cluster, &maintenance.nodes, plan.map(|plan| &plan.body))?;
     let target = key.target.clone();
-    if let Some(plan) = plan {
+    if let Some(proposal) = proposal {
         outcome.audit.push(AuditEvent::MaintenanceRequested { target });
-        outcome.append(switch_over(cluster, context, plan)?);
+        outcome.append(propose::submit(cluster, context, proposal)?);
     } else if is_changed {
         outcome.audit.push(AuditEvent::MaintenanceGranted { target });
     }
@@ -132,31 +125,18 @@ fn have_members_changed_since(cluster: &Cluster, base: Version) -> bool {
     base.generation != cluster.generation || !epochs_with_present_members.contains(&base.epoch)
 }
 
-/// Runs a plan that takes the servers which have lost their node IDs back as replicas.
+/// Proposes a plan that takes the servers which have lost their node IDs back as replicas.
 fn rejoin(
     cluster: &mut Cluster,
     context: &Context<'_>,
     key: &MaintenanceKey,
-    changes: &[Change],
-    plan: &Arc<Plan>,
+    proposal: &Proposal,
 ) -> Result<Outcome, Rejection> {
     let granted = cluster.maintenance_of(key).filter(|maintenance| maintenance.state == MaintenanceState::Granted);
     let maintenance = granted.cloned().ok_or_else(|| Rejection::not_found("granted maintenance of", &key.target))?;
-    // The role `maintainer` may not propose plans in general, so this plan must do nothing else.
-    let is_own_replica = |id: &NodeId| maintenance.nodes.contains(id) && !cluster.is_primary(id);
-    let mut added = changes.iter().flat_map(Change::new_nodes);
-    let keeps_addresses = added.all(|node| cluster.nodes.at(&node.host, node.port).is_some_and(is_own_replica));
-    let only_replaces = plan.body.actions.iter().all(|action| match &action.kind {
-        ActionKind::Join { replica_of, .. } => replica_of.is_some(),
-        ActionKind::Remove { node } => is_own_replica(node),
-        _ => false,
-    });
-    if !keeps_addresses || !only_replaces {
-        return Err(Rejection::invalid("plan", &"must only replace replicas of the maintenance at their addresses"));
-    }
     let mut outcome = withdraw_plan(cluster, context, key)?;
-    store(cluster, Maintenance { plan: Some(plan.id.clone()), ..maintenance });
-    outcome.append(run_plan(cluster, context, plan, changes.to_vec())?);
+    store(cluster, Maintenance { plan: Some(proposal.plan.id.clone()), ..maintenance });
+    outcome.append(propose::submit(cluster, context, proposal)?);
     Ok(outcome)
 }
 
@@ -183,19 +163,20 @@ fn refill(cluster: &mut Cluster, context: &Context<'_>, key: &MaintenanceKey) ->
     Ok(outcome)
 }
 
-/// Ends the maintenance. With a `plan`, which restores the former primaries, it ends only when that plan does.
+/// Ends the maintenance. With a `proposal`, which restores the former primaries, it ends only when that plan does.
 fn end(
     cluster: &mut Cluster,
     context: &Context<'_>,
     key: &MaintenanceKey,
-    plan: Option<&Arc<Plan>>,
+    proposal: Option<&Proposal>,
     forced: bool,
 ) -> Result<Outcome, Rejection> {
     let Some(maintenance) = cluster.maintenance_of(key).cloned() else { return Ok(Outcome::default()) };
     let mut outcome = withdraw_plan(cluster, context, key)?;
-    if let Some(plan) = plan {
-        store(cluster, Maintenance { state: MaintenanceState::Restoring, plan: Some(plan.id.clone()), ..maintenance });
-        outcome.append(switch_over(cluster, context, plan)?);
+    if let Some(proposal) = proposal {
+        let plan = Some(proposal.plan.id.clone());
+        store(cluster, Maintenance { state: MaintenanceState::Restoring, plan, ..maintenance });
+        outcome.append(propose::submit(cluster, context, proposal)?);
     } else {
         cluster.maintenance.retain(|other| other.key != *key);
         outcome.audit.push(AuditEvent::MaintenanceEnded { target: key.target.clone(), forced });
@@ -236,29 +217,36 @@ fn withdraw_plan(cluster: &mut Cluster, context: &Context<'_>, key: &Maintenance
     review::end(cluster, context, &plan, review::Decision::Withdrawn)
 }
 
-/// Runs a plan that may do nothing but switch over, and replace no other plan.
-fn switch_over(cluster: &mut Cluster, context: &Context<'_>, plan: &Arc<Plan>) -> Result<Outcome, Rejection> {
-    let promotes = plan.body.actions.iter().all(|action| matches!(action.kind, ActionKind::Promote { .. }));
-    if !promotes || !plan.intent.switchover || plan.supersedes.is_some() {
-        return Err(Rejection::invalid("plan", &"must only switch primaries over"));
-    }
-    run_plan(cluster, context, plan, Vec::new())
-}
+/// Called for each new plan. If it is a refresh of the plan of a maintenance, it takes that plan's place.
+///
+/// # Errors
+/// Fails if the plan of a maintenance does more than switch over or rejoin, because the role `maintainer` may not
+/// propose plans in general.
+pub(super) fn adopt_plan(cluster: &mut Cluster, record: &PlanRecord) -> Result<(), Rejection> {
+    let plan = &record.plan;
+    let own_id = match &record.derivation.previous {
+        Some(Previous::Refreshed(old)) if !cluster.is_for_maintenance(&plan.id) => old,
+        Some(_) if cluster.is_for_maintenance(&plan.id) => {
+            return Err(Rejection::invalid("plan", &"must not replace another plan"));
+        }
+        _ => &plan.id,
+    };
+    let Some(index) = cluster.maintenance.iter().position(|known| known.plan.as_ref() == Some(own_id)) else {
+        return Ok(());
+    };
 
-/// Proposes `plan`, and starts it if it needs no review and no other rollout is unfinished.
-fn run_plan(
-    cluster: &mut Cluster,
-    context: &Context<'_>,
-    plan: &Arc<Plan>,
-    changes: Vec<Change>,
-) -> Result<Outcome, Rejection> {
-    let mut outcome = propose::propose_own(cluster, context, changes, plan)?;
-    // A *roll* restarts all nodes in turn. The approval of its first plan also covers the later ones.
-    outcome.audit.extend(roll::approve_if_covered(cluster, plan, context.now)?);
-    // If the plan cannot start here, the caller's next request submits `MaintenanceStep::Start`.
-    let record = &cluster.plans[&plan.id];
-    if record.state == PlanState::Approved && !cluster.has_rollout() {
-        outcome.append(rollout::start(cluster, context, &plan.id)?);
+    let effects = record.effects();
+    let is_own_replica = |id: &NodeId| cluster.maintenance[index].nodes.contains(id) && !cluster.is_primary(id);
+    let only_switches_over = effects.admitted.is_empty() && effects.erased.is_empty() && effects.edits.is_empty();
+    let mut added = record.derivation.changes.iter().flat_map(Change::new_nodes);
+    let only_rejoins = effects.promotions.is_empty()
+        && added.all(|node| cluster.nodes.at(&node.host, node.port).is_some_and(is_own_replica))
+        && effects.erased.iter().all(|(node, new_shard)| new_shard.is_none() && is_own_replica(node));
+    let is_permitted = if plan.intent.switchover { only_switches_over } else { only_rejoins };
+    if !is_permitted || effects.touches_data() {
+        let reason = "must only switch primaries over, or replace replicas of the maintenance at their addresses";
+        return Err(Rejection::invalid("plan", &reason));
     }
-    Ok(outcome)
+    cluster.maintenance[index].plan = Some(plan.id.clone());
+    Ok(())
 }

@@ -2,12 +2,10 @@
 
 use slotkeeper_core::domain::{ActionState, Activity, Plan, PlanId, PlanState, Rejection, Rollout};
 
-use crate::state::apply::active::{
-    active_rollout, active_rollout_mut, end_when_idle, find_early_end, finish_rollout, set_rollout_state,
-};
+use crate::state::apply::active::{active_rollout, find_early_end, finish_rollout};
 use crate::state::apply::review::plan_outcome;
 use crate::state::apply::staleness::invalid_plan_state;
-use crate::state::apply::{Context, Outcome, actions};
+use crate::state::apply::{Context, Outcome};
 use crate::state::{AuditEvent, Cluster};
 
 /// Ends a rollout. Success requires that all actions are done and all slots have their planned owners.
@@ -58,26 +56,4 @@ fn check_all_done(cluster: &Cluster, plan: &Plan, rollout: &Rollout) -> Result<(
         }
     }
     Ok(())
-}
-
-/// Aborts the active rollout of a cluster that moves no data, if any, within this log entry. An automatic failover uses
-/// this to drop the actions of its plan that go beyond the failover.
-///
-/// Moves in flight count as finished. Clients can still fetch their values from the previous owners for the usual time.
-pub(in crate::state::apply) fn abort_at_once(
-    cluster: &mut Cluster,
-    context: &Context<'_>,
-) -> Result<Outcome, Rejection> {
-    let Some(id) = cluster.active.clone() else { return Ok(Outcome::default()) };
-    set_rollout_state(cluster, &id, PlanState::Running(Activity::Aborting));
-    let rollout = active_rollout_mut(cluster, &id)?;
-    rollout.reason = context.reason.map(str::to_owned);
-    let in_flight: Vec<_> = rollout.in_flight().collect();
-    let mut outcome = if in_flight.is_empty() {
-        end_when_idle(cluster, context, &id, Vec::new())
-    } else {
-        actions::finish(cluster, context, &id, &in_flight, None, &[])?
-    };
-    outcome.audit.insert(0, AuditEvent::PlanPreempted { plan: id });
-    Ok(outcome)
 }

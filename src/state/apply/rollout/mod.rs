@@ -15,8 +15,8 @@ mod reports;
 mod start;
 mod steer;
 
-pub(super) use self::complete::{abort_at_once, complete};
+pub(super) use self::complete::complete;
 pub(super) use self::evidence::{add_checkpoints, set_claim, set_migrated, set_target_memory};
 pub(super) use self::reports::{block, report_data_loss, set_cause, warn};
-pub(super) use self::start::{open_rollout, start};
-pub(super) use self::steer::{retry, steer, throttle};
+pub(super) use self::start::start;
+pub(super) use self::steer::{retry, steer, stop_for_new_risk, throttle};

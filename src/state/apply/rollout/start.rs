@@ -5,36 +5,38 @@
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{HealthStatus, PlanId, PlanVerb, Rejection, Rollout, SHORTFALLS_MAX};
+use slotkeeper_core::domain::{ActionState, HealthStatus, PlanId, PlanVerb, Rejection, Rollout, SHORTFALLS_MAX};
 
 use super::complete;
+use crate::state::apply::active::active_rollout;
 use crate::state::apply::edit::apply_changes;
-use crate::state::apply::policy::check_policy;
-use crate::state::apply::staleness::{check_startable, invalid_plan_state};
 use crate::state::apply::{Context, Outcome, actions, health, review, roll};
 use crate::state::{AuditEvent, Cluster};
 
-/// Starts the rollout of an approved plan. This is the first command with which the plan changes the cluster.
-///
-/// A plan that runs at once cannot wait for its time window in a rollout. Outside the window, it is queued instead.
+/// Starts the rollout of the plan that is next in the queue. Only `turns::take_turns` calls this.
 pub(in crate::state::apply) fn start(
     cluster: &mut Cluster,
     context: &Context<'_>,
     id: &PlanId,
 ) -> Result<Outcome, Rejection> {
-    if !cluster.driver.capabilities().runs_at_once {
-        return open_rollout(cluster, context, id);
-    }
-    let record = cluster.record(id)?;
-    if cluster.find_start_window(record, context.now).is_some() {
-        check_may_start(cluster, context, id)?;
-        return review::schedule_start(cluster, context, id, None);
-    }
+    let starter = cluster.plans[id].start_by.clone().expect("the plan is queued");
+    let context = &Context { by: &starter, ..*context };
     let mut outcome = open_rollout(cluster, context, id)?;
-    outcome.audit.extend(actions::finish_pending(cluster, context, id)?);
-    outcome.append(complete(cluster, context, id)?);
-    health::record_new_workers(cluster, context, id);
-    outcome.audit.extend(conclude_at_once(cluster, context, id)?);
+
+    let capabilities = cluster.driver.capabilities();
+    if capabilities.runs_at_once {
+        outcome.audit.extend(actions::finish_pending(cluster, context, id)?);
+    }
+    // A plan without actions has nothing left to do either, and neither has the failover of a cache.
+    let done = active_rollout(cluster, id, "complete")?.in_state(&[ActionState::Done]).count();
+    let plan = &cluster.plans[id].plan;
+    if done == plan.body.actions.len() && (capabilities.runs_at_once || done == 0 || plan.author.is_system()) {
+        outcome.append(complete(cluster, context, id)?);
+    }
+    if capabilities.runs_at_once {
+        health::record_new_workers(cluster, context, id);
+        outcome.audit.extend(conclude_at_once(cluster, context, id)?);
+    }
     Ok(outcome)
 }
 
@@ -54,31 +56,8 @@ fn conclude_at_once(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     Ok(review::conclude(cluster, context, id, &shortfalls)?.audit)
 }
 
-/// Checks that the plan is approved and current, and that it has its turn.
-fn check_may_start(cluster: &Cluster, context: &Context<'_>, id: &PlanId) -> Result<(), Rejection> {
-    let record = cluster.record(id)?;
-    if record.state.after(PlanVerb::Start).is_none() {
-        return Err(invalid_plan_state(id, record.state, "start"));
-    }
-    // No other rollout may be active. Only an urgent plan may start while others are interrupted.
-    cluster.ensure_turn(record)?;
-    check_startable(cluster, record, context.now, "start")?;
-    // `check_policy` returns whether the present policy lets the plan run without an approval.
-    let lacks_approval = record.approvals.is_empty() && !check_policy(cluster, &record.plan)?;
-    if lacks_approval {
-        let reason = "it was approved automatically, but the policy now requires an approval";
-        return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes: vec![reason.to_owned()] });
-    }
-    Ok(())
-}
-
 /// Applies the changes of an approved plan and creates its rollout, which is active afterwards.
-pub(in crate::state::apply) fn open_rollout(
-    cluster: &mut Cluster,
-    context: &Context<'_>,
-    id: &PlanId,
-) -> Result<Outcome, Rejection> {
-    check_may_start(cluster, context, id)?;
+fn open_rollout(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     // `derivation` has what the controller has derived from the user's request, such as the nodes to add or to drain.
     let derivation = Arc::clone(&cluster.record(id)?.derivation);
     let mut audit = apply_changes(cluster, &derivation.changes)?.audit;
@@ -88,7 +67,7 @@ pub(in crate::state::apply) fn open_rollout(
     let approvals = cluster.record(id)?.approvals.len();
     health::note_unreviewed_shares(cluster, approvals);
     let record = cluster.record_mut(id)?;
-    record.state = record.state.after(PlanVerb::Start).expect("`check_may_start` has checked the transition");
+    record.state = record.state.after(PlanVerb::Start).expect("a queued plan is approved");
     // Some requests need a further plan after this one. The leader starts that in the name of the user who has started
     // this one, which `start_by` stores from here on.
     record.start_by = derivation.starts_follow_up.then(|| context.by.clone());

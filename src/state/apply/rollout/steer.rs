@@ -5,13 +5,17 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Ack, ActionState, Activity, CauseCode, PlanId, PlanState, PlanVerb, Rejection, Rollout};
+use slotkeeper_core::domain::{
+    Ack, ActionState, Activity, Cause, CauseCode, PlanId, PlanState, PlanVerb, Rejection, Remedy, Rollout,
+};
 
 use super::acks::{check_rollback, resolve_action_acks};
+use super::block;
 use crate::state::apply::active::{active_rollout, active_rollout_mut, end_when_idle, set_rollout_state};
 use crate::state::apply::review::plan_outcome;
 use crate::state::apply::staleness::invalid_plan_state;
 use crate::state::apply::{Context, Outcome, problems};
+use crate::state::effects::name_exposure;
 use crate::state::{AuditEvent, Cluster, PlanRecord, SteerVerb};
 
 /// Pauses, resumes, aborts or rolls back a rollout at the request of an operator.
@@ -65,11 +69,47 @@ pub(in crate::state::apply) fn steer(
         cluster.record_mut(id)?.acks.insert(ack);
         events.push(event);
     }
+    if command == SteerVerb::Resume {
+        events.extend(accept_new_risks(cluster, id, acks)?);
+        events.extend(stop_for_new_risk(cluster, id)?);
+    }
     if matches!(command, SteerVerb::Abort | SteerVerb::RollBack) {
         // If a person stops a plan of the leader, the leader must not propose it again.
         problems::note_refusal(cluster, context, id);
     }
     Ok(end_when_idle(cluster, context, id, events))
+}
+
+/// Adds those new exposures to the accepted ones that `acks` name. An acknowledgement covers only what holds now.
+fn accept_new_risks(cluster: &mut Cluster, id: &PlanId, acks: &BTreeSet<Ack>) -> Result<Vec<AuditEvent>, Rejection> {
+    let record = cluster.record(id)?;
+    let mut events = Vec::new();
+    for (shard, exposure) in cluster.list_new_exposures(record, &record.acks) {
+        let ack = name_exposure(exposure);
+        if acks.contains(&ack) {
+            cluster.record_mut(id)?.exposures.insert(shard, exposure);
+            events.push(AuditEvent::RiskAcknowledged { ack });
+        }
+    }
+    Ok(events)
+}
+
+/// Blocks a running rollout whose remaining actions would now do more than was approved. A plan that has not started is
+/// stale for the same reason. Every path on which a rollout goes on after a change of its nodes ends here.
+pub(in crate::state::apply) fn stop_for_new_risk(
+    cluster: &mut Cluster,
+    id: &PlanId,
+) -> Result<Vec<AuditEvent>, Rejection> {
+    let record = cluster.record(id)?;
+    if record.state != PlanState::Running(Activity::Moving) {
+        return Ok(Vec::new());
+    }
+    let Some((shard, exposure)) = cluster.list_new_exposures(record, &record.acks).pop_first() else {
+        return Ok(Vec::new());
+    };
+    let cause = Cause::new(CauseCode::NewRisk, cluster.describe_exposure(&shard, exposure));
+    let cause = Cause { needs_decision: true, ..cause }.with_remedy(Remedy::AcceptRisk(name_exposure(exposure)));
+    Ok(block(cluster, id, &cause)?.audit)
 }
 
 /// Returns the state after the operator's `command`, or `None` if the command is not allowed now.
@@ -127,7 +167,12 @@ pub(in crate::state::apply) fn retry(
     if state.is_restored() || !rollout.data_loss.unacknowledged().is_empty() {
         return Ok(Outcome::default());
     }
-    if resumes_by_itself(state, rollout) {
+    // An urgent plan can have given the shard another replica.
+    let record = &cluster.plans[id];
+    let is_risk_gone = state.is_blocked()
+        && rollout.cause.as_ref().is_some_and(|cause| cause.code == CauseCode::NewRisk)
+        && cluster.list_new_exposures(record, &record.acks).is_empty();
+    if is_risk_gone || resumes_by_itself(state, rollout) {
         return steer(cluster, context, id, SteerVerb::Resume, &BTreeSet::new());
     }
     let has_failures = rollout.in_state(&[ActionState::Failed]).next().is_some();

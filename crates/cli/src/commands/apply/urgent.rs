@@ -5,7 +5,7 @@
 //! the addition, does its own work, and then offers to continue the addition.
 
 use slotkeeper_client::{ClientError, Steer};
-use slotkeeper_core::domain::{CauseCode, PlanId};
+use slotkeeper_core::domain::PlanId;
 use slotkeeper_core::wire::{RolloutView, SteerRequest};
 
 use super::Apply;
@@ -54,7 +54,7 @@ impl Apply<'_> {
 }
 
 /// Returns whether the urgent plan has changed the nodes or slots of all remaining actions, so that none can run.
-fn has_only_obsolete_actions_left(rollout: &RolloutView) -> bool {
-    let has_obsolete = rollout.warnings.iter().any(|warning| warning.code == CauseCode::ActionsObsolete);
-    has_obsolete && rollout.progress.actions_done == rollout.progress.actions_total
+const fn has_only_obsolete_actions_left(rollout: &RolloutView) -> bool {
+    let progress = &rollout.progress;
+    progress.actions_skipped > 0 && progress.actions_done + progress.actions_skipped == progress.actions_total
 }

@@ -11,7 +11,7 @@
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{Ack, CheckLevel, FindingCode, PlanId, PlanState, Remedy};
+use slotkeeper_core::domain::{Ack, CheckLevel, Closure, FindingCode, PlanId, PlanState, Remedy};
 use slotkeeper_core::wire::{
     ApprovalRequest, FindingView, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, PlanView,
     Problem,
@@ -229,6 +229,8 @@ impl<'a> SwitchoverSession<'a> {
             // A plan is no longer fresh if the cluster has changed since it was made. No reviewer can approve it then.
             PlanState::Proposed if plan.freshness.fresh => Ok(Review::AwaitsReviewer),
             state if state.can_act() || state.has_succeeded() => Ok(Review::NotAwaited),
+            // The controller has replaced a stale plan, and the next reply names the new one.
+            PlanState::Closed(Closure::Superseded) => Ok(Review::NotAwaited),
             // The plan has ended without success. For example, it was rejected, withdrawn or aborted.
             state => {
                 let state = state.as_str().replace('_', " ");

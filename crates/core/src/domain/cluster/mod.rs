@@ -5,7 +5,6 @@
 //! from its servers.
 
 mod address;
-mod auto_approval;
 mod comparison;
 mod condition;
 mod driver_kind;

@@ -19,7 +19,7 @@ pub struct Policy {
     pub tokens_may_approve: bool,
     /// How long a proposal waits before it expires, 1 s ..= 30 days.
     pub ttl_ms: u64,
-    /// Plans that move, repair or erase at most this many slots need no approval. See [`Policy::is_small`].
+    /// Plans that move, repair, erase or put at risk at most this many slots need no approval.
     pub auto_approve_max_slots: Option<u32>,
     /// Upper limits for rollouts.
     pub limits: Limits,

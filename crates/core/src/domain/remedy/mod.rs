@@ -258,6 +258,8 @@ pub enum Remedy {
     StartMover,
     /// Check the cluster after the controller's state was restored from a backup, and resume or abort.
     ReviewRestore,
+    /// Give a shard another replica, accept its risk with this acknowledgement, or abort.
+    AcceptRisk(Ack),
     /// Check the slots that have lost keys, and resume or abort.
     ReviewLoss {
         /// The acknowledgement with which the operator accepts the reported losses when resuming.

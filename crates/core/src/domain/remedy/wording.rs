@@ -237,6 +237,10 @@ impl Writer<'_> {
                 .and(Step::RESUME)
                 .and(" or ")
                 .and(self.abort()),
+            Remedy::AcceptRisk(ack) => say("add a replica to that shard, which lets the rollout continue, or ")
+                .and(Step::Resume { ack: Some(ack.clone()) })
+                .and(" to accept the risk, or ")
+                .and(self.abort()),
             Remedy::ReviewLoss { ack, in_flight } => self.describe_loss(ack, in_flight.as_deref()),
 
             // Combinations.

@@ -27,6 +27,12 @@ impl Rollout {
         self.obsolete.contains_key(&action)
     }
 
+    /// Returns whether an urgent plan has kept an action from being completed. Its state is `Done` all the same.
+    #[must_use]
+    pub fn is_skipped(&self, action: ActionId) -> bool {
+        self.obsolete.get(&action) == Some(&false)
+    }
+
     /// Returns whether an action is not in flight, and has left a change that a rollback must undo.
     #[must_use]
     pub fn is_revertible(&self, action: ActionId) -> bool {
@@ -57,7 +63,7 @@ impl Rollout {
     pub fn completed_part<'a>(&self, action: &'a Action) -> Option<Cow<'a, Action>> {
         let progress = self.actions.get(&action.id)?;
         match progress.state {
-            ActionState::Done => Some(Cow::Borrowed(action)),
+            ActionState::Done if !self.is_skipped(action.id) => Some(Cow::Borrowed(action)),
             ActionState::Reverting => None,
             _ if progress.moved.is_empty() => None,
             _ => Some(Cow::Owned(action.filter_slots(|slot| progress.moved.contains(slot)))),

@@ -54,6 +54,9 @@ pub enum CauseCode {
     ClientsRemain,
     /// A removed server was not stopped, although the request asked for that.
     ShutdownFailed,
+    /// A shard has lost a node since the review, and the remaining actions would now take a risk that nobody has
+    /// accepted, such as to erase its last replica.
+    NewRisk,
     /// The driver aborted the rollout because continuing could do harm.
     UnsafeToContinue,
     /// The external program that moves data for the `manual` driver reported that its action failed.
@@ -106,12 +109,16 @@ pub struct Cause {
     /// give up data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_decision: bool,
+    /// Whether an action has failed for a reason that can pass, such as a server that does not reply. The leader tries it
+    /// again when the health of the servers changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_pass: bool,
 }
 
 impl Cause {
     /// Creates a cause with no action and no remedy.
     pub fn new(code: CauseCode, message: impl Into<String>) -> Self {
-        Self { code, action: None, message: message.into(), remedy: None, needs_decision: false }
+        Self { code, action: None, message: message.into(), remedy: None, needs_decision: false, may_pass: false }
     }
 
     /// Sets the affected action.

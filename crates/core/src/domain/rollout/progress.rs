@@ -72,9 +72,9 @@ pub struct Rollout {
     #[serde(default, skip_serializing_if = "Migrated::is_empty")]
     pub migrated: Migrated,
     /// The actions whose nodes or slots an *urgent* plan has changed, such as a failover that interrupted this rollout.
-    /// They count as done, and a rollback leaves them out. The map is used as a set.
+    /// They do not run, and a rollback leaves them out. The value says whether the action had been completed by then.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
-    pub obsolete: SharedMap<ActionId, ()>,
+    pub obsolete: SharedMap<ActionId, bool>,
     /// Caches only: the rollout does not complete before this time. A move normally stays in flight while clients can
     /// fetch values from the previous owner (the *overlap*), but finishes early if an urgent plan must begin. This is
     /// when the last overlap of such moves ends.

@@ -15,7 +15,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Ack, Cause, CauseCode, Node, NodeId, NodeState, Remedy, Risk, ShardId, Topology};
+use slotkeeper_core::domain::{
+    Ack, Cause, CauseCode, Node, NodeId, NodeState, Remedy, Risk, ShardId, SlotSet, Topology,
+};
 use tokio::time::Instant;
 
 use super::clients;
@@ -39,7 +41,8 @@ const MEET_TIMEOUT: Duration = Duration::from_secs(90);
 /// If the nodes still know each other this long after `CLUSTER MEET`, no such ban has undone the meeting.
 const MEET_SETTLE_TIME: Duration = Duration::from_secs(4);
 
-/// Joins a new server to the cluster. A replica has joined once it has its primary's data.
+/// Joins a new server to the cluster. A replica's join is done once it has its primary's data. For an urgent
+/// plan it stops before that: the node is then a member whose copy goes on, and the next attempt only waits for it.
 ///
 /// A failed join leaves the server outside the cluster. While other nodes know it, the action stays in flight, and an
 /// abort or a rollback makes them forget it.
@@ -54,10 +57,20 @@ pub(in crate::redis) async fn join(
     let error = loop {
         match try_join(pool, servers, job, node, replica_of).await {
             Ok(()) => return Ok(()),
-            Err(DriverError::Retry(_)) if attempts < JOIN_ATTEMPTS_MAX && !job.is_ending() => attempts += 1,
+            Err(DriverError::Retry(_)) if attempts < JOIN_ATTEMPTS_MAX && !job.is_ending() && !job.must_make_way() => {
+                attempts += 1
+            }
             Err(error) => break error,
         }
     };
+    if job.has_joined(node) {
+        // The node is on record already, so the action can stop again. A rollback then makes the node leave.
+        if job.is_ending() || job.must_make_way() {
+            job.progress.record_unmoved(job.action.id, SlotSet::new());
+            return Ok(());
+        }
+        return Err(DriverError::Incomplete(error.reason().clone()));
+    }
     let reason = error.reason().clone();
     // The join has failed. The result depends on what the members of the cluster know about the new server.
     match servers.find_join_progress(&job.topology, node).await {
@@ -68,7 +81,7 @@ pub(in crate::redis) async fn join(
         // The rollout is being aborted or rolled back, so undo the join. That involves the present nodes and the new
         // one, but no other node that the plan adds.
         JoinProgress::Known if job.is_ending() => {
-            let is_involved = |id: &NodeId| id == node || job.topology.nodes().any(|member| member.id == *id);
+            let is_involved = |id: &NodeId| id == node || job.has_joined(id);
             let members = Topology::clone(&job.planned).without(|id| !is_involved(id));
             if let Err(error) = leave(servers, job, members, node).await {
                 job.warn(&format!("the other nodes still know node {node}: {error}; check the cluster"));
@@ -100,14 +113,19 @@ async fn try_join(
     };
     // The shard may have failed over since the topology was read.
     let primary = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await?;
-    servers.join(&guard(job), &job.topology, &job.planned, node, Some(&primary.id)).await?;
+    if !job.has_joined(node) {
+        servers.join(&guard(job), &job.topology, &job.planned, node, Some(&primary.id)).await?;
+    } else if primary.id == *node {
+        // The replica has been elected since its join stopped.
+        return Ok(());
+    }
     // Wait for the first sync. `set_replica_of` looks the node up in the topology, so give it one that has the node.
     let joined = Job { topology: Arc::clone(&job.planned), ..job.clone() };
     roles::set_replica_of(pool, &joined, node, shard).await?;
     // A shard without slots is new, and needs the cluster's Redis functions before it gets any. They are normally
     // copied when its primary joins. With `min-replicas-to-write`, a primary refuses that write until it has enough
     // replicas, so try the copy now that it has one more.
-    if job.topology.table.count_of(&shard.id) == 0 {
+    if job.topology.table.count_of(&shard.id) == 0 && !job.progress.has_stopped(job.action.id) {
         servers.copy_deferred_functions(&guard(job), &job.planned, shard).await?;
     }
     Ok(())
@@ -138,11 +156,15 @@ pub(in crate::redis) async fn meet(servers: &Servers, job: &Job, node: &NodeId) 
     }
 }
 
-/// Rolls back a join.
-pub(in crate::redis) async fn undo_join(servers: &Servers, job: &Job, node: &NodeId) -> Result<(), DriverError> {
-    leave(servers, job, Topology::clone(&job.topology), node)
-        .await
-        .map_err(|error| DriverError::Failed(Reason::new(error.to_string(), Remedy::AbortKeepingServer)))
+/// Rolls back a join. If it has founded a shard, the whole shard leaves, whichever nodes and roles it has by now.
+pub(in crate::redis) async fn undo_join(servers: &Servers, job: &Job) -> Result<(), DriverError> {
+    let mut topology = Topology::clone(&job.topology);
+    for node in job.list_leaving_nodes() {
+        let result = leave(servers, job, topology.clone(), node).await;
+        result.map_err(|error| DriverError::Failed(Reason::new(error.to_string(), Remedy::AbortKeepingServer)))?;
+        topology = topology.without(|id| id == node);
+    }
+    Ok(())
 }
 
 /// Takes the node `id` out of the cluster again. `topology` has that node and those that must forget it.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, Remedy, TopologyShard};
+use slotkeeper_core::domain::{ActionKind, Address, Node, NodeId, NodeState, Remedy, SlotSet, TopologyShard};
 use tokio::time::Instant;
 
 use super::replication_state::{owns_for, replicates, replication};
@@ -63,6 +63,14 @@ pub(crate) async fn set_replica_of(
             }
             Err(NodeError::Permanent(reason)) => return Err(abandon(pool, job, node, shard, reason).await),
         };
+        if job.must_make_way() {
+            if matches!(job.action.kind, ActionKind::Join { .. }) {
+                job.progress.record_unmoved(job.action.id, SlotSet::new());
+                return Ok(());
+            }
+            let reason = reason.context(format_args!("the copy to {node} makes way for an urgent plan"));
+            return Err(abandon(pool, job, node, shard, reason).await);
+        }
         if timer.elapsed() > pool.settings().action_timeouts.stall {
             let reason = reason.context(format_args!("{node} did not become a replica of shard {}", shard.id));
             // `is_ending()` notices an abort or a rollback that begins while this job runs, but is always false for a

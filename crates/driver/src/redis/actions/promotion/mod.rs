@@ -70,7 +70,9 @@ pub(crate) async fn promote(
                 continue;
             }
             // An abort or a rollback does not wait for a cooldown. No request is pending, so the action can fail.
-            Ok(Step::Cooldown(reason)) if job.is_ending() => return Err(DriverError::Failed(reason)),
+            Ok(Step::Cooldown(reason)) if job.is_ending() || job.must_make_way() => {
+                return Err(DriverError::Failed(reason));
+            }
             Ok(Step::Cooldown(reason)) => {
                 promotion.wait_for_cooldown(reason).await;
                 continue;
@@ -79,11 +81,12 @@ pub(crate) async fn promote(
             Err(NodeError::Permanent(reason)) => return Err(DriverError::Failed(reason)),
         };
         // Do not give up while a request is pending, because the replica may still be promoted.
-        if promotion.is_stalled() && !promotion.is_request_pending() {
+        if (promotion.is_stalled() || job.must_make_way()) && !promotion.is_request_pending() {
             let reason = reason.context(format_args!("{to} did not become the primary of shard {}", shard.id));
             // `job.ending` means that the job was created during an abort or a rollback. `is_ending()` above also
             // notices one that has begun since.
-            return Err(if job.ending { DriverError::Failed(reason) } else { DriverError::Incomplete(reason) });
+            let may_give_up = job.ending || job.must_make_way();
+            return Err(if may_give_up { DriverError::Failed(reason) } else { DriverError::Incomplete(reason) });
         }
         hints::report_wait(job, promotion.timer.started_at(), || reason);
         if promotion.is_request_pending() {
