@@ -25,7 +25,7 @@ use slotkeeper_core::domain::{
     Ack, ActionId, ActionKind, ActionState, Activity, Actor, Address, Cause, ClusterId, ClusterName, Digest,
     DriverKind, Epoch, Generation, Grants, HealthStatus, Instant, Maintenance, Moving, Node, NodeId, NodeState, Plan,
     PlanId, PlanNode, PlanState, PlanVerb, Policy, Principal, PrincipalId, Rollout, Shard, ShardId, SharedMap,
-    Shortfall, SlotTable, TokenId, Version,
+    Shortfall, SlotTable, TokenId, Version, Window,
 };
 
 use super::effects::{Excess, Exposures};
@@ -244,6 +244,9 @@ pub struct PlanRecord {
     /// Set if the approvals of an earlier plan of the request do not cover this one: that plan, and the reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub excess: Option<(PlanId, Excess)>,
+    /// The time windows that apply instead of those of the plan, because the policy's have been widened or removed since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub widened_windows: Option<Vec<Window>>,
     /// The earlier plans of the same request, oldest first.
     pub earlier: Vec<PlanId>,
     /// The changes to nodes and shards that were reverted because the plan did not complete.
@@ -571,6 +574,7 @@ impl PlanRecord {
             ends_outage: false,
             exposures: Exposures::new(),
             excess: None,
+            widened_windows: None,
             earlier: Vec::new(),
             discarded: Arc::default(),
             state: PlanState::Proposed,

@@ -142,7 +142,12 @@ impl PlanRecord {
     /// Returns the time windows to which the next actions are confined. An empty list means any time.
     #[must_use]
     pub fn windows(&self) -> &[Window] {
-        if self.has_urgent_work() { &[] } else { &self.plan.limits.windows }
+        if self.has_urgent_work() { &[] } else { self.ordinary_windows() }
+    }
+
+    /// Returns the time windows for the work of the plan that is not urgent.
+    pub(super) fn ordinary_windows(&self) -> &[Window] {
+        self.widened_windows.as_ref().unwrap_or(&self.plan.limits.windows)
     }
 
     /// Returns whether the time is over in which this open plan had to be approved and asked to start. A queued plan

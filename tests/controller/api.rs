@@ -93,6 +93,7 @@ pub struct Cluster {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct Policy {
     pub healing: Healing,
+    pub limits: Limits,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
@@ -293,7 +294,7 @@ pub struct PlanShard {
     pub addresses: Vec<String>,
 }
 
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct Limits {
     pub slots_per_move: usize,
     pub slots_per_second: Option<usize>,

@@ -10,6 +10,122 @@ pub struct Fault {
 }
 
 pub const OPEN_FAULTS: &[Fault] = &[
+    // The leader joins a replica again that a person has removed.
+    Fault {
+        violation: "removed-server-joined-without-approval",
+        timeline: "
+            approvals=1 driver=redis healing=automatic replicas=2 review_s=2 shards=3
+            00:01:01 remove-replica server=7
+        ",
+    },
+    // One primary is silent and the others return empty. The leader says that it plans a remedy, and proposes none.
+    Fault {
+        violation: "problem-gets-no-plan:other-node",
+        timeline: "
+            approvals=1 driver=redis healing=automatic replicas=0 review_s=2 shards=3
+            00:01:01 stop for_s=3600 power=silent returns=with-files server=1
+            00:01:13 stop for_s=300 power=refusing returns=empty server=2
+            00:03:52 stop for_s=5 power=silent returns=empty server=3
+            00:04:52 stop for_s=2 power=silent returns=without-keys server=3
+        ",
+    },
+    // A primary returns empty, and its replica copies that. No message says that keys are gone.
+    Fault {
+        violation: "keys-lost-without-report",
+        timeline: r#"
+            approvals=0 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 request by=ann name=r5 body={"add":[{"address":"10.0.0.7:6379"},{"address":"10.0.0.8:6379","replica_of":"10.0.0.7:6379"}],"start":true}
+            00:01:11 stop for_s=5 power=refusing returns=empty server=7
+        "#,
+    },
+    // A replica whose copy keeps failing is no problem.
+    Fault {
+        violation: "unannounced:last-replica-cannot-synchronize",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=2 shards=3
+            00:01:01 request by=ann name=r7 body={"add":[{"address":"10.0.0.12:6379"},{"address":"10.0.0.13:6379","replica_of":"10.0.0.12:6379"}],"start":true}
+            00:01:11 copies speed=failing
+            00:01:22 stop for_s=5 power=refusing returns=without-keys server=13
+        "#,
+    },
+    // Nor is a last replica that needs an hour for its copy.
+    Fault {
+        violation: "unannounced:last-replica-synchronizes",
+        timeline: "
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
+            00:01:01 copies speed=slow
+            00:01:02 stop for_s=25 power=silent returns=without-keys server=3
+        ",
+    },
+    // While the leader misses half of the primaries now and then, no finding lasts long enough to become a problem.
+    Fault {
+        violation: "unannounced:view-changes",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 stop for_s=25 power=refusing returns=empty server=1
+            00:01:02 stop for_s=3600 power=refusing returns=without-keys server=6
+            01:01:02 request by=autoscaler name=r4 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.4:6379","10.0.0.6:6379"],"prune":true,"replicas":1},"start":true}
+            01:02:07 stop for_s=3600 power=refusing returns=moved server=6
+            01:02:36 stop for_s=25 power=silent returns=with-files server=4
+            01:03:06 stop for_s=172800 power=silent returns=moved server=4
+        "#,
+    },
+    // A waiting plan is replaced by an equal one, and the reviewer is asked again.
+    Fault {
+        violation: "announced-twice:review",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=1 review_s=20 shards=3
+            00:01:01 stop for_s=5 power=silent returns=empty server=4
+            00:01:20 request by=bob name=r9 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
+        "#,
+    },
+    // A lost node that an abort has left behind runs empty again. The remedy is to wait, which never helps.
+    Fault {
+        violation: "problem-never-ends:no-remedy",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
+            00:01:01 stop for_s=3600 power=silent returns=empty server=5
+            00:01:02 request by=bob name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.5:6379"}],"start":true}
+            00:01:12 stop for_s=3600 power=silent returns=without-keys server=4
+            01:01:12 copies speed=failing
+            01:01:13 stop for_s=3600 power=refusing returns=without-keys server=2
+            02:01:13 stop for_s=3600 power=silent returns=moved server=22
+            03:01:13 request by=ann name=r12 body={"start":true}
+        "#,
+    },
+    // The remedy for a shard without a replica is refused, because an abort has left its nodes draining.
+    Fault {
+        violation: "problem-never-ends:remedy-is-refused",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 request by=autoscaler name=r4 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.4:6379","10.0.0.6:6379"],"prune":true,"replicas":1},"start":true}
+            00:02:01 request by=bob name=r6 body={"add":[{"address":"10.0.0.5:6379","replica_of":"10.0.0.1:6379"}],"drain":["10.0.0.1:6379"],"start":true}
+            00:02:24 stop for_s=3600 power=refusing returns=moved server=6
+            00:03:23 stop for_s=172800 power=silent returns=moved server=4
+            01:03:23 stop for_s=3600 power=refusing returns=without-keys server=5
+            02:03:23 request by=ann name=r9 body={"add":[{"address":"10.0.1.3:6379","replica_of":"10.0.0.2:6379"}],"start":true}
+        "#,
+    },
+    // Another tool has moved a slot to a node that is then lost. The repair that the remedy names fails its own check
+    // for drift.
+    Fault {
+        violation: "problem-never-ends:remedy-is-refused",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=2 shards=3
+            00:01:45 stop for_s=172800 power=refusing returns=moved server=3
+            00:01:55 request by=bob name=r4 body={"drain":["10.0.0.3:6379"],"lost":true,"start":true}
+            00:02:05 stop for_s=60 power=silent returns=with-files server=6
+            00:02:10 request by=ann name=r9 body={"add":["10.0.0.7:6379"],"drain":["10.0.0.6:6379"],"lost":true,"start":true}
+            00:02:20 move-slot server=1 to=7
+            00:02:34 stop for_s=300 power=refusing returns=empty server=7
+            00:03:02 request by=bob name=r11 body={"add":["10.0.0.8:6379"],"drain":["10.0.0.7:6379"],"lost":true,"start":true}
+            00:04:02 stop for_s=60 power=silent returns=empty server=8
+        "#,
+    },
+];
+
+/// Each comment says what used to happen.
+pub const FIXED_FAULTS: &[Fault] = &[
     // Things run that nobody has approved.
     //
     // A rollout that continues after an urgent plan repeats no check, and removes what has become the last replica.
@@ -41,14 +157,6 @@ pub const OPEN_FAULTS: &[Fault] = &[
             00:01:01 request by=ann name=r19 body={"add":[{"address":"10.0.0.9:6379","weight":0}]}
         "#,
     },
-    // The leader joins a replica again that a person has removed.
-    Fault {
-        violation: "removed-server-joined-without-approval",
-        timeline: "
-            approvals=1 driver=redis healing=automatic replicas=2 review_s=2 shards=3
-            00:01:01 remove-replica server=7
-        ",
-    },
     // Work waits for something that does not come.
     //
     // The leader's rebalance waits for its window, and the leader proposes no repair meanwhile.
@@ -61,17 +169,6 @@ pub const OPEN_FAULTS: &[Fault] = &[
             27:17:11 fill server=10
             27:17:23 stop for_s=60 power=silent returns=empty server=5
         "#,
-    },
-    // One primary is silent and the others return empty. The leader says that it plans a remedy, and proposes none.
-    Fault {
-        violation: "problem-gets-no-plan:other-node",
-        timeline: "
-            approvals=1 driver=redis healing=automatic replicas=0 review_s=2 shards=3
-            00:01:01 stop for_s=3600 power=silent returns=with-files server=1
-            00:01:13 stop for_s=300 power=refusing returns=empty server=2
-            00:03:52 stop for_s=5 power=silent returns=empty server=3
-            00:04:52 stop for_s=2 power=silent returns=without-keys server=3
-        ",
     },
     // Only the caller of a maintenance starts its approved switchover. A rollout yields to that plan, and freezes.
     Fault {
@@ -247,104 +344,7 @@ pub const OPEN_FAULTS: &[Fault] = &[
             00:01:02 steer request=r3 verb=repeat
         "#,
     },
-    // People are not told, or are told what does not help.
-    //
-    // A primary returns empty, and its replica copies that. No message says that keys are gone.
-    Fault {
-        violation: "keys-lost-without-report",
-        timeline: r#"
-            approvals=0 driver=redis healing=automatic replicas=1 review_s=20 shards=3
-            00:01:01 request by=ann name=r5 body={"add":[{"address":"10.0.0.7:6379"},{"address":"10.0.0.8:6379","replica_of":"10.0.0.7:6379"}],"start":true}
-            00:01:11 stop for_s=5 power=refusing returns=empty server=7
-        "#,
-    },
-    // A replica whose copy keeps failing is no problem.
-    Fault {
-        violation: "unannounced:last-replica-cannot-synchronize",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=2 shards=3
-            00:01:01 request by=ann name=r7 body={"add":[{"address":"10.0.0.12:6379"},{"address":"10.0.0.13:6379","replica_of":"10.0.0.12:6379"}],"start":true}
-            00:01:11 copies speed=failing
-            00:01:22 stop for_s=5 power=refusing returns=without-keys server=13
-        "#,
-    },
-    // Nor is a last replica that needs an hour for its copy.
-    Fault {
-        violation: "unannounced:last-replica-synchronizes",
-        timeline: "
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
-            00:01:01 copies speed=slow
-            00:01:02 stop for_s=25 power=silent returns=without-keys server=3
-        ",
-    },
-    // While the leader misses half of the primaries now and then, no finding lasts long enough to become a problem.
-    Fault {
-        violation: "unannounced:view-changes",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
-            00:01:01 stop for_s=25 power=refusing returns=empty server=1
-            00:01:02 stop for_s=3600 power=refusing returns=without-keys server=6
-            01:01:02 request by=autoscaler name=r4 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.4:6379","10.0.0.6:6379"],"prune":true,"replicas":1},"start":true}
-            01:02:07 stop for_s=3600 power=refusing returns=moved server=6
-            01:02:36 stop for_s=25 power=silent returns=with-files server=4
-            01:03:06 stop for_s=172800 power=silent returns=moved server=4
-        "#,
-    },
-    // A waiting plan is replaced by an equal one, and the reviewer is asked again.
-    Fault {
-        violation: "announced-twice:review",
-        timeline: r#"
-            approvals=1 driver=redis healing=propose replicas=1 review_s=20 shards=3
-            00:01:01 stop for_s=5 power=silent returns=empty server=4
-            00:01:20 request by=bob name=r9 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
-        "#,
-    },
-    // A lost node that an abort has left behind runs empty again. The remedy is to wait, which never helps.
-    Fault {
-        violation: "problem-never-ends:no-remedy",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
-            00:01:01 stop for_s=3600 power=silent returns=empty server=5
-            00:01:02 request by=bob name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.5:6379"}],"start":true}
-            00:01:12 stop for_s=3600 power=silent returns=without-keys server=4
-            01:01:12 copies speed=failing
-            01:01:13 stop for_s=3600 power=refusing returns=without-keys server=2
-            02:01:13 stop for_s=3600 power=silent returns=moved server=22
-            03:01:13 request by=ann name=r12 body={"start":true}
-        "#,
-    },
-    // The remedy for a shard without a replica is refused, because an abort has left its nodes draining.
-    Fault {
-        violation: "problem-never-ends:remedy-is-refused",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
-            00:01:01 request by=autoscaler name=r4 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.4:6379","10.0.0.6:6379"],"prune":true,"replicas":1},"start":true}
-            00:02:01 request by=bob name=r6 body={"add":[{"address":"10.0.0.5:6379","replica_of":"10.0.0.1:6379"}],"drain":["10.0.0.1:6379"],"start":true}
-            00:02:24 stop for_s=3600 power=refusing returns=moved server=6
-            00:03:23 stop for_s=172800 power=silent returns=moved server=4
-            01:03:23 stop for_s=3600 power=refusing returns=without-keys server=5
-            02:03:23 request by=ann name=r9 body={"add":[{"address":"10.0.1.3:6379","replica_of":"10.0.0.2:6379"}],"start":true}
-        "#,
-    },
-    // Another tool has moved a slot to a node that is then lost. The repair that the remedy names fails its own check
-    // for drift.
-    Fault {
-        violation: "problem-never-ends:remedy-is-refused",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=2 shards=3
-            00:01:45 stop for_s=172800 power=refusing returns=moved server=3
-            00:01:55 request by=bob name=r4 body={"drain":["10.0.0.3:6379"],"lost":true,"start":true}
-            00:02:05 stop for_s=60 power=silent returns=with-files server=6
-            00:02:10 request by=ann name=r9 body={"add":["10.0.0.7:6379"],"drain":["10.0.0.6:6379"],"lost":true,"start":true}
-            00:02:20 move-slot server=1 to=7
-            00:02:34 stop for_s=300 power=refusing returns=empty server=7
-            00:03:02 request by=bob name=r11 body={"add":["10.0.0.8:6379"],"drain":["10.0.0.7:6379"],"lost":true,"start":true}
-            00:04:02 stop for_s=60 power=silent returns=empty server=8
-        "#,
-    },
 ];
-
-pub const FIXED_FAULTS: &[Fault] = &[];
 
 pub fn is_open(violation: &str) -> bool {
     OPEN_FAULTS.iter().any(|fault| fault.violation == violation)

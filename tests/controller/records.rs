@@ -29,6 +29,8 @@ pub struct PlanRecord {
     pub request: String,
     /// The policy when the plan was proposed.
     pub healing: Healing,
+    /// The plan's time windows, or the policy's if those were the same and have been widened (`control-rollout.md`).
+    pub windows: Vec<String>,
     /// The outcome of the request. It is outdated once `outcome.plan` is a later plan.
     pub outcome: Outcome,
     pub rollout: Option<Rollout>,
@@ -78,7 +80,8 @@ impl Records {
     /// Reads everything again, and adds the IDs of the plans that may have changed to `updated`. An open plan is read
     /// in full only if its state has changed, or if `is_thorough`. Returns `None` if the group has no leader.
     pub async fn update(&mut self, api: &Api, is_thorough: bool, updated: &mut Vec<String>) -> Option<()> {
-        self.cluster = api.get("").await?;
+        let former = std::mem::replace(&mut self.cluster, api.get("").await?);
+        self.widen_windows(&former.policy.limits.windows);
         let mut limit = NEW_PLANS_USUAL;
         let newest = loop {
             let page: Page<PlanItem> = api.get(&format!("/plans?limit={limit}")).await?;
@@ -105,9 +108,22 @@ impl Records {
         Some(())
     }
 
+    fn widen_windows(&mut self, former: &[String]) {
+        let present = &self.cluster.policy.limits.windows;
+        let mut hours = (0..HOURS_PER_WEEK).map(|hour| hour * HOUR_S);
+        if former == present || hours.any(|at_s| is_window_open(former, at_s) && !is_window_open(present, at_s)) {
+            return;
+        }
+        for record in self.plans.values_mut().filter(|record| record.windows == former) {
+            record.windows.clone_from(present);
+        }
+    }
+
     async fn add_plan(&mut self, api: &Api, id: String) -> Option<()> {
+        let plan: Plan = api.get(&format!("/plans/{id}")).await?;
         let record = PlanRecord {
-            plan: api.get(&format!("/plans/{id}")).await?,
+            windows: plan.limits.windows.clone(),
+            plan,
             sequence: self.plans.len(),
             request: id.clone(),
             healing: self.cluster.policy.healing,
@@ -153,12 +169,12 @@ impl Records {
 
     /// Returns when the window of an unfinished plan next opens.
     pub fn find_next_window_s(&self, now_s: u64) -> Option<u64> {
-        if self.list_unfinished().all(|record| record.plan.limits.windows.is_empty()) {
+        if self.list_unfinished().all(|record| record.windows.is_empty()) {
             return None;
         }
         let mut hours = (now_s / HOUR_S + 1..=now_s / HOUR_S + HOURS_PER_WEEK).map(|hour| hour * HOUR_S);
         hours.find(|at_s| {
-            let mut windows = self.list_unfinished().map(|record| &record.plan.limits.windows);
+            let mut windows = self.list_unfinished().map(|record| &record.windows);
             windows.any(|windows| is_window_open(windows, *at_s) && !is_window_open(windows, at_s - HOUR_S))
         })
     }

@@ -32,8 +32,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long the leader keeps to a repair of its own that cannot start or go on. The servers may have changed for good,
 /// and a new plan is then quicker than more retries.
 const REMEDY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The leader stops refreshing a request that has had this many plans for the same nodes, so that refreshes cannot go
-/// on forever.
+/// The leader stops refreshing a request that has had this many plans, so that refreshes cannot go on forever.
 const PLANS_MAX: usize = 32;
 
 /// What the leader does for a plan.
@@ -299,8 +298,11 @@ async fn refresh(
     record: &PlanRecord,
 ) -> Result<(), StartFailure> {
     let cluster = controller.cluster(name)?;
+    // Each failover or switchover can cost a refresh. That is harmless if no reviewer has to look at the new plan.
     let earlier = record.earlier.iter().filter_map(|id| cluster.plans.get(id));
-    if earlier.filter(|old| old.plan.base.version.epoch >= cluster.members_epoch).count() >= PLANS_MAX {
+    let costly =
+        earlier.filter(|old| !record.is_queued() || old.plan.base.version.epoch >= cluster.members_epoch).count();
+    if costly >= PLANS_MAX {
         let reason = format!("the plan is stale again after {PLANS_MAX} refreshes");
         return Err(ControlError::from(Rejection::conflict(reason)).into());
     }

@@ -174,7 +174,14 @@ impl Oracle {
             (Op::Lead { .. }, Ok(_)) => self.note("leader change during an interruption", self.runs.len() > 1),
             (Op::Start { plan, .. }, Ok(_)) => {
                 assert!(effect == Effect::default(), "the start of {plan} has changed the members or the slots");
-                self.check_start(plan, &before);
+                // A plan can be queued behind others instead, and one without actions ends at once.
+                let record = Arc::clone(&self.state.clusters[&main()].plans[plan]);
+                if record.rollout.is_some() {
+                    self.check_start(plan, &before);
+                }
+                if record.plan.body.actions.is_empty() {
+                    self.runs.remove(plan);
+                }
             }
             (Op::Begin { plan, actions, .. }, Ok(_)) => {
                 self.assert_alone(plan);

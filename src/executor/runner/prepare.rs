@@ -9,8 +9,12 @@ use slotkeeper_driver::Driver;
 
 use super::record::{is_aborting, is_ending, merged_action};
 use super::state::{RolloutRunner, WaitFor};
+use super::waiting::has_health_improved;
 use crate::controller::{Cluster, PlanRecord};
 use crate::executor::scheduler::{LocalProgress, RunnerStep};
+
+/// The time between two looks at the servers after an action has failed because one did not reply.
+const RECOVERY_CHECK_MS: u64 = 500;
 
 impl RolloutRunner {
     /// Does what must precede the commit of `step`. Continues with the step to commit, which may be another one. Breaks
@@ -54,6 +58,17 @@ impl RolloutRunner {
                 // so its result is not needed. The operator then sees the entire loss.
                 self.shards(cluster, record, driver).check(&[]).await;
                 ControlFlow::Continue(step)
+            }
+            // A server that is back within seconds is no reason to block the rollout, and to call a person.
+            RunnerStep::Block(cause) if cause.may_pass && !is_ending(record) => {
+                let shards = self.shards(cluster, record, driver);
+                if has_health_improved(&shards, &cause, &mut local.health).await {
+                    return ControlFlow::Continue(RunnerStep::Retry);
+                }
+                if local.health.may_still_recover(self.now_ms()) {
+                    return ControlFlow::Break(WaitFor::Change(Some(RECOVERY_CHECK_MS)));
+                }
+                ControlFlow::Continue(RunnerStep::Block(cause))
             }
             RunnerStep::Complete => self.prepare_completion(cluster, record, driver, local).await,
             step => ControlFlow::Continue(step),

@@ -122,7 +122,7 @@ impl RolloutRunner {
 }
 
 /// Returns whether actions that have failed for a reason that can pass are worth another attempt.
-async fn has_health_improved(shards: &RolloutShards<'_>, cause: &Cause, watch: &mut HealthWatch) -> bool {
+pub(super) async fn has_health_improved(shards: &RolloutShards<'_>, cause: &Cause, watch: &mut HealthWatch) -> bool {
     let Some(nodes) = shards.driver.nodes() else { return false };
     if !cause.may_pass || shards.rollout.in_flight().next().is_some() {
         return false;

@@ -21,7 +21,8 @@ pub(super) fn check_policy(cluster: &Cluster, record: &PlanRecord) -> Result<(),
     } else {
         policy.limits.slots_per_move
     };
-    check_limits(&plan.limits, &Limits { slots_per_move, ..policy.limits.clone() })?;
+    let limits = Limits { windows: record.ordinary_windows().to_vec(), ..plan.limits.clone() };
+    check_limits(&limits, &Limits { slots_per_move, ..policy.limits.clone() })?;
 
     let effects = record.effects();
     let requires_too_few = plan.approvals_required < policy.approvals && !cluster.is_small(&effects);

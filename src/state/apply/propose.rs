@@ -40,6 +40,7 @@ pub(super) fn propose(
     let mut planned = before.clone();
     let log = apply_changes(&mut planned, &derivation.changes)?;
     let mut record = PlanRecord::new(&before, &planned, Arc::clone(plan), Arc::clone(request), Arc::clone(derivation));
+    maintenance::adopt_plan(cluster, &record)?;
     // During a rollout, a plan must either interrupt it or be made for the cluster that it will leave.
     if !record.is_urgent && !derivation.follows_rollout {
         cluster.ensure_no_rollout()?;
@@ -54,7 +55,6 @@ pub(super) fn propose(
 
     check_policy(cluster, &record)?;
     check_author(cluster, context, &record)?;
-    maintenance::adopt_plan(cluster, &record)?;
 
     let mut approval_events = Vec::new();
     if let Some(predecessor) = cluster.find_predecessor(derivation.previous.as_ref()) {

@@ -83,7 +83,7 @@ fn promotion_blocker(cluster: &Cluster, shard: &ShardId, from: &NodeId, to: &Nod
     (!current.replicas.contains(to)).then(|| format!("node {to} is not a replica of shard {shard}"))
 }
 
-/// Returns an action that movers must finish before `action`. A shard gets its replicas before its slots, and a
+/// Returns an action that must finish before `action`. A shard gets its replicas before its slots, and a
 /// rollback takes the slots away before the replicas, so that the slots never have fewer copies than planned.
 fn find_predecessor<'a>(
     cluster: &Cluster,
@@ -94,7 +94,17 @@ fn find_predecessor<'a>(
 ) -> Option<&'a Action> {
     use ActionState::{Begun, Done, Reverting};
     if !cluster.driver.capabilities().external_movers {
-        return None;
+        // The plan's own replicas leave before the node that has founded their shard.
+        let (ActionKind::Join { node, replica_of: None }, Direction::Reverse) = (&action.kind, direction) else {
+            return None;
+        };
+        let founded = cluster.shards.containing(node);
+        return body.actions.iter().find(|other| {
+            let is_in_effect =
+                rollout.is_revertible(other.id) || rollout.state_of(other.id).is_some_and(ActionState::is_in_flight);
+            is_in_effect
+                && matches!(&other.kind, ActionKind::Join { replica_of: Some(shard), .. } if Some(shard) == founded)
+        });
     }
 
     body.actions.iter().find(|other| match direction {

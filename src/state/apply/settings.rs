@@ -2,7 +2,7 @@
 //! rollouts and the health checks. Not every policy suits every driver, so the two are always validated together.
 
 use serde_json::json;
-use slotkeeper_core::domain::{BackoffLimits, DriverKind, HealingMode, Policy, Rejection};
+use slotkeeper_core::domain::{BackoffLimits, DriverKind, HealingMode, Policy, Rejection, Window, are_within};
 
 use super::{Outcome, check_revision};
 use crate::state::{AuditEvent, Cluster, CommandReceipt, SettingChange};
@@ -37,6 +37,7 @@ pub(super) fn configure(
     if !changes.is_empty() {
         cluster.revision += 1;
     }
+    widen_windows(cluster, &new_policy.limits.windows)?;
     cluster.driver = new_driver;
     cluster.policy = new_policy;
     let audit = vec![AuditEvent::ClusterConfigured { changes }];
@@ -45,6 +46,25 @@ pub(super) fn configure(
         receipt: CommandReceipt { revision: Some(cluster.revision), ..CommandReceipt::default() },
         ..Outcome::default()
     })
+}
+
+/// If the policy's time windows become wider or are removed, passes that on to the unfinished plans that have them. Such
+/// a plan could otherwise wait for days for a window that no longer exists.
+fn widen_windows(cluster: &mut Cluster, windows: &[Window]) -> Result<(), Rejection> {
+    let former = &cluster.policy.limits.windows;
+    if former == windows || !are_within(former, windows) {
+        return Ok(());
+    }
+    let mut plans = Vec::new();
+    for record in cluster.plans.values() {
+        if record.state.can_act() && record.ordinary_windows() == former {
+            plans.push(record.plan.id.clone());
+        }
+    }
+    for id in &plans {
+        cluster.record_mut(id)?.widened_windows = Some(windows.to_vec());
+    }
+    Ok(())
 }
 
 /// Checks that the policy is valid, and that `driver` supports all of its settings.

@@ -143,7 +143,7 @@ fn judge_limits(world: &World, record: &PlanRecord, slots_done: usize, trace: &T
     if ends_outage || !record.plan.has_action("move_slots") {
         return;
     }
-    if !is_window_open(&limits.windows, now_s) && !is_window_open(&limits.windows, now_s.saturating_sub(WINDOW_GRACE_S))
+    if !is_window_open(&record.windows, now_s) && !is_window_open(&record.windows, now_s.saturating_sub(WINDOW_GRACE_S))
     {
         world.report(2, "slots-move-outside-window", &record.describe());
     }

@@ -78,7 +78,7 @@ fn find_fault(world: &World, records: &Records, record: &PlanRecord) -> Option<S
             is_paused || is_unscheduled || journal.has_announced("request.blocked", &plan.id)
         }
         "maintenance" => !records.cluster.maintenance.is_empty(),
-        "window" => !is_window_open(&plan.limits.windows, world.clock.now_s()),
+        "window" => !is_window_open(&record.windows, world.clock.now_s()),
         "server" => has_server_trouble(world, records),
         _ => false,
     };

@@ -28,6 +28,8 @@ const INCOMPLETE_MS_MAX: u64 = 5_000;
 /// Actions that keep failing to revert are retried so that, together, they average one retry per this interval. Each
 /// retry adds two records to the audit log, which has a limited size.
 const DEFER_SPACING_MS: u64 = 10_000;
+/// How long a rollout waits for silent nodes after the last attempt at an action, before it is blocked.
+const RECOVERY_WAIT_MS: u64 = 8_000;
 /// How long an abort retries partly applied actions. With the attempt that is then running, it ends within a minute.
 const ABORT_RETRY_MS: u64 = 20_000;
 
@@ -62,6 +64,8 @@ pub struct HealthWatch {
     silent: BTreeSet<NodeId>,
     /// The number of actions that were done at the last retry.
     done_at_retry: Option<usize>,
+    /// Since when the rollout has waited for those nodes.
+    waiting_since_ms: Option<u64>,
 }
 
 impl HealthWatch {
@@ -73,8 +77,14 @@ impl HealthWatch {
         self.silent = silent;
         if has_recovery || is_first_look {
             self.done_at_retry = Some(done);
+            self.waiting_since_ms = None;
         }
         has_recovery || is_first_look
+    }
+
+    /// Returns whether some nodes are silent, but not yet for so long that the rollout should be blocked.
+    pub fn may_still_recover(&mut self, now_ms: u64) -> bool {
+        !self.silent.is_empty() && now_ms < *self.waiting_since_ms.get_or_insert(now_ms) + RECOVERY_WAIT_MS
     }
 }
 

@@ -56,11 +56,6 @@ const KINDS: [Kind; 17] = [
 /// Each seed begins with one of these in turn and aborts it. They always move enough slots for that.
 const FIRST_KINDS: [Kind; 3] = [Kind::Add, Kind::DrainShard, Kind::SetWeight];
 
-/// After the rollout of such a request, the similar request needs no action. Only a plan can wait for a rollout, so the
-/// similar request is refused with `rollout-active` meanwhile. For any other kind, a refusal is a fault.
-const KINDS_THAT_COVER_THE_SIMILAR_REQUEST: [Kind; 6] =
-    [Kind::AddAndDrain, Kind::AddAndRebalance, Kind::Drain, Kind::DrainAndKeep, Kind::DrainShard, Kind::FileWithPrune];
-
 /// What the test must have met for its success to mean anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Situation {
@@ -202,11 +197,7 @@ impl Trial {
         for surface in request.list_surfaces().into_iter().filter(|surface| *surface != Surface::Apply) {
             assert_eq!(fleet.send(request, surface, Mode::Real).await.plan["id"], plan["id"], "{surface:?}");
             let other = fleet.send(&similar, surface, Mode::DryRun).await;
-            if KINDS_THAT_COVER_THE_SIMILAR_REQUEST.contains(&kind) {
-                assert_eq!(other.effect, Effect::Conflict, "{surface:?}: {similar:?}");
-            } else {
-                assert!(!other.effect.is_refusal(), "{surface:?} refuses {similar:?}: {:?}", other.effect);
-            }
+            assert!(!other.effect.is_refusal(), "{surface:?} refuses {similar:?}: {:?}", other.effect);
             assert_ne!(other.plan["id"], plan["id"], "{surface:?}");
         }
 

@@ -218,3 +218,104 @@ async fn join_of_a_replica_yields_to_the_removal_of_its_dead_primary() {
     fixture.wait_for_outcome(&join, "the abort ends", |outcome| outcome["state"] == "aborted").await;
     fixture.wait_for_drift(&[]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outage_does_not_wait_for_the_first_copy_of_another_shard() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(dir.path(), 3, 0).await;
+    let mut tags = (0..u32::MAX).map(|number| format!("{{{number}}}"));
+    let tag = tags.find(|tag| slot_of(tag.as_bytes()) == 0).unwrap();
+    let script = format!("for n = 1, {KEYS_PER_SLOT} do redis.call('SET', KEYS[1] .. n, 'v') end");
+    fixture.cluster.servers[SOURCE].query(&["EVAL", &script, "1", &tag]);
+    // This stands in for a large shard: the copy takes 30 s.
+    fixture.cluster.servers[SOURCE].query(&["CONFIG", "SET", "rdb-key-save-delay", "150000"]);
+    let spare = fixture.cluster.add_server();
+    let add = json!([{"address": fixture.address(spare), "replica_of": fixture.address(SOURCE)}]);
+    let replica = fixture.propose(json!({"add": add, "start": true})).await;
+    fixture.approve(&replica).await;
+    fixture.wait_for_outcome(&replica, "the copy runs", |outcome| outcome["waiting_for"]["code"] == "server").await;
+
+    fixture.kill(BYSTANDER).await;
+    fixture.run_urgent(json!({"drain": [fixture.address(BYSTANDER)], "lost": true})).await;
+    assert_eq!(fixture.count_keys(spare), 0, "the outage must have ended before the copy");
+    let path = format!("{}/outcome?wait=50s", replica["href"].as_str().unwrap());
+    let outcome = fixture.member.get(&path).await.expect(200);
+    assert_eq!((&outcome["state"], &outcome["plan"]["id"]), (&json!("done"), &replica["id"]), "{outcome}");
+    assert_eq!(fixture.count_keys(spare), KEYS_PER_SLOT);
+    fixture.wait_for_drift(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rollback_removes_the_shard_that_it_added_after_a_switchover_and_a_new_replica() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(dir.path(), 3, 1).await;
+    let added = [(); 3].map(|()| fixture.cluster.add_server());
+    let [primary, replica, later] = added.map(|index| fixture.address(index));
+    let add = json!([primary, {"address": replica, "replica_of": primary}]);
+    let limits = json!({"slots_per_second": 16, "slots_per_move": 16});
+    let long = fixture.propose(json!({"add": add, "limits": limits, "start": true})).await;
+    fixture.approve(&long).await;
+    let rollout = format!("{}/rollout", long["href"].as_str().unwrap());
+    eventually("slots move", || async {
+        let reply = fixture.member.get(&rollout).await;
+        reply.status == 200 && reply.expect(200)["progress"]["slots_done"] != 0
+    })
+    .await;
+    fixture.member.post(&format!("{rollout}/pause"), json!({})).await.expect(200);
+
+    fixture.run_urgent(json!({"switchover": {"shard": primary}})).await;
+    fixture.run_urgent(json!({"add": [{"address": later, "replica_of": replica}]})).await;
+    fixture.member.post(&format!("{rollout}/rollback"), json!({})).await.expect(200);
+    fixture.wait_for_outcome(&long, "the rollback ends", |outcome| outcome["state"] == "rolled_back").await;
+    assert_eq!(fixture.cluster.view(SOURCE).len(), 6);
+    assert_eq!(added.map(|index| fixture.cluster.view(index).len()), [1; 3]);
+    assert_eq!(fixture.member.get(&format!("{CLUSTER}/nodes")).await.expect(200)["items"].as_array().unwrap().len(), 6);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removal_of_what_has_become_the_last_replica_needs_an_acknowledgement() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(dir.path(), 3, 1).await;
+    let leaving = BYSTANDER + 3;
+    let other = fixture.cluster.add_server();
+    let add = json!([{"address": fixture.address(other), "replica_of": fixture.address(BYSTANDER)}]);
+    fixture.run_urgent(json!({"add": add})).await;
+    let move_slots = json!({"ranges": [[0, 63]], "to": fixture.address(TARGET)});
+    let limits = json!({"slots_per_second": 4, "slots_per_move": 4});
+    let drain = [fixture.address(leaving)];
+    let long =
+        fixture.propose(json!({"move_slots": move_slots, "drain": drain, "limits": limits, "start": true})).await;
+    fixture.approve(&long).await;
+    fixture.wait_for_outcome(&long, "it runs", |outcome| outcome["state"] == "running").await;
+
+    fixture.kill(other).await;
+    fixture.run_urgent(json!({"drain": [fixture.address(other)], "lost": true})).await;
+    fixture.wait_for_outcome(&long, "it stops", |outcome| outcome["reason"] == "blocked").await;
+    let rollout = format!("{}/rollout", long["href"].as_str().unwrap());
+    let resume = format!("{rollout}/resume");
+    fixture.member.post(&resume, json!({})).await.expect(200);
+    assert_eq!(fixture.member.get(&rollout).await.expect(200)["cause"]["code"], "new-risk");
+    assert_eq!(fixture.cluster.view(leaving).len(), 6);
+
+    fixture.member.post(&resume, json!({"acks": ["single-node-shard"]})).await.expect(200);
+    fixture.wait_until_done(&long).await;
+    assert_eq!(fixture.cluster.view(leaving).len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removal_continues_by_itself_when_an_uninvolved_replica_is_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(dir.path(), 3, 1).await;
+    let move_slots = json!({"ranges": [[0, 15]], "to": fixture.address(TARGET)});
+    let limits = json!({"slots_per_second": 4, "slots_per_move": 4});
+    let drain = [fixture.address(SOURCE + 3)];
+    let plan =
+        fixture.propose(json!({"move_slots": move_slots, "drain": drain, "limits": limits, "start": true})).await;
+    fixture.approve(&plan).await;
+    fixture.wait_for_outcome(&plan, "it runs", |outcome| outcome["state"] == "running").await;
+
+    fixture.cluster.servers[BYSTANDER + 3].terminate();
+    fixture.wait_for_outcome(&plan, "the removal fails", |outcome| outcome["reason"] == "blocked").await;
+    fixture.cluster.servers[BYSTANDER + 3].restart();
+    fixture.wait_until_done(&plan).await;
+}
