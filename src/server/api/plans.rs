@@ -124,7 +124,7 @@ impl App {
     /// Responds with 201 if a new plan was stored, and with 200 otherwise.
     pub(super) fn respond_with_proposal(&self, result: ChangeResult) -> Response {
         let mut changes = views::describe_edits(&result.cluster, &result.edits);
-        changes.extend(result.withdrawn.map(|id| format!("withdraw plan {id}")));
+        changes.extend(result.withdrawn.map(|id| format!("end plan {id}, which is no longer needed")));
         let body = PlanResponse {
             generation: result.version.generation.0,
             epoch: result.version.epoch.0,
@@ -178,7 +178,7 @@ pub async fn propose_plan(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct PlansQuery {
-    /// List only the plans in this state.
+    /// List only the plans with this `state` or `state_reason`.
     #[param(value_type = Option<String>, example = "proposed")]
     state: Option<StateName>,
     /// Maximum entries per page. Defaults to 100.

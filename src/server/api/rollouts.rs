@@ -56,7 +56,8 @@ pub struct RolloutQuery {
     #[serde(default, deserialize_with = "duration")]
     #[param(value_type = Option<String>, example = "30s")]
     pub wait: Option<Duration>,
-    /// The `state` that the client last received. With `wait`, the response is sent at once if the state differs from it.
+    /// The `state` or `state_reason` that the client last received. With `wait`, the response is sent at once if the
+    /// rollout no longer has it.
     #[param(value_type = Option<String>, example = "running")]
     pub known_state: Option<StateName>,
     /// Read consistency. Defaults to `linearizable`.

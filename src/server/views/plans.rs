@@ -81,6 +81,7 @@ pub fn plan_item(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, 
         author: plan.author.clone(),
         created_at: plan.created_at.into(),
         expires_at: plan.expires_at.into(),
+        ended: ended(record),
         started_at: record.rollout.as_ref().map(|rollout| rollout.started_at.into()),
         revision: Revision(record.revision),
     }

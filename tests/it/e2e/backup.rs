@@ -144,7 +144,7 @@ async fn restored_rollout_is_paused_with_its_actions_in_flight() {
     let new = Member::serve_on(free_port(), &dir, &[], Vec::new());
     new.ready().await;
     let paused = rollout(&new, &plan).await;
-    assert_eq!(paused["state_reason"], "paused");
+    assert_eq!(paused["state_reason"], "restored");
     assert_eq!(paused["cause"]["code"], "restored", "{paused}");
     assert!(paused["cause"]["hint"].as_str().unwrap().contains("resume the rollout"), "{paused}");
     assert_ne!(paused["progress"]["slots_in_flight"], 0);

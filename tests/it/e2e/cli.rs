@@ -343,11 +343,12 @@ async fn plans_are_proposed_compared_and_reviewed() {
     let last = text(&other, "id");
     assert!(assert_exit(m, &["plan", "approve", last, "--digest", &wrong], 3).contains("digest"));
     assert_eq!(cli_json(m, &["plan", "show", last])["state"], "proposed");
-    assert_prints(m, &["plan", "reject", last, "--reason", "not now"], &["is rejected"]);
+    assert_prints(m, &["plan", "reject", last, "--reason", "not now"], &["is closed (rejected)"]);
     assert_eq!(find_shard(m, LAST)["state"], "active");
     assert!(assert_exit(m, &["plan", "start", last, "--yes"], 3).contains(last));
-    let plans = cli_json(m, &["plan", "list", "--state", "closed"]);
-    assert_eq!((names(&plans, "id"), names(&plans, "state_reason")), (vec![last], vec!["rejected"]));
+    let plans = cli_json(m, &["plan", "list", "--state", "rejected"]);
+    assert_eq!(names(&plans, "id"), [last]);
+    assert_eq!(names(&cli_json(m, &["plan", "list", "--state", "closed"]), "state_reason"), ["rejected", "superseded"]);
 
     // A cluster change makes the plan stale. Its refreshed successor can be withdrawn.
     let stale = create_plan(m, &["--weight", &format!("{}=2", &FIRST[..8])]);
@@ -357,7 +358,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
     let fresh = cli_json(m, &["plan", "refresh", text(&stale, "id")])["plan"].clone();
     assert_eq!(fresh["supersedes"], stale["id"]);
     assert_eq!(cli_json(m, &["plan", "show", text(&stale, "id")])["state_reason"], "superseded");
-    assert_prints(m, &["plan", "withdraw", text(&fresh, "id")], &["is withdrawn"]);
+    assert_prints(m, &["plan", "withdraw", text(&fresh, "id")], &["is closed (withdrawn)"]);
     assert_exit(m, &["rollout", "show"], 5);
 }
 
@@ -443,13 +444,13 @@ async fn rollouts_are_watched_and_controlled() {
     assert_exit(m, &["plan", "create", "--detailed-exitcode"], 0);
     let undo = create_plan(m, &["--revert", text(&plan, "id")]);
     assert_eq!(undo["reverts"], plan["id"]);
-    assert_prints(m, &["plan", "withdraw", text(&undo, "id")], &["is withdrawn"]);
+    assert_prints(m, &["plan", "withdraw", text(&undo, "id")], &["is closed (withdrawn)"]);
 
     // A withdrawn undrain has no effect.
     let drain = cli_json(m, &["plan", "create", "--drain", "new-1", "--keep"])["plan"].clone();
     approve(m, &cli_json(m, &["plan", "show", text(&drain, "id")]));
     m.cli_ok(&["plan", "start", text(&drain, "id"), "--yes", "--watch"]);
     let fill = cli_json(m, &["node", "undrain", "new-1"])["plan"].clone();
-    assert_prints(m, &["plan", "withdraw", text(&fill, "id")], &["is withdrawn"]);
+    assert_prints(m, &["plan", "withdraw", text(&fill, "id")], &["is closed (withdrawn)"]);
     assert_eq!(cli_json(m, &["node", "show", "new-1"])["state"], "draining");
 }

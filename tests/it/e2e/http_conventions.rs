@@ -258,7 +258,7 @@ async fn rollout_long_poll_waits_for_a_change_of_state() {
     assert_eq!(changed.expect(200)["state_reason"], "paused");
     assert_eq!(poll("wait=55s&known_state=running").await.expect(200)["state_reason"], "paused");
     member.post(&format!("{path}/abort"), json!({})).await.expect(200);
-    assert_eq!(poll("wait=55s&known_state=stopped").await.expect(200)["state"], "aborted");
+    assert_eq!(poll("wait=55s&known_state=aborting").await.expect(200)["state"], "aborted");
     assert_eq!(poll("wait=55s").await.expect(200)["state"], "aborted");
 }
 

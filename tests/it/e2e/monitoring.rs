@@ -132,8 +132,7 @@ async fn new_leader_delivers_what_the_killed_leader_could_not() {
     .await;
 
     for member in group.members.iter().filter(|member| member.is_running()) {
-        assert_logged_states(member, "plan state changed", &["proposed", "approved", "running", "running", "done"])
-            .await;
+        assert_logged_states(member, "plan state changed", &["proposed", "approved", "running", "done"]).await;
         let log = member.log_text();
         let mut executor = log.lines().filter(|line| line.contains(r#""target":"slotkeeper::executor""#));
         assert_eq!(executor.find(|line| line.contains("no leader")), None, "an election is not an executor failure");

@@ -37,18 +37,21 @@ async fn pause_all_pauses_every_rollout_and_shows_the_reason() {
     assert_eq!(member.cli_ok(&["rollout", "pause", "--all"]), "No active rollouts.\n");
     let [east, west] = start_two_rollouts(&member, temp_dir.path());
     assert!(member.cli_ok(&["cluster", "list"]).contains(&format!("  {east} running\n")));
-    let paused = format!("east: {east} is paused\nwest: {west} is paused\n");
+    let paused = format!("east: {east} is stopped (paused)\nwest: {west} is stopped (paused)\n");
     assert_eq!(member.cli_ok(&["rollout", "pause", "--all", "--reason", "the room burns"]), paused);
     assert_eq!(member.cli_ok(&["rollout", "pause", "--all"]), paused, "pausing must be idempotent");
 
     let flags = format!("--endpoint {} --cluster west", member.url);
-    let reason = format!("west: paused: the room burns\n      slotkeeper {flags} rollout show\n");
+    let reason = format!("west: stopped (paused): the room burns\n      slotkeeper {flags} rollout show\n");
     for command in [&["status"][..], &["cluster", "list"], &["cluster", "show", "west"]] {
         let stdout = member.cli_ok(command);
-        assert!(stdout.contains(&format!("  {west} paused\n")) && stdout.ends_with(&reason), "{command:?}: {stdout}");
+        assert!(
+            stdout.contains(&format!("  {west} stopped (paused)\n")) && stdout.ends_with(&reason),
+            "{command:?}: {stdout}"
+        );
     }
     let shown = member.cli_ok(&["--cluster", "west", "rollout", "show"]);
-    assert!(shown.starts_with(&format!("Rollout of {west} in cluster west: paused, ")), "{shown}");
+    assert!(shown.starts_with(&format!("Rollout of {west} in cluster west: stopped (paused), ")), "{shown}");
 
     // A rollback cannot be paused, but that must not prevent pausing the other rollouts.
     let plan = format!("/v1/clusters/east/plans/{east}");
@@ -60,7 +63,7 @@ async fn pause_all_pauses_every_rollout_and_shows_the_reason() {
     assert_eq!(code, Some(3), "{out}{err}");
     assert!(out.contains(&format!("east: {east} is NOT paused: ")), "{out}");
     let abort = format!("--cluster east rollout abort {east}    # stops the rollback\n");
-    assert!(out.contains(&abort) && out.ends_with(&format!("west: {west} is paused\n")), "{out}");
+    assert!(out.contains(&abort) && out.ends_with(&format!("west: {west} is stopped (paused)\n")), "{out}");
     assert!(err.contains("failed to pause some rollouts"), "{err}");
     let (_, out, _) = run_cli(&member, &["rollout", "pause", "--all", "-o", "json"]);
     let outcomes: Value = serde_json::from_str(&out).unwrap();
@@ -110,8 +113,8 @@ async fn obsolete_plan_hints_lead_to_refresh_and_withdrawal() {
     assert_eq!(code, Some(3), "{err}");
     assert!(err.contains(&format!("plan refresh {id}")), "{err}");
     let refreshed = member.cli_ok(&["plan", "refresh", id]);
-    assert!(refreshed.contains(&format!("withdraw plan {id}")), "{refreshed}");
-    assert_eq!(cli_json(&member, &["plan", "show", id])["state_reason"], "withdrawn");
+    assert!(refreshed.contains(&format!("end plan {id}")), "{refreshed}");
+    assert_eq!(cli_json(&member, &["plan", "show", id])["state"], "done");
 }
 
 #[tokio::test(flavor = "multi_thread")]

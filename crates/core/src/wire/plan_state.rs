@@ -39,7 +39,7 @@ impl StateView {
     }
 }
 
-/// One of the ten states, without a reason, as a query names it.
+/// A state or a reason, by which a query selects plans.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct StateName(String);
@@ -47,19 +47,19 @@ pub struct StateName(String);
 impl TryFrom<String> for StateName {
     type Error = String;
     fn try_from(text: String) -> Result<Self, String> {
-        if PlanState::NAMES.contains(&text.as_str()) {
-            Ok(Self(text))
-        } else {
-            Err(format!("expected one of {}", PlanState::NAMES.join(", ")))
+        let name = Self(text);
+        if PlanState::list_all().into_iter().any(|state| name.matches(state)) {
+            return Ok(name);
         }
+        Err(format!("expected a reason such as paused, or one of {}", PlanState::NAMES.join(", ")))
     }
 }
 
 impl StateName {
-    /// Returns whether `state` has this name.
+    /// Returns whether `state` has this name or this reason.
     #[must_use]
     pub fn matches(&self, state: PlanState) -> bool {
-        self.0 == state.as_str()
+        self.0 == state.as_str() || Some(self.0.as_str()) == state.reason()
     }
 }
 

@@ -262,6 +262,9 @@ pub struct PlanItem {
     pub created_at: Timestamp,
     /// Deadline for approving and starting the plan.
     pub expires_at: Timestamp,
+    /// Details of the rejection or withdrawal, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended: Option<super::plan::EndedView>,
     /// When the rollout has started. Omitted if the plan has no rollout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<Timestamp>,

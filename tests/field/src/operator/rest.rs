@@ -180,7 +180,7 @@ impl Group {
         let mut rollout = operator.post(&format!("{path}/pause"), &json!({}))?["rollout"].take();
         let started = Instant::now();
         while rollout["state_reason"] == "pausing" && started.elapsed() < TIMEOUT {
-            rollout = operator.get(&format!("{path}?wait=10s&known_state=running"))?;
+            rollout = operator.get(&format!("{path}?wait=10s&known_state=pausing"))?;
         }
         ensure!(rollout["state_reason"] == "paused", "the rollout has not paused: {rollout}");
         Ok(())

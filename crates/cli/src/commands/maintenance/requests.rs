@@ -230,10 +230,7 @@ impl<'a> SwitchoverSession<'a> {
             PlanState::Proposed if plan.freshness.fresh => Ok(Review::AwaitsReviewer),
             state if state.can_act() || state.has_succeeded() => Ok(Review::NotAwaited),
             // The plan has ended without success. For example, it was rejected, withdrawn or aborted.
-            state => {
-                let state = state.as_str().replace('_', " ");
-                Err(CliError::conflict(format!("the plan {} was {state}", plan.id)))
-            }
+            state => Err(CliError::conflict(format!("the plan {} is {state}", plan.id))),
         }
     }
 

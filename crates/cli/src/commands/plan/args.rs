@@ -5,7 +5,8 @@
 //! *rollout*. To *drain* a node or shard is to move its work away, and a shard's *weight* sets its share of the slots.
 
 use clap::{Args, Subcommand};
-use slotkeeper_core::domain::{Ack, PlanState};
+use slotkeeper_core::domain::Ack;
+use slotkeeper_core::wire::StateName;
 
 use crate::shared::args::{LimitArgs, MoveArgs};
 use crate::shared::rebalance::Measure;
@@ -124,9 +125,9 @@ pub struct PlanCreateArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct PlanListArgs {
-    /// Only plans in this state
-    #[arg(long, value_name = "STATE", value_parser = PlanState::NAMES)]
-    pub state: Option<String>,
+    /// Only plans in this state, such as stopped, or with this reason, such as paused
+    #[arg(long, value_name = "STATE", value_parser = |text: &str| StateName::try_from(text.to_owned()))]
+    pub state: Option<StateName>,
 }
 
 #[derive(Args, Clone, Debug)]

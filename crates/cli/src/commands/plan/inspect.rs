@@ -23,7 +23,7 @@ pub fn list(args: &PlanListArgs, settings: &Settings) -> Result<(), CliError> {
     let api = Api::open(settings)?;
     let mut plans = api.call(api.cluster.plans())?;
     if let Some(state) = &args.state {
-        plans.retain(|plan| plan.state.as_str() == state);
+        plans.retain(|plan| state.matches(plan.state));
     }
     plans.sort_by_key(|plan| std::cmp::Reverse(plan.created_at));
     if !settings.output.is_human_readable() {

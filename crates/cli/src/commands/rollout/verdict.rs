@@ -104,7 +104,12 @@ pub fn describe_obstacle(outcome: &OutcomeView, settings: &Settings) -> Option<S
         return None;
     }
     if matches!(outcome.state, PlanState::Closed(_)) {
-        return Some(format!("plan {} is {}", plan.id, outcome.state));
+        let mut text = format!("plan {} was {}", plan.id, outcome.state);
+        if let Some(ended) = &plan.ended {
+            let reason = ended.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+            text = format!("{text} by {}{reason}", ended.by);
+        }
+        return Some(escape(&text));
     }
     match &outcome.waiting_for {
         Some(wait) if wait.code == WaitKind::Operator => {

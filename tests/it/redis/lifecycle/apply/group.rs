@@ -29,7 +29,7 @@ async fn group_reviews_the_plan_and_a_repeated_command_keeps_its_approvals() {
 
     let (run, rejected) = start();
     member.post(&format!("{rejected}/rejection"), json!({"reason": "not today"})).await.expect(200);
-    assert_contains(&run.finish(3), "was rejected by dev: not today");
+    assert_contains(&run.finish(3), "was closed (rejected) by dev: not today");
 
     let (run, path) = start();
     let plan = member.get(&path).await.expect(200);

@@ -151,7 +151,7 @@ fn outage_without_open_slots_blocks_the_rollout_until_the_next_run() {
     run.finish(130);
     user.cluster.servers[3].kill_9();
     let output = user.run(&format!("{add} --yes"), 7);
-    assert_contains(&output, "the rollout is blocked");
+    assert_contains(&output, "the rollout is stopped (blocked)");
     assert!(!output.contains("slotkeeper rollout"), "a hint needs a controller: {output}");
     user.cluster.servers[3].restart();
     user.cluster.wait_for_agreement();

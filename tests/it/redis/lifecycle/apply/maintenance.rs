@@ -199,7 +199,7 @@ async fn switchover_follows_the_review_policy_and_leaves_other_changes_alone() {
     };
     let (run, plan) = propose();
     admin.cli_ok(&["plan", "reject", plan["id"].as_str().unwrap(), "--yes"]);
-    assert_contains(&run.finish(3), "was rejected");
+    assert_contains(&run.finish(3), "closed (rejected)");
     assert_eq!(cli_json(admin, &["maintenance", "list"]).as_array().unwrap().len(), 1);
 
     let (run, plan) = propose();
