@@ -344,7 +344,7 @@ class OneMember(Case):
         proxied = {"Origin": "https://slots.example.org"}
         self.assertEqual(self.post(self.plan, self.admin, proxied, **self.approval).status, 303)
         response = self.api(f"{self.plan}/withdrawal", {})
-        self.assertEqual(response["plan"]["review_url"], f"https://slots.example.org/ui{self.plan}")
+        self.assertEqual(response["review_url"], f"https://slots.example.org/ui{self.plan}")
 
     def test_link_from_another_site_keeps_the_session(self):
         browser.sign_in(self.url(), self.admin)

@@ -13,11 +13,12 @@ use axum::extract::State;
 use serde::{Deserialize, Deserializer};
 use slotkeeper_core::domain::{ActionId, ClusterName, Epoch, Generation, Migrated, PlanId, Rejection, Version};
 use slotkeeper_core::wire::{
-    ActionStatus, DoneRequest, FailedRequest, Fence, Page, ReasonRequest, RenewRequest, RolloutAction, RolloutResponse,
+    ActionStatus, ClaimResponse, DoneRequest, FailedRequest, Fence, Page, ReasonRequest, RenewRequest, RolloutAction,
     schema,
 };
 use utoipa::IntoParams;
 
+use super::rollouts::rollout_view;
 use super::{ConditionalHeaders, PlanPath};
 use crate::controller::{Caller, ClaimReport, Op, Resource};
 use crate::server::error::ApiError;
@@ -25,7 +26,7 @@ use crate::server::extract::body::{Json as Body, MaybeJson};
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{Consistency, HasConsistency, ListQuery, PathParams, Read, number};
 use crate::server::extract::write::ConditionalWrite;
-use crate::server::{App, Shared};
+use crate::server::{App, Shared, views};
 
 /// Path parameters of an action.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -64,7 +65,7 @@ impl App {
         caller: &Caller,
         path: ActionPath,
         op: Op,
-    ) -> Result<Json<RolloutResponse>, ApiError> {
+    ) -> Result<Json<ClaimResponse>, ApiError> {
         let driver = self.controller.cluster(&path.cluster)?.driver;
         if !driver.capabilities().external_movers {
             let reason = format!(
@@ -78,7 +79,12 @@ impl App {
         let id = path.action.to_string();
         let plan = PlanPath { cluster: path.cluster, plan: path.plan };
         let is_requested = |action: &RolloutAction| action.action.id.0.to_string() == id;
-        self.steer(caller, &plan, op, is_requested).await.map(Json)
+        let receipt = self.controller.rollouts().steer(caller, op).await;
+        let receipt = receipt.map_err(|error| self.cluster_error(&plan.cluster, error))?;
+        let (cluster, record) = self.plan(&plan)?;
+        let version = views::version_after(Some(&receipt), &cluster);
+        let rollout = rollout_view(&cluster, &record, &self.controller, is_requested)?;
+        Ok(Json(ClaimResponse { generation: version.generation.0, epoch: version.epoch.0, rollout }))
     }
 }
 
@@ -138,12 +144,12 @@ pub async fn list_actions(
 /// has no fencing number.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/begin", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
-    responses((status = 200, description = "The rollout and the claimed action.", body = RolloutResponse)))]
+    responses((status = 200, description = "The rollout and the claimed action.", body = ClaimResponse)))]
 pub async fn begin_action(
     State(app): State<Shared>,
     PathParams(path): PathParams<ActionPath>,
     input: ConditionalWrite<MaybeJson<ReasonRequest>>,
-) -> Result<Json<RolloutResponse>, ApiError> {
+) -> Result<Json<ClaimResponse>, ApiError> {
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), input.body.0.reason.as_ref());
     let op = Op::Begin { cluster: path.cluster.clone(), plan: path.plan.clone(), actions: vec![path.action] };
     let response = app.commit_for_mover(&caller, path, op).await?;
@@ -163,12 +169,12 @@ pub async fn begin_action(
 /// Restarts the claim's timeout, and adds to the rollout's progress.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/renew", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = RenewRequest,
-    responses((status = 200, description = "The rollout and the claimed action.", body = RolloutResponse)))]
+    responses((status = 200, description = "The rollout and the claimed action.", body = ClaimResponse)))]
 pub async fn renew_action(
     State(app): State<Shared>,
     PathParams(path): PathParams<ActionPath>,
     input: ConditionalWrite<Body<RenewRequest>>,
-) -> Result<Json<RolloutResponse>, ApiError> {
+) -> Result<Json<ClaimResponse>, ApiError> {
     let RenewRequest { fence, keys, bytes } = input.body.0;
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), None);
     let op = path.report(Some(fence), Migrated { keys: keys.into(), bytes }, ClaimReport::Working);
@@ -180,12 +186,12 @@ pub async fn renew_action(
 /// The topology then shows the result of the action. The request is refused if the claim has ended.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/done", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = Option<DoneRequest>,
-    responses((status = 200, description = "The rollout and the completed action.", body = RolloutResponse)))]
+    responses((status = 200, description = "The rollout and the completed action.", body = ClaimResponse)))]
 pub async fn finish_action(
     State(app): State<Shared>,
     PathParams(path): PathParams<ActionPath>,
     input: ConditionalWrite<MaybeJson<DoneRequest>>,
-) -> Result<Json<RolloutResponse>, ApiError> {
+) -> Result<Json<ClaimResponse>, ApiError> {
     let MaybeJson(done) = &input.body;
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), done.reason.as_ref());
     let copied = Migrated { keys: done.keys.into(), bytes: done.bytes };
@@ -198,12 +204,12 @@ pub async fn finish_action(
 /// Slot ownership does not change.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/failed", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = FailedRequest,
-    responses((status = 200, description = "The rollout and the failed action.", body = RolloutResponse)))]
+    responses((status = 200, description = "The rollout and the failed action.", body = ClaimResponse)))]
 pub async fn fail_action(
     State(app): State<Shared>,
     PathParams(path): PathParams<ActionPath>,
     input: ConditionalWrite<Body<FailedRequest>>,
-) -> Result<Json<RolloutResponse>, ApiError> {
+) -> Result<Json<ClaimResponse>, ApiError> {
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), None);
     let Body(failure) = &input.body;
     let error = failure.error.as_str().to_owned();

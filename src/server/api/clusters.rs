@@ -13,7 +13,9 @@ use slotkeeper_core::domain::{Policy, Rejection};
 use slotkeeper_core::wire::{ClusterCreate, ClusterPatch, ClusterView, Page, Receipt, Text};
 use utoipa::IntoParams;
 
-use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, WriteHeaders, missing_resource, with_etag};
+use super::{
+    ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, WriteHeaders, missing_resource, respond_to_write, with_etag,
+};
 use crate::controller::{Cluster, CommandReceipt, ControlError, Op};
 use crate::server::Shared;
 use crate::server::error::ApiError;
@@ -48,7 +50,8 @@ pub async fn list_clusters(
 
 /// Create a cluster.
 #[utoipa::path(post, path = "/v1/clusters", tag = "clusters", params(WriteHeaders), request_body = ClusterCreate,
-    responses((status = 201, description = "Created, without shards.", body = ClusterView)))]
+    responses((status = 201, description = "Created, without shards.", body = ClusterView,
+        headers(("ETag" = String), ("Slotkeeper-Epoch" = u64)))))]
 pub async fn create_cluster(
     State(app): State<Shared>,
     input: WriteRequest<Body<ClusterCreate>>,
@@ -84,7 +87,8 @@ pub async fn show_cluster(
 #[utoipa::path(patch, path = "/v1/clusters/{cluster}", tag = "clusters", params(ClusterPath, ConditionalHeaders),
     request_body = ClusterPatch,
     responses(
-        (status = 200, description = "Changed.", body = ClusterView, headers(("ETag" = String))),
+        (status = 200, description = "Changed.", body = ClusterView,
+            headers(("ETag" = String), ("Slotkeeper-Epoch" = u64))),
     ))]
 pub async fn configure_cluster(
     State(app): State<Shared>,
@@ -126,7 +130,7 @@ pub async fn configure_cluster(
 fn respond_after_write(status: StatusCode, cluster: &Cluster, receipt: &CommandReceipt) -> Response {
     let version = views::version_after(Some(receipt), cluster);
     let body = ClusterView { generation: version.generation.0, epoch: version.epoch.0, ..views::cluster(cluster) };
-    with_etag(status, cluster.revision, body)
+    respond_to_write(status, cluster.revision, version, body)
 }
 
 /// Delete a cluster and its nodes, shards and plans from the controller.

@@ -46,7 +46,7 @@ use axum::http::StatusCode;
 use axum::http::header::ETAG;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
-use slotkeeper_core::domain::{ClusterName, NodeId, PlanId, Rejection, ShardId};
+use slotkeeper_core::domain::{ClusterName, NodeId, PlanId, Rejection, ShardId, Version};
 use slotkeeper_core::wire::{NodeRef, Revision, ShardRef, schema};
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -204,6 +204,13 @@ pub struct ConditionalHeaders {
 /// Builds a JSON response with `revision` as its `ETag`.
 fn with_etag<T: Serialize>(status: StatusCode, revision: u64, body: T) -> Response {
     (status, [(ETAG, Revision(revision).etag())], Json(body)).into_response()
+}
+
+/// Builds the response to a write: the resource as a `GET` shows it, its `revision` as the `ETag`, and the epoch that
+/// the write has produced.
+fn respond_to_write<T: Serialize>(status: StatusCode, revision: u64, version: Version, resource: T) -> Response {
+    let epoch = [("slotkeeper-epoch", version.epoch.0.to_string())];
+    (epoch, with_etag(status, revision, resource)).into_response()
 }
 
 /// Returns the error for a resource that does not exist, normally 404. If `receipt` shows that the request repeats an

@@ -7,12 +7,15 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use slotkeeper_core::domain::{ClusterName, NodeId, NodeRef, Rejection};
 use slotkeeper_core::wire::{DrainRequest, NodeAdd, NodePatch, NodeSpec, NodeView, Page, PlanRequest, PlanResponse};
 
 use super::plans::ProposeQuery;
-use super::{ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, node_id, with_etag};
+use super::{
+    ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, node_id, respond_to_write,
+    with_etag,
+};
 use crate::controller::{Caller, Change, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::body::{Json as Body, MaybeJson};
@@ -145,8 +148,7 @@ pub async fn change_node(
     // The node can be missing if this request repeats an earlier one, and the node was removed in between.
     let view = views::node(&changed.cluster, &node)
         .ok_or_else(|| missing_resource(changed.receipt.as_ref(), "node", &node))?;
-    let epoch = [("slotkeeper-epoch", changed.version.epoch.0.to_string())];
-    Ok((epoch, with_etag(StatusCode::OK, view.revision.0, view)).into_response())
+    Ok(respond_to_write(StatusCode::OK, view.revision.0, changed.version, view))
 }
 
 /// Drain and remove a node.

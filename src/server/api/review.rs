@@ -13,10 +13,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use slotkeeper_core::domain::{Closure, ClusterName, PlanId, PlanState, Rejection};
-use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
+use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, PlanView, ReasonRequest};
 
 use super::plans::ProposeQuery;
-use super::{ConditionalHeaders, PlanPath, with_etag};
+use super::{ConditionalHeaders, PlanPath, respond_to_write};
 use crate::controller::{Caller, CommandReceipt, ControlError, Op, PlanRecord, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::body::{Json as Body, MaybeJson};
@@ -63,19 +63,8 @@ impl App {
     fn respond_with_plan(&self, path: &PlanPath, receipt: Option<&CommandReceipt>) -> Result<Response, ApiError> {
         let (cluster, record) = self.plan(path)?;
         let version = views::version_after(receipt, &cluster);
-        // A proposal has the same response type. The empty fields describe the outcome of planning a request.
-        let response = PlanResponse {
-            changes: Vec::new(),
-            failures: Vec::new(),
-            generation: version.generation.0,
-            epoch: version.epoch.0,
-            plan: Some(views::plan(&self.config, &cluster, &record, self.controller.now())),
-            no_plan_reason: None,
-            notes: Vec::new(),
-            unlisted: Vec::new(),
-            rejoining: Vec::new(),
-        };
-        Ok(with_etag(StatusCode::OK, record.revision, response))
+        let plan = views::plan(&self.config, &cluster, &record, self.controller.now());
+        Ok(respond_to_write(StatusCode::OK, record.revision, version, plan))
     }
 
     /// Rejects or withdraws a plan. `make_op` builds the command from the cluster's name and the plan's ID.
@@ -120,7 +109,7 @@ fn is_in_effect(record: &PlanRecord, caller: &Caller, op: &Op) -> bool {
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/approvals", tag = "review",
     params(PlanPath, ConditionalHeaders), request_body = ApprovalRequest,
     responses((status = 200, description = "The approval was recorded.",
-        body = PlanResponse, headers(("ETag" = String)))))]
+        body = PlanView, headers(("ETag" = String), ("Slotkeeper-Epoch" = u64)))))]
 pub async fn approve_plan(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
@@ -139,7 +128,8 @@ pub async fn approve_plan(
 /// Reject a plan.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rejection", tag = "review",
     params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
-    responses((status = 200, description = "Rejected.", body = PlanResponse, headers(("ETag" = String)))))]
+    responses((status = 200, description = "Rejected.", body = PlanView,
+        headers(("ETag" = String), ("Slotkeeper-Epoch" = u64)))))]
 pub async fn reject_plan(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
@@ -151,7 +141,8 @@ pub async fn reject_plan(
 /// Withdraw a plan.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/withdrawal", tag = "review",
     params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
-    responses((status = 200, description = "Withdrawn.", body = PlanResponse, headers(("ETag" = String)))))]
+    responses((status = 200, description = "Withdrawn.", body = PlanView,
+        headers(("ETag" = String), ("Slotkeeper-Epoch" = u64)))))]
 pub async fn withdraw_plan(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,

@@ -13,12 +13,11 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use slotkeeper_core::domain::{Rejection, Rollout};
 use slotkeeper_core::wire::{
-    ActionStatus, Problem, ReasonRequest, RolloutAction, RolloutResponse, RolloutView, StateName, SteerRequest,
-    ThrottleRequest,
+    ActionStatus, Problem, ReasonRequest, RolloutAction, RolloutView, StateName, SteerRequest, ThrottleRequest,
 };
 use utoipa::{IntoParams, ToSchema};
 
-use super::{ConditionalHeaders, PlanPath};
+use super::{ConditionalHeaders, PlanPath, respond_to_write};
 use crate::controller::{
     Caller, Cluster, CommandReceipt, ControlError, Controller, Op, PlanRecord, Resource, SteerVerb,
 };
@@ -148,8 +147,10 @@ pub struct StartQuery {
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, StartQuery, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(
-        (status = 201, description = "Started.", body = RolloutResponse),
-        (status = 200, description = "The plan is already running, or has run.", body = RolloutResponse),
+        (status = 201, description = "Started.", body = RolloutView,
+            headers(("ETag" = String), ("Slotkeeper-Epoch" = u64))),
+        (status = 200, description = "The plan is already running, or has run.", body = RolloutView,
+            headers(("ETag" = String), ("Slotkeeper-Epoch" = u64))),
         (status = 202, description = "The plan starts later. Wait for its outcome."),
     ))]
 pub async fn start_rollout(
@@ -176,9 +177,8 @@ pub async fn start_rollout(
         return Ok(StatusCode::ACCEPTED.into_response());
     }
     app.await_topology_of(&path.cluster, &record).await;
-    let response = app.respond_with_rollout(&path, receipt.as_ref(), |action| ActionFilter::Open.matches(action))?;
     let status = if receipt.is_some() { StatusCode::CREATED } else { StatusCode::OK };
-    Ok((status, Json(response)).into_response())
+    app.respond_with_rollout(status, &path, receipt.as_ref())
 }
 
 /// Pause a rollout.
@@ -187,12 +187,13 @@ pub async fn start_rollout(
 /// transfer is cancelled. The reason is `pausing` until no data moves. The plan is then `stopped`.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/pause", tag = "rollouts",
     params(PlanPath, ConditionalHeaders), request_body = Option<SteerRequest>,
-    responses((status = 200, description = "Pausing or paused.", body = RolloutResponse)))]
+    responses((status = 200, description = "Pausing or paused.", body = RolloutView,
+        headers(("ETag" = String), ("Slotkeeper-Epoch" = u64)))))]
 pub async fn pause_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
     input: ConditionalWrite<MaybeJson<SteerRequest>>,
-) -> Result<Json<RolloutResponse>, ApiError> {
+) -> Result<Response, ApiError> {
     app.steer_with_verb(&path, &input, SteerVerb::Pause).await
 }
 
@@ -202,12 +203,13 @@ pub async fn pause_rollout(
 /// rollback continues.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/resume", tag = "rollouts",
     params(PlanPath, ConditionalHeaders), request_body = Option<SteerRequest>,
-    responses((status = 200, description = "Resumed.", body = RolloutResponse)))]
+    responses((status = 200, description = "Resumed.", body = RolloutView,
+        headers(("ETag" = String), ("Slotkeeper-Epoch" = u64)))))]
 pub async fn resume_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
     input: ConditionalWrite<MaybeJson<SteerRequest>>,
-) -> Result<Json<RolloutResponse>, ApiError> {
+) -> Result<Response, ApiError> {
     app.steer_with_verb(&path, &input, SteerVerb::Resume).await
 }
 
@@ -216,12 +218,13 @@ pub async fn resume_rollout(
 /// The actions in flight stop as for a pause, and then the rollout ends. Moved slots are not returned.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/abort", tag = "rollouts",
     params(PlanPath, ConditionalHeaders), request_body = Option<SteerRequest>,
-    responses((status = 200, description = "Aborting.", body = RolloutResponse)))]
+    responses((status = 200, description = "Aborting.", body = RolloutView,
+        headers(("ETag" = String), ("Slotkeeper-Epoch" = u64)))))]
 pub async fn abort_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
     input: ConditionalWrite<MaybeJson<SteerRequest>>,
-) -> Result<Json<RolloutResponse>, ApiError> {
+) -> Result<Response, ApiError> {
     app.steer_with_verb(&path, &input, SteerVerb::Abort).await
 }
 
@@ -230,12 +233,13 @@ pub async fn abort_rollout(
 /// Reverts the actions that were executed.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/rollback", tag = "rollouts",
     params(PlanPath, ConditionalHeaders), request_body = Option<SteerRequest>,
-    responses((status = 200, description = "Rolling back.", body = RolloutResponse)))]
+    responses((status = 200, description = "Rolling back.", body = RolloutView,
+        headers(("ETag" = String), ("Slotkeeper-Epoch" = u64)))))]
 pub async fn roll_back_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
     input: ConditionalWrite<MaybeJson<SteerRequest>>,
-) -> Result<Json<RolloutResponse>, ApiError> {
+) -> Result<Response, ApiError> {
     app.steer_with_verb(&path, &input, SteerVerb::RollBack).await
 }
 
@@ -244,33 +248,27 @@ pub async fn roll_back_rollout(
 /// Lowers the rollout's limit on slots per second, or restores the limit that was approved with the plan.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/throttle", tag = "rollouts",
     params(PlanPath, ConditionalHeaders), request_body = ThrottleRequest,
-    responses((status = 200, description = "The rate limit was updated.", body = RolloutResponse)))]
+    responses((status = 200, description = "The rate limit was updated.", body = RolloutView,
+        headers(("ETag" = String), ("Slotkeeper-Epoch" = u64)))))]
 pub async fn throttle_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
     input: ConditionalWrite<Body<ThrottleRequest>>,
-) -> Result<Json<RolloutResponse>, ApiError> {
+) -> Result<Response, ApiError> {
     let Body(request) = &input.body;
     request.validate()?;
     let slots_per_second = request.slots_per_second;
     let op = Op::Throttle { cluster: path.cluster.clone(), plan: path.plan.clone(), slots_per_second };
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
-    app.steer(&caller, &path, op, |action| ActionFilter::Open.matches(action)).await.map(Json)
+    app.steer(&caller, &path, op).await
 }
 
 impl App {
-    /// Commits an operation on a rollout, such as a pause. Returns the updated rollout with the actions that
-    /// match `filter`.
-    pub async fn steer(
-        &self,
-        caller: &Caller,
-        path: &PlanPath,
-        op: Op,
-        filter: impl Fn(&RolloutAction) -> bool,
-    ) -> Result<RolloutResponse, ApiError> {
+    /// Commits an operation on a rollout, such as a pause, and responds with the rollout.
+    async fn steer(&self, caller: &Caller, path: &PlanPath, op: Op) -> Result<Response, ApiError> {
         let receipt = self.controller.rollouts().steer(caller, op).await;
         let receipt = receipt.map_err(|error| self.cluster_error(&path.cluster, error))?;
-        self.respond_with_rollout(path, Some(&receipt), filter)
+        self.respond_with_rollout(StatusCode::OK, path, Some(&receipt))
     }
 
     /// Lets the plan start as soon as it is approved and has its turn. Responds with 202 if that is not now.
@@ -283,20 +281,18 @@ impl App {
             return Ok(StatusCode::ACCEPTED.into_response());
         }
         let status = if before.rollout.is_none() { StatusCode::CREATED } else { StatusCode::OK };
-        let response = self.respond_with_rollout(path, None, |action| ActionFilter::Open.matches(action))?;
-        Ok((status, Json(response)).into_response())
+        self.respond_with_rollout(status, path, None)
     }
 
     fn respond_with_rollout(
         &self,
+        status: StatusCode,
         path: &PlanPath,
         receipt: Option<&CommandReceipt>,
-        filter: impl Fn(&RolloutAction) -> bool,
-    ) -> Result<RolloutResponse, ApiError> {
+    ) -> Result<Response, ApiError> {
         let (cluster, record) = self.plan(path)?;
-        let version = views::version_after(receipt, &cluster);
-        let rollout = rollout_view(&cluster, &record, &self.controller, filter)?;
-        Ok(RolloutResponse { generation: version.generation.0, epoch: version.epoch.0, rollout })
+        let rollout = rollout_view(&cluster, &record, &self.controller, |action| ActionFilter::Open.matches(action))?;
+        Ok(respond_to_write(status, record.revision, views::version_after(receipt, &cluster), rollout))
     }
 
     /// Waits until the plan has ended, or its state or reason changes. A state other than `known` counts as a change.
@@ -325,18 +321,18 @@ impl App {
         path: &PlanPath,
         input: &ConditionalWrite<MaybeJson<SteerRequest>>,
         verb: SteerVerb,
-    ) -> Result<Json<RolloutResponse>, ApiError> {
+    ) -> Result<Response, ApiError> {
         let MaybeJson(request) = &input.body;
         let acks = request.acks.iter().cloned().collect();
         let op = Op::Steer { cluster: path.cluster.clone(), plan: path.plan.clone(), verb, acks };
         let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
-        self.steer(&caller, path, op, |action| ActionFilter::Open.matches(action)).await.map(Json)
+        self.steer(&caller, path, op).await
     }
 }
 
 /// Builds the rollout view with the actions that match `filter`. A plan without a rollout gives 409 if it was meant to
 /// start by itself and has not, and 404 otherwise.
-fn rollout_view(
+pub(super) fn rollout_view(
     cluster: &Cluster,
     record: &PlanRecord,
     controller: &Controller,

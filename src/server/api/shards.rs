@@ -11,7 +11,8 @@ use slotkeeper_core::domain::{Rejection, ShardId};
 use slotkeeper_core::wire::{ElectionReport, Page, ShardView};
 
 use super::{
-    ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, node_id, shard_id, with_etag,
+    ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, node_id, respond_to_write,
+    shard_id, with_etag,
 };
 use crate::controller::{Failover, Op, Resource};
 use crate::server::error::ApiError;
@@ -58,12 +59,13 @@ pub async fn show_shard(
 /// during a rollout. The former primary becomes a replica.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/shards/{shard}/primary", tag = "shards",
     params(ShardPath, ConditionalHeaders), request_body = ElectionReport,
-    responses((status = 200, description = "The shard.", body = ShardView)))]
+    responses((status = 200, description = "The shard.", body = ShardView,
+        headers(("ETag" = String), ("Slotkeeper-Epoch" = u64)))))]
 pub async fn report_primary(
     State(app): State<Shared>,
     PathParams(path): PathParams<ShardPath>,
     input: ConditionalWrite<Body<ElectionReport>>,
-) -> Result<Json<ShardView>, ApiError> {
+) -> Result<Response, ApiError> {
     let Body(report) = &input.body;
     app.controller.linearize().await?;
     let cluster = app.controller.cluster(&path.cluster)?;
@@ -72,6 +74,8 @@ pub async fn report_primary(
     let op =
         Op::ReportElection { cluster: path.cluster.clone(), failover: Failover { shard: shard.clone(), from, to } };
     let receipt = app.controller.submit(&input.caller_for(Resource::Shard(shard.clone()), None), op).await?;
-    let view = views::shard_with_status(&*app.controller.cluster(&path.cluster)?, &shard, None);
-    view.map(Json).ok_or_else(|| missing_resource(Some(&receipt), "shard", &shard))
+    let cluster = app.controller.cluster(&path.cluster)?;
+    let view = views::shard_with_status(&cluster, &shard, None);
+    let view = view.ok_or_else(|| missing_resource(Some(&receipt), "shard", &shard))?;
+    Ok(respond_to_write(StatusCode::OK, view.revision.0, views::version_after(Some(&receipt), &cluster), view))
 }

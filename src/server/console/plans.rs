@@ -130,7 +130,7 @@ fn choose_next_page(op: &str, id: &str, response: &Value) -> Result<String> {
     let new_plan = response["plan"]["id"].as_str();
     match (op, new_plan) {
         ("refresh", Some(new)) => Ok(format!("{id}/diff/{new}")),
-        // Nothing is left to do, so the controller has withdrawn the plan. Its page shows that.
+        // Nothing is left to do, so the plan has ended. Its page shows that.
         ("refresh", None) if response["plan"].is_null() => Ok(id.to_owned()),
         // A diff from the aborted plan would list only the moves that are already done.
         ("continue", Some(new)) => Ok(new.to_owned()),
@@ -141,7 +141,8 @@ fn choose_next_page(op: &str, id: &str, response: &Value) -> Result<String> {
             let title = "No new plan is needed".to_owned();
             Err(Box::new(Problem { status: 200, title, detail, ..Problem::default() }))
         }
-        _ if response["rollout"].is_object() => Ok(format!("{id}/rollout")),
+        // The response is a rollout.
+        _ if response["progress"].is_object() => Ok(format!("{id}/rollout")),
         // The plan has not started, for example because another rollout is running.
         _ => Ok(id.to_owned()),
     }

@@ -28,7 +28,7 @@ async fn approve_plan(server: &Server) -> (String, Value) {
     let (href, plan) = propose_plan(server).await;
     let approval = json!({"digest": plan["digest"]}).to_string();
     let response = server.as_role(Role::Approver, "POST", &format!("{href}/approvals"), &approval).await;
-    assert_eq!("approved", response.json()["plan"]["state"]);
+    assert_eq!("approved", response.json()["state"]);
     (href, plan)
 }
 
@@ -52,13 +52,13 @@ async fn plan_is_proposed_approved_and_executed_by_a_mover() {
     assert_eq!(digest, rejected.json()["digest"]);
     let approval = json!({"digest": digest}).to_string();
     let approved = server.as_role(Role::Approver, "POST", &format!("{href}/approvals"), &approval).await;
-    assert_eq!("approved", approved.json()["plan"]["state"]);
+    assert_eq!("approved", approved.json()["state"]);
     let started = server.as_role(Role::Operator, "POST", &format!("{href}/rollout"), "").await;
-    assert_eq!((201, "running"), (started.status, started.json()["rollout"]["state"].as_str().unwrap()));
+    assert_eq!((201, "running"), (started.status, started.json()["state"].as_str().unwrap()));
 
     let paused =
         server.as_role(Role::Operator, "POST", &format!("{href}/rollout/pause"), r#"{"reason":"lunch"}"#).await;
-    assert_eq!("paused", paused.json()["rollout"]["state_reason"]);
+    assert_eq!("paused", paused.json()["state_reason"]);
     let again = server.as_role(Role::Operator, "POST", &format!("{href}/rollout/pause"), "").await;
     assert_eq!("invalid-plan-state", again.problem(409));
     server.as_role(Role::Operator, "POST", &format!("{href}/rollout/resume"), "").await;
@@ -240,7 +240,7 @@ async fn null_stands_only_for_an_optional_body() {
     assert_eq!(422, approval.status, "{}", approval.json());
     // Go's JSON encoder ends every value with a newline.
     let rejection = server.as_role(Role::Approver, "POST", &format!("{href}/rejection"), "null\n").await;
-    assert_eq!("rejected", rejection.json()["plan"]["state_reason"], "{}", rejection.json());
+    assert_eq!("rejected", rejection.json()["state_reason"], "{}", rejection.json());
 }
 
 #[tokio::test]
@@ -263,10 +263,7 @@ async fn plans_are_refreshed_compared_and_ended() {
     let rejected = server.as_role(Role::Approver, "POST", &format!("{href}/rejection"), body).await;
     assert_eq!(
         ("rejected", "no"),
-        (
-            rejected.json()["plan"]["state_reason"].as_str().unwrap(),
-            rejected.json()["plan"]["ended"]["reason"].as_str().unwrap(),
-        )
+        (rejected.json()["state_reason"].as_str().unwrap(), rejected.json()["ended"]["reason"].as_str().unwrap(),)
     );
     let twice = server.as_role(Role::Operator, "POST", &format!("{href}/withdrawal"), "").await;
     assert_eq!("invalid-plan-state", twice.problem(409));
@@ -395,7 +392,7 @@ async fn rollout_waits_for_the_next_time_window() {
     assert_eq!(json!([closed]), plan["limits"]["windows"]);
     let started = server.as_role(Role::Operator, "POST", &format!("{href}/rollout"), "").await;
     assert_eq!(201, started.status, "a rollout may start outside its windows");
-    let until = started.json()["rollout"]["next_window_at"].as_str().unwrap().to_owned();
+    let until = started.json()["next_window_at"].as_str().unwrap().to_owned();
     assert!(until.ends_with("T00:00:00Z"), "{until}");
     let begin = format!("{href}/rollout/actions/a-1/begin");
     let early = server.as_role(Role::Mover, "POST", &begin, "").await;

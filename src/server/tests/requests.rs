@@ -35,7 +35,7 @@ impl Team {
         let response = self.post(role, path, body).await;
         assert!(response.status < 300, "{path}: {}", response.json());
         let plan = &response.json()["plan"];
-        if plan.is_null() { Value::Null } else { self.show(plan).await }
+        if plan.is_object() { self.show(plan).await } else { Value::Null }
     }
 
     async fn show(&self, plan: &Value) -> Value {
@@ -241,6 +241,32 @@ async fn outcome_follows_the_review_and_the_rollout() {
 }
 
 #[tokio::test]
+async fn writes_return_their_resource_with_its_revision_and_epoch() {
+    let team = Team::start().await;
+    let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
+    let rival = team.ask(Operator, "nodes/10.0.0.2:7000/drain", json!({})).await;
+    let [plan_path, rival_path] = [&plan, &rival].map(|plan| format!("/{}", path_of(plan, "")));
+    let rollout = format!("{plan_path}/rollout");
+    for (role, method, resource, operation, body) in [
+        (Role::Admin, "PATCH", "/nodes/10.0.0.2:7000", "", json!({"zone": "b"})),
+        (Operator, "POST", &rival_path, "/withdrawal", json!({})),
+        (Approver, "POST", &plan_path, "/approvals", json!({"digest": plan["digest"]})),
+        (Operator, "POST", &rollout, "", json!({})),
+        (Operator, "POST", &rollout, "/pause", json!({})),
+        (Operator, "POST", &rollout, "/throttle", json!({"slots_per_second": 1})),
+        (Operator, "POST", &rollout, "/abort", json!({})),
+        (Role::Admin, "PATCH", "", "", json!({"policy": {"approvals": 2}})),
+    ] {
+        let path = format!("{CLUSTER}{resource}");
+        let written = team.0.as_role(role, method, &format!("{path}{operation}"), &body.to_string()).await;
+        assert_eq!(written.json(), team.0.get(&path).await.json(), "{path}{operation}");
+        let epoch = team.0.get(CLUSTER).await.json()["epoch"].to_string();
+        assert_eq!(written.header("slotkeeper-epoch"), Some(epoch.as_str()), "{path}{operation}");
+        assert!(written.header("etag").unwrap().starts_with("\"r"), "{path}{operation}");
+    }
+}
+
+#[tokio::test]
 async fn one_wait_covers_the_review_and_the_rollout() {
     let team = Team::start().await;
     let body = json!({"move_slots": {"ranges": [[1, 1]], "to": "10.0.0.2:7000"}, "start": true});
@@ -351,7 +377,7 @@ async fn reviewer_can_approve_the_plan_that_they_have_refreshed() {
     let old = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
     let new = team.ask(Admin, &path_of(&old, "/refresh"), json!({})).await;
     assert_eq!((&new["supersedes"], &new["author"]), (&old["id"], &old["author"]));
-    let approved = team.ask(Admin, &path_of(&new, "/approvals"), json!({"digest": new["digest"]})).await;
+    let approved = team.post(Admin, &path_of(&new, "/approvals"), json!({"digest": new["digest"]})).await.json();
     assert_eq!(approved["state"], "approved");
 }
 

@@ -265,7 +265,11 @@ async fn node_and_shard_commands_change_desired_state() {
     approve_and_execute(m, &drained["plan"]);
     assert_eq!(cli_json(m, &["node", "show", LAST])["state"], "draining");
     assert_eq!(find_shard(m, LAST)["state"], "active");
-    let stdout = assert_prints(m, &["node", "undrain", LAST], &["Node 127.0.0.1:21002 of shard ", "is active again"]);
+    let stdout = assert_prints(
+        m,
+        &["node", "undrain", LAST],
+        &["Node 127.0.0.1:21002 of shard ", "is active again", "undrain node "],
+    );
     assert!(!stdout.contains(LAST), "{stdout}");
     assert_eq!(cli_json(m, &["node", "show", LAST])["state"], "active");
 

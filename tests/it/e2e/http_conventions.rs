@@ -209,8 +209,8 @@ async fn writes_return_the_plan_and_actions_are_paginated() {
     let href = plan["href"].as_str().unwrap();
     let approval = json!({"digest": plan["digest"], "acks": plan["required_acks"]});
     let approved = member.post(&format!("{href}/approvals"), approval).await.expect(200);
-    assert_eq!(approved["plan"]["state"], "approved");
-    assert_eq!(approved["plan"], member.get(href).await.expect(200));
+    assert_eq!(approved["state"], "approved");
+    assert_eq!(approved, member.get(href).await.expect(200));
 
     let mut expected = member.get(href).await.expect(200)["actions"].as_array().unwrap().clone();
     for action in &mut expected {

@@ -139,7 +139,7 @@ async fn repeated_rollout_commands_succeed() {
         assert!(out.contains(state) && err.contains(&format!("is already {state}")), "{args:?}: {out}{err}");
     };
     for _ in 0..2 {
-        assert_eq!(cli_json(&member, &["plan", "start", ids[0], "--yes"])["rollout"]["state_reason"], "moving");
+        assert_eq!(cli_json(&member, &["plan", "start", ids[0], "--yes"])["state_reason"], "moving");
     }
     assert_eq!(cli_json(&member, &["plan", "start", ids[1], "--yes"])["waiting_for"]["plan"], ids[0]);
     run_twice(&["rollout", "pause"], "stopped (paused)");

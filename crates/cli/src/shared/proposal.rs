@@ -24,7 +24,11 @@ pub fn print(response: &PlanResponse, effect: &str, settings: &Settings) -> Resu
             // The epoch is the version of the topology in which the change has taken effect.
             None => format!("{effect}; epoch {}.\n", response.epoch),
         };
-        let summary = summary(plan, response.no_plan_reason.as_deref(), settings);
+        let summary = if response.changes.is_empty() {
+            summary(plan, response.no_plan_reason.as_deref(), settings)
+        } else {
+            describe_changes(&response.changes)
+        };
         settings.prose(&(head + &notes(&response.notes) + &summary))?;
     } else {
         settings.output.json(response)?;

@@ -8,8 +8,8 @@
 
 use slotkeeper_core::domain::{ActionId, PlanId, ShardId, Slot};
 use slotkeeper_core::wire::{
-    ApprovalRequest, DoneRequest, ExplainView, FailedRequest, OutcomeView, PlanDiff, PlanResponse, PlanView,
-    ReasonRequest, RenewRequest, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
+    ApprovalRequest, ClaimResponse, DoneRequest, ExplainView, FailedRequest, OutcomeView, PlanDiff, PlanResponse,
+    PlanView, ReasonRequest, RenewRequest, RolloutView, SteerRequest, ThrottleRequest,
 };
 
 use super::{ApiRequest, ClusterClient};
@@ -89,7 +89,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn approve(&self, body: &ApprovalRequest) -> Result<PlanResponse, ClientError> {
+    pub async fn approve(&self, body: &ApprovalRequest) -> Result<PlanView, ClientError> {
         self.cluster.client.call(ApiRequest::post(self.path("/approvals"), body)).await
     }
 
@@ -97,7 +97,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn reject(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
+    pub async fn reject(&self, body: &ReasonRequest) -> Result<PlanView, ClientError> {
         self.cluster.client.call(ApiRequest::post(self.path("/rejection"), body)).await
     }
 
@@ -105,7 +105,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn withdraw(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
+    pub async fn withdraw(&self, body: &ReasonRequest) -> Result<PlanView, ClientError> {
         self.cluster.client.call(ApiRequest::post(self.path("/withdrawal"), body)).await
     }
 
@@ -140,7 +140,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn start(&self, body: &ReasonRequest) -> Result<Option<RolloutResponse>, ClientError> {
+    pub async fn start(&self, body: &ReasonRequest) -> Result<Option<RolloutView>, ClientError> {
         const ACCEPTED: u16 = 202;
         let response =
             self.cluster.client.send(ApiRequest::post(self.path("/rollout"), body).with_nodes_timeout()).await?;
@@ -169,7 +169,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn steer(&self, steer: Steer, body: &SteerRequest) -> Result<RolloutResponse, ClientError> {
+    pub async fn steer(&self, steer: Steer, body: &SteerRequest) -> Result<RolloutView, ClientError> {
         let verb = match steer {
             Steer::Pause => "pause",
             Steer::Resume => "resume",
@@ -183,7 +183,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn throttle(&self, body: &ThrottleRequest) -> Result<RolloutResponse, ClientError> {
+    pub async fn throttle(&self, body: &ThrottleRequest) -> Result<RolloutView, ClientError> {
         self.cluster.client.call(ApiRequest::post(self.path("/rollout/throttle"), body)).await
     }
 
@@ -192,7 +192,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn begin_action(&self, action: ActionId) -> Result<RolloutResponse, ClientError> {
+    pub async fn begin_action(&self, action: ActionId) -> Result<ClaimResponse, ClientError> {
         self.action(action, "begin", &serde_json::json!({})).await
     }
 
@@ -200,7 +200,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails, with status 409 if the claim has ended.
-    pub async fn renew_action(&self, action: ActionId, body: &RenewRequest) -> Result<RolloutResponse, ClientError> {
+    pub async fn renew_action(&self, action: ActionId, body: &RenewRequest) -> Result<ClaimResponse, ClientError> {
         self.action(action, "renew", body).await
     }
 
@@ -208,7 +208,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn finish_action(&self, action: ActionId, body: &DoneRequest) -> Result<RolloutResponse, ClientError> {
+    pub async fn finish_action(&self, action: ActionId, body: &DoneRequest) -> Result<ClaimResponse, ClientError> {
         self.action(action, "done", body).await
     }
 
@@ -216,7 +216,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn fail_action(&self, action: ActionId, body: &FailedRequest) -> Result<RolloutResponse, ClientError> {
+    pub async fn fail_action(&self, action: ActionId, body: &FailedRequest) -> Result<ClaimResponse, ClientError> {
         self.action(action, "failed", body).await
     }
 
@@ -225,7 +225,7 @@ impl PlanHandle {
         action: ActionId,
         verb: &str,
         body: &impl serde::Serialize,
-    ) -> Result<RolloutResponse, ClientError> {
+    ) -> Result<ClaimResponse, ClientError> {
         self.cluster.client.call(ApiRequest::post(self.path(&format!("/rollout/actions/{action}/{verb}")), body)).await
     }
 }

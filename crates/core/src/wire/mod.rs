@@ -73,8 +73,8 @@ pub use remedy::{RemedyChoice, RemedyRequest, RemedyView};
 pub use review::ApprovalRequest;
 pub use revision::Revision;
 pub use rollout::{
-    ActionStatus, DoneRequest, FailedRequest, Fence, ProgressBody, ReasonRequest, RenewRequest, RolloutAction,
-    RolloutResponse, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
+    ActionStatus, ClaimResponse, DoneRequest, FailedRequest, Fence, ProgressBody, ReasonRequest, RenewRequest,
+    RolloutAction, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
 };
 pub use shard::{BoundsPatch, ElectionReport, ShardView};
 pub use slot::{ExplainView, KeySlotView, NodeAddress, SlotView};

@@ -166,7 +166,7 @@ pub struct SwitchoverRequest {
     pub to: Option<NodeRef>,
 }
 
-/// The result of a plan operation or dry run.
+/// The result of a request: its plan, or what it has changed without one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlanResponse {

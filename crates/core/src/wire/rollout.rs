@@ -207,15 +207,15 @@ pub struct RolloutView {
     pub actions: Vec<RolloutAction>,
 }
 
-/// The result of a rollout operation.
+/// The response to a mover's claim or report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct RolloutResponse {
+pub struct ClaimResponse {
     /// Cluster generation after the request.
     pub generation: u64,
     /// Cluster epoch after the request.
     pub epoch: u64,
-    /// The rollout.
+    /// The rollout, with only the action of the claim.
     pub rollout: RolloutView,
 }
 

@@ -177,7 +177,7 @@ impl Group {
         let operator = &self.operators[0];
         let plan = read_text(&operator.get(CLUSTER)?, "active_plan")?;
         let path = format!("{CLUSTER}/plans/{plan}/rollout");
-        let mut rollout = operator.post(&format!("{path}/pause"), &json!({}))?["rollout"].take();
+        let mut rollout = operator.post(&format!("{path}/pause"), &json!({}))?;
         let started = Instant::now();
         while rollout["state_reason"] == "pausing" && started.elapsed() < TIMEOUT {
             rollout = operator.get(&format!("{path}?wait=10s&known_state=pausing"))?;

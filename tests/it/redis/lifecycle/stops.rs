@@ -51,7 +51,7 @@ impl SlowMove {
     }
 
     async fn post(&self, verb: &str, body: Value) -> Value {
-        self.fixture.member.post(&format!("{}/{verb}", self.path), body).await.expect(200)["rollout"].take()
+        self.fixture.member.post(&format!("{}/{verb}", self.path), body).await.expect(200)
     }
 
     /// Waits until `condition` holds, and checks that the servers then agree with the rollout. Returns the moved slots.

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use slotkeeper_client::{ClientError, PlanHandle};
 use slotkeeper_core::domain::{Digest, PlanId};
-use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
+use slotkeeper_core::wire::{ApprovalRequest, PlanView, ReasonRequest};
 
 use super::args::{ApproveArgs, PlanEndArgs, StartArgs};
 use crate::api::{self, Api, CONTROLLER_WAIT, select_cluster};
@@ -51,11 +51,10 @@ pub fn end(args: &PlanEndArgs, ending: Ending, settings: &Settings) -> Result<()
 }
 
 /// Prints a plan's state after it was approved, rejected or withdrawn, and suggests which command to run next.
-fn show_state(response: &PlanResponse, settings: &Settings) -> Result<(), CliError> {
+fn show_state(plan: &PlanView, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
-        return settings.output.json(response);
+        return settings.output.json(plan);
     }
-    let Some(plan) = &response.plan else { return settings.output.text("Done.") };
     let mut text = format!("Plan {} is {}", plan.id, plan.state);
     if plan.state.is_open() {
         let _ = write!(text, " ({} of {} approvals)", plan.approvals.len(), plan.approvals_required);
@@ -95,7 +94,7 @@ pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
     let global_flags = settings.global_flags();
     settings.output.text(&format!(
         "The rollout of {plan} is {}.\nNext: slotkeeper{global_flags} rollout watch {plan}",
-        response.rollout.state
+        response.state
     ))
 }
 

@@ -70,7 +70,7 @@ fn pause_one(
     // `try_while` sends the request once, and shows the text `CONTROLLER_WAIT` beside a spinner if the reply is slow.
     // Unlike `call`, it returns the API's own error, whose code is needed here.
     match api.try_while(CONTROLLER_WAIT, handle.steer(Steer::Pause, body)) {
-        Ok(response) => Ok(response.rollout.state),
+        Ok(rollout) => Ok(rollout.state),
         Err(error) => {
             if error.code() == Some("invalid-plan-state") {
                 let rollout = api.call(handle.rollout())?;

@@ -8,7 +8,7 @@
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
 use slotkeeper_core::domain::{Activity, PlanState};
-use slotkeeper_core::wire::RolloutResponse;
+use slotkeeper_core::wire::RolloutView;
 
 use crate::api::Api;
 use crate::error::CliError;
@@ -16,7 +16,7 @@ use crate::settings::Settings;
 
 /// Decides whether the `error` of the command `verb` only says that the rollout of `plan` is in the requested state.
 ///
-/// If so, prints a note and returns the response that the caller shows as a success. `Ok(None)` means that `error` is a
+/// If so, prints a note and returns the rollout, which the caller shows as a success. `Ok(None)` means that `error` is a
 /// real failure, which the caller must report.
 ///
 /// # Errors
@@ -27,7 +27,7 @@ pub fn already_applied(
     api: &Api,
     plan: &PlanHandle,
     settings: &Settings,
-) -> Result<Option<RolloutResponse>, CliError> {
+) -> Result<Option<RolloutView>, CliError> {
     // A `Problem` is an error response of the controller. Other errors, such as a timeout, do not reveal the state.
     let ClientError::Problem(problem) = error else { return Ok(None) };
     if problem.code != "invalid-plan-state" {
@@ -37,9 +37,9 @@ pub fn already_applied(
     if problem.plan_state().is_none_or(|state| state.is_open() || matches!(state, PlanState::Closed(_))) {
         return Ok(None);
     }
-    let response = fetch(api, plan)?;
+    let rollout = api.call(plan.rollout())?;
     // A reason such as `pausing` counts too: the controller has accepted the command, and is still carrying it out.
-    let state = response.rollout.state.without_interruption(response.rollout.direction);
+    let state = rollout.state.without_interruption(rollout.direction);
     let is_in_state = match verb {
         Steer::Pause => state.is_paused(),
         Steer::Resume => state == PlanState::Running(Activity::Moving),
@@ -51,25 +51,15 @@ pub fn already_applied(
     }
     // `resume` also retries the failed actions of a rollout, such as a slot move that has timed out. A rollout can be
     // running and still have a failed action. The refused command has not retried that action, so the error stands.
-    if verb == Steer::Resume && response.rollout.progress.actions_failed > 0 {
+    if verb == Steer::Resume && rollout.progress.actions_failed > 0 {
         return Ok(None);
     }
-    note_unchanged(&response, settings);
-    Ok(Some(response))
+    note_unchanged(&rollout, settings);
+    Ok(Some(rollout))
 }
 
-/// Builds the response that a successful command would have returned, so that the JSON output has the same form.
-///
-/// Besides the rollout, it has the version of the cluster's topology. The *epoch* rises with each change of the
-/// topology, and the *generation* with each restore of the controller from a backup.
-fn fetch(api: &Api, plan: &PlanHandle) -> Result<RolloutResponse, CliError> {
-    let rollout = api.call(plan.rollout())?;
-    let cluster = api.call(api.cluster.show())?;
-    Ok(RolloutResponse { generation: cluster.generation, epoch: cluster.epoch, rollout })
-}
-
-fn note_unchanged(response: &RolloutResponse, settings: &Settings) {
-    let plan = &response.rollout.plan;
-    let state = response.rollout.state;
+fn note_unchanged(rollout: &RolloutView, settings: &Settings) {
+    let plan = &rollout.plan;
+    let state = rollout.state;
     settings.output.note(&format!("the rollout of {plan} is already {state}; nothing changed"));
 }

@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 
 use slotkeeper_core::domain::CauseCode;
-use slotkeeper_core::wire::{RolloutAction, RolloutResponse, RolloutView, UnhealthyNode};
+use slotkeeper_core::wire::{RolloutAction, RolloutView, UnhealthyNode};
 
 use super::action::{action_line, is_failed};
 use super::status::{has_stopped, status_line};
@@ -32,11 +32,11 @@ pub(super) fn print_rollout(rollout: &RolloutView, detail: Detail, settings: &Se
     settings.output.text(&render(rollout, detail, settings))
 }
 
-pub(super) fn print_response(response: &RolloutResponse, settings: &Settings) -> Result<(), CliError> {
+pub(super) fn print_response(rollout: &RolloutView, settings: &Settings) -> Result<(), CliError> {
     if settings.output.is_human_readable() {
-        print_rollout(&response.rollout, Detail::Brief, settings)
+        print_rollout(rollout, Detail::Brief, settings)
     } else {
-        settings.output.json(response)
+        settings.output.json(rollout)
     }
 }
 
