@@ -118,6 +118,23 @@ pub const fn describe_keys(driver: DriverKind, migrates_keys: bool) -> &'static 
     }
 }
 
+/// Returns the part of a title that names the promoted servers, such as `promote 10.0.0.2:6379, 10.0.0.4:6379`, or
+/// `None` if the plan promotes none. Of many servers, it names the first few and counts the rest.
+pub(crate) fn describe_promotions(actions: &[ActionView], node_name: impl Fn(&NodeId) -> String) -> Option<String> {
+    const NAMES_MAX: usize = 3;
+    let mut names = Vec::new();
+    for action in actions {
+        if let ActionKindView::Promote { to, .. } = &action.kind {
+            names.push(node_name(to));
+        }
+    }
+    match names.len() {
+        0 => None,
+        1..=NAMES_MAX => Some(format!("promote {}", names.join(", "))),
+        count => Some(format!("promote {} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX)),
+    }
+}
+
 /// Returns the verb, the noun and the nodes of each kind of membership change that a plan's title names.
 ///
 /// The plan's `intent` records the shards that the user has asked to add. The title already names those, so their new

@@ -344,10 +344,11 @@ pub(super) fn rollout_view(
         Some(failure) => Rejection::conflict(format!("plan {id} did not start: {failure}")),
         // The plan was set to start by itself, but no longer will, for example because it was rejected.
         None if record.start_by.is_some() && !record.starts_on_approval() => {
-            Rejection::conflict(format!("plan {id} did not start: it is {}", record.state))
+            Rejection::PlanState { plan: id.to_string(), state: record.state, verb: "show its rollout".to_owned() }
         }
         None => Rejection::not_found("rollout", id),
-    })?;
+    });
+    let rollout = rollout.map_err(|rejection| ApiError::from(rejection).with_cluster_version(Some(cluster)))?;
     let eta_seconds = controller.rollouts().estimate_remaining_seconds(record);
     Ok(views::rollout(cluster, record, rollout, controller.now(), eta_seconds, filter))
 }

@@ -27,7 +27,7 @@ pub const CODES: &[(&str, u16, &str, &str)] = &[
     ("conflict", 409, "Conflict with the current state", "Resolve the conflict that `detail` describes."),
     ("digest-mismatch", 409, "Plan digest mismatch", "Review the plan again and send its digest."),
     ("in-use", 409, "Resource in use", "Drain the node, or end the plan that uses it."),
-    ("invalid-plan-state", 409, "Invalid plan state", "Read the plan's current state from `state`."),
+    ("invalid-plan-state", 409, "Invalid plan state", "Read the plan's `state`, and any successor from `next`."),
     ("last-admin-token", 409, "Cannot revoke the last admin token", "Create another admin token first."),
     ("limit-exceeded", 409, "Limit exceeded", "Remove unused resources, or make a smaller change."),
     ("maintenance-pending", 409, "Maintenance in progress", "Repeat the request. `detail` says what it waits for."),

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use slotkeeper_core::domain::Rejection;
+use slotkeeper_core::domain::{PlanId, Rejection};
 use slotkeeper_core::wire::{FieldError, PROBLEM_TYPE_PREFIX, Problem, Revision};
 use slotkeeper_render::addresses::Addresses;
 
@@ -127,8 +127,8 @@ impl ApiError {
     }
 
     /// Adds the current version of the cluster's slot table (`generation` and `epoch`) to a 409 or 412 error. Also
-    /// replaces the Redis node IDs in its text with addresses, including those of nodes that have not joined yet.
-    /// Returns other errors unchanged, and all errors if `cluster` is `None`.
+    /// replaces the Redis node IDs in its text with addresses, including those of nodes that have not joined yet, and
+    /// names the successor of its plan. Returns other errors unchanged, and all errors if `cluster` is `None`.
     #[must_use]
     pub fn with_cluster_version(mut self, cluster: Option<&Cluster>) -> Self {
         if let (StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED, Some(cluster)) = (self.status, cluster) {
@@ -138,8 +138,17 @@ impl ApiError {
             for text in self.problem.changes.iter_mut().chain([&mut self.problem.detail]) {
                 *text = addresses.replace_ids(text);
             }
+            self.name_next_plan(cluster);
         }
         self
+    }
+
+    /// Names the plan that has taken the place of the one whose state prevents the operation.
+    fn name_next_plan(&mut self, cluster: &Cluster) {
+        let Some(id) = self.problem.plan.as_ref().and_then(|id| id.parse::<PlanId>().ok()) else { return };
+        let Some(next) = cluster.plans.get(&id).and_then(|record| record.next.as_ref()) else { return };
+        self.problem.detail = format!("{}; the next plan is {next}", self.problem.detail);
+        self.problem.next = Some(next.to_string());
     }
 
     /// Formats the additional headers as CRLF-terminated lines.

@@ -267,6 +267,25 @@ async fn writes_return_their_resource_with_its_revision_and_epoch() {
 }
 
 #[tokio::test]
+async fn superseded_plan_and_its_refusals_name_the_successor() {
+    let team = Team::start().await;
+    let old = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({"start": true})).await;
+    let new = team.ask(Operator, "plans", json!({"drain": ["10.0.0.2:7000"], "replaces": old["id"]})).await;
+    assert_eq!(team.show(&old).await["next"], new["id"]);
+    for refusal in [
+        team.post(Approver, &path_of(&old, "/approvals"), json!({"digest": old["digest"]})).await,
+        team.post(Approver, &path_of(&old, "/rejection"), json!({})).await,
+        team.post(Operator, &path_of(&old, "/rollout"), json!({})).await,
+        team.post(Operator, &path_of(&old, "/refresh"), json!({})).await,
+        team.0.get(&format!("{CLUSTER}/{}", path_of(&old, "/rollout"))).await,
+    ] {
+        assert_eq!(refusal.problem(409), "invalid-plan-state");
+        let problem = refusal.json();
+        assert_eq!((&problem["state_reason"], &problem["next"]), (&json!("superseded"), &new["id"]), "{problem}");
+    }
+}
+
+#[tokio::test]
 async fn one_wait_covers_the_review_and_the_rollout() {
     let team = Team::start().await;
     let body = json!({"move_slots": {"ranges": [[1, 1]], "to": "10.0.0.2:7000"}, "start": true});

@@ -54,6 +54,9 @@ pub struct Problem {
     /// The reason for that state, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_reason: Option<String>,
+    /// The plan that has superseded the affected one, or that does the rest of its request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
     /// The plan's digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,

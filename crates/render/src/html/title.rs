@@ -15,7 +15,7 @@ use slotkeeper_core::domain::{NodeId, Plan, PlanId, ShardId};
 use slotkeeper_core::wire::plan::{ActionKindView, ActionView, IntentView};
 
 use super::text::{Number, Words};
-use crate::format::membership_changes;
+use crate::format::{describe_promotions, membership_changes};
 use crate::short_ids::ShortIds;
 
 /// Describes a stored plan in one sentence. Names shards by the address that their primary had at planning time.
@@ -61,6 +61,7 @@ pub(super) fn plan_title(
         let count: usize = named.ranges.iter().map(|range| range.count()).sum();
         parts.push(format!("move {} to {}", count.counted("slot"), shard_name(&named.to)));
     }
+    parts.extend(describe_promotions(actions, &node_name));
     parts.extend(count_other_actions(actions));
     // A rebalance by load adds a part such as "balance bytes". A rebalance by the number of slots has no metric, and
     // adds nothing.
@@ -92,12 +93,11 @@ fn describe_shard_changes(intent: &IntentView, shard_name: &impl Fn(&ShardId) ->
     parts
 }
 
-/// Returns phrases such as "promote 2 replicas", for the promotions, replica moves and repairs.
+/// Returns phrases such as "move 2 replicas", for the replica moves and repairs.
 fn count_other_actions(actions: &[ActionView]) -> Vec<String> {
     let mut counts = BTreeMap::<_, usize>::new();
     for action in actions {
         let words = match action.kind {
-            ActionKindView::Promote { .. } => ("promote", "replica"),
             ActionKindView::SetReplicaOf { .. } => ("move", "replica"),
             ActionKindView::RepairSlot { .. } => ("repair", "slot"),
             ActionKindView::RepairNode { repair, .. } => (repair.describe(), "node"),

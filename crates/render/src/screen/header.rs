@@ -44,7 +44,8 @@ impl Screen<'_> {
             let _ = writeln!(text, "ended by {} {}{reason}", ended.by.describe(), minute(ended.at));
         }
         text += &self.windows();
-        for (label, other) in [("supersedes", &plan.supersedes), ("next", &plan.next), ("reverts", &plan.reverts)] {
+        let next = if plan.state == PlanState::Continued { "continued by" } else { "superseded by" };
+        for (label, other) in [("supersedes", &plan.supersedes), (next, &plan.next), ("reverts", &plan.reverts)] {
             if let Some(id) = other {
                 let _ = writeln!(text, "{label} {id}");
             }

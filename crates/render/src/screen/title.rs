@@ -4,14 +4,14 @@
 use slotkeeper_core::domain::ShardId;
 use slotkeeper_core::wire::plan::{ActionKindView, PlanView};
 
-use crate::format::membership_changes;
+use crate::format::{describe_promotions, membership_changes};
 use crate::short_ids::ShortIds;
 use crate::text::{escape, plural};
 
 /// Maximum number of shards that a title names after one verb.
 const TITLE_SHARDS_MAX: usize = 3;
 
-/// Says in a few words what the plan does, such as `add 10.0.4.15:6379; promote 1 replica`.
+/// Says in a few words what the plan does, such as `add 10.0.4.15:6379; promote 10.0.4.12:6379`.
 pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     let phrases = list_title_phrases(plan, names);
     if !phrases.is_empty() {
@@ -73,10 +73,7 @@ fn list_title_phrases(plan: &PlanView, names: &ShortIds) -> Vec<String> {
     if moved_replicas > 0 && phrases.is_empty() {
         phrases.push(format!("move {}", plural(moved_replicas, "replica")));
     }
-    let promoted = count_actions(plan, |kind| matches!(kind, ActionKindView::Promote { .. }));
-    if promoted > 0 {
-        phrases.push(format!("promote {}", plural(promoted, "replica")));
-    }
+    phrases.extend(describe_promotions(&plan.actions, |node| names.node(node.as_str()).to_owned()));
     phrases
 }
 

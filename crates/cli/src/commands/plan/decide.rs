@@ -113,6 +113,7 @@ fn show_queued(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<()
 /// Converts the API error from `plan approve` or `plan start` to a CLI error that suggests which command to run next.
 fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> CliError {
     api::with_next_command(error, settings, |problem| match (problem.code.as_str(), problem.state.as_deref()) {
+        _ if problem.next.is_some() => problem.next.as_ref().map(|next| format!("plan show {next}")),
         ("plan-stale", _) => Some(format!("plan refresh {}", plan.id())),
         // `plan show` prints the approval command with the digest and required acknowledgements.
         ("invalid-plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),

@@ -158,6 +158,7 @@ fn redis_ids_appear_only_in_the_wide_view() {
         assert!(text.contains("\nchange: drain node 10.0.0.1:6379\n"), "{text}");
         assert!(!text.contains("e5f88eb0") && !text.contains("b10ff9d9"), "{text}");
     }
+    assert_eq!(crate::screen::plan_title(&view), "add shard-e; drain 10.0.0.1:6379; promote 10.0.0.2:6379");
     let wide = render(&view, Format::Wide, false);
     assert!(wide.contains(&format!("promote {new} 10.0.0.2:6379 in place of {old} 10.0.0.1:6379\n")), "{wide}");
 }
