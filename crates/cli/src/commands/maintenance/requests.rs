@@ -232,10 +232,7 @@ impl<'a> SwitchoverSession<'a> {
             // The controller has replaced a stale plan, and the next reply names the new one.
             PlanState::Closed(Closure::Superseded) => Ok(Review::NotAwaited),
             // The plan has ended without success. For example, it was rejected, withdrawn or aborted.
-            state => {
-                let state = state.as_str().replace('_', " ");
-                Err(CliError::conflict(format!("the plan {} was {state}", plan.id)))
-            }
+            state => Err(CliError::conflict(format!("the plan {} is {state}", plan.id))),
         }
     }
 
