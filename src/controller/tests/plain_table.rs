@@ -16,7 +16,7 @@ const HOUR_MS: u64 = 3_600_000;
 const WEEKEND: &str = "sat 00:00-02:00";
 
 impl Fixture {
-    async fn configure(&self, change: impl FnOnce(&mut Policy)) -> Result<CommandReceipt, ControlError> {
+    pub(super) async fn configure(&self, change: impl FnOnce(&mut Policy)) -> Result<CommandReceipt, ControlError> {
         let mut policy = self.cluster().policy.clone();
         change(&mut policy);
         self.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy: Some(policy) }).await

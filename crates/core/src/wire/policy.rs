@@ -34,7 +34,7 @@ pub struct PolicyBody {
     #[cfg_attr(feature = "openapi", schema(value_type = schema::DurationText))]
     pub ttl_ms: u64,
     /// Plans that move or repair at most this many slots are approved automatically. With the `redis` driver, promoting
-    /// a replica counts as zero slots; with other drivers, it always needs a review. A plan that joins a server is at
+    /// a replica counts as zero slots; with other drivers, it always needs a review. A plan that adds a server is at
     /// least as large as the largest shard. A plan that removes a node or assigns it to another shard erases a copy, so
     /// the slots of the node's shard count too, and its size is never zero. `null` disables automatic approval.
     pub auto_approve_max_slots: Option<u32>,
@@ -135,7 +135,7 @@ pub struct PolicyPatch {
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
     pub ttl_ms: Option<u64>,
     /// Plans that move or repair at most this many slots are approved automatically. With the `redis` driver, promoting
-    /// a replica counts as zero slots; with other drivers, it always needs a review. A plan that joins a server is at
+    /// a replica counts as zero slots; with other drivers, it always needs a review. A plan that adds a server is at
     /// least as large as the largest shard. A plan that removes a node or assigns it to another shard erases a copy, so
     /// the slots of the node's shard count too, and its size is never zero. `null` disables automatic approval.
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
