@@ -244,9 +244,9 @@ pub struct PlanRecord {
     /// Set if the approvals of an earlier plan of the request do not cover this one: that plan, and the reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub excess: Option<(PlanId, Excess)>,
-    /// The time windows that apply instead of those of the plan, because the policy's have been widened or removed since.
+    /// The time windows that apply instead of those of the plan, because the policy's have changed since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub widened_windows: Option<Vec<Window>>,
+    pub later_windows: Option<Vec<Window>>,
     /// The earlier plans of the same request, oldest first.
     pub earlier: Vec<PlanId>,
     /// The changes to nodes and shards that were reverted because the plan did not complete.
@@ -574,7 +574,7 @@ impl PlanRecord {
             ends_outage: false,
             exposures: Exposures::new(),
             excess: None,
-            widened_windows: None,
+            later_windows: None,
             earlier: Vec::new(),
             discarded: Arc::default(),
             state: PlanState::Proposed,

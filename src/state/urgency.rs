@@ -147,7 +147,7 @@ impl PlanRecord {
 
     /// Returns the time windows for the work of the plan that is not urgent.
     pub(super) fn ordinary_windows(&self) -> &[Window] {
-        self.widened_windows.as_ref().unwrap_or(&self.plan.limits.windows)
+        self.later_windows.as_ref().unwrap_or(&self.plan.limits.windows)
     }
 
     /// Returns whether the time is over in which this open plan had to be approved and asked to start. A queued plan

@@ -557,10 +557,11 @@ class OneMember(Case):
         browser.submit("#preview", add="10.0.0.9:6379")
         self.assertIn(self.plan.split("/")[-1], browser.text(".note"))
         self.api(f"{self.plan}/withdrawal", {})
-        # Only the replica of a cache shard without slots needs no plan.
+        # Only the replica of a cache shard without slots needs no plan, and only if there are no reviews.
         cli("cluster", "delete", "shop", "--yes", *self.flags())
         plan = self.servers.plan("shop", driver="cache")
         self.api(f"{plan}/withdrawal", {})
+        self.servers.api("/clusters/shop", {"policy": {"approvals": 0}}, method="PATCH")
         self.api("/clusters/shop/nodes", {"host": "10.0.0.8", "port": 6379, "weight": 0})
         browser.get(self.url("/clusters/shop/new-plan?replica_of=10.0.0.8:6379"))
         for button, text, nodes in ("#preview", "saves these changes at once", 4), ("#propose", "were saved", 5):

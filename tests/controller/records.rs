@@ -29,7 +29,7 @@ pub struct PlanRecord {
     pub request: String,
     /// The policy when the plan was proposed.
     pub healing: Healing,
-    /// The plan's time windows, or the policy's if those were the same and have been widened (`control-rollout.md`).
+    /// The plan's time windows, or the policy's if those were the same and have changed (`control-rollout.md`).
     pub windows: Vec<String>,
     /// The outcome of the request. It is outdated once `outcome.plan` is a later plan.
     pub outcome: Outcome,
@@ -81,7 +81,7 @@ impl Records {
     /// in full only if its state has changed, or if `is_thorough`. Returns `None` if the group has no leader.
     pub async fn update(&mut self, api: &Api, is_thorough: bool, updated: &mut Vec<String>) -> Option<()> {
         let former = std::mem::replace(&mut self.cluster, api.get("").await?);
-        self.widen_windows(&former.policy.limits.windows);
+        self.update_windows(&former.policy.limits.windows);
         let mut limit = NEW_PLANS_USUAL;
         let newest = loop {
             let page: Page<PlanItem> = api.get(&format!("/plans?limit={limit}")).await?;
@@ -108,10 +108,9 @@ impl Records {
         Some(())
     }
 
-    fn widen_windows(&mut self, former: &[String]) {
+    fn update_windows(&mut self, former: &[String]) {
         let present = &self.cluster.policy.limits.windows;
-        let mut hours = (0..HOURS_PER_WEEK).map(|hour| hour * HOUR_S);
-        if former == present || hours.any(|at_s| is_window_open(former, at_s) && !is_window_open(present, at_s)) {
+        if former == present || former.is_empty() {
             return;
         }
         for record in self.plans.values_mut().filter(|record| record.windows == former) {

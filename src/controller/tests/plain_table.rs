@@ -367,6 +367,10 @@ async fn return_does_not_wait_for_its_window_if_a_failover_needs_it() {
 #[tokio::test]
 async fn return_is_withdrawn_when_a_list_has_done_it() {
     let mut workers = start_with_waiting_return().await;
+    // The return would go first if it were still queued.
+    let plan = workers.fixture.cluster().open_failover().unwrap().plan.id.clone();
+    let cancel = Op::ScheduleStart { cluster: main(), plan, failure: Some("the worker has failed a probe".to_owned()) };
+    workers.fixture.submit(cancel).await.unwrap();
     workers.fixture.configure(|policy| policy.limits.windows.clear()).await.unwrap();
     workers.list(&[0, 1]).await.unwrap();
     workers.probe(1).await;

@@ -335,7 +335,7 @@ async fn closed_window_holds_a_scale_out_but_not_the_end_of_an_outage() {
     assert_eq!(fixture.cluster().table.counts(), [8192, 8192, 0]);
     assert_eq!(fixture.wait_of(&long), Some((WaitKind::Window, None)));
 
-    // The rollout follows the policy when its windows become wider, and when they are removed.
+    // The rollout follows the policy when its windows change, and when they are removed.
     fixture.configure(|policy| policy.limits.windows.push("tue 02:00-04:00".parse().unwrap())).await.unwrap();
     assert_eq!(fixture.wait_of(&long), Some((WaitKind::Window, None)));
     fixture.configure(|policy| policy.limits.windows.clear()).await.unwrap();

@@ -60,7 +60,7 @@ fn running(plan: Plan) -> PlanRecord {
         ends_outage: false,
         exposures: crate::state::Exposures::new(),
         excess: None,
-        widened_windows: None,
+        later_windows: None,
         start_by: None,
         start_failure: None,
         start_delay: None,

@@ -2,7 +2,7 @@
 //! rollouts and the health checks. Not every policy suits every driver, so the two are always validated together.
 
 use serde_json::json;
-use slotkeeper_core::domain::{BackoffLimits, DriverKind, HealingMode, Policy, Rejection, Window, are_within};
+use slotkeeper_core::domain::{BackoffLimits, DriverKind, HealingMode, Policy, Rejection, Window};
 
 use super::{Outcome, check_revision};
 use crate::state::{AuditEvent, Cluster, CommandReceipt, SettingChange};
@@ -37,7 +37,7 @@ pub(super) fn configure(
     if !changes.is_empty() {
         cluster.revision += 1;
     }
-    widen_windows(cluster, &new_policy.limits.windows)?;
+    update_windows(cluster, &new_policy.limits.windows)?;
     cluster.driver = new_driver;
     cluster.policy = new_policy;
     let audit = vec![AuditEvent::ClusterConfigured { changes }];
@@ -48,11 +48,11 @@ pub(super) fn configure(
     })
 }
 
-/// If the policy's time windows become wider or are removed, passes that on to the unfinished plans that have them. Such
-/// a plan could otherwise wait for days for a window that no longer exists.
-fn widen_windows(cluster: &mut Cluster, windows: &[Window]) -> Result<(), Rejection> {
+/// If the policy's time windows are changed or removed, passes that on to the unfinished plans that have them. Such a
+/// plan could otherwise wait for days for a window that no longer exists.
+fn update_windows(cluster: &mut Cluster, windows: &[Window]) -> Result<(), Rejection> {
     let former = &cluster.policy.limits.windows;
-    if former == windows || !are_within(former, windows) {
+    if former == windows || former.is_empty() {
         return Ok(());
     }
     let mut plans = Vec::new();
@@ -62,7 +62,7 @@ fn widen_windows(cluster: &mut Cluster, windows: &[Window]) -> Result<(), Reject
         }
     }
     for id in &plans {
-        cluster.record_mut(id)?.widened_windows = Some(windows.to_vec());
+        cluster.record_mut(id)?.later_windows = Some(windows.to_vec());
     }
     Ok(())
 }

@@ -62,6 +62,7 @@ async fn backup_is_verified_restored_and_accepted_by_clients() {
     assert!(old.cli_ok(&["snapshot", "verify", path_str(&file)]).contains("records 1 to "));
 
     // The restore loses this change. A client that has cached it must still accept the restored topology.
+    old.skip_reviews().await;
     old.post(&format!("{CLUSTER}/nodes"), json!({"name": "late", "address": "127.0.0.1:21009", "weight": 0}))
         .await
         .expect(200);

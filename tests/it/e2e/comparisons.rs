@@ -28,6 +28,7 @@ async fn comparison_uses_the_current_shards() {
     let by_prefix = cli_json(m, &["compare", "--current", "--drain", "256f8fad", "--sample", "2000"]);
     assert_eq!(without_timings(by_prefix), without_timings(current.clone()), "an ID prefix must select the same shard");
     // An empty, draining shard is not part of the initial node set.
+    m.cli_ok(&["cluster", "set", "--approvals", "0"]);
     m.cli_ok(&["plan", "create", "--add", "10.0.0.9:7000,weight=0"]);
     let spare = cli_json(m, &["node", "show", "10.0.0.9:7000"])["shard"].clone();
     m.cli_ok(&["plan", "create", "--drain-shard", spare.as_str().unwrap(), "--keep"]);

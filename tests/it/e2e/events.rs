@@ -23,7 +23,7 @@ async fn topology_stream_sends_deltas_and_resumes_on_another_member() {
     assert_eq!(full.data, topology(first).await);
     assert_eq!(full.id, format!("{}.{}", full.data["generation"], full.data["epoch"]));
 
-    // A shard without slots needs no plan.
+    first.skip_reviews().await;
     let node = json!({"name": "n", "address": "h:1", "weight": 0});
     let added = first.post(&format!("{CLUSTER}/nodes"), node).await.expect(200);
     let delta = stream.expect("topology").await;
@@ -143,6 +143,7 @@ async fn client_that_stops_reading_is_disconnected() {
         }
     };
     tokio::time::timeout(crate::support::harness::TIMEOUT, disconnected).await.expect("the server disconnects");
+    member.skip_reviews().await;
     let added = member.post(&format!("{CLUSTER}/nodes"), json!({"address": "h:1", "weight": 0})).await.expect(200);
     while reader.expect("topology").await.id != format!("{}.{}", added["generation"], added["epoch"]) {}
 }

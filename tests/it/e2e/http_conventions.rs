@@ -105,6 +105,7 @@ async fn nodes_are_addressed_by_host_and_port() {
     let (member, _) = proposed_plan(dir.path()).await;
     let path = format!("{CLUSTER}/nodes/%5B::1%5D:7004");
     member.get(&path).await.expect(404);
+    member.skip_reviews().await;
     let spare = json!({"name": "new-1", "address": "[::1]:7004", "weight": 0});
     member.post(&format!("{CLUSTER}/nodes"), spare).await.expect(200);
     assert_eq!(member.get(&path).await.expect(200)["id"], "new-1");

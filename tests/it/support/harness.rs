@@ -243,6 +243,11 @@ impl Member {
         self.send_until_available(Method::PATCH, path, Some(body), &headers).await
     }
 
+    /// Turns the reviews of the default cluster off. A server that gets no slots is then added without a plan.
+    pub async fn skip_reviews(&self) {
+        self.patch("/v1/clusters/default", serde_json::json!({"policy": {"approvals": 0}})).await.expect(200);
+    }
+
     async fn send_until_available(
         &self,
         method: Method,

@@ -122,7 +122,7 @@ async fn dead_target_is_given_up_while_a_slot_is_half_moved() {
 
     fixture.run_urgent(json!({"drain": [fixture.address(TARGET)], "lost": true})).await;
     // The slots cannot reach the shard that the request names.
-    fixture.wait_for_outcome(&long, "the rollback ends", |outcome| outcome["state"] == "rolled_back").await;
+    fixture.wait_for_outcome(&long, "the request fails", |outcome| outcome["state"] == "failed").await;
     fixture.wait_for_drift(&[]).await;
 }
 
@@ -215,7 +215,7 @@ async fn join_of_a_replica_yields_to_the_removal_of_its_dead_primary() {
     fixture.wait_for_outcome(&join, "the join stalls", |outcome| outcome["needs_person"] == true).await;
 
     fixture.run_urgent(json!({"drain": [fixture.address(TARGET)], "lost": true})).await;
-    fixture.wait_for_outcome(&join, "the abort ends", |outcome| outcome["state"] == "aborted").await;
+    fixture.wait_for_outcome(&join, "the request fails", |outcome| outcome["state"] == "failed").await;
     fixture.wait_for_drift(&[]).await;
 }
 
@@ -280,11 +280,10 @@ async fn removal_of_what_has_become_the_last_replica_needs_an_acknowledgement() 
     let other = fixture.cluster.add_server();
     let add = json!([{"address": fixture.address(other), "replica_of": fixture.address(BYSTANDER)}]);
     fixture.run_urgent(json!({"add": add})).await;
-    let move_slots = json!({"ranges": [[0, 63]], "to": fixture.address(TARGET)});
+    let bounds = json!({fixture.address(SOURCE): {"max_slots": 5400}});
     let limits = json!({"slots_per_second": 4, "slots_per_move": 4});
     let drain = [fixture.address(leaving)];
-    let long =
-        fixture.propose(json!({"move_slots": move_slots, "drain": drain, "limits": limits, "start": true})).await;
+    let long = fixture.propose(json!({"bounds": bounds, "drain": drain, "limits": limits, "start": true})).await;
     fixture.approve(&long).await;
     fixture.wait_for_outcome(&long, "it runs", |outcome| outcome["state"] == "running").await;
 
@@ -306,11 +305,10 @@ async fn removal_of_what_has_become_the_last_replica_needs_an_acknowledgement() 
 async fn removal_continues_by_itself_when_an_uninvolved_replica_is_back() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(dir.path(), 3, 1).await;
-    let move_slots = json!({"ranges": [[0, 15]], "to": fixture.address(TARGET)});
+    let bounds = json!({fixture.address(SOURCE): {"max_slots": 5445}});
     let limits = json!({"slots_per_second": 4, "slots_per_move": 4});
     let drain = [fixture.address(SOURCE + 3)];
-    let plan =
-        fixture.propose(json!({"move_slots": move_slots, "drain": drain, "limits": limits, "start": true})).await;
+    let plan = fixture.propose(json!({"bounds": bounds, "drain": drain, "limits": limits, "start": true})).await;
     fixture.approve(&plan).await;
     fixture.wait_for_outcome(&plan, "it runs", |outcome| outcome["state"] == "running").await;
 

@@ -87,7 +87,7 @@ fn maintenance_takes_back_a_server_that_loses_its_id_twice() {
     assert_contains(&user.run(&add, 3), "now has the node ID");
     // The delay keeps the first join unfinished.
     user.cluster.servers[0].query(&["CONFIG", "SET", "repl-diskless-sync-delay", "3600"]);
-    assert_contains(&user.run(&format!("maintenance end {target} --wait 5s"), 3), "the rollout of the plan");
+    assert_contains(&user.run(&format!("maintenance end {target} --wait 5s"), 3), "maintenance-pending");
     restart_empty(&mut user.cluster.servers[3], true);
     user.cluster.servers[0].query(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
     user.run(&format!("maintenance end {target} --wait 60s"), 0);
