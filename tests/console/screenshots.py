@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from browser import Browser
-from servers import Servers, eventually
+from servers import Servers, eventually, redis_cli
 
 PORT = 7379
 KEYS = 1_000_000
@@ -71,6 +71,12 @@ def tour(servers, browser, sizes):
         browser.expect("#state", "Stopped (blocked)")
         yield f"rollout-{shards}"
     servers.plan("sessions")
+    first, second = servers.redis_cluster("orders")
+    redis_cli(first, "cluster", "setslot", 5, "migrating", redis_cli(second, "cluster", "myid"))
+    servers.api("/clusters/orders/plans", {"repair": True})
+    browser.get(f"{ui}/clusters/orders")
+    browser.expect("#drift", "slot")
+    yield "urgent-review"
     for name, path in {
         "confirm": f"{plan}/abort",
         "overview": "",

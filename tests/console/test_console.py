@@ -280,11 +280,11 @@ class OneMember(Case):
         eventually(has_verdict, "the verdict")
         for page in f"{plan}/rollout", plan:
             browser.get(self.url(page))
-            self.assertEqual(browser.text("#state"), "Failed (node down)")
+            self.assertEqual(browser.text("#state"), "Failed (not serving)")
             self.assertIn(address, browser.text("#failures"))
         self.assertEqual(browser.accessibility_findings(), [])
         browser.get(self.url("/clusters/cache"))
-        self.assertEqual(browser.texts("#plans .badge"), ["Failed (node down)", "Done"])
+        self.assertEqual(browser.texts("#plans .badge"), ["Failed (not serving)", "Done"])
         browser.submit("#new-plan")
         browser.submit("#propose", add=address)
         self.assertIn(address, browser.text("#failures"))
@@ -436,6 +436,34 @@ class OneMember(Case):
         browser.expect("#no-cpu", "lists the largest slots")
         self.assertEqual(browser.count("#slots tbody tr"), 20)
         self.assertEqual(browser.accessibility_findings(), [])
+
+    def test_urgent_review_comes_first_and_no_button_competes_with_it(self):
+        first, second = self.servers.redis_cluster("real")
+        self.servers.start_rollout(self.plan)
+        self.servers.block_rollout(self.plan, error="disk full")
+        self.propose("real", reweight={f"127.0.0.1:{first}": 2})
+        redis_cli(first, "cluster", "setslot", 5, "migrating", redis_cli(second, "cluster", "myid"))
+        browser.sign_in(self.url("/clusters/real"), self.admin)
+        browser.expect("#drift", "Hint: choose Propose repair")
+        browser.submit("#repair")
+        review = browser.current_url
+
+        browser.get(self.url("/clusters/real"))
+        self.assertEqual(browser.texts("#attention a"), ["Repair 1 slot", f"Reweight 127.0.0.1:{first}"])
+        self.assertNotIn("Propose repair", browser.text("#drift"))
+        self.assertEqual(browser.count("#repair, #shards .links, .primary#new-plan"), 0)
+        self.assertEqual(browser.accessibility_findings(), [])
+        browser.get(self.url(f"/clusters/real/nodes/127.0.0.1:{first}"))
+        self.assertEqual(browser.count("#drain, #remove"), 0)
+        browser.submit("#review")
+        self.assertEqual(browser.current_url, review)
+        browser.get(self.url())
+        self.assertEqual(browser.texts("#attention .badge"), ["Proposed", "Stopped (blocked)", "Drift", "Proposed"])
+        self.assertEqual(browser.texts("#attention a")[0], "Repair 1 slot")
+
+        self.api(review.removeprefix(self.url()) + "/rejection", {})
+        browser.get(self.url("/clusters/real"))
+        browser.expect("#repair", "Propose repair")
 
     def test_maintenance_is_reviewed_granted_and_ended(self):
         first, second = self.servers.redis_cluster("real")

@@ -5,7 +5,7 @@
 //! before it runs. Otherwise the node is removed at once.
 
 use serde_json::json;
-use slotkeeper_core::wire::{ClusterView, NodeView, PlanResponse};
+use slotkeeper_core::wire::{ClusterView, NodeView, Page, PlanResponse};
 use slotkeeper_render::html::{Confirm, NodePage, RenderedPage};
 
 use super::{PageRequest, Reply, Result};
@@ -18,8 +18,9 @@ pub async fn show(request: &PageRequest<'_>, name: &str, node: &str) -> Result<R
     let node: NodeView = rest.read(&format!("{path}/nodes/{node}")).await?;
     let shard = rest.read(&format!("{path}/shards/{}", node.shard)).await?;
     let history = rest.read(&format!("{path}/nodes/{}/load", node.id)).await?;
+    let proposed = rest.read::<Page<_>>(&format!("{path}/plans?state=proposed")).await?.items;
     let title = node.address.to_string();
-    let page = NodePage { cluster, node, shard, history, now: request.console.app.controller.now(), user };
+    let page = NodePage { cluster, node, shard, history, proposed, now: request.console.app.controller.now(), user };
     // `under` sets the breadcrumb links, and `live` makes the browser keep the page up to date.
     Ok(Reply::Page(RenderedPage::new(&title, &page).under(&[name]).live()))
 }

@@ -15,7 +15,7 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_core::wire::{FindingView, KeySlotView, LoadHistoryView, NodeView, ShardView, WhoAmI};
 
-use super::cluster_summary::{ClusterSummary, Item};
+use super::cluster_summary::{ClusterSummary, Item, find_urgent_review};
 use super::form::{Button, Buttons};
 use super::health::ClusterCheck;
 use super::load::LoadCharts;
@@ -26,6 +26,8 @@ use crate::remedy::{DISCARD_LABEL, GIVE_UP_LABEL, REPAIR_LABEL, hint};
 
 /// The cluster page lists this many problems unless the user asks for all.
 const PROBLEMS_SHOWN: usize = 5;
+/// The top of the page has this many of the plans that need a person. The list of plans has all of them.
+const NEEDS_SHOWN: usize = 3;
 
 #[derive(Template)]
 #[template(path = "cluster.html")]
@@ -45,12 +47,9 @@ pub struct ClusterPage<'a> {
 }
 
 impl ClusterPage<'_> {
-    fn can_operate(&self) -> bool {
-        self.user.grants.may(Permission::Operate)
-    }
-
     fn buttons(&self) -> Buttons {
-        let button = Button::new("new-plan", "Add or drain nodes", "primary").require(self.user, Permission::Operate);
+        let style = if self.needs().is_empty() { "primary" } else { "" };
+        let button = Button::new("new-plan", "Add or drain nodes", style).require(self.user, Permission::Operate);
         let path = format!("/ui/clusters/{}", self.summary.cluster.name);
         let mut buttons = Vec::new();
         if self.is_polled() {
@@ -58,6 +57,31 @@ impl ClusterPage<'_> {
         }
         buttons.push(button.page_of(&path));
         Buttons { buttons }
+    }
+
+    /// Returns the entries for the top of the page.
+    fn needs(&self) -> Vec<Item> {
+        let mut items = self.summary.list_plans_needing_person();
+        items.truncate(NEEDS_SHOWN);
+        items
+    }
+
+    fn has_urgent_review(&self) -> bool {
+        find_urgent_review(&self.summary.plans).is_some()
+    }
+
+    /// Returns whether the table of shards has links that propose changes.
+    fn offers_changes(&self) -> bool {
+        self.user.grants.may(Permission::Operate) && !self.has_urgent_review()
+    }
+
+    /// Returns the remedy to show for a finding. A remedy that proposes a plan would compete with an urgent review.
+    fn remedy_of(&self, finding: &FindingView) -> Option<Remedy> {
+        let remedy = finding.remedy()?;
+        let is_plan = |step: &RemedyStep| {
+            matches!(step, RemedyStep::Repair | RemedyStep::DiscardStrayKeys | RemedyStep::GiveUp { .. })
+        };
+        if self.has_urgent_review() && remedy.steps().iter().any(is_plan) { None } else { Some(remedy) }
     }
 
     /// Returns the entries of the plan list.
@@ -117,7 +141,7 @@ impl ClusterPage<'_> {
         if !self.lost_nodes().is_empty() {
             buttons.push(Button::new("give-up", GIVE_UP_LABEL, ""));
         }
-        if buttons.is_empty() {
+        if buttons.is_empty() || self.has_urgent_review() {
             return None;
         }
         let buttons = buttons.into_iter().map(|button| button.require(self.user, Permission::Operate));

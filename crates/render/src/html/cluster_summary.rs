@@ -2,7 +2,7 @@
 //!
 //! A *plan* is a proposed change, and its execution is its *rollout*.
 
-use slotkeeper_core::domain::{CheckLevel, PlanState};
+use slotkeeper_core::domain::{CheckLevel, PlanState, WaitKind};
 use slotkeeper_core::wire::{ClusterView, PlanItem, RolloutAction, Timestamp};
 
 use super::health::ClusterCheck;
@@ -27,15 +27,59 @@ pub struct ClusterSummary {
 pub(super) struct Item {
     /// The colored label.
     pub badge: Markup,
-    /// Whether the entry is about a fault.
-    pub is_fault: bool,
+    pub priority: Priority,
     pub title: String,
     pub detail: String,
     pub href: String,
     pub created_at: Option<Timestamp>,
 }
 
+/// The order in which entries ask for attention.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Priority {
+    /// An approval would restore service or redundancy.
+    UrgentReview,
+    /// A rollout cannot go on without a person.
+    StoppedRollout,
+    /// A fault of the cluster, or one that a rollout works around.
+    Fault,
+    /// Any other plan that needs a person.
+    WaitingPlan,
+    Information,
+}
+
+impl Priority {
+    fn of(plan: &PlanItem) -> Self {
+        if !plan.needs_person {
+            Self::Information
+        } else if plan.urgent && awaits_review(plan) {
+            Self::UrgentReview
+        } else if plan.state.is_rolling_out() {
+            Self::StoppedRollout
+        } else {
+            Self::WaitingPlan
+        }
+    }
+}
+
+fn awaits_review(plan: &PlanItem) -> bool {
+    plan.waiting_for.as_ref().is_some_and(|wait| wait.code == WaitKind::Review)
+}
+
+/// Returns the urgent plan that awaits review, if any. A page then leads to that plan, and does not offer to propose
+/// another for the same trouble.
+pub(super) fn find_urgent_review(plans: &[PlanItem]) -> Option<&PlanItem> {
+    plans.iter().find(|plan| plan.urgent && awaits_review(plan))
+}
+
 impl ClusterSummary {
+    /// Returns the entries of the plans that need a person, most pressing first.
+    pub(super) fn list_plans_needing_person(&self) -> Vec<Item> {
+        let mut items: Vec<_> =
+            self.plans.iter().filter(|plan| plan.needs_person).map(|plan| self.item(plan)).collect();
+        items.sort_by_key(|item| (item.priority, item.created_at));
+        items
+    }
     /// Returns the plans that the cluster page lists: all that have not ended, in the order in which they would run,
     /// and then the newest ones.
     #[must_use]
@@ -79,7 +123,7 @@ impl ClusterSummary {
         let slots = plan.slots.counted("slot");
         Item {
             badge: plan.state.html(),
-            is_fault: plan.state.is_blocked(),
+            priority: Priority::of(plan),
             title: plan.title.clone(),
             detail: format!(
                 "{urgency}{wait}{reason}{} · {} · {slots} · by {}",
@@ -97,17 +141,15 @@ impl ClusterSummary {
         if self.cluster.active_plan.as_ref() != Some(&plan.id) {
             return plan.needs_person.then(|| self.item(plan));
         }
+        let item = self.item(plan);
         if let Some(cause) = self.cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref()) {
-            return Some(Item { detail: format!("{name} · {cause}"), ..self.item(plan) });
+            return Some(Item { detail: format!("{name} · {cause}"), ..item });
         }
         if let Some(error) = self.failed_action.as_ref().and_then(|action| action.error.as_ref()) {
-            return Some(Item {
-                is_fault: true,
-                detail: format!("{name} · An action has failed: {error}"),
-                ..self.item(plan)
-            });
+            let detail = format!("{name} · An action has failed: {error}");
+            return Some(Item { priority: item.priority.min(Priority::Fault), detail, ..item });
         }
-        plan.needs_person.then(|| self.item(plan))
+        plan.needs_person.then_some(item)
     }
 
     /// Returns the overview's entry for the cluster's most urgent problem, if it has one.
@@ -126,6 +168,7 @@ impl ClusterSummary {
         };
         let href = format!("/ui/clusters/{name}");
         let is_fault = matches!(self.state(), "drift" | "unhealthy");
-        Some(Item { badge: self.state().badge(), is_fault, title, detail: message.sentence(), href, created_at: None })
+        let priority = if is_fault { Priority::Fault } else { Priority::Information };
+        Some(Item { badge: self.state().badge(), priority, title, detail: message.sentence(), href, created_at: None })
     }
 }

@@ -6,10 +6,14 @@
 
 use askama::Template;
 use slotkeeper_core::domain::{Condition, Instant, NodeState, Permission};
-use slotkeeper_core::wire::{ClusterView, LoadHistoryView, NodeRole, NodeStatusView, NodeView, ShardView, WhoAmI};
+use slotkeeper_core::wire::{
+    ClusterView, LoadHistoryView, NodeRole, NodeStatusView, NodeView, PlanItem, ShardView, WhoAmI,
+};
 
+use super::cluster_summary::find_urgent_review;
 use super::form::{Button, Buttons};
 use super::load::LoadCharts;
+use super::review_path;
 use super::text::{Number, ToHtml, Words};
 use crate::format::duration;
 use crate::remedy::hint;
@@ -21,6 +25,8 @@ pub struct NodePage<'a> {
     pub node: NodeView,
     pub shard: ShardView,
     pub history: LoadHistoryView,
+    /// The plans of the cluster that need approvals.
+    pub proposed: Vec<PlanItem>,
     pub now: Instant,
     pub user: &'a WhoAmI,
 }
@@ -60,6 +66,13 @@ impl NodePage<'_> {
             buttons.push(
                 Button::new("maintenance", "Maintenance", "").link_to(format!("{cluster}/maintenance?name={id}")),
             );
+        }
+        if let Some(plan) = find_urgent_review(&self.proposed) {
+            buttons.push(
+                Button::new("review", "Review the urgent plan", "primary")
+                    .link_to(review_path(&self.cluster.name, &plan.id)),
+            );
+            return Buttons { buttons };
         }
         if self.node.state == NodeState::Active {
             let drain = Button::new("drain", "Drain node", "").link_to(format!("{cluster}/new-plan?drain={id}"));

@@ -5,7 +5,7 @@
 use askama::Template;
 use slotkeeper_core::wire::{MemberRole, MemberView};
 
-use super::cluster_summary::{ClusterSummary, Item};
+use super::cluster_summary::{ClusterSummary, Item, Priority};
 use super::text::{Number as _, ToHtml as _, Words as _};
 use crate::short_ids::ShortIds;
 
@@ -27,7 +27,7 @@ impl Overview {
             }
             items.extend(summary.cluster.maintenance.iter().map(|maintenance| Item {
                 badge: maintenance.state.as_str().badge(),
-                is_fault: false,
+                priority: Priority::Information,
                 title: format!("Maintenance of {}", maintenance.title()),
                 detail: format!("{name} · by {}", maintenance.by),
                 href: format!("/ui/clusters/{name}/maintenance"),
@@ -39,8 +39,7 @@ impl Overview {
             let detail = ShortIds::within([item.detail.as_str()]).shorten(&item.detail);
             item.detail = detail;
         }
-        let (mut urgent, rest): (Vec<Item>, Vec<Item>) = items.into_iter().partition(|item| item.is_fault);
-        urgent.extend(rest);
-        urgent
+        items.sort_by_key(|item| item.priority);
+        items
     }
 }
