@@ -41,7 +41,7 @@ pub fn list_expected() -> Vec<String> {
     for field in schemas["PlanRequest"]["properties"].as_object().unwrap().keys() {
         expected.push(format!("request {field}"));
     }
-    for (what, schema, field) in [("plan", "StateView", "state"), ("action", "ActionView", "kind")] {
+    for (what, schema, field) in [("plan", "PlanView", "state"), ("action", "ActionView", "kind")] {
         for value in schemas[schema]["properties"][field]["enum"].as_array().unwrap() {
             expected.push(format!("{what} {}", value.as_str().unwrap()));
         }

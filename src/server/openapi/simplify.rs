@@ -20,8 +20,10 @@ pub fn simplify(document: &mut Value) {
         name_enum_values(name, schema);
         refer_to_page_items(name, schema);
     }
-    // `ActionKindView` is unused now that its fields have been flattened into `ActionView`.
-    remove(schemas, "ActionKindView");
+    // These are unused now that their fields have been flattened into other schemas.
+    for name in ["ActionKindView", "MoverState", "StateView"] {
+        remove(schemas, name);
+    }
     let mapping = json!({"full": format!("{SCHEMAS}TopologyBody"), "delta": format!("{SCHEMAS}TopologyDelta")});
     schemas["TopologyResponse"]["discriminator"] = json!({"propertyName": TAG, "mapping": mapping});
 }

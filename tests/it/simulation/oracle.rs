@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use slotkeeper::raft::Status;
 use slotkeeper::state::{AuditHead, AuditRecord, Cluster, State};
 use slotkeeper_core::domain::{
-    ActionId, ActionState, Closure, Digest, MemberId, PlanId, PlanState, SLOT_COUNT, ShardState, UNASSIGNED, Version,
+    ActionId, ActionState, Closure, Digest, MemberId, PlanId, PlanState, Rollout, SLOT_COUNT, ShardState, UNASSIGNED,
+    Version,
 };
 use slotkeeper_driver::Direction;
 
@@ -237,10 +238,7 @@ impl Oracle {
     /// Checks that a plan that was closed or rolled back left none of the shards that it drained or added.
     fn check_discarded(&mut self, cluster: &Cluster) {
         let Some(last) = cluster.plans.values().max_by_key(|record| record.sequence) else { return };
-        if matches!(
-            last.state,
-            PlanState::Closed(Closure::Rejected) | PlanState::Closed(Closure::Withdrawn) | PlanState::RolledBack
-        ) {
+        if matches!(last.state, PlanState::Closed(Closure::Rejected | Closure::Withdrawn) | PlanState::RolledBack) {
             let intent = &last.plan.intent;
             let drains = intent.drain.iter().any(|id| cluster.shards[id].value.state == ShardState::Draining);
             // Draining the added node also withdraws the plan, and that node stays.
@@ -257,7 +255,7 @@ impl Oracle {
         if !cluster.table.shards().is_empty() {
             self.nodes.initialize(&cluster.table);
         }
-        let ended = |id: &&PlanId| cluster.plans[*id].rollout.as_ref().is_some_and(|rollout| rollout.has_ended());
+        let ended = |id: &&PlanId| cluster.plans[*id].rollout.as_ref().is_some_and(Rollout::has_ended);
         let closed = cluster.plans.keys().filter(ended).try_for_each(|plan| self.nodes.check_closed(plan));
         if let Err(message) = closed {
             self.violation(message);

@@ -31,10 +31,9 @@ pub fn list(args: &PlanListArgs, settings: &Settings) -> Result<(), CliError> {
     }
     let max_width = if settings.output.format == OutputFormat::Wide { usize::MAX } else { REASON_SHOWN };
     let row = |plan: &PlanItem| {
-        let state = plan.state.to_string();
         vec![
             plan.id.to_string(),
-            state.to_owned(),
+            plan.state.to_string(),
             plan.slots.to_string(),
             format!("{}/{}", plan.approvals.len(), plan.approvals_required),
             plan.author.to_string(),
