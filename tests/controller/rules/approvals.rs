@@ -35,6 +35,10 @@ impl Approvals {
             world.cover("action", &action.kind);
         }
         let reviewed = list_reviewed(world, record);
+        // A request that needs no action and brings no server takes effect without a review.
+        if plan.actions.is_empty() && plan.list_servers().all(|server| self.admitted.contains(&server)) {
+            return;
+        }
         if reviewed.iter().any(|seen| find_excess(plan, seen).is_none()) || is_trusted(world, plan) {
             self.admitted.extend(plan.list_servers());
         } else if !may_leader_approve(world, record) {

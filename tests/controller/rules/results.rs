@@ -79,7 +79,10 @@ impl Results {
             let records = world.records();
             let mut added =
                 records.nodes.iter().filter(|node| node.server().is_some_and(|server| trace.added.contains(&server)));
-            if let Some(node) = added.find(|node| node.state == "active") {
+            // A shard stays if failovers have left no other one to take its slots.
+            let can_leave =
+                |node: &Node| records.nodes.iter().any(|other| other.shard != node.shard && other.state == "active");
+            if let Some(node) = added.find(|node| node.state == "active" && can_leave(node)) {
                 world.report(
                     3,
                     "rollback-leaves-server",

@@ -33,6 +33,8 @@ impl Waits {
             world.report(7, "queued-approval-lapses:expired", &record.describe());
         } else if was_queued && self.stale.contains(id) && record.outcome.plan.state.is("proposed") {
             world.report(7, "queued-approval-lapses:stale", &record.describe());
+        } else if record.outcome.needs_person {
+            self.stale.remove(id);
         }
     }
 

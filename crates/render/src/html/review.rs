@@ -106,6 +106,7 @@ impl<'a> Review<'a> {
             intent,
             reverts.as_ref(),
             actions,
+            actions.is_empty(),
             |id| self.shards.name(id).to_owned(),
             |id| self.shards.node_name(id).to_owned(),
         )

@@ -33,10 +33,12 @@ pub fn stored_plan_title(plan: &Plan) -> String {
     // The title does not need the many actions that move or assign slot ranges, so they are not converted.
     let others = plan.body.actions.iter().filter(|action| action.kind.ranges().is_empty());
     let others: Vec<ActionView> = others.map(Into::into).collect();
-    plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, shard_name, node_name)
+    let is_empty = plan.body.actions.is_empty();
+    plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, is_empty, shard_name, node_name)
 }
 
-/// Describes a plan in one sentence. `actions` may leave out those that move or assign slots.
+/// Describes a plan in one sentence. `actions` may leave out those that move or assign slots, so `is_empty` says
+/// whether the plan has no action at all.
 ///
 /// `reverts` is the earlier plan that this one undoes, if any. `shard_name` and `node_name` return the text to show for
 /// an ID.
@@ -44,6 +46,7 @@ pub(super) fn plan_title(
     intent: &IntentView,
     reverts: Option<&PlanId>,
     actions: &[ActionView],
+    is_empty: bool,
     shard_name: impl Fn(&ShardId) -> String,
     node_name: impl Fn(&NodeId) -> String,
 ) -> String {
@@ -69,7 +72,7 @@ pub(super) fn plan_title(
         parts.push(format!("balance {}", metric.as_str()));
     }
     match parts.as_slice() {
-        [] if actions.is_empty() => "Update the cluster without moving slots".to_owned(),
+        [] if is_empty => "Update the cluster without moving slots".to_owned(),
         [] => "Rebalance the cluster".to_owned(),
         [only] => only.sentence(),
         [first @ .., last] => format!("{} and {last}", first.join(", ")).sentence(),

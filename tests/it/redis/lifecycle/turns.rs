@@ -289,7 +289,7 @@ async fn removal_of_what_has_become_the_last_replica_needs_an_acknowledgement() 
 
     fixture.kill(other).await;
     fixture.run_urgent(json!({"drain": [fixture.address(other)], "lost": true})).await;
-    fixture.wait_for_outcome(&long, "it stops", |outcome| outcome["reason"] == "blocked").await;
+    fixture.wait_for_outcome(&long, "it stops", |outcome| outcome["state_reason"] == "blocked").await;
     let rollout = format!("{}/rollout", long["href"].as_str().unwrap());
     let resume = format!("{rollout}/resume");
     fixture.member.post(&resume, json!({})).await.expect(200);
@@ -305,7 +305,8 @@ async fn removal_of_what_has_become_the_last_replica_needs_an_acknowledgement() 
 async fn removal_continues_by_itself_when_an_uninvolved_replica_is_back() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(dir.path(), 3, 1).await;
-    let bounds = json!({fixture.address(SOURCE): {"max_slots": 5445}});
+    // No slot goes to the bystander, so only the removal needs its replica.
+    let bounds = json!({fixture.address(SOURCE): {"max_slots": 5445}, fixture.address(BYSTANDER): {"max_slots": 5461}});
     let limits = json!({"slots_per_second": 4, "slots_per_move": 4});
     let drain = [fixture.address(SOURCE + 3)];
     let plan = fixture.propose(json!({"bounds": bounds, "drain": drain, "limits": limits, "start": true})).await;
@@ -313,7 +314,7 @@ async fn removal_continues_by_itself_when_an_uninvolved_replica_is_back() {
     fixture.wait_for_outcome(&plan, "it runs", |outcome| outcome["state"] == "running").await;
 
     fixture.cluster.servers[BYSTANDER + 3].terminate();
-    fixture.wait_for_outcome(&plan, "the removal fails", |outcome| outcome["reason"] == "blocked").await;
+    fixture.wait_for_outcome(&plan, "the removal fails", |outcome| outcome["state_reason"] == "blocked").await;
     fixture.cluster.servers[BYSTANDER + 3].restart();
     fixture.wait_until_done(&plan).await;
 }
