@@ -212,6 +212,7 @@ pub struct Proposal {
 
 /// What the controller has derived from a request for one plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub struct Derivation {
     /// The plan from which this one follows.
     pub previous: Option<Previous>,

@@ -141,3 +141,17 @@ async fn change_that_empties_a_cache_needs_a_confirmation() {
     fleet.run("cluster set --driver cache --plain-keys false", 0);
     fleet.run("cluster set --driver redis --yes", 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_a_running_worker_is_not_given_up() {
+    let fleet = Fleet::start().await;
+    let mut other = Server::start().await;
+    fleet.run(&format!("apply --add {} --yes", other.address), 0);
+    fleet.run("cluster set --driver manual --probe tcp --yes", 0);
+    let request = json!({"drain": [other.address], "lost": true});
+    let problem = fleet.member.post(&format!("{CLUSTER}/plans"), request.clone()).await.expect(409);
+    assert_eq!(problem["code"], "conflict");
+
+    other.stop().await;
+    assert_eq!(propose(&fleet.member, request).await["summary"]["assigned"], 8192);
+}

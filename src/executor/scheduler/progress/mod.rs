@@ -22,6 +22,7 @@ use crate::executor::rate_limit::SlotRateLimiter;
 
 /// The part of a rollout's progress that is not replicated. Times are milliseconds on a monotonic clock.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub struct LocalProgress {
     // Where each action in flight is. It passes through `undispatched` and `executing` to `executed` or `failed`.
     //

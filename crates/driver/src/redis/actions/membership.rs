@@ -58,7 +58,7 @@ pub(in crate::redis) async fn join(
         match try_join(pool, servers, job, node, replica_of).await {
             Ok(()) => return Ok(()),
             Err(DriverError::Retry(_)) if attempts < JOIN_ATTEMPTS_MAX && !job.is_ending() && !job.must_make_way() => {
-                attempts += 1
+                attempts += 1;
             }
             Err(error) => break error,
         }
