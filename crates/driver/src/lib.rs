@@ -122,11 +122,11 @@ impl Job {
 
     /// Returns whether this action on a node must make way for an urgent plan, instead of waiting any longer.
     ///
-    /// The join of a replica then stops, and its first copy goes on. A promotion or the move of a replica is abandoned.
+    /// The join of a replica then stops, and its first copy goes on. Any other action is abandoned.
     #[must_use]
     pub fn must_make_way(&self) -> bool {
-        use ActionKind::{Join, Promote, SetReplicaOf};
-        let can_make_way = matches!(self.action.kind, Join { .. } | Promote { .. } | SetReplicaOf { .. });
+        use ActionKind::{Join, Promote, Remove, SetReplicaOf};
+        let can_make_way = matches!(self.action.kind, Join { .. } | Promote { .. } | Remove { .. } | SetReplicaOf { .. });
         can_make_way && self.direction == Direction::Forward && self.stop.is_requested()
     }
 

@@ -66,7 +66,7 @@ use self::actions::former_primary::{Recovery, close_on_replica};
 use self::actions::loss_check::LossCheck;
 use self::actions::replica_migration::Suspensions;
 use self::actions::stray_keys::KeyCollection;
-use self::actions::{arrivals, membership, promotion, roles};
+use self::actions::{arrivals, last_replica, membership, promotion, roles};
 pub use self::config::{
     ActionTimeouts, AddressPattern, Credentials, MethodSetting, Network, Networks, Origin, RedisSettings, RedisTls,
     Secret, ServerAccess, Trust,
@@ -327,6 +327,9 @@ impl Redis {
                 let destination = destination.ok_or_else(|| {
                     DriverError::Failed(format!("the previous shard of node {node} is unknown").into())
                 })?;
+                if !is_rollback {
+                    last_replica::wait_for_other_copy(&self.pool, job, &job.topology, node).await?;
+                }
                 roles::set_replica_of(&self.pool, job, node, find_shard(destination)?).await
             }
         }

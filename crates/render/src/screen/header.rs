@@ -26,7 +26,7 @@ impl Screen<'_> {
         // An offline plan was made without a controller, so it has no authenticated author.
         let author = if plan.is_offline() { "offline".to_owned() } else { format!("by {}", plan.author.describe()) };
         let _ = write!(text, "cluster {} | {author} {created}", self.cluster);
-        if plan.state.is_open() {
+        if plan.can_expire() {
             let _ = write!(text, " | {}", expiry(plan.expires_at.0, self.now));
         }
         let _ = writeln!(text, "\ndigest {}", plan.digest);

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Ack, ActionKind, ActionState, FindingCode, NodeId, PlanId, Rejection, Rollout};
+use slotkeeper_core::domain::{Ack, ActionKind, ActionState, Exposure, FindingCode, NodeId, PlanId, Rejection, Rollout};
 
-use crate::state::{AuditEvent, Cluster};
+use crate::state::effects::name_exposure;
+use crate::state::{AuditEvent, Cluster, PlanRecord};
 
 /// The ack that an operator must give to roll back a cache cluster with *plain keys*, which do not change when their
 /// slot changes its owner. The slots return to their previous owners, where clients may then find outdated values.
@@ -45,7 +46,32 @@ pub(super) fn check_rollback(
     if has_progress && cluster.can_revive_values() && !acks.contains(&STALE_CACHE) {
         return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing: vec![STALE_CACHE] });
     }
+    let single_node = name_exposure(Exposure::NoReplica);
+    if removes_last_replica(cluster, &cluster.plans[id], rollout) && !acks.contains(&single_node) {
+        return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing: vec![single_node] });
+    }
     Ok(())
+}
+
+/// Returns whether a rollback would leave a shard without a replica that had one before the plan. The shard has then
+/// lost a node meanwhile, and relies on those that the plan has added.
+fn removes_last_replica(cluster: &Cluster, record: &PlanRecord, rollout: &Rollout) -> bool {
+    if !cluster.driver.capabilities().moves_data {
+        return false;
+    }
+    let added = record.effects().admitted;
+    let is_given_up = |node: &NodeId| cluster.is_lost(node) || record.acks.contains(&Ack::LostNode(node.clone()));
+    for action in &record.plan.body.actions {
+        let ActionKind::Join { node, replica_of: Some(id) } = &action.kind else { continue };
+        let (Some(planned), Some(shard)) = (record.plan.nodes.get(id), cluster.shards.get(id)) else { continue };
+        let has_copy = rollout.state_of(action.id) == Some(ActionState::Done) && !is_given_up(node);
+        let before = planned.iter().filter(|node| !added.contains_key(&node.id)).count();
+        let after = shard.value.nodes().filter(|node| !added.contains_key(node) && !is_given_up(node)).count();
+        if has_copy && before > 1 && after <= 1 {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns those of `acks` for which an action in flight can wait, each with its audit event. An ack can name its node

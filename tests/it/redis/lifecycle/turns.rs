@@ -318,3 +318,56 @@ async fn removal_continues_by_itself_when_an_uninvolved_replica_is_back() {
     fixture.cluster.servers[BYSTANDER + 3].restart();
     fixture.wait_until_done(&plan).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_synchronized_replica_stays_until_the_other_has_its_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, long) = Fixture::with_slow_move(dir.path(), 1).await;
+    fixture.member.post(&format!("{}/rollout/rollback", long["href"].as_str().unwrap()), json!({})).await.expect(200);
+    fixture.wait_for_outcome(&long, "the rollback ends", |outcome| outcome["state"] == "rolled_back").await;
+    let (leaving, staying) = (SOURCE + 3, fixture.cluster.add_server());
+    let add = json!([{"address": fixture.address(staying), "replica_of": fixture.address(SOURCE)}]);
+    fixture.run_urgent(json!({"add": add})).await;
+
+    // This stands in for a large shard: the copy takes 16 s.
+    fixture.cluster.servers[SOURCE].query(&["CONFIG", "SET", "rdb-key-save-delay", "5000"]);
+    fixture.cluster.servers[staying].kill_9();
+    std::fs::remove_file(fixture.cluster.servers[staying].dir.join("dump.rdb")).unwrap();
+    fixture.cluster.servers[staying].restart();
+    let drain = fixture.propose(json!({"drain": [fixture.address(leaving)], "start": true})).await;
+    fixture.approve(&drain).await;
+    let keys = i64::from(SLOTS) * KEYS_PER_SLOT;
+    eventually("the replica is erased", || async { fixture.count_keys(leaving) == 0 }).await;
+    let replication = fixture.cluster.servers[staying].query(&["INFO", "replication"]).text();
+    assert!(replication.contains("master_link_status:up"), "{replication}");
+    assert_eq!(fixture.count_keys(staying), keys);
+    fixture.wait_until_done(&drain).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rollback_of_what_has_become_the_last_replica_needs_an_acknowledgement() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(dir.path(), 3, 1).await;
+    let (former, added) = (BYSTANDER + 3, fixture.cluster.add_server());
+    let add = json!([{"address": fixture.address(added), "replica_of": fixture.address(BYSTANDER)}]);
+    let bounds = json!({fixture.address(SOURCE): {"max_slots": 5000}, fixture.address(BYSTANDER): {"max_slots": 5461}});
+    let limits = json!({"slots_per_second": 4, "slots_per_move": 4});
+    let long = fixture.propose(json!({"add": add, "bounds": bounds, "limits": limits, "start": true})).await;
+    fixture.approve(&long).await;
+    let rollout = format!("{}/rollout", long["href"].as_str().unwrap());
+    eventually("the replica has joined", || async {
+        let reply = fixture.member.get(&rollout).await;
+        let is_joined = |action: &Value| action["kind"] == "join" && action["state"] == "done";
+        reply.status == 200 && reply.expect(200)["actions"].as_array().unwrap().iter().any(is_joined)
+    })
+    .await;
+    fixture.kill(former).await;
+    fixture.run_urgent(json!({"drain": [fixture.address(former)], "lost": true})).await;
+
+    let rollback = format!("{rollout}/rollback");
+    let refusal = fixture.member.post(&rollback, json!({})).await.expect(409);
+    assert_eq!(refusal["missing"], json!(["single-node-shard"]), "{refusal}");
+    fixture.member.post(&rollback, json!({"acks": ["single-node-shard"]})).await.expect(200);
+    fixture.wait_for_outcome(&long, "the rollback ends", |outcome| outcome["state"] == "rolled_back").await;
+    assert_eq!(fixture.cluster.view(added).len(), 1);
+}

@@ -3,7 +3,8 @@
 //! A rollout that waits or has stopped has a `cause`. Its `remedy` lists the steps that the user can take.
 
 use slotkeeper_core::domain::{Ack, Activity, CauseCode, PlanState, RemedyStep, StopReason};
-use slotkeeper_core::wire::RolloutView;
+use slotkeeper_core::wire::plan::ActionKindView;
+use slotkeeper_core::wire::{ActionStatus, RolloutView};
 
 use super::Apply;
 use crate::error::CliError;
@@ -38,8 +39,16 @@ impl Apply<'_> {
             PlanState::Stopped(StopReason::Blocked) | PlanState::Running(Activity::Aborting) => true,
             // A pause that waits for a server leaves slots open.
             PlanState::Running(Activity::Pausing) => cause.is_some(),
+            // A slow first copy goes on during the repair.
+            _ if cause == Some(CauseCode::ActionStalled) && only_joins(rollout) => false,
             // Waiting for a node and backing off from a loaded server are ordinary waits. Any other cause means stuck.
             _ => !matches!(cause, None | Some(CauseCode::ActionWaiting | CauseCode::BackingOff)),
         })
     }
+}
+
+/// Returns whether each action in flight is a join.
+fn only_joins(rollout: &RolloutView) -> bool {
+    let mut in_flight = rollout.actions.iter().filter(|action| action.state == ActionStatus::Begun);
+    in_flight.all(|action| matches!(action.action.kind, ActionKindView::Join { .. }))
 }

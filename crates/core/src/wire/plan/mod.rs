@@ -210,6 +210,12 @@ pub struct BaseView {
 }
 
 impl PlanView {
+    /// Returns whether `expires_at` applies. A plan that is approved and set to start does not expire.
+    #[must_use]
+    pub fn can_expire(&self) -> bool {
+        self.state.is_open() && !(self.state == PlanState::Approved && self.starts_on_approval)
+    }
+
     /// Builds the plan document. What neither argument has is left empty for the caller: the URLs, the title, the
     /// request and its progress.
     #[must_use]

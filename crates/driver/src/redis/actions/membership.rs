@@ -21,6 +21,7 @@ use slotkeeper_core::domain::{
 use tokio::time::Instant;
 
 use super::clients;
+use super::last_replica::wait_for_other_copy;
 use super::replica_recall::recall_replicas;
 use super::roles;
 use crate::drift::{has_expected_id, runs};
@@ -196,6 +197,7 @@ pub(in crate::redis) async fn remove(
     // With `cluster-allow-replica-migration`, Redis moves a replica away from a primary that has a spare one. It may
     // have counted the leaving node as that spare, so bring such a replica back to its recorded shard.
     recall_replicas(pool, job, node).await?;
+    wait_for_other_copy(pool, job, &topology, node).await?;
     match Box::pin(reset_and_forget(pool, servers, job, &topology, node)).await {
         Ok(warnings) => {
             for warning in warnings {

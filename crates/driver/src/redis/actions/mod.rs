@@ -4,9 +4,9 @@
 //! |---|---|---|
 //! | `MoveSlots` | `atomic` or `classic`, then `completion` | `claims`, `veto`, `epoch`, `redirects`, `transfer_size` |
 //! | `AssignSlots`, `RepairSlot` | `assign` | `detour`, `former_primary` |
-//! | `Join`, `Remove` | `membership` | `clients`, `replica_recall` |
+//! | `Join`, `Remove` | `membership` | `clients`, `last_replica`, `replica_recall` |
 //! | `Promote` | `promotion` | `election` |
-//! | `SetReplicaOf` | `roles` | `replication_state` |
+//! | `SetReplicaOf` | `roles` | `last_replica`, `replication_state` |
 //! | `RepairNode` | `membership`, `roles` or `stray_keys` | |
 //!
 //! `loss_check` looks for lost keys within one action, and `arrivals` after it. `replica_migration` keeps the servers
@@ -23,6 +23,7 @@ mod detour;
 mod election;
 mod epoch;
 pub(super) mod former_primary;
+pub(super) mod last_replica;
 pub(super) mod loss_check;
 pub(super) mod membership;
 pub(super) mod promotion;
