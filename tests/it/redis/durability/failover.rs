@@ -297,7 +297,7 @@ impl Scenario {
                     let response = self.fixture.member.post(&format!("{path}/resume"), body).await;
                     self.log(&format!("blocked: {}; resume returned {}", rollout["cause"], response.status));
                 }
-                Some("running" | "blocked") => sleep(Duration::from_millis(200)).await,
+                Some("running" | "interrupted" | "blocked") => sleep(Duration::from_millis(200)).await,
                 _ => {
                     self.log(&format!("result: {rollout}"));
                     return rollout;

@@ -266,7 +266,7 @@ async fn rollback_removes_the_shard_that_it_added_after_a_switchover_and_a_new_r
     fixture.run_urgent(json!({"switchover": {"shard": primary}})).await;
     fixture.run_urgent(json!({"add": [{"address": later, "replica_of": replica}]})).await;
     fixture.member.post(&format!("{rollout}/rollback"), json!({})).await.expect(200);
-    fixture.wait_for_outcome(&long, "the rollback ends", |outcome| outcome["state"] == "rolled_back").await;
+    fixture.wait_for_outcome(&long, "the request fails", |outcome| outcome["state"] == "failed").await;
     assert_eq!(fixture.cluster.view(SOURCE).len(), 6);
     assert_eq!(added.map(|index| fixture.cluster.view(index).len()), [1; 3]);
     assert_eq!(fixture.member.get(&format!("{CLUSTER}/nodes")).await.expect(200)["items"].as_array().unwrap().len(), 6);

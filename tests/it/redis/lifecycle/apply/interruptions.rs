@@ -39,7 +39,7 @@ fn ctrl_c_pauses_with_no_open_slot_and_a_rollback_undoes_everything() {
     assert!(sockets.contains("redis-server") && !sockets.contains(&format!("pid={},", run.child.id())), "{sockets}");
 
     run.signal("INT");
-    assert_contains(&run.finish(130), "interrupted: paused");
+    assert_contains(&run.finish(130), "interrupted: stopped (paused)");
     assert_eq!(user.cluster.open_slots(), Vec::<String>::new());
     user.assert_intact();
     let paused = user.layout(3);
@@ -167,7 +167,7 @@ fn kill_target_of_open_slot(user: &mut User) -> (String, Run) {
     user.cluster.servers[3].kill_9();
     let run = user.start(&add);
     run.wait_for("no reachable primary");
-    run.wait_for("blocked, ");
+    run.wait_for("stopped (blocked), ");
     assert_contains(&run.wait_for("Ctrl-C"), &format!("is migrating to {}", user.address(3)));
     (add, run)
 }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use slotkeeper_test_support::http_client;
 
 use super::*;
+use crate::plan_state::has_succeeded;
 use crate::redis::lifecycle::{CLUSTER, controller};
 use crate::support::harness::Member;
 
@@ -125,7 +126,7 @@ async fn repeat_until_done(member: &Member, path: &str, body: &Value) -> String 
         let Some(href) = response.body["plan"]["href"].as_str() else { break };
         ids.push(href.to_owned());
         let rollout = member.get(&format!("{href}/rollout?wait=200ms")).await.expect(200);
-        assert!(rollout["state_reason"] == "moving" || rollout["state"] == "done", "{rollout}");
+        assert!(rollout["state_reason"] == "moving" || has_succeeded(&rollout), "{rollout}");
     }
     ids.dedup();
     assert_eq!(ids.len(), 1, "{ids:?}");
