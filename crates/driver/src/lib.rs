@@ -125,9 +125,8 @@ impl Job {
     /// The join of a replica then stops, and its first copy goes on. Any other action is abandoned.
     #[must_use]
     pub fn must_make_way(&self) -> bool {
-        use ActionKind::{Join, Promote, Remove, SetReplicaOf};
-        let can_make_way = matches!(self.action.kind, Join { .. } | Promote { .. } | Remove { .. } | SetReplicaOf { .. });
-        can_make_way && self.direction == Direction::Forward && self.stop.is_requested()
+        let is_join = matches!(self.action.kind, ActionKind::Join { .. });
+        (is_join || self.action.kind.can_be_abandoned()) && self.direction == Direction::Forward && self.stop.is_requested()
     }
 
     /// Returns whether `node` is on record as a member.

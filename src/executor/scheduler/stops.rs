@@ -45,7 +45,7 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
             // The copy of a new replica goes on without its action.
             ActionKind::Join { .. } => Some(local.must_yield),
             // These must begin again, so they are abandoned only for an outage, or if they make no progress.
-            ActionKind::SetReplicaOf { .. } | ActionKind::Promote { .. } | ActionKind::Remove { .. } => {
+            _ if action.kind.can_be_abandoned() => {
                 let wait = local.action_wait.as_ref().filter(|wait| wait.action == Some(id));
                 let has_stalled = wait.is_some_and(|wait| wait.code == CauseCode::ActionStalled);
                 Some(

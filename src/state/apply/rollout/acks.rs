@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Ack, ActionKind, ActionState, Exposure, FindingCode, NodeId, PlanId, Rejection, Rollout};
+use slotkeeper_core::domain::{
+    Ack, ActionKind, ActionState, Exposure, FindingCode, NodeId, PlanId, Rejection, Rollout,
+};
 
 use crate::state::effects::name_exposure;
 use crate::state::{AuditEvent, Cluster, PlanRecord};

@@ -227,8 +227,8 @@ async fn outage_does_not_wait_for_the_first_copy_of_another_shard() {
     let tag = tags.find(|tag| slot_of(tag.as_bytes()) == 0).unwrap();
     let script = format!("for n = 1, {KEYS_PER_SLOT} do redis.call('SET', KEYS[1] .. n, 'v') end");
     fixture.cluster.servers[SOURCE].query(&["EVAL", &script, "1", &tag]);
-    // This stands in for a large shard: the copy takes 30 s.
-    fixture.cluster.servers[SOURCE].query(&["CONFIG", "SET", "rdb-key-save-delay", "150000"]);
+    // This stands in for a large shard: the copy takes 50 s.
+    fixture.cluster.servers[SOURCE].query(&["CONFIG", "SET", "rdb-key-save-delay", "250000"]);
     let spare = fixture.cluster.add_server();
     let add = json!([{"address": fixture.address(spare), "replica_of": fixture.address(SOURCE)}]);
     let replica = fixture.propose(json!({"add": add, "start": true})).await;
@@ -238,9 +238,8 @@ async fn outage_does_not_wait_for_the_first_copy_of_another_shard() {
     fixture.kill(BYSTANDER).await;
     fixture.run_urgent(json!({"drain": [fixture.address(BYSTANDER)], "lost": true})).await;
     assert_eq!(fixture.count_keys(spare), 0, "the outage must have ended before the copy");
-    let path = format!("{}/outcome?wait=50s", replica["href"].as_str().unwrap());
-    let outcome = fixture.member.get(&path).await.expect(200);
-    assert_eq!((&outcome["state"], &outcome["plan"]["id"]), (&json!("done"), &replica["id"]), "{outcome}");
+    let outcome = fixture.wait_until_done(&replica).await;
+    assert_eq!(outcome["plan"]["id"], replica["id"], "{outcome}");
     assert_eq!(fixture.count_keys(spare), KEYS_PER_SLOT);
     fixture.wait_for_drift(&[]).await;
 }
@@ -266,7 +265,7 @@ async fn rollback_removes_the_shard_that_it_added_after_a_switchover_and_a_new_r
     fixture.run_urgent(json!({"switchover": {"shard": primary}})).await;
     fixture.run_urgent(json!({"add": [{"address": later, "replica_of": replica}]})).await;
     fixture.member.post(&format!("{rollout}/rollback"), json!({})).await.expect(200);
-    fixture.wait_for_outcome(&long, "the request fails", |outcome| outcome["state"] == "failed").await;
+    fixture.wait_for_outcome(&long, "the rollback ends", |outcome| outcome["state"] == "rolled_back").await;
     assert_eq!(fixture.cluster.view(SOURCE).len(), 6);
     assert_eq!(added.map(|index| fixture.cluster.view(index).len()), [1; 3]);
     assert_eq!(fixture.member.get(&format!("{CLUSTER}/nodes")).await.expect(200)["items"].as_array().unwrap().len(), 6);

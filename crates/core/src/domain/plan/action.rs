@@ -96,6 +96,18 @@ pub enum ActionKind {
 }
 
 impl ActionKind {
+    /// Whether the action can wait long for a node, and can be given up meanwhile and begin again later.
+    #[must_use]
+    pub const fn can_be_abandoned(&self) -> bool {
+        matches!(
+            self,
+            Self::Promote { .. }
+                | Self::SetReplicaOf { .. }
+                | Self::Remove { .. }
+                | Self::RepairNode { repair: NodeRepair::Reattach, .. }
+        )
+    }
+
     /// Whether the action repairs drift.
     #[must_use]
     pub const fn is_repair(&self) -> bool {

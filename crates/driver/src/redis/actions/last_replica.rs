@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Node, NodeId, NodeState, Topology};
+use slotkeeper_core::domain::{Node, NodeId, NodeState, Topology, TopologyShard};
 
 use super::replication_state::replication;
 use crate::redis::conn::pool::ConnectionPool;
@@ -28,8 +28,7 @@ pub(in crate::redis) async fn wait_for_other_copy(
     topology: &Topology,
     leaving: &NodeId,
 ) -> Result<(), DriverError> {
-    let mut replicas = topology.shards.iter().flat_map(|shard| shard.replicas.iter().map(move |node| (shard, node)));
-    let Some((shard, leaving)) = replicas.find(|(_, node)| node.id == *leaving) else { return Ok(()) };
+    let Some((shard, leaving)) = find_replica(topology, leaving) else { return Ok(()) };
     if leaving.state == NodeState::Lost || topology.table.count_of(&shard.id) == 0 {
         return Ok(());
     }
@@ -50,6 +49,15 @@ pub(in crate::redis) async fn wait_for_other_copy(
         timer.pause().await;
     }
     Ok(())
+}
+
+fn find_replica<'t>(topology: &'t Topology, id: &NodeId) -> Option<(&'t TopologyShard, &'t Node)> {
+    for shard in &topology.shards {
+        if let Some(replica) = shard.replicas.iter().find(|node| node.id == *id) {
+            return Some((shard, replica));
+        }
+    }
+    None
 }
 
 /// A node that does not reply ends the wait. The action then reports it, with the advice to start it or give it up.
