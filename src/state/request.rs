@@ -111,7 +111,7 @@ pub struct Layout {
 }
 
 /// The servers that a cluster should have.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Eq, Serialize, Deserialize)]
 pub enum DesiredNodes {
     /// Servers that are already grouped.
     Shards(Vec<RequestedShard>),
@@ -322,22 +322,35 @@ impl<N, S> Default for Repair<N, S> {
     }
 }
 
-/// The order of `add` decides which names new nodes get, so it is kept, but it does not make another request.
+/// The order of `add` decides which names new nodes get, so it is kept. No order makes another request.
 impl<N: PartialEq, S: PartialEq> PartialEq for Patch<N, S> {
     fn eq(&self, other: &Self) -> bool {
         let Self { layout, add, undrain, drain, drain_shards, lost, departure, weights, bounds } = self;
-        let has_same_additions = *add == other.add || sort_by_address(add) == sort_by_address(&other.add);
-        has_same_additions
-            && (layout, undrain, drain, drain_shards)
-                == (&other.layout, &other.undrain, &other.drain, &other.drain_shards)
-            && (lost, departure, weights, bounds) == (&other.lost, &other.departure, &other.weights, &other.bounds)
+        has_same_entries(add, &other.add)
+            && has_same_entries(undrain, &other.undrain)
+            && has_same_entries(drain, &other.drain)
+            && has_same_entries(drain_shards, &other.drain_shards)
+            && (layout, lost, departure) == (&other.layout, &other.lost, &other.departure)
+            && (weights, bounds) == (&other.weights, &other.bounds)
     }
 }
 
-fn sort_by_address(additions: &[Addition]) -> Vec<&Addition> {
-    let mut sorted: Vec<_> = additions.iter().collect();
-    sorted.sort_by_key(|addition| &addition.address);
-    sorted
+/// A platform can list the same servers in another order each time.
+impl PartialEq for DesiredNodes {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Shards(shards), Self::Shards(others)) => has_same_entries(shards, others),
+            (Self::Pool { nodes, replicas }, Self::Pool { nodes: others, replicas: other_replicas }) => {
+                replicas == other_replicas && has_same_entries(nodes, others)
+            }
+            _ => false,
+        }
+    }
+}
+
+fn has_same_entries<T: PartialEq>(left: &[T], right: &[T]) -> bool {
+    let contains_all = |whole: &[T], part: &[T]| part.iter().all(|entry| whole.contains(entry));
+    left == right || (left.len() == right.len() && contains_all(left, right) && contains_all(right, left))
 }
 
 impl<N, S> Default for Patch<N, S> {

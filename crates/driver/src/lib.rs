@@ -126,7 +126,9 @@ impl Job {
     #[must_use]
     pub fn must_make_way(&self) -> bool {
         let is_join = matches!(self.action.kind, ActionKind::Join { .. });
-        (is_join || self.action.kind.can_be_abandoned()) && self.direction == Direction::Forward && self.stop.is_requested()
+        (is_join || self.action.kind.can_be_abandoned())
+            && self.direction == Direction::Forward
+            && self.stop.is_requested()
     }
 
     /// Returns whether `node` is on record as a member.
