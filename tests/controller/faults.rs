@@ -122,21 +122,6 @@ pub const OPEN_FAULTS: &[Fault] = &[
             00:04:02 stop for_s=60 power=silent returns=empty server=8
         "#,
     },
-    // An aborted join leaves the servers with the former ID of a node that has restarted, and no repair forgets it.
-    Fault {
-        violation: "problem-never-ends:remedy-has-no-effect",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
-            00:01:01 request by=bob name=r2 body={"add":[{"address":"10.0.0.8:6379"}],"start":true}
-            00:01:18 request by=ann name=r3 body={"add":[{"address":"10.0.0.9:6379"},{"address":"10.0.0.10:6379","replica_of":"10.0.0.9:6379"}],"start":true}
-            00:01:32 copies speed=slow
-            00:01:44 request by=bob name=r5 body={"add":[{"address":"10.0.0.11:6379","weight":2},{"address":"10.0.0.12:6379","replica_of":"10.0.0.11:6379"}],"start":true}
-            00:01:45 stop for_s=3600 power=refusing returns=empty server=6
-            03:26:29 stop for_s=3600 power=silent returns=with-files server=3
-            03:26:52 stop for_s=5 power=refusing returns=empty server=12
-            03:50:14 request by=bob name=r12 body={"start":true}
-        "#,
-    },
 ];
 
 /// Each comment says what used to happen.
@@ -379,6 +364,45 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:01:28 stop for_s=300 power=silent returns=empty server=2
             00:20:19 stop for_s=300 power=refusing returns=empty server=6
             00:20:20 request by=bob name=r3 body={"drain":["10.0.0.6:6379"],"lost":true,"start":true}
+        "#,
+    },
+    // A rollback during a first copy ends while a dead node keeps the others from forgetting the replica.
+    Fault {
+        violation: "server-admitted-without-approval",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=2 review_s=20 shards=3
+            00:01:01 copies speed=failing
+            00:01:16 request by=ann name=r2 body={"add":[{"address":"10.0.0.11:6379","replica_of":"10.0.0.3:6379"}],"start":true}
+            00:01:17 stop for_s=172800 power=refusing returns=empty server=9
+            00:02:17 steer request=r2 verb=rollback
+        "#,
+    },
+    // The end of an outage waits for a repair that is stuck on the same shard.
+    Fault {
+        violation: "outage-waits:request",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=1 review_s=2 shards=3
+            00:01:01 request by=bob name=r3 body={"drain":["10.0.0.4:6379"],"start":true}
+            00:01:03 request by=ann name=r9 body={"add":["10.0.0.8:6379"],"start":true}
+            01:01:03 stop for_s=5 power=silent returns=empty server=23
+            01:01:08 stop for_s=5 power=silent returns=empty server=8
+            01:01:50 stop for_s=5 power=silent returns=empty server=8
+            01:01:51 request by=ann name=r20 body={"drain":["10.0.0.8:6379"],"lost":true,"start":true}
+        "#,
+    },
+    // An aborted join leaves the servers with the former ID of a node that has restarted, and no repair forgets it.
+    Fault {
+        violation: "problem-never-ends:remedy-has-no-effect",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 request by=bob name=r2 body={"add":[{"address":"10.0.0.8:6379"}],"start":true}
+            00:01:18 request by=ann name=r3 body={"add":[{"address":"10.0.0.9:6379"},{"address":"10.0.0.10:6379","replica_of":"10.0.0.9:6379"}],"start":true}
+            00:01:32 copies speed=slow
+            00:01:44 request by=bob name=r5 body={"add":[{"address":"10.0.0.11:6379","weight":2},{"address":"10.0.0.12:6379","replica_of":"10.0.0.11:6379"}],"start":true}
+            00:01:45 stop for_s=3600 power=refusing returns=empty server=6
+            03:26:29 stop for_s=3600 power=silent returns=with-files server=3
+            03:26:52 stop for_s=5 power=refusing returns=empty server=12
+            03:50:14 request by=bob name=r12 body={"start":true}
         "#,
     },
 ];

@@ -340,19 +340,26 @@ impl Model {
     }
 
     /// Ends an action that has stalled.
-    fn give_up(&mut self, job: &Job, reason: Reason) -> DriverError {
+    fn give_up(&mut self, job: &Job, reason: Reason) -> Result<(), DriverError> {
         if !job.ending && !job.is_ending() && !job.must_make_way() {
-            return DriverError::Incomplete(reason);
+            return Err(DriverError::Incomplete(reason));
         }
-        if let ActionKind::Join { node, .. } = &job.action.kind {
+        if let ActionKind::Join { node, replica_of } = &job.action.kind {
             let members = Topology::clone(&job.planned);
             let members = members.without(|id| id != node && job.topology.nodes().all(|member| member.id != *id));
-            if self.remove(job, &members, node).is_err() {
-                job.warn(&format!("the other nodes still know node {node}"));
+            match self.remove(job, &members, node) {
+                Ok(()) => {}
+                Err(Obstacle::Error(DriverError::Retry(_)))
+                    if replica_of.is_some() && self.entries.contains_key(node) =>
+                {
+                    job.progress.record_unmoved(job.action.id, SlotSet::new());
+                    return Ok(());
+                }
+                Err(_) => job.warn(&format!("the other nodes still know node {node}")),
             }
             self.settle();
         }
-        DriverError::Failed(reason)
+        Err(DriverError::Failed(reason))
     }
 }
 
@@ -392,7 +399,7 @@ impl Servers {
                 return Ok(());
             }
             if has_stalled || job.must_make_way() {
-                return Err(self.read().give_up(job, reason));
+                return self.read().give_up(job, reason);
             }
             if started.elapsed() >= REPORT_AFTER {
                 job.progress.set_waiting_since(job.action.id, reason, progressed_at);

@@ -36,7 +36,8 @@ impl Approvals {
         }
         let reviewed = list_reviewed(world, record);
         // A request that needs no action and brings no server takes effect without a review.
-        if plan.actions.is_empty() && plan.list_servers().all(|server| self.admitted.contains(&server)) {
+        let members = list_servers(&self.nodes);
+        if plan.actions.is_empty() && plan.list_servers().all(|server| members.contains(&server)) {
             return;
         }
         if reviewed.iter().any(|seen| find_excess(plan, seen).is_none()) || is_trusted(world, plan) {

@@ -97,9 +97,12 @@ impl Results {
     fn judge_requests(&mut self, world: &World, record: &PlanRecord) {
         let records = world.records();
         let mut first_gap = None;
+        let mut answers = BTreeSet::new();
         for (index, request) in world.journal.borrow().requests.iter().enumerate() {
             let Answer::Plan(plan) = &request.answer else { continue };
-            if records.plans.get(plan).is_some_and(|own| own.request == record.request) {
+            // A repetition that gets the same plan is the same request, whose parts can have held before it was sent.
+            if answers.insert(plan.clone()) && records.plans.get(plan).is_some_and(|own| own.request == record.request)
+            {
                 let present = list_gaps(&records, &request.body);
                 let lasting = self.gaps.entry(index).or_insert_with(|| present.clone());
                 lasting.retain(|gap| present.contains(gap));

@@ -42,7 +42,9 @@ impl Waits {
         let records = world.records();
         for record in records.list_unfinished() {
             let id = &record.plan.id;
-            if is_queued(record) && !record.plan.freshness.fresh && deadlines.is_overdue(format!("{id} is stale"), 30) {
+            // No new plan can be made while a server that it needs is down.
+            let can_refresh = !record.plan.freshness.fresh && records.cluster.problems.is_empty();
+            if is_queued(record) && can_refresh && deadlines.is_overdue(format!("{id} is stale"), 30) {
                 self.stale.insert(id.clone());
             }
             let Some(fault) = find_fault(world, &records, record) else { continue };

@@ -84,8 +84,14 @@ pub(in crate::redis) async fn join(
         JoinProgress::Known if job.is_ending() => {
             let is_involved = |id: &NodeId| id == node || job.has_joined(id);
             let members = Topology::clone(&job.planned).without(|id| !is_involved(id));
-            if let Err(error) = leave(servers, job, members, node).await {
-                job.warn(&format!("the other nodes still know node {node}: {error}; check the cluster"));
+            match leave(servers, job, members, node).await {
+                Ok(()) => {}
+                // A node that is down cannot forget the replica. It goes on record, so that a rollback waits for it.
+                Err(NodesError::Unavailable(_)) if replica_of.is_some() => {
+                    job.progress.record_unmoved(job.action.id, SlotSet::new());
+                    return Ok(());
+                }
+                Err(error) => job.warn(&format!("the other nodes still know node {node}: {error}; check the cluster")),
             }
             Err(DriverError::Failed(reason))
         }
