@@ -153,5 +153,5 @@ async fn data_of_a_running_worker_is_not_given_up() {
     assert_eq!(problem["code"], "conflict");
 
     other.stop().await;
-    assert_eq!(propose(&fleet.member, request).await["summary"]["assigned"], 8192);
+    assert_eq!(propose(&fleet.member, request).await["summary"]["slots"], 8192);
 }

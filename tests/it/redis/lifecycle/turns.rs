@@ -355,9 +355,9 @@ async fn rollback_of_what_has_become_the_last_replica_needs_an_acknowledgement()
     fixture.approve(&long).await;
     let rollout = format!("{}/rollout", long["href"].as_str().unwrap());
     eventually("the replica has joined", || async {
-        let reply = fixture.member.get(&rollout).await;
-        let is_joined = |action: &Value| action["kind"] == "join" && action["state"] == "done";
-        reply.status == 200 && reply.expect(200)["actions"].as_array().unwrap().iter().any(is_joined)
+        let nodes = fixture.member.get(&format!("{CLUSTER}/nodes")).await.expect(200);
+        let has_joined = |node: &Value| node["address"] == fixture.address(added) && node["unjoined"] != true;
+        nodes["items"].as_array().unwrap().iter().any(has_joined)
     })
     .await;
     fixture.kill(former).await;
