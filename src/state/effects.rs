@@ -145,7 +145,8 @@ impl<'a> Effects<'a> {
             }
         }
         if !self.admitted.is_empty() {
-            // A new server can replicate any shard of a Redis cluster, and inherit the slots of any other in a failover.
+            // A new server can replicate any shard of a Redis cluster, and inherit the slots of any other in a
+            // failover.
             let largest_shard = body.shards.iter().map(|shard| shard.before as usize).max().unwrap_or(0);
             slots = slots.max(largest_shard);
         }
@@ -162,8 +163,8 @@ impl<'a> Effects<'a> {
         // cache clients less time to read from the previous owner, so it is looser.
         let is_as_strict =
             new.limits.within(&old.limits) == new.limits && new.limits.overlap_ms >= old.limits.overlap_ms;
-        // While a dead shard's replacement is reviewed, a rollout can move other slots, and a refresh then divides those
-        // of the dead shard differently. If that voided the approval, the outage would last for another review.
+        // While a dead shard's replacement is reviewed, a rollout can move other slots, and a refresh then divides
+        // those of the dead shard differently. If that voided the approval, the outage would last for another review.
         let may_inherit = |heir: &&ShardId| old.body.shards.iter().any(|shard| shard.id == **heir && shard.after > 0);
 
         if new.base.version.generation != old.base.version.generation || new.intent.roll != old.intent.roll {
@@ -250,8 +251,8 @@ impl PlanRecord {
 }
 
 impl Cluster {
-    /// Returns the shards that the remaining actions of `record` would leave open to one failure, by erasing one of their
-    /// copies or by moving data to them. The cluster must have the changes of the plan.
+    /// Returns the shards that the remaining actions of `record` would leave open to one failure, by erasing one of
+    /// their copies or by moving data to them. The cluster must have the changes of the plan.
     ///
     /// This is the one effect that can grow while the plan stays the same. Suppose that the plan removes one of a
     /// shard's two replicas, and that the other is given up meanwhile. The same action now erases the last one.

@@ -222,7 +222,7 @@ pub struct Derivation {
     /// due. The request is then done as soon as the rollout has succeeded.
     pub expectation: Option<Expectation>,
     /// Whether the author has asked that each plan of the request start as soon as it is approved.
-    pub starts_follow_up: bool,
+    pub starts_on_approval: bool,
     /// Whether the plan waits for a rollout that was unfinished when it was made. It was then computed for the cluster
     /// as that rollout will leave it.
     pub follows_rollout: bool,
@@ -311,7 +311,7 @@ impl Proposal {
     /// Returns the proposal of a plan that starts as soon as it is approved, and whose start applies `changes`.
     #[must_use]
     pub fn queued(request: Request, changes: Vec<Change>, plan: Plan) -> Self {
-        let derivation = Derivation { changes, starts_follow_up: true, ..Derivation::default() };
+        let derivation = Derivation { changes, starts_on_approval: true, ..Derivation::default() };
         Self { request: Arc::new(request), derivation: Arc::new(derivation), plan: Arc::new(plan) }
     }
 }

@@ -137,8 +137,8 @@ impl Job {
         self.topology.nodes().any(|member| member.id == *node)
     }
 
-    /// Returns the nodes that leave if this job undoes a join, replicas first. A node that has founded a shard takes all
-    /// present nodes of that shard along.
+    /// Returns the nodes that leave if this job undoes a join, replicas first. A node that has founded a shard takes
+    /// all present nodes of that shard along.
     #[must_use]
     pub fn list_leaving_nodes(&self) -> Vec<&NodeId> {
         let ActionKind::Join { node, replica_of } = &self.action.kind else { return Vec::new() };

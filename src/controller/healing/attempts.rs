@@ -74,8 +74,8 @@ impl Attempts {
         self.last.clear();
     }
 
-    /// Notes that the open plan for `treatment` is now for the `present` situation, and returns how that differs from the
-    /// former one. A new leader does not know what its predecessor proposed a plan for, and assumes no change.
+    /// Notes that the open plan for `treatment` is now for the `present` situation, and returns how that differs from
+    /// the former one. A new leader does not know what its predecessor proposed a plan for, and assumes no change.
     pub(super) fn note_situation(&mut self, treatment: Treatment, present: Situation) -> SituationChange {
         match self.last.get(&treatment) {
             // The plan is withdrawn. The former situation stays, so that the next attempt does not wait.

@@ -293,7 +293,7 @@ impl Submission {
         Self {
             request: Request::clone(&record.request),
             reason: record.plan.intent.reason.clone(),
-            start: if record.derivation.starts_follow_up { StartMode::OnApproval } else { StartMode::Manual },
+            start: if record.derivation.starts_on_approval { StartMode::OnApproval } else { StartMode::Manual },
             previous: Some(previous),
             statistics: None,
         }

@@ -165,7 +165,7 @@ impl Attempt<'_> {
             changes: task.difference.changes,
             expectation,
             // The user's choice to start on approval holds for the whole request, so a follow-up inherits it.
-            starts_follow_up: self.submission.start == StartMode::OnApproval,
+            starts_on_approval: self.submission.start == StartMode::OnApproval,
             follows_rollout: task.follows_rollout,
             has_flushed_nodes: false,
         }

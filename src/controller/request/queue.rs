@@ -1,5 +1,6 @@
-//! The part of the queue that needs the servers. It is a background task of the leader, which checks the servers for the
-//! next plan, replaces stale plans, and judges the results of finished ones. `state::apply::turns` has the other part.
+//! The part of the queue that needs the servers. It is a background task of the leader, which checks the servers for
+//! the next plan, replaces stale plans, and judges the results of finished ones. `state::apply::turns` has the other
+//! part.
 //!
 //! [`queue_loop`] derives each [`Step`] that is due from the replicated state, so a new leader continues them.
 //!

@@ -58,7 +58,8 @@ impl From<ControlError> for StartFailure {
 }
 
 impl Rollouts<'_> {
-    /// Repeats the preflight checks against the live nodes, and queues an approved plan. It starts at once if it is next.
+    /// Repeats the preflight checks against the live nodes, and queues an approved plan. It starts at once if it is
+    /// next.
     ///
     /// # Errors
     /// Returns [`Rejection::ChecksFailed`] with the failed checks, and the errors of [`Controller::submit`].

@@ -83,9 +83,10 @@ impl App {
 
 /// Show the outcome of a plan's request, or wait for it.
 ///
-/// The outcome covers the review, the rollout and the verification, also across refreshes and follow-ups. With `wait`, the
-/// response is sent when the request has ended, when it comes to need a person, or when the time is up. Repeat the call
-/// while `state` is `proposed`, `approved`, `running` or `stopped`. The request is fulfilled if `state` is then `done`.
+/// The outcome covers the review, the rollout and the verification, also across refreshes and follow-ups. With `wait`,
+/// the response is sent when the request has ended, when it comes to need a person, or when the time is up. Repeat the
+/// call while `state` is `proposed`, `approved`, `running` or `stopped`. The request is fulfilled if `state` is then
+/// `done`.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}/outcome", tag = "plans",
     params(PlanPath, OutcomeQuery),
     responses(

@@ -86,8 +86,8 @@ impl ActionFilter {
 
 /// Show a rollout, or wait for its state to change.
 ///
-/// With `wait`, the response is sent when the state or its reason changes, or the time is up. The rollout of a plan that
-/// has ended is returned at once.
+/// With `wait`, the response is sent when the state or its reason changes, or the time is up. The rollout of a plan
+/// that has ended is returned at once.
 /// If the plan starts on approval, the wait includes the approval, and the status is 409 once it will not start.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, RolloutQuery),

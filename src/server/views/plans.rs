@@ -171,8 +171,8 @@ fn describe_changes(plan: &Plan, changes: &[Edit]) -> Vec<String> {
 /// Describes what a plan waits for. Names nodes by their addresses.
 fn wait(cluster: &Cluster, record: &PlanRecord, now: Instant) -> Option<WaitView> {
     let mut wait = cluster.find_wait(record, now)?;
-    // Only these waits quote a check or a cause, which can mention node IDs. The planned topology also has the nodes that
-    // have not joined yet.
+    // Only these waits quote a check or a cause, which can mention node IDs. The planned topology also has the nodes
+    // that have not joined yet.
     if matches!(wait.kind, WaitKind::Operator | WaitKind::Server | WaitKind::Mover) {
         wait.message = Addresses::of_topology(&cluster.planned_topology()).replace_ids(&wait.message);
     }

@@ -17,8 +17,8 @@ use super::{healing, roll};
 use crate::state::effects::is_exposure_within;
 use crate::state::{Approval, AuditEvent, Cluster, Effects, Excess, PlanRecord};
 
-/// Approves the proposed plan of `record` if it has a ground. `cluster` is the present state, without the changes of the
-/// plan. Returns the event for the audit log if the ground is a roll or healing.
+/// Approves the proposed plan of `record` if it has a ground. `cluster` is the present state, without the changes of
+/// the plan. Returns the event for the audit log if the ground is a roll or healing.
 pub(super) fn grant(cluster: &Cluster, record: &mut PlanRecord, now: Instant) -> Option<AuditEvent> {
     if record.state != PlanState::Proposed || !record.plan.list_failures().is_empty() {
         return None;
@@ -47,8 +47,8 @@ pub(super) fn grant(cluster: &Cluster, record: &mut PlanRecord, now: Instant) ->
     event
 }
 
-/// Gives the refresh `new` the approvals that people have given to `old`, if they cover it, and otherwise notes why they
-/// do not. Returns the event for the audit log if there were any to give.
+/// Gives the refresh `new` the approvals that people have given to `old`, if they cover it, and otherwise notes why
+/// they do not. Returns the event for the audit log if there were any to give.
 pub(super) fn carry_over(new: &mut PlanRecord, old: &PlanRecord) -> Option<AuditEvent> {
     let approvals = select_approvals(&new.plan, &old.approvals);
     if approvals.is_empty() {
@@ -69,7 +69,7 @@ pub(super) fn carry_over(new: &mut PlanRecord, old: &PlanRecord) -> Option<Audit
 }
 
 /// Returns those of `approvals`, which were given for an earlier plan, that count for `plan`. The leader judges each
-/// plan anew, so its own never do.
+/// plan again, so its own never do.
 pub(super) fn select_approvals(plan: &Plan, approvals: &[Approval]) -> Vec<Approval> {
     let counts =
         |approval: &&Approval| !approval.by.is_system() && plan.approval_rules().check(&approval.by, []).is_ok();

@@ -9,8 +9,8 @@ impl State {
     /// Returns the most powerful role whose grant permits all of `op`. The API knows only the route.
     pub(super) fn authorize(&self, by: &Actor, op: &Op) -> Result<Role, Rejection> {
         let forbidden = |action: String| Rejection::Forbidden { role: by.role.to_string(), action };
-        // A user can ask for a plan to start as soon as it is approved, and so does a maintainer's switchover. The start
-        // is then submitted in that principal's name, possibly after their token has expired.
+        // A user can ask for a plan to start as soon as it is approved, and so does a maintainer's switchover. The
+        // start is then submitted in that principal's name, possibly after their token has expired.
         if self.is_scheduled_start(by, op) {
             return Ok(by.role);
         }

@@ -74,8 +74,8 @@ pub(super) fn can_revert(cluster: &Cluster, record: &PlanRecord, action: &Action
     }
 }
 
-/// Returns whether `shard` is new with the plan of `record`, and has slots that a rollback cannot return: another plan has
-/// brought them, or their former owner is gone.
+/// Returns whether `shard` is new with the plan of `record`, and has slots that a rollback cannot return: another plan
+/// has brought them, or their former owner is gone.
 fn keeps_slots_after_rollback(cluster: &Cluster, record: &PlanRecord, shard: &ShardId) -> bool {
     if record.list_founded_shards().all(|founded| founded != shard) {
         return false;

@@ -25,7 +25,8 @@ use crate::state::{
 /// Maximum number of open plans that one principal has in a cluster.
 const OPEN_PLANS_MAX: usize = 16;
 
-/// Validates and stores a plan, and approves it if it has a ground. The nodes, the shards and the epoch stay as they are.
+/// Validates and stores a plan, and approves it if it has a ground. The nodes, the shards and the epoch stay as they
+/// are.
 pub(super) fn propose(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -93,10 +94,11 @@ pub(super) fn propose(
     Ok(outcome)
 }
 
-/// Makes a new plan start on approval if its author has asked for that, and returns whether it has done so. A later plan
-/// of a user's request inherits its start instead.
+/// Makes a new plan start on approval if its author has asked for that, and returns whether it has done so. A later
+/// plan of a user's request inherits its start instead.
 ///
-/// If the plan moves data, a user's call queues it with its next command, after the checks whose failure it must report.
+/// If the plan moves data, a user's call queues it with its next command, after the checks whose failure it must
+/// report.
 fn queue_if_asked(cluster: &Cluster, context: &Context<'_>, record: &mut PlanRecord) -> bool {
     // A plan with a failed check could never start.
     if !record.plan.list_failures().is_empty() {
@@ -109,7 +111,7 @@ fn queue_if_asked(cluster: &Cluster, context: &Context<'_>, record: &mut PlanRec
     }
     let is_first_plan = matches!(record.derivation.previous, None | Some(Previous::Amended(_)));
     let has_no_next_command = cluster.driver.capabilities().runs_at_once || cluster.is_for_maintenance(&record.plan.id);
-    if !is_first_plan || !record.derivation.starts_follow_up || !has_no_next_command {
+    if !is_first_plan || !record.derivation.starts_on_approval || !has_no_next_command {
         return false;
     }
     record.start_by = Some(context.by.clone());

@@ -122,8 +122,8 @@ fn adds_replica_for(cluster: &Cluster, join: &Action, transfer: &Action) -> bool
     transfer.kind.target() == Some(shard) && !cluster.is_drained(node)
 }
 
-/// Returns whether a change of roles has left nothing to do for an action. For example, a failover in a `manual` cluster
-/// has already promoted the planned replica. The caller then finishes the action at once.
+/// Returns whether a change of roles has left nothing to do for an action. For example, a failover in a `manual`
+/// cluster has already promoted the planned replica. The caller then finishes the action at once.
 pub(super) fn is_overtaken(cluster: &Cluster, kind: &ActionKind, direction: Direction) -> bool {
     // A replica of a new shard has become its primary. It leaves with that shard, when the founder's join is undone.
     if let (ActionKind::Join { node, replica_of: Some(shard) }, Direction::Reverse) = (kind, direction)

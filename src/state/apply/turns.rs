@@ -100,7 +100,7 @@ fn continue_next(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome
     // Mark the remaining actions that can no longer run, so that the rollout skips them.
     audit.extend(remainder::adapt(cluster, context, &id)?);
     let mut outcome = Outcome { audit, ..Outcome::default() };
-    // The urgent plan may have removed what had blocked the rollout, or added a risk that nobody has accepted.
+    // The urgent plan may have removed what had blocked the rollout, or added a risk that no reviewer has accepted.
     outcome.append(rollout::retry(cluster, context, &id)?);
     outcome.audit.extend(rollout::stop_for_new_risk(cluster, &id)?);
     // If an operator has aborted the rollout during its interruption, it can end now.

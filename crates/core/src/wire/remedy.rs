@@ -63,7 +63,8 @@ pub struct RemedyRequest {
 }
 
 impl RemedyView {
-    /// Converts a remedy. `rollout` has the plan and the direction of a rollout that must end before the remedy can begin.
+    /// Converts a remedy. `rollout` has the plan and the direction of a rollout that must end before the remedy can
+    /// begin.
     #[must_use]
     pub fn new(remedy: &Remedy, cluster: &ClusterName, rollout: Option<(&PlanId, RolloutDirection)>) -> Self {
         // `during` adds the advice to abort the rollout first, unless it is already being aborted.

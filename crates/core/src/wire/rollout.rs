@@ -31,7 +31,8 @@ pub enum ActionStatus {
     Begun,
     /// Completed.
     Done,
-    /// Stopped part of the way, for example by a pause. The target owns the slots in `moved`, or a new replica still copies.
+    /// Stopped part of the way, for example by a pause. The target owns the slots in `moved`, or a new replica still
+    /// copies.
     Stopped,
     /// Failed. The source still owns the slots, except those in `moved`.
     Failed,

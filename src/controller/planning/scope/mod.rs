@@ -40,8 +40,8 @@ pub struct MoveScope {
 /// it.
 pub fn find_scope(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<MoveScope, PlanError> {
     if cluster.has_rollout() || task.strategy.is_failover() {
-        // The plan must leave the moves of other requests alone, such as those of the rollout that it interrupts. It only
-        // gives new owners to the slots of shards whose nodes are all dead, because no node serves those.
+        // The plan must leave the moves of other requests alone, such as those of the rollout that it interrupts. It
+        // only gives new owners to the slots of shards whose nodes are all dead, because no node serves those.
         let unserved = count_lost_slots(cluster, input);
         let goal = Some(Goal::Budget { max_moves: unserved });
         return Ok(MoveScope { goal, shards: Some(Resizes::new()), forbids_moves: unserved == 0, note: None });

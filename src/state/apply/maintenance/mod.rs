@@ -55,8 +55,8 @@ pub(super) fn advance(
     Ok(Outcome { subject: Some(key.target.name().to_owned()), ..outcome })
 }
 
-/// Creates a maintenance or repeats its request. Without a `proposal`, also grants it. `base` is the topology version for
-/// which the controller has checked the live nodes.
+/// Creates a maintenance or repeats its request. Without a `proposal`, also grants it. `base` is the topology version
+/// for which the controller has checked the live nodes.
 fn begin(
     cluster: &mut Cluster,
     context: &Context<'_>,

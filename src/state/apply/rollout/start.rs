@@ -70,7 +70,7 @@ fn open_rollout(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Re
     record.state = record.state.after(PlanVerb::Start).expect("a queued plan is approved");
     // Some requests need a further plan after this one. The leader starts that in the name of the user who has started
     // this one, which `start_by` stores from here on.
-    record.start_by = derivation.starts_follow_up.then(|| context.by.clone());
+    record.start_by = derivation.starts_on_approval.then(|| context.by.clone());
     record.start_delay = None;
     record.rollout = Some(Rollout::new(id.clone(), context.by.principal.clone(), context.now));
     let body = &record.plan.body;

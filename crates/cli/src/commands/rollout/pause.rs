@@ -74,8 +74,8 @@ fn pause_one(
         Err(error) => {
             if error.code() == Some("invalid-plan-state") {
                 let rollout = api.call(handle.rollout())?;
-                // A rollout that is paused, blocked, aborting or over begins no further action. A rollback cannot be paused
-                // either, but it keeps moving slots.
+                // A rollout that is paused, blocked, aborting or over begins no further action. A rollback cannot be
+                // paused either, but it keeps moving slots.
                 let state = rollout.state.without_interruption(rollout.direction);
                 if !matches!(state, PlanState::Running(Activity::Moving | Activity::RollingBack)) {
                     return Ok(rollout.state);

@@ -16,8 +16,8 @@ use crate::settings::Settings;
 
 /// Decides whether the `error` of the command `verb` only says that the rollout of `plan` is in the requested state.
 ///
-/// If so, prints a note and returns the rollout, which the caller shows as a success. `Ok(None)` means that `error` is a
-/// real failure, which the caller must report.
+/// If so, prints a note and returns the rollout, which the caller shows as a success. `Ok(None)` means that `error` is
+/// a real failure, which the caller must report.
 ///
 /// # Errors
 /// Fails if the rollout cannot be read after the refusal.

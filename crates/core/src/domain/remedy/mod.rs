@@ -341,8 +341,8 @@ impl Remedy {
         Self::Then(Box::new(self), continuation)
     }
 
-    /// Wraps the remedy in `During`. `rollout` is the plan and the direction of the cluster's active rollout. Without one,
-    /// the remedy is unchanged.
+    /// Wraps the remedy in `During`. `rollout` is the plan and the direction of the cluster's active rollout. Without
+    /// one, the remedy is unchanged.
     #[must_use]
     pub fn during(self, rollout: Option<(&PlanId, RolloutDirection)>) -> Self {
         let Some((plan, direction)) = rollout else { return self };

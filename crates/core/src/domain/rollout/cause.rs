@@ -54,7 +54,7 @@ pub enum CauseCode {
     ClientsRemain,
     /// A removed server was not stopped, although the request asked for that.
     ShutdownFailed,
-    /// A shard has lost a node since the review, and the remaining actions would now take a risk that nobody has
+    /// A shard has lost a node since the review, and the remaining actions would now take a risk that no one has
     /// accepted, such as to erase its last replica.
     NewRisk,
     /// The driver aborted the rollout because continuing could do harm.
@@ -109,8 +109,8 @@ pub struct Cause {
     /// give up data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_decision: bool,
-    /// Whether an action has failed for a reason that can pass, such as a server that does not reply. The leader tries it
-    /// again when the health of the servers changes.
+    /// Whether an action has failed for a reason that can pass, such as a server that does not reply. The leader tries
+    /// it again when the health of the servers changes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_pass: bool,
 }
