@@ -122,6 +122,52 @@ pub const OPEN_FAULTS: &[Fault] = &[
             00:04:02 stop for_s=60 power=silent returns=empty server=8
         "#,
     },
+    // A rollback cannot undo an assignment. It then waits for an abort, and announces nothing.
+    Fault {
+        violation: "waits-in-vain:operator:rolling-back",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=0 review_s=2 shards=3
+            00:01:01 stop for_s=172800 power=silent returns=moved server=1
+            00:01:02 request by=bob name=r4 body={"drain":["10.0.0.1:6379"],"lost":true,"start":true}
+            00:01:09 steer request=r4 verb=rollback
+        "#,
+    },
+    // A shard dies while it is assigned the slots of another dead one. Its own removal waits for that assignment.
+    Fault {
+        violation: "outage-waits:request",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=0 review_s=2 shards=3
+            00:01:01 stop for_s=3600 power=silent returns=without-keys server=3
+            00:01:04 request by=ann name=r1 body={"add":["10.0.0.4:6379"],"drain":["10.0.0.3:6379"],"lost":true,"start":true}
+            00:01:23 request by=bob name=r2 body={"add":[{"address":"10.0.0.5:6379","replica_of":"10.0.0.4:6379"}],"drain":["10.0.0.4:6379"],"start":true}
+            00:01:33 stop for_s=3600 power=refusing returns=with-files server=5
+            00:01:34 request by=ann name=r4 body={"drain":["10.0.0.5:6379"],"limits":{"slots_per_second":30},"lost":true,"start":true}
+            00:02:07 stop for_s=172800 power=refusing returns=with-files server=2
+            00:02:25 request by=ann name=r6 body={"drain":["10.0.0.2:6379"],"lost":true,"start":true}
+        "#,
+    },
+    // An urgent plan behind another one is not refreshed, so its second review comes only at its turn.
+    Fault {
+        violation: "queued-approval-lapses:stale",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
+            00:01:01 request by=bob name=r3 body={"add":[{"address":"10.0.0.8:6379","replica_of":"10.0.0.3:6379"}],"drain":["10.0.0.3:6379"],"start":true}
+            01:01:01 request by=bob name=r9 body={"add":[{"address":"10.0.0.3:6379","replica_of":"10.0.0.6:6379"}],"drain":["10.0.0.6:6379"],"start":true}
+            01:01:04 request by=ann name=r10 body={"add":[{"address":"10.0.0.10:6379","replica_of":"10.0.0.8:6379"}],"drain":["10.0.0.8:6379"],"start":true}
+            01:01:20 request by=ann name=r11 body={"bounds":{"10.0.0.6:6379":{"max_slots":6000}},"start":true}
+            01:02:31 copies speed=slow
+        "#,
+    },
+    // A request with limits of its own becomes another one when the policy's other limits change.
+    Fault {
+        violation: "repeated-request-is-another",
+        timeline: r#"
+            approvals=0 driver=redis healing=automatic replicas=2 review_s=2 shards=3
+            00:01:02 request by=bob name=r8 body={"limits":{"slots_per_second":100},"reweight":{"10.0.0.2:6379":2},"start":true}
+            00:01:03 policy patch={"limits":{"windows":["mon-fri 20:00-23:00"]}}
+            00:01:04 steer request=r8 verb=repeat
+        "#,
+    },
 ];
 
 /// Each comment says what used to happen.
