@@ -168,6 +168,28 @@ pub const OPEN_FAULTS: &[Fault] = &[
             00:01:04 steer request=r8 verb=repeat
         "#,
     },
+    // A switchover passes a removal whose start is refused, and then stops for it. Neither goes on.
+    Fault {
+        violation: "requests-wait-for-each-other",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
+            00:01:01 request by=autoscaler name=r6 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.5:6379"],"prune":true,"replicas":1},"start":true}
+            01:01:01 stop for_s=3600 power=silent returns=moved server=3
+            01:01:02 reviewer-leaves for_s=172800
+            15:09:56 request by=ann name=r13 body={"start":true,"switchover":{"shard":"10.0.0.1:6379","to":"10.0.0.1:6379"}}
+        "#,
+    },
+    // The replacement of two replicas is done, although a node with the address of one of them remains.
+    Fault {
+        violation: "done-but-does-not-hold:drain",
+        timeline: r#"
+            approvals=0 driver=redis healing=propose replicas=2 review_s=300 shards=3
+            00:01:01 stop for_s=300 power=refusing returns=empty server=6
+            00:01:09 stop for_s=172800 power=refusing returns=without-keys server=1
+            00:18:54 stop for_s=3600 power=silent returns=with-files server=6
+            00:29:59 wait
+        "#,
+    },
 ];
 
 /// Each comment says what used to happen.
