@@ -182,13 +182,13 @@ pub const OPEN_FAULTS: &[Fault] = &[
     // The replacement of two replicas is done, although a node with the address of one of them remains.
     Fault {
         violation: "done-but-does-not-hold:drain",
-        timeline: r#"
+        timeline: "
             approvals=0 driver=redis healing=propose replicas=2 review_s=300 shards=3
             00:01:01 stop for_s=300 power=refusing returns=empty server=6
             00:01:09 stop for_s=172800 power=refusing returns=without-keys server=1
             00:18:54 stop for_s=3600 power=silent returns=with-files server=6
             00:29:59 wait
-        "#,
+        ",
     },
 ];
 
