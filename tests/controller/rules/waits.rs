@@ -33,8 +33,6 @@ impl Waits {
             world.report(7, "queued-approval-lapses:expired", &record.describe());
         } else if was_queued && self.stale.contains(id) && record.outcome.plan.state.is("proposed") {
             world.report(7, "queued-approval-lapses:stale", &record.describe());
-        } else if record.outcome.needs_person {
-            self.stale.remove(id);
         }
     }
 
@@ -42,9 +40,7 @@ impl Waits {
         let records = world.records();
         for record in records.list_unfinished() {
             let id = &record.plan.id;
-            // No new plan can be made while a server that it needs is down.
-            let can_refresh = !record.plan.freshness.fresh && records.cluster.problems.is_empty();
-            if is_queued(record) && can_refresh && deadlines.is_overdue(format!("{id} is stale"), 30) {
+            if is_queued(record) && !record.plan.freshness.fresh && deadlines.is_overdue(format!("{id} is stale"), 30) {
                 self.stale.insert(id.clone());
             }
             let Some(fault) = find_fault(world, &records, record) else { continue };
