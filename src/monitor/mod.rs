@@ -95,7 +95,7 @@ fn log_transition(transition: &Transition) {
             // The description can change while a problem lasts. Repeat the one that was logged when it began.
             info!(%cluster, was = problem.first_text, seq, "problem ended");
         }
-        // The code that gives up on starting a plan, or that notices a failover, has logged it on the leader.
-        StateChange::StartRefused { .. } | StateChange::Failover { .. } => {}
+        // The code that gives up on a start or an action, or that notices a failover, has logged it on the leader.
+        StateChange::StartRefused { .. } | StateChange::EndBlocked { .. } | StateChange::Failover { .. } => {}
     }
 }

@@ -58,6 +58,7 @@ impl Notification {
                 PlanFacts::of(cluster, plan).announce_state(*from, *to, cause.as_ref())?
             }
             StateChange::StartRefused { plan, reason } => PlanFacts::of(cluster, plan).announce_refusal(reason),
+            StateChange::EndBlocked { plan, cause } => PlanFacts::of(cluster, plan).announce_blockage(Some(cause)),
             StateChange::ProblemBegan(problem) => announce_problem(problem, cluster),
             StateChange::ProblemEnded(problem) => announce_recovery(problem),
             StateChange::Failover { shard, from, to } => Message {

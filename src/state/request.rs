@@ -24,8 +24,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    ActionKind, Address, FindingCode, Goal, Limits, NodeId, NodeRef, Plan, PlanId, ShardId, ShardRef, SlotRange,
-    Weight, Zone, double_option,
+    ActionKind, Address, FindingCode, Goal, NodeId, NodeRef, Plan, PlanId, RequestedLimits, ShardId, ShardRef,
+    SlotRange, Weight, Zone, double_option,
 };
 
 use super::{Change, Place};
@@ -35,8 +35,8 @@ use super::{Change, Place};
 pub struct Request<N = NodeId, S = ShardId> {
     /// What to do.
     pub kind: RequestKind<N, S>,
-    /// The limits of the rollout. If `None`, those of the cluster's policy apply.
-    pub limits: Option<Limits>,
+    /// The limits in which the rollout differs from the cluster's policy.
+    pub limits: Option<RequestedLimits>,
 }
 
 /// A request as it arrives, which can name nodes and shards by address.

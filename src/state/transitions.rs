@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Address, Cause, Closure, ClusterName, Instant, PlanId, PlanState, Principal, Rollout, ShardId, SharedMap, Shortfall,
+    Activity, Address, Cause, CauseCode, Closure, ClusterName, Instant, PlanId, PlanState, Principal, Rollout, ShardId,
+    SharedMap, Shortfall,
 };
 
 use super::{Cluster, LastingProblem, PlanRecord};
@@ -61,6 +62,13 @@ pub enum StateChange {
         plan: PlanId,
         /// What has prevented the start.
         reason: String,
+    },
+    /// An abort or a rollback cannot go on. Unlike other rollouts, it keeps its state.
+    EndBlocked {
+        /// The plan.
+        plan: PlanId,
+        /// The obstacle.
+        cause: Cause,
     },
     /// A fault, such as a node that is down, has outlasted the grace period, and so counts as a *problem*.
     ProblemBegan(LastingProblem),
@@ -192,7 +200,22 @@ fn list_plan_changes(cluster: &Cluster, old: Option<&PlanRecord>, new: &PlanReco
     {
         changes.push(StateChange::StartRefused { plan: plan.clone(), reason: reason.clone() });
     }
+    if let Some(cause) = find_end_obstacle(new)
+        && old.and_then(find_end_obstacle).is_none()
+    {
+        changes.push(StateChange::EndBlocked { plan: plan.clone(), cause: cause.clone() });
+    }
     changes
+}
+
+/// Returns the cause of an abort or a rollback that would block any other rollout.
+fn find_end_obstacle(record: &PlanRecord) -> Option<&Cause> {
+    if !matches!(record.state_without_interruption(), PlanState::Running(Activity::Aborting | Activity::RollingBack)) {
+        return None;
+    }
+    let cause = record.rollout.as_ref()?.cause.as_ref()?;
+    let is_wait = matches!(cause.code, CauseCode::ActionWaiting | CauseCode::ActionStalled | CauseCode::BackingOff);
+    (!is_wait).then_some(cause)
 }
 
 /// Returns whether the plan has ended, and no refresh or follow-up carries its request on.

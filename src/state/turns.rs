@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionKind, ActionState, Activity, Instant, Maintenance, MaintenanceState, NodeId, NodeState, PlanId,
-    PlanState, Rejection, Rollout, ShardId,
+    Ack, ActionKind, ActionState, Activity, CauseCode, Instant, Maintenance, MaintenanceState, NodeId, NodeState,
+    PlanId, PlanState, Rejection, Rollout, ShardId,
 };
 
 use super::{Cluster, Edit, PlanRecord, UndoLog};
@@ -179,10 +179,8 @@ impl Cluster {
             // An abort ends by itself within a minute.
             PlanState::Running(Activity::Aborting) => return None,
             // Urgent work that is paused or blocked yields to the next urgent plan, which may remove its obstacle.
-            // Otherwise it yields only to the end of an outage.
             PlanState::Running(Activity::Moving | Activity::RollingBack) if has_urgent_work => {
-                let mut rescues = self.list_ready_urgent_plans().filter(|ready| ready.ends_outage);
-                return if record.ends_outage { None } else { rescues.next().map(|ready| Precedence::Plan(ready)) };
+                return self.find_more_urgent_plan(record).map(Precedence::Plan);
             }
             _ => {}
         }
@@ -205,6 +203,28 @@ impl Cluster {
             return None;
         }
         self.find_holding_maintenance(record).map(Precedence::Maintenance)
+    }
+
+    /// Returns the urgent plan to which the running urgent work of `record` yields.
+    fn find_more_urgent_plan(&self, record: &PlanRecord) -> Option<&PlanRecord> {
+        let is_interrupted = self.is_interrupted(&record.plan.id);
+        let cause = record.rollout.as_ref()?.cause.as_ref();
+        let is_waiting = is_interrupted || cause.is_some();
+        let is_stalled = is_interrupted || cause.is_some_and(|cause| cause.code == CauseCode::ActionStalled);
+        for ready in self.list_ready_urgent_plans() {
+            let is_delayed = ready.start_delay.is_some();
+            let goes_first = match (ready.ends_outage, record.ends_outage) {
+                // The rollout may remove what delays the plan, so it goes on while it makes progress.
+                (true, false) => !is_delayed || is_waiting,
+                (true, true) => !is_delayed && is_waiting,
+                (false, false) => !is_delayed && is_stalled,
+                (false, true) => false,
+            };
+            if goes_first {
+                return Some(ready);
+            }
+        }
+        None
     }
 
     /// Returns a maintenance that may stop a server in a shard which the rollout has yet to change. A maintenance that

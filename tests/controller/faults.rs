@@ -122,74 +122,6 @@ pub const OPEN_FAULTS: &[Fault] = &[
             00:04:02 stop for_s=60 power=silent returns=empty server=8
         "#,
     },
-    // A rollback cannot undo an assignment. It then waits for an abort, and announces nothing.
-    Fault {
-        violation: "waits-in-vain:operator:rolling-back",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=0 review_s=2 shards=3
-            00:01:01 stop for_s=172800 power=silent returns=moved server=1
-            00:01:02 request by=bob name=r4 body={"drain":["10.0.0.1:6379"],"lost":true,"start":true}
-            00:01:09 steer request=r4 verb=rollback
-        "#,
-    },
-    // A shard dies while it is assigned the slots of another dead one. Its own removal waits for that assignment.
-    Fault {
-        violation: "outage-waits:request",
-        timeline: r#"
-            approvals=1 driver=redis healing=report replicas=0 review_s=2 shards=3
-            00:01:01 stop for_s=3600 power=silent returns=without-keys server=3
-            00:01:04 request by=ann name=r1 body={"add":["10.0.0.4:6379"],"drain":["10.0.0.3:6379"],"lost":true,"start":true}
-            00:01:23 request by=bob name=r2 body={"add":[{"address":"10.0.0.5:6379","replica_of":"10.0.0.4:6379"}],"drain":["10.0.0.4:6379"],"start":true}
-            00:01:33 stop for_s=3600 power=refusing returns=with-files server=5
-            00:01:34 request by=ann name=r4 body={"drain":["10.0.0.5:6379"],"limits":{"slots_per_second":30},"lost":true,"start":true}
-            00:02:07 stop for_s=172800 power=refusing returns=with-files server=2
-            00:02:25 request by=ann name=r6 body={"drain":["10.0.0.2:6379"],"lost":true,"start":true}
-        "#,
-    },
-    // An urgent plan behind another one is not refreshed, so its second review comes only at its turn.
-    Fault {
-        violation: "queued-approval-lapses:stale",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
-            00:01:01 request by=bob name=r3 body={"add":[{"address":"10.0.0.8:6379","replica_of":"10.0.0.3:6379"}],"drain":["10.0.0.3:6379"],"start":true}
-            01:01:01 request by=bob name=r9 body={"add":[{"address":"10.0.0.3:6379","replica_of":"10.0.0.6:6379"}],"drain":["10.0.0.6:6379"],"start":true}
-            01:01:04 request by=ann name=r10 body={"add":[{"address":"10.0.0.10:6379","replica_of":"10.0.0.8:6379"}],"drain":["10.0.0.8:6379"],"start":true}
-            01:01:20 request by=ann name=r11 body={"bounds":{"10.0.0.6:6379":{"max_slots":6000}},"start":true}
-            01:02:31 copies speed=slow
-        "#,
-    },
-    // A request with limits of its own becomes another one when the policy's other limits change.
-    Fault {
-        violation: "repeated-request-is-another",
-        timeline: r#"
-            approvals=0 driver=redis healing=automatic replicas=2 review_s=2 shards=3
-            00:01:02 request by=bob name=r8 body={"limits":{"slots_per_second":100},"reweight":{"10.0.0.2:6379":2},"start":true}
-            00:01:03 policy patch={"limits":{"windows":["mon-fri 20:00-23:00"]}}
-            00:01:04 steer request=r8 verb=repeat
-        "#,
-    },
-    // A switchover passes a removal whose start is refused, and then stops for it. Neither goes on.
-    Fault {
-        violation: "requests-wait-for-each-other",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
-            00:01:01 request by=autoscaler name=r6 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.5:6379"],"prune":true,"replicas":1},"start":true}
-            01:01:01 stop for_s=3600 power=silent returns=moved server=3
-            01:01:02 reviewer-leaves for_s=172800
-            15:09:56 request by=ann name=r13 body={"start":true,"switchover":{"shard":"10.0.0.1:6379","to":"10.0.0.1:6379"}}
-        "#,
-    },
-    // The replacement of two replicas is done, although a node with the address of one of them remains.
-    Fault {
-        violation: "done-but-does-not-hold:drain",
-        timeline: "
-            approvals=0 driver=redis healing=propose replicas=2 review_s=300 shards=3
-            00:01:01 stop for_s=300 power=refusing returns=empty server=6
-            00:01:09 stop for_s=172800 power=refusing returns=without-keys server=1
-            00:18:54 stop for_s=3600 power=silent returns=with-files server=6
-            00:29:59 wait
-        ",
-    },
 ];
 
 /// Each comment says what used to happen.
@@ -471,6 +403,127 @@ pub const FIXED_FAULTS: &[Fault] = &[
             03:26:29 stop for_s=3600 power=silent returns=with-files server=3
             03:26:52 stop for_s=5 power=refusing returns=empty server=12
             03:50:14 request by=bob name=r12 body={"start":true}
+        "#,
+    },
+    // A rollback cannot undo an assignment. It then waits for an abort, and announces nothing.
+    Fault {
+        violation: "waits-in-vain:operator:rolling-back",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=0 review_s=2 shards=3
+            00:01:01 stop for_s=172800 power=silent returns=moved server=1
+            00:01:02 request by=bob name=r4 body={"drain":["10.0.0.1:6379"],"lost":true,"start":true}
+            00:01:09 steer request=r4 verb=rollback
+        "#,
+    },
+    // A shard dies while it is assigned the slots of another dead one. Its own removal waits for that assignment.
+    Fault {
+        violation: "outage-waits:request",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=0 review_s=2 shards=3
+            00:01:01 stop for_s=3600 power=silent returns=without-keys server=3
+            00:01:04 request by=ann name=r1 body={"add":["10.0.0.4:6379"],"drain":["10.0.0.3:6379"],"lost":true,"start":true}
+            00:01:23 request by=bob name=r2 body={"add":[{"address":"10.0.0.5:6379","replica_of":"10.0.0.4:6379"}],"drain":["10.0.0.4:6379"],"start":true}
+            00:01:33 stop for_s=3600 power=refusing returns=with-files server=5
+            00:01:34 request by=ann name=r4 body={"drain":["10.0.0.5:6379"],"limits":{"slots_per_second":30},"lost":true,"start":true}
+            00:02:07 stop for_s=172800 power=refusing returns=with-files server=2
+            00:02:25 request by=ann name=r6 body={"drain":["10.0.0.2:6379"],"lost":true,"start":true}
+        "#,
+    },
+    // An urgent plan behind another one is not refreshed, so its second review comes only at its turn.
+    Fault {
+        violation: "queued-approval-lapses:stale",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
+            00:01:01 request by=bob name=r3 body={"add":[{"address":"10.0.0.8:6379","replica_of":"10.0.0.3:6379"}],"drain":["10.0.0.3:6379"],"start":true}
+            01:01:01 request by=bob name=r9 body={"add":[{"address":"10.0.0.3:6379","replica_of":"10.0.0.6:6379"}],"drain":["10.0.0.6:6379"],"start":true}
+            01:01:04 request by=ann name=r10 body={"add":[{"address":"10.0.0.10:6379","replica_of":"10.0.0.8:6379"}],"drain":["10.0.0.8:6379"],"start":true}
+            01:01:20 request by=ann name=r11 body={"bounds":{"10.0.0.6:6379":{"max_slots":6000}},"start":true}
+            01:02:31 copies speed=slow
+        "#,
+    },
+    // A request with limits of its own becomes another one when the policy's other limits change.
+    Fault {
+        violation: "repeated-request-is-another",
+        timeline: r#"
+            approvals=0 driver=redis healing=automatic replicas=2 review_s=2 shards=3
+            00:01:02 request by=bob name=r8 body={"limits":{"slots_per_second":100},"reweight":{"10.0.0.2:6379":2},"start":true}
+            00:01:03 policy patch={"limits":{"windows":["mon-fri 20:00-23:00"]}}
+            00:01:04 steer request=r8 verb=repeat
+        "#,
+    },
+    // A switchover passes a removal whose start is refused, and then stops for it. Neither goes on.
+    Fault {
+        violation: "requests-wait-for-each-other",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
+            00:01:01 request by=autoscaler name=r6 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.5:6379"],"prune":true,"replicas":1},"start":true}
+            01:01:01 stop for_s=3600 power=silent returns=moved server=3
+            01:01:02 reviewer-leaves for_s=172800
+            15:09:56 request by=ann name=r13 body={"start":true,"switchover":{"shard":"10.0.0.1:6379","to":"10.0.0.1:6379"}}
+        "#,
+    },
+    // The replacement of two replicas is done, although the node that one of them has replaced gets its address back.
+    Fault {
+        violation: "done-but-does-not-hold:drain",
+        timeline: "
+            approvals=0 driver=redis healing=propose replicas=2 review_s=300 shards=3
+            00:01:01 stop for_s=300 power=refusing returns=empty server=6
+            00:01:09 stop for_s=172800 power=refusing returns=without-keys server=1
+            00:18:54 stop for_s=3600 power=silent returns=with-files server=6
+            00:29:59 wait
+        ",
+    },
+    // A refresh that has begun before an abort takes the result of the whole rollout for granted.
+    Fault {
+        violation: "done-but-does-not-hold:drain",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=2 review_s=20 shards=3
+            00:01:01 request by=bob name=r2 body={"drain":["10.0.0.8:6379"],"start":true}
+            00:01:31 request by=bob name=r4 body={"drain":["10.0.0.2:6379"],"start":true}
+            01:01:31 request by=ann name=r8 body={"add":[{"address":"10.0.0.12:6379","replica_of":"10.0.0.5:6379"}],"drain_shards":["10.0.0.3:6379"],"limits":{"slots_per_second":30},"start":true}
+            01:01:32 request by=bob name=r12 body={"drain":["10.0.0.3:6379"]}
+            01:01:48 steer request=r12 verb=start
+            01:02:05 request by=bob name=r14 body={"drain":["10.0.0.5:6379"],"start":true}
+            01:02:50 stop for_s=60 power=silent returns=moved server=12
+            01:03:09 steer request=r8 verb=abort
+        "#,
+    },
+    // A drain of a cache server is done, although a switchover has made that server a primary again.
+    Fault {
+        violation: "done-but-does-not-hold:drain",
+        timeline: r#"
+            approvals=0 driver=cache healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 request by=bob name=r1 body={"drain":["10.0.0.1:6379"],"drain_shards":["10.0.0.3:6379"],"start":true}
+            00:01:11 request by=bob name=r2 body={"start":true,"switchover":{"shard":"10.0.0.1:6379","to":"10.0.0.1:6379"}}
+        "#,
+    },
+    // A stale plan is not refreshed while the plan before it waits for the servers.
+    Fault {
+        violation: "queued-approval-lapses:stale",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=1 review_s=2 shards=3
+            00:01:01 fill server=3
+            00:01:03 stop for_s=172800 power=silent returns=empty server=6
+            00:01:17 copies speed=failing
+            00:01:25 request by=ann name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.6:6379"}],"drain":["10.0.0.6:6379"],"lost":true,"start":true}
+            01:01:25 request by=bob name=r5 body={"drain":["10.0.0.7:6379"],"lost":true,"start":true}
+            01:01:30 stop for_s=172800 power=refusing returns=moved server=2
+            01:01:40 copies speed=quick
+            01:16:05 wait
+        "#,
+    },
+    // A plan that waits for a maintenance says that it waits for the servers.
+    Fault {
+        violation: "waits-in-vain:server:approved",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=2 review_s=2 shards=3
+            00:01:01 request by=bob name=r1 body={"drain":["10.0.0.6:6379"],"start":true}
+            00:01:37 copies speed=slow
+            00:01:38 request by=bob name=r2 body={"add":[{"address":"10.0.0.6:6379"},{"address":"10.0.0.11:6379","replica_of":"10.0.0.6:6379"},{"address":"10.0.0.12:6379","replica_of":"10.0.0.6:6379"}],"start":true}
+            13:07:30 request by=ann name=r4 body={"add":[{"address":"10.0.0.16:6379","replica_of":"10.0.0.4:6379"}],"start":true}
+            13:07:39 request by=ann name=r5 body={"move_slots":{"ranges":[[10707,12707]],"to":"10.0.0.1:6379"},"start":true}
+            13:07:49 maintenance leaves=after-restart server=6
+            13:07:50 steer request=r4 verb=rollback
         "#,
     },
 ];

@@ -4,7 +4,7 @@
 //! A request says what should hold, such as "10.0.0.7:6379 is a replica of shard a", and never changes. Its first plan,
 //! each refresh and each follow-up begin with `derive_task`, which may query the servers but commits nothing.
 
-use slotkeeper_core::domain::{Goal, Rejection, ShardId, ShardRef, SlotMove};
+use slotkeeper_core::domain::{Address, Goal, Rejection, ShardId, ShardRef, SlotMove};
 
 use super::{Attempt, follow_up, replace};
 use crate::controller::planning::revert;
@@ -92,7 +92,7 @@ impl Attempt<'_> {
         difference: Difference,
     ) -> Result<Task, Rejection> {
         let submission = self.submission;
-        let mut limits = submission.request.limits.clone();
+        let mut limits = submission.request.limits.as_ref().map(|limits| limits.apply(&cluster.policy.limits));
         let mut previous = submission.previous.clone();
         match &submission.previous {
             // The named plan may have been refreshed or replaced since the author saw it.
@@ -142,6 +142,7 @@ impl Attempt<'_> {
             }
         }
         let mut difference = Box::pin(self.controller.nodes().compare(self.caller, cluster, &patch)).await?;
+        remove_replaced_nodes(cluster, &mut difference);
         set_departure(cluster, &mut difference, patch.departure)?;
         Box::pin(self.fit_to_health(cluster, &mut difference)).await?;
         Ok(difference)
@@ -191,6 +192,20 @@ impl Attempt<'_> {
             return Switchover::of(record.plan.body.actions.iter().map(|action| &action.kind));
         }
         switchover.clone()
+    }
+}
+
+/// Lets a server leave together with the lost node that it was before a restart, if a repair has left that on record.
+/// That node would otherwise get the address back.
+fn remove_replaced_nodes(cluster: &Cluster, difference: &mut Difference) {
+    let removals = &mut difference.node_actions.removals;
+    for node in removals.clone().iter().filter_map(|id| cluster.nodes.get(id)) {
+        if let Some(replaced) = cluster.find_replaced_at(&Address::from(&node.value))
+            && !cluster.is_primary(replaced)
+            && !removals.contains(replaced)
+        {
+            removals.push(replaced.clone());
+        }
     }
 }
 

@@ -257,6 +257,7 @@ impl Requests<'_> {
         let Ok(now) = self.controller.cluster(&snapshot.name) else { return false };
         now.has_rollout() != snapshot.has_rollout()
             || now.active != snapshot.active
+            || proposal::has_changed_course(snapshot, &now)
             || now.plans_proposed != snapshot.plans_proposed
             || now.nodes != snapshot.nodes
     }

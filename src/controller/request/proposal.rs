@@ -36,6 +36,11 @@ impl Attempt<'_> {
             if !initial.has_rollout() {
                 latest.ensure_no_rollout()?;
             }
+            // So is a task for the result of a rollout that has been aborted or rolled back since.
+            if task.follows_rollout && has_changed_course(initial, &latest) {
+                let changes = vec!["the rollout that the request follows has been stopped".to_owned()];
+                return Err(Rejection::PlanStale { epoch: latest.epoch.0, changes }.into());
+            }
             match self.propose_once(latest, task.clone(), observations.as_ref()).await {
                 Err(error) if replans < REPLANS_MAX && is_concurrent_change(&error) => replans += 1,
                 result => return result,
@@ -170,6 +175,12 @@ impl Attempt<'_> {
             has_flushed_nodes: false,
         }
     }
+}
+
+/// Returns whether a rollout of `initial` has another direction in `latest`.
+pub(super) fn has_changed_course(initial: &Cluster, latest: &Cluster) -> bool {
+    let direction = |record: &Arc<PlanRecord>| Some(record.rollout.as_ref()?.direction);
+    initial.list_rollouts().any(|record| latest.plans.get(&record.plan.id).and_then(direction) != direction(record))
 }
 
 /// Returns whether a plan was rejected because another request changed the cluster first.

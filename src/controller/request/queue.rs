@@ -33,6 +33,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long the leader keeps to a repair of its own that cannot start or go on. The servers may have changed for good,
 /// and a new plan is then quicker than more retries.
 const REMEDY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the refresh of a waiting plan is put off for other work, which often takes only seconds.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// The leader stops refreshing a request that has had this many plans, so that refreshes cannot go on forever.
 const PLANS_MAX: usize = 32;
 
@@ -41,8 +43,12 @@ const PLANS_MAX: usize = 32;
 enum Step {
     /// Start an approved plan that was set to start on approval.
     Start,
-    /// Replace a stale plan with a new one for the same request.
+    /// Replace a stale plan that is next with a new one for the same request.
     Refresh,
+    /// Refresh a plan before its turn, so that its reviewers hear now if they are needed again.
+    RefreshEarly,
+    /// The same after [`SETTLE_TIME`], because other work is about to make the new plan stale too.
+    RefreshLater,
     /// Commit the verdict on a successful rollout, or propose its follow-up.
     Conclude,
     /// Abort a repair that stays blocked, and that no person is watching.
@@ -107,18 +113,18 @@ fn list_due_steps(cluster: &Cluster, now: domain::Instant) -> Vec<(Step, &Arc<Pl
 
     // The leader looks after the plans that start on approval, and after its own. They are in the order of their
     // starts.
+    let mut is_behind_next = false;
     for open in cluster.list_waiting_plans().into_iter().filter(|open| open.is_kept_fresh()) {
-        let is_next = has_turn(cluster, open);
-        if (is_judging && !open.ends_outage) || (!is_next && !may_refresh_before_turn(cluster, open)) {
+        if is_judging && !open.ends_outage {
             continue;
         }
         let Some(step) = choose_start_or_refresh(cluster, open, now) else { continue };
-        if is_next || step == Step::Refresh {
+        if has_turn(cluster, open) && !is_behind_next {
             steps.push((step, open));
-        }
-        // The plans behind this one would be stale as soon as it starts.
-        if is_next && !cluster.lets_others_pass(open) {
-            break;
+            is_behind_next = !cluster.lets_others_pass(open);
+        } else if step == Step::Refresh {
+            let is_change_near = is_behind_next || is_change_near(cluster, open);
+            steps.push((if is_change_near { Step::RefreshLater } else { Step::RefreshEarly }, open));
         }
     }
     if let Some(record) = cluster.active_plan().filter(|record| is_blocked_unattended(record)) {
@@ -144,16 +150,15 @@ fn has_turn(cluster: &Cluster, record: &PlanRecord) -> bool {
     cluster.ensure_turn(record).is_ok()
 }
 
-/// A stale plan is refreshed at once, so that its reviewers hear now if they are needed again. The exceptions are the
-/// moments around an interruption, after which it would be stale again.
-fn may_refresh_before_turn(cluster: &Cluster, open: &PlanRecord) -> bool {
+/// Returns whether a plan that does not have its turn would soon be stale again, because urgent work is under way.
+fn is_change_near(cluster: &Cluster, open: &PlanRecord) -> bool {
     if open.is_urgent {
-        return open.state == PlanState::Proposed;
+        return open.state != PlanState::Proposed;
     }
     let runs_urgent_work = cluster.active_plan().is_some_and(|active| {
         active.has_urgent_work() && active.rollout.as_ref().is_some_and(|rollout| rollout.cause.is_none())
     });
-    cluster.interrupted.is_empty() || !runs_urgent_work
+    runs_urgent_work && !cluster.interrupted.is_empty()
 }
 
 fn choose_start_or_refresh(cluster: &Cluster, open: &PlanRecord, now: domain::Instant) -> Option<Step> {
@@ -171,9 +176,14 @@ fn is_due(controller: &Controller, cluster: &Cluster, step: Step, plan: &PlanId)
     list_due_steps(cluster, controller.now()).iter().any(|(due, record)| *due == step && record.plan.id == *plan)
 }
 
-/// Returns whether `step` is due throughout [`REMEDY_TIMEOUT`].
+/// Returns whether `step` is due throughout the time for which it is put off.
 async fn stays_due(controller: &Controller, name: &ClusterName, step: Step, plan: &PlanId) -> bool {
-    let deadline = Instant::now() + REMEDY_TIMEOUT;
+    let delay = match step {
+        Step::Abort => REMEDY_TIMEOUT,
+        Step::RefreshLater => SETTLE_TIME,
+        _ => Duration::ZERO,
+    };
+    let deadline = Instant::now() + delay;
     while Instant::now() < deadline {
         sleep(RETRY_DELAY).await;
         let is_leader = controller.leading().borrow().is_some();
@@ -188,7 +198,7 @@ async fn stays_due(controller: &Controller, name: &ClusterName, step: Step, plan
 async fn take_step(controller: &Controller, name: &ClusterName, step: Step, record: &PlanRecord) {
     let plan = &record.plan.id;
     let started = Instant::now();
-    if step == Step::Abort && !stays_due(controller, name, step, plan).await {
+    if !stays_due(controller, name, step, plan).await {
         return;
     }
     loop {
@@ -200,7 +210,7 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
             return sleep(RETRY_DELAY).await;
         }
         let reason = failure.error.to_string();
-        match choose_reaction(&cluster, record, &failure, started.elapsed()) {
+        match choose_reaction(step, record, &failure, started.elapsed()) {
             Reaction::WaitForServers => {
                 // Record once why the start is delayed, so that users can see what the plan waits for.
                 let current = &cluster.plans[plan];
@@ -209,7 +219,6 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
                     record_failure(controller, plan, op, None).await;
                 }
             }
-            Reaction::WaitForRollout => return wait_for_other_rollout(controller, &cluster).await,
             Reaction::Retry => {}
             Reaction::GiveUp => {
                 warn!(cluster = %name, %plan, error = reason, "could not start the plan");
@@ -234,24 +243,22 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
 
 /// What the leader does after a start or a refresh has failed.
 enum Reaction {
-    /// An obstacle on the servers can go away, such as a restarting node. The leader retries only for
-    /// [`RETRY_TIMEOUT`], so that no plan starts hours after anyone expected it.
+    /// An obstacle on the servers can go away, such as a restarting node. Once the plan is next, the leader retries only
+    /// for [`RETRY_TIMEOUT`], so that no plan starts hours after anyone expected it.
     WaitForServers,
-    /// Another rollout is in the way, and the obstacle may go away when it ends.
-    WaitForRollout,
-    /// The controller has a temporary error, such as a missing leader.
+    /// The controller has a temporary error, such as a missing leader, or the work that goes first may remove the
+    /// obstacle.
     Retry,
     /// The failure is recorded in the plan, which then no longer starts by itself.
     GiveUp,
 }
 
-fn choose_reaction(cluster: &Cluster, record: &PlanRecord, failure: &StartFailure, elapsed: Duration) -> Reaction {
+fn choose_reaction(step: Step, record: &PlanRecord, failure: &StartFailure, elapsed: Duration) -> Reaction {
     let timeout = if is_remedy(record) { REMEDY_TIMEOUT } else { RETRY_TIMEOUT };
-    if failure.may_pass && elapsed < timeout {
+    let is_before_turn = matches!(step, Step::RefreshEarly | Step::RefreshLater);
+    if failure.may_pass && (is_before_turn || elapsed < timeout) {
         Reaction::WaitForServers
-    } else if !has_turn(cluster, record) {
-        Reaction::WaitForRollout
-    } else if failure.error.is_transient() {
+    } else if is_before_turn || failure.error.is_transient() {
         Reaction::Retry
     } else {
         Reaction::GiveUp
@@ -287,7 +294,9 @@ async fn try_step(
                 result => result.map(drop),
             }
         }
-        (Step::Start | Step::Refresh, _) => Box::pin(refresh(controller, &system, name, record)).await,
+        (Step::Start | Step::Refresh | Step::RefreshEarly | Step::RefreshLater, _) => {
+            Box::pin(refresh(controller, &system, name, record)).await
+        }
     }
 }
 
@@ -324,14 +333,4 @@ async fn record_failure(controller: &Controller, plan: &PlanId, op: Op, reason: 
     let caller = Caller { reason: reason.map(str::to_owned), ..Caller::system("executor") };
     let result = controller.submit(&caller, op).await;
     result.inspect_err(|error| warn!(%plan, %error, "could not record the failed start")).is_ok()
-}
-
-/// Waits until the rollout that is active in `snapshot` has ended or has been interrupted.
-async fn wait_for_other_rollout(controller: &Controller, snapshot: &Cluster) {
-    let mut applied = controller.applied();
-    while controller.cluster(&snapshot.name).is_ok_and(|now| now.active == snapshot.active && now.has_rollout()) {
-        if applied.changed().await.is_err() {
-            return;
-        }
-    }
 }

@@ -48,6 +48,18 @@ impl Cluster {
         if let Some(opens_at) = self.find_start_window(record, now) {
             return Some(wait_for_window(opens_at, now));
         }
+        if self.awaits_former_primary(record) {
+            return Some(WaitKind::Maintenance.with("the end of a maintenance that has replaced a primary"));
+        }
+        if let Some(reason) = &record.start_delay
+            && let Some(change) = self.stale_reasons(record).first()
+        {
+            if let Some(conflict) = self.find_maintenance_conflict(&record.plan.body) {
+                return Some(WaitKind::Maintenance.with(format!("the end of a maintenance: {conflict}")));
+            }
+            let message = format!("the servers, because the plan needs a refresh ({change}), which fails: {reason}");
+            return Some(WaitKind::Server.with(message));
+        }
         // An urgent plan waits only for the rollout that is acting now. Others also wait for the interrupted ones.
         let running = if record.is_urgent { self.active_plan() } else { self.first_rollout() };
         if let Some(running) = running {
@@ -57,9 +69,6 @@ impl Cluster {
         }
         if let Some(reason) = &record.start_delay {
             return Some(WaitKind::Server.with(format!("the servers: {reason}")));
-        }
-        if self.awaits_former_primary(record) {
-            return Some(WaitKind::Maintenance.with("the end of a maintenance that has replaced a primary"));
         }
         // Plans that are ready start one at a time. The first in that queue waits for nothing.
         let first = *self.list_waiting_plans().first()?;

@@ -14,7 +14,7 @@ use crate::state::SteerVerb;
 use crate::state::fixture::command;
 
 fn limited(limits: Limits) -> Submission {
-    Submission::new(Request { limits: Some(limits), ..balance().request })
+    Submission::new(Request { limits: Some(limits.into()), ..balance().request })
 }
 
 #[tokio::test]

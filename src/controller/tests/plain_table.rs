@@ -133,7 +133,7 @@ async fn limits_of_a_rollout_are_refused() {
         ("pace", Limits { pace: Pace::Gentle, ..default.clone() }),
     ] {
         let mut submission = balance();
-        submission.request.limits = Some(limits.clone());
+        submission.request.limits = Some(limits.clone().into());
         let in_request = fixture.change(vec![add("d", 9001)], submission).await.unwrap_err();
         let in_policy = fixture.configure(|policy| policy.limits = limits).await.unwrap_err();
         for (error, expected) in [(in_request, format!("limits.{name}")), (in_policy, format!("policy.limits.{name}"))]

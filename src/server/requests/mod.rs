@@ -26,12 +26,14 @@ pub use self::show::show;
 pub fn read(body: &PlanRequest, policy_limits: &Limits) -> Result<Submission<UnresolvedRequest>, FieldError> {
     body.validate()?;
     let kind = read_kind(body)?;
-    let limits = body.limits.as_ref().map(|patch| patch.apply("limits", policy_limits)).transpose()?;
+    if let Some(patch) = &body.limits {
+        patch.apply("limits", policy_limits)?;
+    }
     let statistics = body.statistics.as_ref().map(Statistics::try_from).transpose();
     let statistics =
         statistics.map_err(|invalid| FieldError::in_field(format!("statistics.{}", invalid.what), &invalid))?;
     Ok(Submission {
-        request: Request { kind, limits },
+        request: Request { kind, limits: body.limits.clone().map(Into::into) },
         reason: body.reason.as_ref().map_or_else(String::new, |text| text.as_str().to_owned()),
         start: if body.start { StartMode::OnApproval } else { StartMode::Manual },
         // The author can replace a waiting plan of their own with this request.

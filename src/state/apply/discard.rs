@@ -80,13 +80,11 @@ fn remove_drained_nodes(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
             staying.push(node);
         }
     }
-    // With the `manual` driver, the user must learn that a node has stayed, unless a follow-up plan will remove it.
-    let is_manual = cluster.driver.capabilities().external_movers;
+    // The user must learn that a node has stayed, unless a follow-up plan will remove it.
     if let Some(node) = staying.iter().find_map(|node| cluster.nodes.get(node))
-        && is_manual
         && cluster.plans[id].follow_up().is_none()
     {
-        let message = format!("{} stays, because another node of its shard has failed; drain it again", node.value);
+        let message = format!("{} stays, because its shard has come to depend on it; drain it again", node.value);
         cluster.record_mut(id).expect("the plan exists").shortfalls.push(ShortfallCode::Drift.with(message));
     }
     log.audit

@@ -111,6 +111,12 @@ fn ends_outage(world: &World, record: &PlanRecord) -> bool {
     let records = world.records();
     let outages = list_outages(world);
     for action in record.plan.actions.iter().filter(|action| action.kind != "move_slots") {
+        // A new replica cannot get the keys of a dead primary, so it cannot replace that.
+        if action.kind == "promote"
+            && action.to.as_ref().is_some_and(|to| records.nodes.iter().all(|node| node.id != *to))
+        {
+            continue;
+        }
         let mut dead = records.nodes.iter().filter(|node| outages.contains(&node.address));
         if action.from.as_ref().is_some_and(|from| dead.any(|node| *from == node.id || *from == node.shard)) {
             return true;

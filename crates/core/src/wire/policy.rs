@@ -15,7 +15,9 @@ use super::problem::FieldError;
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::{HealthPolicyBody, HealthPolicyPatch};
-use crate::domain::{BackoffLimits, DriverKind, HealingMode, Limits, Pace, Policy, Window, double_option};
+use crate::domain::{
+    BackoffLimits, DriverKind, HealingMode, Limits, Pace, Policy, RequestedLimits, Window, double_option,
+};
 
 /// The review policy and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,17 +190,32 @@ pub struct PolicyPatch {
     pub claim_timeout_ms: Option<u64>,
 }
 
-impl From<Limits> for LimitsPatch {
-    fn from(limits: Limits) -> Self {
+impl From<RequestedLimits> for LimitsPatch {
+    fn from(limits: RequestedLimits) -> Self {
         Self {
-            moves_per_source: Some(limits.moves_per_source),
-            moves_per_target: Some(limits.moves_per_target),
-            slots_per_move: Some(limits.slots_per_move),
-            slots_per_second: Some(limits.slots_per_second),
-            bytes_per_second: Some(limits.bytes_per_second),
-            overlap_ms: Some(limits.overlap_ms),
-            pace: Some(limits.pace),
-            windows: Some(limits.windows),
+            moves_per_source: limits.moves_per_source,
+            moves_per_target: limits.moves_per_target,
+            slots_per_move: limits.slots_per_move,
+            slots_per_second: limits.slots_per_second,
+            bytes_per_second: limits.bytes_per_second,
+            overlap_ms: limits.overlap_ms,
+            pace: limits.pace,
+            windows: limits.windows,
+        }
+    }
+}
+
+impl From<LimitsPatch> for RequestedLimits {
+    fn from(patch: LimitsPatch) -> Self {
+        Self {
+            moves_per_source: patch.moves_per_source,
+            moves_per_target: patch.moves_per_target,
+            slots_per_move: patch.slots_per_move,
+            slots_per_second: patch.slots_per_second,
+            bytes_per_second: patch.bytes_per_second,
+            overlap_ms: patch.overlap_ms,
+            pace: patch.pace,
+            windows: patch.windows,
         }
     }
 }
@@ -209,16 +226,7 @@ impl LimitsPatch {
     /// # Errors
     /// Returns [`FieldError`] if a resulting value is invalid.
     pub fn apply(&self, path: &str, base: &Limits) -> Result<Limits, FieldError> {
-        let limits = Limits {
-            moves_per_source: self.moves_per_source.unwrap_or(base.moves_per_source),
-            moves_per_target: self.moves_per_target.unwrap_or(base.moves_per_target),
-            slots_per_move: self.slots_per_move.unwrap_or(base.slots_per_move),
-            slots_per_second: self.slots_per_second.unwrap_or(base.slots_per_second),
-            bytes_per_second: self.bytes_per_second.unwrap_or(base.bytes_per_second),
-            overlap_ms: self.overlap_ms.unwrap_or(base.overlap_ms),
-            pace: self.pace.unwrap_or(base.pace),
-            windows: self.windows.clone().unwrap_or_else(|| base.windows.clone()),
-        };
+        let limits = RequestedLimits::from(self.clone()).apply(base);
         limits.validate().map_err(|invalid| FieldError::in_field(format!("{path}.{}", invalid.what), &invalid))?;
         Ok(limits)
     }

@@ -25,9 +25,11 @@ pub(super) fn check_rollback(
     let mut has_assigned = false;
     for action in &body.actions {
         // Only the actions that have begun, and were not skipped as obsolete, have an effect to undo.
-        if rollout.state_of(action.id).is_some() && !rollout.is_obsolete(action.id) {
-            has_removed |= matches!(action.kind, ActionKind::Remove { .. });
-            has_assigned |= matches!(action.kind, ActionKind::AssignSlots { .. });
+        let Some(state) = rollout.state_of(action.id).filter(|_| !rollout.is_obsolete(action.id)) else { continue };
+        match action.kind {
+            ActionKind::Remove { .. } => has_removed = true,
+            ActionKind::AssignSlots { .. } => has_assigned |= state.is_in_flight() || rollout.is_revertible(action.id),
+            _ => {}
         }
     }
     // Slots cannot return to a removed node. A plan that only removes nodes has no slots to return.
@@ -36,8 +38,8 @@ pub(super) fn check_rollback(
             "cannot roll back plan {id}: it has begun to remove the drained nodes; let the rollout finish, or abort it"
         )));
     }
-    // Assigned slots had no live owner, so movers would have nowhere to return their data.
-    if has_assigned && cluster.driver.capabilities().external_movers {
+    // Assigned slots had no live owner, so their data has nowhere to return to.
+    if has_assigned && cluster.driver.capabilities().moves_data {
         return Err(Rejection::conflict(format!(
             "cannot roll back plan {id}: no node could take the data that was written to the assigned slots; let the \
              rollout finish, or abort it"

@@ -116,6 +116,7 @@ async fn routine_plan_has_no_warnings_and_predicts_memory(flavor: Flavor) {
         (keys.len() == 2 && keys.iter().sum::<u64>() == KEYS).then_some(())
     })
     .await;
+    fixture.wait_for_state(&format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap()), "done").await;
     let summary = member.cli_ok(&["rollout", "show"]);
     assert!(summary.contains("done, 8192/8192 slots, 4k keys, ") && summary.contains(" MiB, took "), "{summary}");
 }

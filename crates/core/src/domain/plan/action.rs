@@ -101,7 +101,8 @@ impl ActionKind {
     pub const fn can_be_abandoned(&self) -> bool {
         matches!(
             self,
-            Self::Promote { .. }
+            Self::AssignSlots { .. }
+                | Self::Promote { .. }
                 | Self::SetReplicaOf { .. }
                 | Self::Remove { .. }
                 | Self::RepairNode { repair: NodeRepair::Reattach, .. }

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
-use crate::domain::{DriverKind, Invalid, PlanBody, SLOT_COUNT, WINDOWS_MAX, Window, are_within};
+use crate::domain::{DriverKind, Invalid, PlanBody, SLOT_COUNT, WINDOWS_MAX, Window, are_within, double_option};
 
 /// Concurrency and rate limits of a rollout. A plan's approval covers these limits, so an operator can later slow
 /// the rollout down, but cannot speed it up beyond them.
@@ -28,6 +28,55 @@ pub struct Limits {
     /// Weekly UTC windows in which actions may start. Empty means any time. Rollbacks ignore the windows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub windows: Vec<Window>,
+}
+
+/// The limits that a request sets itself. Each field replaces the one of [`Limits`] with the same name. A field that is
+/// `None` has the value of the cluster's policy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "`Limits` describes the fields")]
+pub struct RequestedLimits {
+    pub moves_per_source: Option<u32>,
+    pub moves_per_target: Option<u32>,
+    pub slots_per_move: Option<u32>,
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    pub slots_per_second: Option<Option<u32>>,
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    pub bytes_per_second: Option<Option<u64>>,
+    pub overlap_ms: Option<u64>,
+    pub pace: Option<Pace>,
+    pub windows: Option<Vec<Window>>,
+}
+
+impl RequestedLimits {
+    /// Returns `base` with the requested values in place of its own.
+    #[must_use]
+    pub fn apply(&self, base: &Limits) -> Limits {
+        Limits {
+            moves_per_source: self.moves_per_source.unwrap_or(base.moves_per_source),
+            moves_per_target: self.moves_per_target.unwrap_or(base.moves_per_target),
+            slots_per_move: self.slots_per_move.unwrap_or(base.slots_per_move),
+            slots_per_second: self.slots_per_second.unwrap_or(base.slots_per_second),
+            bytes_per_second: self.bytes_per_second.unwrap_or(base.bytes_per_second),
+            overlap_ms: self.overlap_ms.unwrap_or(base.overlap_ms),
+            pace: self.pace.unwrap_or(base.pace),
+            windows: self.windows.clone().unwrap_or_else(|| base.windows.clone()),
+        }
+    }
+}
+
+impl From<Limits> for RequestedLimits {
+    fn from(limits: Limits) -> Self {
+        Self {
+            moves_per_source: Some(limits.moves_per_source),
+            moves_per_target: Some(limits.moves_per_target),
+            slots_per_move: Some(limits.slots_per_move),
+            slots_per_second: Some(limits.slots_per_second),
+            bytes_per_second: Some(limits.bytes_per_second),
+            overlap_ms: Some(limits.overlap_ms),
+            pace: Some(limits.pace),
+            windows: Some(limits.windows),
+        }
+    }
 }
 
 impl Limits {

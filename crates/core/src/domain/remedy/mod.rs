@@ -192,6 +192,8 @@ pub enum Remedy {
     AbortToReturnSlot,
     /// Abort a rollback that cannot undo a join. The new server stays in the cluster.
     AbortKeepingServer,
+    /// Switch over from this server, which has joined as a replica and is a primary now, or abort its rollback.
+    SwitchOverOrAbort(Address),
     /// Abort a rollback that cannot undo an assignment of slots. The actions that it has already undone stay undone.
     AbortRollback,
     /// Start this owner of moved slots, abort, and propose a repair.
@@ -366,6 +368,7 @@ impl Remedy {
             | Self::AbortIfLost
             | Self::AbortToReturnSlot
             | Self::AbortKeepingServer
+            | Self::SwitchOverOrAbort(_)
             | Self::AbortRollback
             | Self::StartOwnerAndRepair(_)
             | Self::GiveUpStoppedPrimary(_)

@@ -179,6 +179,11 @@ impl Writer<'_> {
             Remedy::AbortIfLost => say("if it is permanently lost, ").and(self.abort_then(Step::Check)),
             Remedy::AbortToReturnSlot => self.abort().and(", which returns the slot to the node that has those keys"),
             Remedy::AbortKeepingServer => self.abort().and(" first, which keeps the new server in the cluster"),
+            Remedy::SwitchOverOrAbort(primary) => say(format!(
+                "switch the shard of {primary} over to another node, which lets the rollback continue, or "
+            ))
+            .and(self.abort())
+            .and(", which keeps that server"),
             Remedy::AbortRollback => self.abort().and(", which keeps the actions that were already rolled back"),
             Remedy::StartOwnerAndRepair(owner) => {
                 say(format!("start {owner} with its data, ")).and(self.abort_then(Step::Repair))

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    Ack, Cause, CauseCode, Node, NodeId, NodeState, Remedy, Risk, ShardId, SlotSet, Topology,
+    Ack, ActionKind, Address, Cause, CauseCode, Node, NodeId, NodeState, Remedy, Risk, ShardId, SlotSet, Topology,
 };
 use tokio::time::Instant;
 
@@ -168,10 +168,20 @@ pub(in crate::redis) async fn undo_join(servers: &Servers, job: &Job) -> Result<
     let mut topology = Topology::clone(&job.topology);
     for node in job.list_leaving_nodes() {
         let result = leave(servers, job, topology.clone(), node).await;
-        result.map_err(|error| DriverError::Failed(Reason::new(error.to_string(), Remedy::AbortKeepingServer)))?;
+        result.map_err(|error| DriverError::Failed(Reason::new(error.to_string(), advise_on_failed_undo(job))))?;
         topology = topology.without(|id| id == node);
     }
     Ok(())
+}
+
+fn advise_on_failed_undo(job: &Job) -> Remedy {
+    if let ActionKind::Join { node, replica_of: Some(_) } = &job.action.kind
+        && let Some(shard) = job.topology.shards.iter().find(|shard| shard.primary.id == *node)
+        && job.topology.table.count_of(&shard.id) > 0
+    {
+        return Remedy::SwitchOverOrAbort(Address::from(&shard.primary));
+    }
+    Remedy::AbortKeepingServer
 }
 
 /// Takes the node `id` out of the cluster again. `topology` has that node and those that must forget it.

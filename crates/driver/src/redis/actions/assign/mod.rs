@@ -121,6 +121,10 @@ impl SlotAssignment<'_> {
                 Err(NodeError::Permanent(reason)) => {
                     return self.resolve_failure(kind, DriverError::Pause(reason)).await;
                 }
+                // The target may have died too, and an urgent plan then waits to replace it.
+                Err(NodeError::Transient(reason)) if self.job.must_make_way() && sent == 0 => {
+                    return self.resolve_failure(kind, DriverError::Failed(reason)).await;
+                }
                 Err(NodeError::Transient(reason)) if timer.elapsed() > self.pool.settings().action_timeouts.stall => {
                     if !self.job.ending {
                         return Err(DriverError::Incomplete(reason));
