@@ -63,7 +63,7 @@ impl Cluster {
     }
 
     fn input(&self) -> Input<'_> {
-        Input { table: &self.table, shards: &self.shards, lost: &self.lost, statistics: None }
+        Input { table: &self.table, shards: &self.shards, lost: &self.lost, statistics: None, assigns_at_once: false }
     }
 }
 

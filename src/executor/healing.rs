@@ -1,7 +1,8 @@
 //! Runs one `Healer` task for each cluster, while this controller process is the Raft leader.
 //!
 //! A healer watches its cluster for faults, such as a node that is down. It reports one that lasts as a *problem*, and
-//! can propose a plan that fixes it. This file only starts and stops those tasks as clusters are created and deleted.
+//! can propose a plan that fixes it. This file starts and stops those tasks as clusters are created and deleted. It also
+//! reports the members of the group that have fallen silent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,12 +10,15 @@ use std::time::Duration;
 use slotkeeper_core::domain::ClusterId;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
+use tracing::debug;
 
 use super::leadership::run_while_leader;
-use crate::controller::{Controller, Healer};
+use crate::controller::{Caller, Controller, Healer, Membership, Op};
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// A restart of a member takes less than this.
+const MEMBER_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Reports and heals problems while this member is the leader, until `stop` becomes true or its sender is dropped.
 #[must_use = "the handle is awaited at shutdown"]
@@ -33,7 +37,9 @@ pub fn heal(controller: Controller, mut stop: watch::Receiver<bool>) -> JoinHand
 async fn run_term(controller: &Controller, term: u64) {
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::<ClusterId, AbortHandle>::new();
+    let elected = Instant::now();
     loop {
+        report_silent_members(controller, term, elected.elapsed()).await;
         let clusters = controller.clusters();
         running.retain(|id, task| {
             // The cluster was deleted. One that is created again under the same name has a new ID, and gets a new
@@ -52,5 +58,25 @@ async fn run_term(controller: &Controller, term: u64) {
         // A `JoinSet` keeps each finished task until it is joined.
         while tasks.try_join_next().is_some() {}
         sleep(SCAN_INTERVAL).await;
+    }
+}
+
+/// Commits a change of the members that have not replied for a long time. `led_for` is the age of this term.
+async fn report_silent_members(controller: &Controller, term: u64, led_for: Duration) {
+    let recorded = controller.member_admin().list_silent();
+    let mut silent = BTreeMap::new();
+    for member in controller.member_admin().list().await {
+        let is_silent = match member.last_contact_ms {
+            Some(silent_ms) => Duration::from_millis(silent_ms) >= MEMBER_GRACE_PERIOD,
+            None => recorded.contains_key(&member.id) || led_for >= MEMBER_GRACE_PERIOD,
+        };
+        if is_silent && member.standing == Membership::Voter && !member.leader {
+            silent.insert(member.id, member.address);
+        }
+    }
+    if silent != recorded
+        && let Err(error) = controller.submit_in(term, &Caller::system("healing"), Op::ReportMembers { silent }).await
+    {
+        debug!(%error, "could not record the silent members; retrying");
     }
 }

@@ -10,7 +10,7 @@ mod webhook;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Instant, PlanState};
+use slotkeeper_core::domain::{ClusterName, Instant, PlanState};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -73,6 +73,7 @@ async fn log_transitions(controller: &Controller, started: Instant) {
 
 fn log_transition(transition: &Transition) {
     let Transition { seq, by, cluster, change, .. } = transition;
+    let cluster = cluster.as_ref().map_or("", ClusterName::as_str);
     match change {
         StateChange::Plan { plan, from, to, cause, shortfalls, .. } => {
             let (from, from_reason) = (from.map(PlanState::as_str), from.and_then(PlanState::reason));
@@ -95,6 +96,12 @@ fn log_transition(transition: &Transition) {
             // The description can change while a problem lasts. Repeat the one that was logged when it began.
             info!(%cluster, was = problem.first_text, seq, "problem ended");
         }
+        StateChange::ProblemStuck(problem) => {
+            warn!(%cluster, detail = problem.finding.text, obstacle = problem.obstacle, seq, "problem needs a person");
+        }
+        StateChange::KeysLost { shard, primary } => warn!(%cluster, %shard, %primary, seq, "shard has lost its keys"),
+        StateChange::Member { id, address, is_silent: true } => warn!(member = id, address, seq, "member is silent"),
+        StateChange::Member { id, address, .. } => info!(member = id, address, seq, "member is no longer silent"),
         // The code that gives up on a start or an action, or that notices a failover, has logged it on the leader.
         StateChange::StartRefused { .. } | StateChange::EndBlocked { .. } | StateChange::Failover { .. } => {}
     }

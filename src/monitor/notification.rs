@@ -9,7 +9,8 @@
 
 use serde_json::{Value, json};
 use slotkeeper_core::domain::{
-    Activity, Cause, FindingCode, HealingMode, PlanId, PlanState, Rollout, Shortfall, StopReason, plural,
+    Activity, Address, Cause, ClusterName, Condition, FindingCode, HealingMode, MemberId, NodeId, PlanId, PlanState,
+    Remedy, Rollout, ShardId, Shortfall, StopReason, plural,
 };
 use slotkeeper_core::wire::{CauseView, FailureView, StateView, Timestamp};
 use slotkeeper_render::addresses::Addresses;
@@ -61,6 +62,9 @@ impl Notification {
             StateChange::EndBlocked { plan, cause } => PlanFacts::of(cluster, plan).announce_blockage(Some(cause)),
             StateChange::ProblemBegan(problem) => announce_problem(problem, cluster),
             StateChange::ProblemEnded(problem) => announce_recovery(problem),
+            StateChange::ProblemStuck(problem) => announce_obstacle(problem, cluster),
+            StateChange::KeysLost { shard, primary } => announce_loss(shard, primary),
+            StateChange::Member { id, address, is_silent } => announce_member(*id, address, *is_silent),
             StateChange::Failover { shard, from, to } => Message {
                 kind: "failover",
                 lines: vec![format!("Failover: {to} has replaced {from} as the primary of its shard")],
@@ -69,15 +73,19 @@ impl Notification {
             },
         };
         let page = message.plan.map(|plan| format!("/plans/{plan}")).unwrap_or_default();
-        let url = format!("{}/ui/clusters/{name}{page}", public_url.trim_end_matches('/'));
-        let text = message.lines.join("\n");
+        let page = name.as_ref().map(|name| format!("clusters/{name}{page}")).unwrap_or_default();
+        let url = format!("{}/ui/{page}", public_url.trim_end_matches('/'));
+        // Users write some of these texts, and a line break would let them forge a line.
+        let lines: Vec<String> = message.lines.iter().map(|line| line.replace(is_line_break, " ")).collect();
+        let text = lines.join("\n");
+        let label = name.as_ref().map_or("slotkeeper", ClusterName::as_str);
         message.data["cluster"] = json!(name);
         message.data["by"] = json!(by.to_string());
         message.data["url"] = json!(url);
         let body = json!({
             "type": message.kind,
             "timestamp": Timestamp::from(*at),
-            "text": format!("[{name}] {}\n{url}", escape_markup(&text)),
+            "text": format!("[{label}] {}\n{url}", escape_markup(&text)),
             "data": message.data,
         });
         // A group that was restored from a backup reuses sequence numbers, so the id includes the time to stay unique.
@@ -92,13 +100,16 @@ struct PlanFacts<'a> {
     record: Option<&'a PlanRecord>,
     /// Replaces the node IDs in a rollout's error with addresses, which readers know better.
     addresses: Addresses,
+    /// Whether the plan replaces an equal one that was awaiting its review, and whose page leads to this one.
+    repeats_review: bool,
 }
 
 impl<'a> PlanFacts<'a> {
     fn of(cluster: Option<&'a Cluster>, id: &'a PlanId) -> Self {
         let record = cluster.and_then(|cluster| cluster.plans.get(id)).map(AsRef::as_ref);
         let addresses = cluster.map(|cluster| Addresses::of_topology(&cluster.planned_topology()));
-        Self { id, record, addresses: addresses.unwrap_or_default() }
+        let repeats_review = cluster.zip(record).is_some_and(|(cluster, record)| repeats_review(cluster, record));
+        Self { id, record, addresses: addresses.unwrap_or_default(), repeats_review }
     }
 
     /// Starts a message whose first line ends with `event`.
@@ -131,6 +142,7 @@ impl<'a> PlanFacts<'a> {
         let was_blocked = from.is_some_and(PlanState::is_blocked);
         let is_ending = self.record.and_then(|record| record.rollout.as_ref()).is_some_and(Rollout::is_ending);
         let mut message = match to {
+            PlanState::Proposed if self.repeats_review => return None,
             PlanState::Proposed => self.announce_review(),
             PlanState::Stopped(StopReason::Blocked) => self.announce_blockage(cause),
             PlanState::Running(Activity::Moving) if was_blocked => self.start_message("request.resumed", "continues"),
@@ -144,6 +156,11 @@ impl<'a> PlanFacts<'a> {
     }
 
     fn announce_review(&self) -> Message {
+        // No one can approve such a plan.
+        let failures = self.record.map(|record| record.plan.list_failures()).unwrap_or_default();
+        if !failures.is_empty() {
+            return self.announce_refusal(&self.addresses.replace_ids(&failures.join("; ")));
+        }
         let slots = self.record.map_or(0, |record| record.plan.body.touched());
         let size = if slots == 0 { String::new() } else { format!(" ({})", plural(slots, "slot")) };
         let mut message = self.start_message("plan.awaiting_review", &format!("awaits review{size}"));
@@ -179,7 +196,8 @@ impl<'a> PlanFacts<'a> {
         self.add_cause(&mut message, cause);
         message.data["failures"] = shortfalls.iter().map(|shortfall| json!(FailureView::from(shortfall))).collect();
         if let (None, Some(first)) = (cause, shortfalls.first()) {
-            message.lines.push(format!("Cause: {}", first.message));
+            message.lines.push(format!("Cause: {}", self.addresses.replace_ids(&first.message)));
+            message.lines.extend(first.remedy.as_ref().map(|remedy| format!("Hint: {remedy}")));
         } else if !state.is_complete() {
             message.lines.extend(self.describe_closure());
         }
@@ -219,22 +237,136 @@ fn describe_end(state: PlanState) -> String {
     }
 }
 
+/// Returns whether the plan of `record` has replaced one with the same effects, which no one had approved yet.
+fn repeats_review(cluster: &Cluster, record: &PlanRecord) -> bool {
+    let Some(old) = record.plan.supersedes.as_ref().and_then(|id| cluster.plans.get(id)) else { return false };
+    let was_announced = old.approvals.is_empty() && old.plan.approvals_required > 0 && old.rollout.is_none();
+    let can_start = old.plan.list_failures().is_empty() && record.plan.list_failures().is_empty();
+    let has_same_acks = old.plan.required_acks().eq(record.plan.required_acks());
+    let is_same = old.request == record.request && old.plan.body.actions == record.plan.body.actions && has_same_acks;
+    was_announced && can_start && is_same
+}
+
 fn announce_problem(problem: &LastingProblem, cluster: Option<&Cluster>) -> Message {
     let mut message = describe_problem("problem.began", "Problem", problem);
-    let proposes_remedies = cluster.is_some_and(|cluster| cluster.policy.healing != HealingMode::Report);
-    let can_plan_remedy = Treatment::of(&problem.finding).is_some();
+    let Some(cluster) = cluster else { return message };
+    add_context(&mut message, problem, cluster);
+    let is_surveyed = cluster.driver.capabilities().observes_nodes;
+    let can_plan_remedy = is_surveyed && Treatment::of(&problem.finding).is_some();
     // If another tool has moved slots, only a person knows whether that was intended, so the leader plans nothing.
     let is_reshard = problem.finding.name == FindingCode::ForeignClaim;
-    if proposes_remedies && can_plan_remedy && !is_reshard {
-        message.lines.push("The leader tries to plan a remedy. If no plan follows, the hint is for you.".to_owned());
-    }
-    if let Some(hint) = message.data["hint"].as_str() {
-        message.lines.push(format!("Hint: {hint}"));
+    if can_plan_remedy && !is_reshard && cluster.policy.healing != HealingMode::Report {
+        message.lines.push("The leader is planning a remedy. Another message follows if it needs you.".to_owned());
+    } else {
+        add_hint(&mut message);
     }
     if is_reshard {
         message.lines.push("A repair moves the slots back. To keep them there, adopt the cluster again.".to_owned());
     }
     message
+}
+
+fn announce_obstacle(problem: &LastingProblem, cluster: Option<&Cluster>) -> Message {
+    let mut message = describe_problem("problem.needs_person", "Problem", problem);
+    message.lines = vec![format!("Problem: {}", problem.finding.text)];
+    message.lines.push(format!("The leader cannot plan a remedy: {}", problem.obstacle.as_deref().unwrap_or_default()));
+    if let Some(cluster) = cluster {
+        add_context(&mut message, problem, cluster);
+    }
+    message.data["obstacle"] = json!(problem.obstacle);
+    let advice = match problem.subject {
+        ProblemSubject::Memory(_) => "raise maxmemory, or add a shard",
+        _ => "run `slotkeeper check`, and follow its first hint",
+    };
+    message.data["hint"] = json!(advice);
+    add_hint(&mut message);
+    message
+}
+
+fn add_hint(message: &mut Message) {
+    if let Some(hint) = message.data["hint"].as_str() {
+        message.lines.push(format!("Hint: {hint}"));
+    }
+}
+
+/// Names nodes by their addresses, and puts first what the problem means for the shard of its node.
+fn add_context(message: &mut Message, problem: &LastingProblem, cluster: &Cluster) {
+    let addresses = Addresses::of_topology(&cluster.planned_topology());
+    for line in &mut message.lines {
+        *line = addresses.replace_ids(line);
+    }
+    if let ProblemSubject::Node(node) = &problem.subject
+        && let Some(headline) = describe_shard(cluster, node, problem)
+    {
+        message.lines.insert(0, headline);
+    }
+}
+
+/// Says what the problem of node `id` has done to its shard, and whether that still serves.
+fn describe_shard(cluster: &Cluster, id: &NodeId, problem: &LastingProblem) -> Option<String> {
+    let shard = &cluster.shard_of(id)?.value;
+    let node = &cluster.nodes[id].value;
+    let primary = &cluster.nodes[&shard.primary].value;
+    let slots = cluster.table.count_of(&shard.id) as usize;
+    let has_problem =
+        |id: &NodeId| cluster.problems.iter().any(|other| other.subject == ProblemSubject::Node(id.clone()));
+    // The peers of such a node still reach it.
+    let may_be_cut_off = matches!(problem.finding.remedy.as_deref(), Some(Remedy::ReachNode));
+    if may_be_cut_off {
+        return Some(format!("The leader cannot reach {node}, but the other nodes can."));
+    }
+    if shard.primary == *id {
+        let is_down = match problem.finding.remedy.as_deref() {
+            // The server replies, but turns the controller away or is busy.
+            Some(Remedy::Treat(condition)) => *condition == Condition::Unreachable,
+            _ => problem.is_absence(),
+        };
+        return Some(match (slots, is_down) {
+            (0, true) => format!("{node} is down. It owns no slots now, so clients do not need it."),
+            (_, true) => format!("Shard {node} is down. Its {} not served.", plural_with_verb(slots)),
+            (_, false) => format!("The primary of shard {node} needs attention."),
+        });
+    }
+    let is_out =
+        problem.is_absence() || matches!(problem.finding.name, FindingCode::ReplicaLag | FindingCode::UnhealthyNode);
+    let mut others = shard.replicas.iter().filter(|other| *other != id);
+    let has_other = others.any(|other| cluster.has_joined(other) && !cluster.is_lost(other) && !has_problem(other));
+    let event = match (is_out, has_other) {
+        (true, false) => format!("Shard {primary} has no working replica, because of {node}."),
+        (true, true) => format!("Shard {primary} lacks its replica {node}, but has another."),
+        (false, _) => format!("The replica {node} of shard {primary} needs attention."),
+    };
+    let is_serving = slots > 0 && !has_problem(&shard.primary);
+    Some(if is_serving { format!("{event} The shard still serves.") } else { event })
+}
+
+fn plural_with_verb(slots: usize) -> String {
+    format!("{} {}", plural(slots, "slot"), if slots == 1 { "is" } else { "are" })
+}
+
+fn announce_loss(shard: &ShardId, primary: &Address) -> Message {
+    let lines = vec![
+        format!("Shard {primary} has lost its keys. Its primary is empty, and its replicas copy that."),
+        "Hint: if you need the keys, restore them from a backup, or from the files of a stopped replica".to_owned(),
+    ];
+    Message { kind: "keys.lost", lines, data: json!({"shard": shard, "primary": primary.to_string()}), plan: None }
+}
+
+fn announce_member(id: MemberId, address: &str, is_silent: bool) -> Message {
+    let data = json!({"member": id, "address": address});
+    if !is_silent {
+        let lines = vec![format!("Member {id} at {address} is no longer missing from the controller group.")];
+        return Message { kind: "member.returned", lines, data, plan: None };
+    }
+    let lines = vec![
+        format!("Member {id} at {address} does not reply to the leader. The controller group still works."),
+        "Hint: start that member or replace it, because the group stops if it loses its majority".to_owned(),
+    ];
+    Message { kind: "member.silent", lines, data, plan: None }
+}
+
+const fn is_line_break(character: char) -> bool {
+    matches!(character, '\n' | '\r' | '\u{b}' | '\u{c}' | '\u{85}' | '\u{2028}' | '\u{2029}')
 }
 
 fn announce_recovery(problem: &LastingProblem) -> Message {

@@ -109,7 +109,7 @@ impl Webhook {
                 error!(skipped, "webhook queue overflowed; the oldest transitions were not reported");
             }
             cursor = transition.seq;
-            let cluster = controller.cluster(&transition.cluster).ok();
+            let cluster = transition.cluster.as_ref().and_then(|name| controller.cluster(name).ok());
             // A transition without a message needs no commit. A later leader simply skips it again.
             if let Some(notification) = Notification::new(&transition, cluster.as_deref(), &self.public_url) {
                 self.deliver(controller, &notification, transition.at).await;

@@ -8,8 +8,8 @@
 //! The conversion adds what depends on the cluster's present state: the IDs of the nodes that a finding names by
 //! address or by shard, and whether a *rollout* (a plan that has started) must end before the remedy can be used.
 
-use slotkeeper_core::domain::{Address, Check, CheckLevel, Drift, Plan, Remedy, Rollout};
-use slotkeeper_core::wire::{FindingView, NodeNames, RemedyView};
+use slotkeeper_core::domain::{Address, Check, CheckLevel, Drift, Plan, Remedy, Rollout, Shortfall};
+use slotkeeper_core::wire::{FailureView, FindingView, NodeNames, RemedyView};
 
 use crate::controller::Cluster;
 
@@ -36,6 +36,11 @@ impl<'a> Findings<'a> {
     pub fn view_plan(mut self, plan: &Plan) -> Vec<FindingView> {
         self.names.add_plan(plan);
         plan.checks.iter().map(|check| self.view_check(check)).collect()
+    }
+
+    pub fn view_failure(&self, shortfall: &Shortfall) -> FailureView {
+        let remedy = shortfall.remedy.as_deref().and_then(|remedy| self.view_remedy(remedy));
+        FailureView { remedy, ..shortfall.into() }
     }
 
     pub fn view_check(&self, check: &Check) -> FindingView {

@@ -165,6 +165,46 @@ pub struct Cluster {
     /// What the leader has found wrong with the cluster for at least 30 s, such as an unreachable node, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<LastingProblem>,
+    /// Roughly how many keys the primary of each Redis shard has, so that any leader notices if it loses them.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub key_counts: SharedMap<ShardId, KeyCount>,
+    /// How often a shard has lost its keys outside a rollout.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub key_losses: u64,
+}
+
+/// The number of keys that one server process has had at some time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyCount {
+    /// The run ID of the process.
+    pub run_id: String,
+    /// Its number of keys.
+    pub keys: u64,
+}
+
+impl KeyCount {
+    /// A count is recorded again once it has changed by this factor, so that writes cause few log entries.
+    const CHANGE_FACTOR: u64 = 4;
+
+    /// Returns whether the count `now` should replace this recorded one.
+    #[must_use]
+    pub fn is_outdated_by(&self, now: &Self) -> bool {
+        let (fewer, more) = (self.keys.min(now.keys), self.keys.max(now.keys));
+        self.run_id != now.run_id || more > fewer.saturating_mul(Self::CHANGE_FACTOR)
+    }
+
+    /// Returns whether a server with `keys` lacks nearly all of the recorded ones. Clients may have written a few since
+    /// it started empty.
+    #[must_use]
+    pub const fn are_missing_among(&self, keys: u64) -> bool {
+        keys.saturating_mul(Self::CHANGE_FACTOR * Self::CHANGE_FACTOR) < self.keys
+    }
+
+    /// Returns whether another process has taken over with the count `now`, and without the recorded keys.
+    #[must_use]
+    pub fn is_lost_in(&self, now: &Self) -> bool {
+        self.run_id != now.run_id && self.are_missing_among(now.keys)
+    }
 }
 
 /// The approval of a *roll*, which restarts every node in turn.

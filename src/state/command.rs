@@ -22,7 +22,7 @@
 //!
 //! These types are stored in the log. `docs/decisions/0004-versions.md` says how to add to them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -33,7 +33,7 @@ use slotkeeper_core::domain::{
     TargetMemory, TokenId, Version, Weight, Zone, double_option,
 };
 
-use super::{Credential, Derivation, Precondition, ProblemSubject, Proposal, Request, Source};
+use super::{Credential, Derivation, KeyCount, Precondition, ProblemSubject, Proposal, Request, Source};
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
@@ -486,6 +486,13 @@ pub enum Op {
         /// The replicas that have moved.
         migrations: Vec<ReplicaMigration>,
     },
+    /// Record how many keys the primaries of some shards have. Reports a loss if one has restarted without its keys.
+    ObserveKeys {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The counts that have changed.
+        counts: Vec<(ShardId, KeyCount)>,
+    },
     /// Record the new addresses at which the leader found data nodes. All are applied together, so two nodes may swap
     /// addresses.
     ObserveAddresses {
@@ -509,6 +516,20 @@ pub enum Op {
         found: Vec<(ProblemSubject, Check)>,
         /// The problems that are gone.
         ended: Vec<ProblemSubject>,
+    },
+    /// Record why the leader cannot plan the remedy of a problem, or that it now can.
+    ExplainProblem {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The problem.
+        subject: ProblemSubject,
+        /// The reason, if there is one.
+        obstacle: Option<String>,
+    },
+    /// Record which members of the group have been silent for a long time.
+    ReportMembers {
+        /// Those members, each with its peer address.
+        silent: BTreeMap<MemberId, String>,
     },
     /// Fail over unhealthy cache nodes, as far as the cluster's policy allows. Withdraws the leader's earlier proposal.
     /// A running rollout stops at a safe point, so that the new plan goes first.
@@ -970,9 +991,10 @@ impl Op {
                 step: MaintenanceStep::Rejoin { .. } | MaintenanceStep::Refill | MaintenanceStep::End { .. },
                 ..
             } => "maintenance.end",
-            Self::Observe { .. } | Self::ObserveMigrations { .. } => "cluster.observe",
+            Self::Observe { .. } | Self::ObserveMigrations { .. } | Self::ObserveKeys { .. } => "cluster.observe",
             Self::ReportHealth { .. } => "node.health",
-            Self::ReportProblems { .. } => "cluster.problems",
+            Self::ReportProblems { .. } | Self::ExplainProblem { .. } => "cluster.problems",
+            Self::ReportMembers { .. } => "member.health",
             Self::Eject { .. } => "node.eject",
             Self::Readmit { .. } | Self::ReturnReplicas { .. } => "node.readmit",
             Self::Expire => "expire",
@@ -1011,6 +1033,8 @@ impl Op {
             | Self::Authenticate { cluster, .. }
             | Self::ReportHealth { cluster, .. }
             | Self::ReportProblems { cluster, .. }
+            | Self::ExplainProblem { cluster, .. }
+            | Self::ObserveKeys { cluster, .. }
             | Self::Eject { cluster, .. }
             | Self::Readmit { cluster, .. }
             | Self::Approve { cluster, .. }
@@ -1057,6 +1081,7 @@ impl Op {
             | Self::SignOut { .. }
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. }
+            | Self::ReportMembers { .. }
             | Self::AdvanceWebhook { .. } => None,
         }
     }
@@ -1122,6 +1147,9 @@ impl Op {
             | Self::Warn { .. }
             | Self::ReportHealth { .. }
             | Self::ReportProblems { .. }
+            | Self::ExplainProblem { .. }
+            | Self::ReportMembers { .. }
+            | Self::ObserveKeys { .. }
             | Self::Eject { .. }
             | Self::Readmit { .. }
             | Self::ReportDataLoss { .. }

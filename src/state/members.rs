@@ -18,6 +18,9 @@ pub struct Members {
     pub invited: BTreeMap<MemberId, Invited>,
     /// Members that were removed or are being removed. Their ids are never reused.
     pub removed: BTreeSet<MemberId>,
+    /// The members whose silence the leader has announced, each with its peer address.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub silent: BTreeMap<MemberId, String>,
 }
 
 /// An invitation to join the group.

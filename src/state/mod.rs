@@ -37,7 +37,7 @@ pub use audit::{
 };
 pub use cluster::{
     Approval, ApprovedRoll, CLUSTERS_MAX, Cluster, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_TTL_MS,
-    NODES_MAX, NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
+    KeyCount, NODES_MAX, NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
 };
 pub use command::{
     AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, ClaimReport, Command, FailedProbe, Failover, HealthReport,

@@ -5,7 +5,7 @@
 //! Problems are replicated, so that each is announced once, whichever member leads. `apply::healing` updates them.
 
 use serde::{Deserialize, Serialize};
-use slotkeeper_core::domain::{Check, Instant, NodeId, Remedy, ShardId};
+use slotkeeper_core::domain::{Check, FindingCode, Instant, NodeId, Remedy, ShardId};
 
 /// Maximum number of problems per cluster. The outage of a zone would otherwise flood the webhook.
 pub const PROBLEMS_MAX: usize = 32;
@@ -37,9 +37,18 @@ pub struct LastingProblem {
     pub since: Instant,
     /// Whether a person has closed or stopped the leader's plan for this finding. The leader does not repeat it then.
     pub is_declined: bool,
+    /// Why the leader cannot plan the remedy, although that is one which it follows by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
 }
 
 impl LastingProblem {
+    /// Returns whether the finding is that a node does not reply, or that another server replies in its place.
+    #[must_use]
+    pub const fn is_absence(&self) -> bool {
+        matches!(self.finding.name, FindingCode::Unreachable | FindingCode::OtherNode)
+    }
+
     /// Returns whether the remedy is a repair, which would also end every other problem of that kind.
     #[must_use]
     pub fn calls_for_repair(&self) -> bool {

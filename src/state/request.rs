@@ -258,6 +258,9 @@ pub struct Expectation {
     /// an unknown node in the cluster for a failed removal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removes_nodes: bool,
+    /// Whether `nodes` must also be healthy, because the request lists the whole cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_health: bool,
     /// Set if it is already known that this plan may not be enough.
     pub follow_up: Option<FollowUp>,
 }

@@ -9,12 +9,13 @@
 //! One *request* of a user, such as to add a shard, can lead to several plans. If the cluster changes before a plan
 //! starts, a *refresh* replaces that plan. If a plan does only a part of the work, a *follow-up* does the rest.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Activity, Address, Cause, CauseCode, Closure, ClusterName, Instant, PlanId, PlanState, Principal, Rollout, ShardId,
-    SharedMap, Shortfall,
+    Activity, Address, Cause, CauseCode, Closure, ClusterName, Instant, MemberId, PlanId, PlanState, Principal,
+    Rollout, ShardId, SharedMap, Shortfall,
 };
 
 use super::{Cluster, LastingProblem, PlanRecord};
@@ -22,7 +23,7 @@ use super::{Cluster, LastingProblem, PlanRecord};
 /// Number of recent transitions to keep. A typical plan produces five between its proposal and its end.
 const RETAINED: u64 = 1024;
 
-/// A state change in a cluster.
+/// A state change in a cluster or in the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transition {
     /// Consecutive sequence number, starting at 1.
@@ -31,8 +32,8 @@ pub struct Transition {
     pub at: Instant,
     /// The principal that submitted the command.
     pub by: Principal,
-    /// The cluster name.
-    pub cluster: ClusterName,
+    /// The cluster name, or `None` for a change of the group.
+    pub cluster: Option<ClusterName>,
     /// What has changed.
     pub change: StateChange,
 }
@@ -74,6 +75,24 @@ pub enum StateChange {
     ProblemBegan(LastingProblem),
     /// Such a problem is gone.
     ProblemEnded(LastingProblem),
+    /// The leader cannot plan the remedy of a problem.
+    ProblemStuck(LastingProblem),
+    /// The primary of a shard runs without the keys that the shard had.
+    KeysLost {
+        /// The shard.
+        shard: ShardId,
+        /// The address of its primary.
+        primary: Address,
+    },
+    /// A member of the group has fallen silent, or has ceased to be.
+    Member {
+        /// The member.
+        id: MemberId,
+        /// Its peer address.
+        address: String,
+        /// Whether it is silent now.
+        is_silent: bool,
+    },
     /// The servers have replaced a primary without a plan.
     Failover {
         /// The shard.
@@ -128,13 +147,43 @@ impl Transitions {
     pub(super) fn record(&mut self, before: &Cluster, after: &Cluster, at: Instant, by: &Principal) {
         let mut changes = list_failovers(before, after);
         changes.extend(list_problem_changes(before, after));
+        if after.key_losses > before.key_losses {
+            for (shard, count) in &after.key_counts {
+                if let Some(primary) = before.find_key_loss(shard, count) {
+                    changes.push(StateChange::KeysLost { shard: shard.clone(), primary });
+                }
+            }
+        }
         for (_, old, new) in before.plans.differences(&after.plans, Arc::ptr_eq) {
             if let Some(new) = new {
                 changes.extend(list_plan_changes(after, old.map(Arc::as_ref), new));
             }
         }
         for change in changes {
-            self.push(Transition { seq: self.last_seq + 1, at, by: by.clone(), cluster: after.name.clone(), change });
+            self.push(Transition {
+                seq: self.last_seq + 1,
+                at,
+                by: by.clone(),
+                cluster: Some(after.name.clone()),
+                change,
+            });
+        }
+    }
+
+    /// Compares the silent members before and after a command, and appends a transition for each change.
+    pub(super) fn record_members(
+        &mut self,
+        before: &BTreeMap<MemberId, String>,
+        after: &BTreeMap<MemberId, String>,
+        at: Instant,
+        by: &Principal,
+    ) {
+        for (id, address) in before.iter().chain(after) {
+            let is_silent = after.contains_key(id);
+            if is_silent != before.contains_key(id) {
+                let change = StateChange::Member { id: *id, address: address.clone(), is_silent };
+                self.push(Transition { seq: self.last_seq + 1, at, by: by.clone(), cluster: None, change });
+            }
         }
     }
 
@@ -171,8 +220,12 @@ fn list_problem_changes(before: &Cluster, after: &Cluster) -> Vec<StateChange> {
         }
     }
     for new in &after.problems {
-        if before.problems.iter().all(|old| old.subject != new.subject) {
-            changes.push(StateChange::ProblemBegan(new.clone()));
+        match before.problems.iter().find(|old| old.subject == new.subject) {
+            None => changes.push(StateChange::ProblemBegan(new.clone())),
+            Some(old) if old.obstacle.is_none() && new.obstacle.is_some() => {
+                changes.push(StateChange::ProblemStuck(new.clone()));
+            }
+            Some(_) => {}
         }
     }
     changes
@@ -251,7 +304,7 @@ mod tests {
         for seq in 1..=1030 {
             let at = Instant(seq);
             let change = StateChange::StartRefused { plan: id("p-1"), reason: String::new() };
-            queue.push(Transition { seq, at, by: Principal::program(id("ops")), cluster: id("main"), change });
+            queue.push(Transition { seq, at, by: Principal::program(id("ops")), cluster: None, change });
         }
         assert_eq!(queue.entries.len(), 1024);
         let next = [0, 6, 1029, 1030].map(|seq| queue.next_after(seq).map(|next| next.seq));

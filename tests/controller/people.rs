@@ -15,6 +15,7 @@ use crate::world::{Answer, SentRequest, World};
 
 /// How long the operator on call takes to react. Each further attempt takes twice as long.
 const ON_CALL_DELAY_S: u64 = 600;
+const STALE_REVIEW_DELAY_S: u64 = 60;
 const ON_CALL_ATTEMPTS: u32 = 4;
 const RESUME_ATTEMPTS: u32 = 2;
 const RESTART_S: u64 = 20;
@@ -83,7 +84,7 @@ impl World {
                 let task = self.cancel(is_known).pop();
                 self.schedule(ON_CALL_DELAY_S, task.unwrap_or(Task::Unblock { plan, attempt: 0 }));
             }
-            "problem.began" => self.page_on_call(),
+            "problem.began" | "problem.needs_person" => self.page_on_call(),
             "problem.ended" if self.records().cluster.problems.is_empty() => {
                 self.journal.borrow_mut().remedies = 0;
                 self.journal.borrow_mut().was_remedy_accepted = None;
@@ -177,6 +178,7 @@ impl World {
                 sent[field] = json!(self.find_request(other)?.1);
             }
         }
+        let nodes = self.records().nodes.clone();
         let reply = self.call(by, "POST", "/plans", sent).await;
         let has_failures = reply.body["failures"].as_array().is_some_and(|shortfalls| !shortfalls.is_empty());
         let answer = match reply.body["plan"]["id"].as_str() {
@@ -193,7 +195,7 @@ impl World {
                 self.cover("limit", limit);
             }
         }
-        self.journal.borrow_mut().requests.push(SentRequest { name, by, body, answer: answer.clone() });
+        self.journal.borrow_mut().requests.push(SentRequest { name, by, body, answer: answer.clone(), nodes });
         Some(answer)
     }
 
@@ -209,11 +211,22 @@ impl World {
             }
         }
         let nodes_before = self.records().nodes.clone();
+        // A request means something else once another node has taken an address that it names.
+        let nodes_at_first =
+            journal().requests.iter().find(|request| request.name == name).map(|sent| sent.nodes.clone());
+        let text = body.to_string();
+        let mut named = nodes_at_first.iter().flatten().filter(|node| text.contains(&node.address));
+        let has_new_meaning =
+            named.any(|old| nodes_before.iter().any(|new| new.address == old.address && new.id != old.id));
         let Some(Answer::Plan(repeated)) = self.propose(by, format!("{name}-again"), body).await else { return };
         self.cover("verb", "repeat");
         let Some(first) = self.member.api.get::<Outcome>(&format!("/plans/{plan}/outcome")).await else { return };
         let Some(second) = self.member.api.get::<Outcome>(&format!("/plans/{repeated}/outcome")).await else { return };
-        if !first.is_final() && first.plan.id != second.plan.id && nodes_before == self.records().nodes {
+        if !first.is_final()
+            && first.plan.id != second.plan.id
+            && nodes_before == self.records().nodes
+            && !has_new_meaning
+        {
             let detail = format!("{plan} is unfinished, and the same request has got {repeated}");
             self.report(5, "repeated-request-is-another", &detail);
         }
@@ -258,6 +271,14 @@ impl World {
             return self.schedule(1, Task::Review { plan: id });
         };
         if !plan.state.is("proposed") {
+            // The page of a superseded plan leads to its successor.
+            let records = self.records();
+            let next = records.plans.values().find(|next| next.plan.supersedes.as_ref() == Some(&id));
+            let next = next.map(|next| next.plan.id.clone());
+            drop(records);
+            if let Some(plan) = next.filter(|next| !self.journal.borrow().has_announced("plan.awaiting_review", next)) {
+                self.schedule(1, Task::Review { plan });
+            }
             return;
         }
         let body = json!({"digest": plan.digest, "acks": plan.required_acks});
@@ -267,14 +288,23 @@ impl World {
         if !reply.is_success() {
             self.journal.borrow_mut().approvals.retain(|plan| plan.id != id);
         }
-        if reply.status.is_server_error() {
+        if reply.status.is_server_error() || reply.code() == "plan-state" {
             self.schedule(1, Task::Review { plan: id });
+        } else if reply.code() == "plan-stale" {
+            self.review_successor(id);
         }
         // The callers of maintenances poll, so they notice an approval at once.
         for task in self.cancel(|task| matches!(task, Task::Maintain { calls: 1.., .. })) {
             if let Task::Maintain { server, leaves, is_granted, .. } = task {
                 self.schedule(1, Task::Maintain { server, leaves, is_granted, calls: 0 });
             }
+        }
+    }
+
+    /// A reviewer who finds a plan stale looks at it once more, by when the leader has usually replaced it.
+    fn review_successor(&self, plan: String) {
+        if self.journal.borrow_mut().stale_reviews.insert(plan.clone()) {
+            self.schedule(STALE_REVIEW_DELAY_S, Task::Review { plan });
         }
     }
 

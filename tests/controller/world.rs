@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::api::{CLUSTER, Outcome, Plan};
+use crate::api::{CLUSTER, Node, Outcome, Plan};
 use crate::clock::Clock;
 use crate::member::{Member, Notification};
 use crate::model::{SERVER_COUNT, ServerNumber, Servers, make_address};
@@ -33,6 +33,8 @@ pub struct World {
 /// What the people have done and been told.
 #[derive(Default)]
 pub struct Journal {
+    /// The plans that a reviewer has found stale.
+    pub stale_reviews: BTreeSet<String>,
     pub requests: Vec<SentRequest>,
     /// The plans as the reviewer saw them.
     pub approvals: Vec<Plan>,
@@ -63,6 +65,8 @@ pub struct SentRequest {
     pub by: Person,
     pub body: Value,
     pub answer: Answer,
+    /// The nodes at that time.
+    pub nodes: Vec<Node>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -180,6 +184,14 @@ impl Journal {
     /// Returns whether the webhook has had a message of this type about `plan`.
     pub fn has_announced(&self, kind: &str, plan: &str) -> bool {
         self.notifications.iter().any(|notification| notification.kind == kind && notification.field("plan") == plan)
+    }
+
+    /// Returns whether a reviewer has been sent the plan, or an equal one whose page leads to it.
+    pub fn has_asked_for_review(&self, records: &Records, plan: &Plan) -> bool {
+        let equal = plan.supersedes.as_ref().and_then(|id| records.plans.get(id)).map(|old| &old.plan);
+        let equal = equal.filter(|old| old.actions == plan.actions && old.required_acks == plan.required_acks);
+        self.has_announced("plan.awaiting_review", &plan.id)
+            || equal.is_some_and(|old| self.has_asked_for_review(records, old))
     }
 
     pub fn find_newest_list(&self) -> Option<&SentRequest> {

@@ -25,7 +25,8 @@ fn adding_fourth_primary_moves_a_quarter_of_the_slots() {
     let mut cluster = three_primaries();
     add(&mut cluster, "new-1");
     let (lost, limits) = (BTreeSet::new(), DriverKind::Redis.default_limits());
-    let input = Input { table: &cluster.table, shards: &cluster.shards, lost: &lost, statistics: None };
+    let input =
+        Input { table: &cluster.table, shards: &cluster.shards, lost: &lost, statistics: None, assigns_at_once: false };
     let body = plan(&input, BALANCE, &limits).expect("feasible");
     check(&input, BALANCE, &limits, &body).expect("the plan is valid");
     // One receiver with three donors adds ⌈3/2⌉ ranges.
@@ -40,7 +41,8 @@ fn combined_add_and_drain_can_be_reverted() {
     add(&mut cluster, "new-2");
     cluster.shards[1].state = ShardState::Draining;
     let (lost, limits) = (BTreeSet::new(), DriverKind::Cache.default_limits());
-    let input = Input { table: &cluster.table, shards: &cluster.shards, lost: &lost, statistics: None };
+    let input =
+        Input { table: &cluster.table, shards: &cluster.shards, lost: &lost, statistics: None, assigns_at_once: false };
     let body = plan(&input, BALANCE, &limits).expect("feasible");
     check(&input, BALANCE, &limits, &body).expect("the plan is valid");
     // The drained slots and the other shards' surplus fill two new shards of 4096 slots each.

@@ -173,6 +173,16 @@ pub trait NodeAdmin: Send + Sync {
         actions: &'a [ActionKind],
     ) -> BoxFuture<'a, Vec<NodesError>>;
 
+    /// Checks that a server which a repair takes back is as compatible with the cluster as a new one must be. The
+    /// arguments are those of [`Self::check_membership`].
+    fn check_returning<'a>(
+        &'a self,
+        topology: &'a Topology,
+        planned: &'a Topology,
+        survey: &'a Survey,
+        node: &'a NodeId,
+    ) -> BoxFuture<'a, Result<(), NodesError>>;
+
     /// Sends `CLUSTER MEET` to `peers`, which have an outdated address for `node`, with the address in `survey`. Does
     /// not wait for the handshake. Idempotent.
     fn introduce<'a>(

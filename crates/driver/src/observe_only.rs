@@ -121,6 +121,16 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
         Box::pin(std::future::ready(Vec::new()))
     }
 
+    fn check_returning<'a>(
+        &'a self,
+        _: &'a Topology,
+        _: &'a Topology,
+        _: &'a Survey,
+        _: &'a NodeId,
+    ) -> BoxFuture<'a, Result<(), NodesError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     fn check_repair<'a>(
         &'a self,
         _: &'a Topology,

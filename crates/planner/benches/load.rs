@@ -234,7 +234,8 @@ fn plans(skew: usize, seed: u64) -> Vec<Row> {
     for shards in SHARDS {
         for (kind, event) in EVENTS {
             let Cluster { table, shards: all } = &Cluster::new(shards, kind);
-            let input = Input { table, shards: all, lost: &lost, statistics: Some(&statistics) };
+            let input =
+                Input { table, shards: all, lost: &lost, statistics: Some(&statistics), assigns_at_once: false };
             let started = cpu_ms();
             let body = plan(&input, goal, &limits).expect("feasible");
             let cpu_ms = cpu_ms() - started;

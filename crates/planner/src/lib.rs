@@ -83,6 +83,9 @@ pub struct Input<'a> {
     pub lost: &'a BTreeSet<ShardId>,
     /// Per-slot statistics, if available.
     pub statistics: Option<&'a Statistics>,
+    /// Whether a shard gets all unserved slots of one source in one action, however low `slots_per_move` is. Only
+    /// external movers gain from small assignments.
+    pub assigns_at_once: bool,
 }
 
 /// Plans the slot moves that reach `goal` and groups them into waves (sets of actions that can run concurrently).

@@ -19,6 +19,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30 * 60);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Situation {
     mode: HealingMode,
+    has_maintenance: bool,
     problems: BTreeSet<(ProblemSubject, FindingCode, Option<Treatment>)>,
 }
 
@@ -28,7 +29,7 @@ impl Situation {
         for LastingProblem { subject, finding, .. } in &cluster.problems {
             problems.insert((subject.clone(), finding.name, Treatment::of(finding)));
         }
-        Self { mode: cluster.policy.healing, problems }
+        Self { mode: cluster.policy.healing, has_maintenance: !cluster.maintenance.is_empty(), problems }
     }
 }
 
@@ -64,6 +65,11 @@ impl Attempts {
         true
     }
 
+    /// Returns whether the attempt that has just begun repeats the one before it.
+    pub(super) fn is_repetition(&self) -> bool {
+        self.backoff > BACKOFF_MIN
+    }
+
     /// Counts the wait before the next attempt from now.
     pub(super) fn restart_wait(&mut self) {
         self.retry_at = Instant::now() + self.backoff;
@@ -95,7 +101,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn leader_that_inherits_a_plan_backs_off() {
-        let situation = Situation { mode: HealingMode::Automatic, problems: BTreeSet::new() };
+        let situation = Situation { mode: HealingMode::Automatic, has_maintenance: false, problems: BTreeSet::new() };
         let mut attempts = Attempts::new(Instant::now());
         assert!(matches!(attempts.note_situation(Treatment::Repair, situation.clone()), SituationChange::None));
         for wait_secs in [15, 30, 60] {

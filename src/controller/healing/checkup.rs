@@ -4,11 +4,11 @@
 //! whole. A Redis cluster is judged by a *survey*, in which the leader reads every node's view of the cluster. Caches
 //! and workers are judged by the recorded results of their health probes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Address, Check, Condition, Drift, Exposure, Finding, FindingCode, HealthStatus, Node, NodeState, Remedy, Topology,
-    TopologyShard,
+    Address, Check, Condition, Drift, Exposure, Finding, FindingCode, HealthStatus, Node, NodeState, Remedy, ShardId,
+    SlotSet, Topology, TopologyShard,
 };
 use slotkeeper_driver::nodes::Survey;
 use slotkeeper_planner as planner;
@@ -21,6 +21,8 @@ use crate::controller::{Cluster, ProblemSubject};
 pub struct Checkup {
     /// The most urgent finding for each subject.
     pub findings: BTreeMap<ProblemSubject, Check>,
+    /// The subjects of those findings that are normal for some minutes, such as the copy to one of several replicas.
+    pub slow: BTreeSet<ProblemSubject>,
     /// Why the leader must not propose a plan now.
     pub restraint: Option<Restraint>,
 }
@@ -34,6 +36,17 @@ pub enum Restraint {
     ForeignReshard,
     /// A repair would act on a node in maintenance.
     Maintenance,
+}
+
+impl Restraint {
+    /// Says why the leader plans nothing.
+    pub const fn describe(self) -> &'static str {
+        match self {
+            Self::PartialView => "it reaches at most half of the primaries, and may itself be cut off",
+            Self::ForeignReshard => "a repair would move back the slots that another tool has moved",
+            Self::Maintenance => "a repair would act on a node in maintenance",
+        }
+    }
 }
 
 impl Checkup {
@@ -50,7 +63,7 @@ impl Checkup {
                 findings.insert(ProblemSubject::Node(id.clone()), describe_outage(cluster, node));
             }
         }
-        Self { findings, restraint: None }
+        Self { findings, ..Self::default() }
     }
 
     /// Judges a Redis cluster by a survey. `drift` includes the unhealthy nodes, and has the most urgent item first.
@@ -62,17 +75,6 @@ impl Checkup {
             if let Some(report) = survey.report(&shard.primary.id) {
                 primary_facts.insert(shard.primary.id.clone(), report.facts.clone());
             }
-        }
-
-        // A leader that reaches at most half of the primaries may itself be cut off. It reports only that, instead of
-        // one finding for each node.
-        let reached = owners.iter().filter(|shard| primary_facts.contains_key(&shard.primary.id)).count();
-        let is_view_partial = !owners.is_empty() && 2 * reached <= owners.len();
-        if is_view_partial && let Some(first) = drift.first() {
-            let text = format!("the leader reaches only {reached} of {} primaries: {first}", owners.len());
-            let finding = Check { text, ..describe_drift(first) };
-            let findings = BTreeMap::from([(ProblemSubject::Cluster, finding)]);
-            return Self { findings, restraint: Some(Restraint::PartialView) };
         }
 
         let mut findings = BTreeMap::new();
@@ -98,7 +100,54 @@ impl Checkup {
             };
             findings.insert(ProblemSubject::Redundancy(shard.id.clone()), finding);
         }
-        Self { findings, restraint: find_restraint(cluster, drift) }
+        let mut checkup = Self { findings, slow: BTreeSet::new(), restraint: find_restraint(cluster, drift) };
+        for shard in &owners {
+            checkup.add_copies(cluster, shard, survey);
+        }
+
+        // A leader that reaches at most half of the primaries may itself be cut off. It reports only that, instead of
+        // one finding for each node. The others still count towards their grace periods.
+        let reached = owners.iter().filter(|shard| primary_facts.contains_key(&shard.primary.id)).count();
+        let is_view_partial = !owners.is_empty() && 2 * reached <= owners.len();
+        if is_view_partial && let Some(first) = drift.first() {
+            let text = format!("the leader reaches only {reached} of {} primaries: {first}", owners.len());
+            checkup.findings.insert(ProblemSubject::Cluster, Check { text, ..describe_drift(first) });
+            checkup.restraint = Some(Restraint::PartialView);
+        }
+        checkup
+    }
+
+    /// Adds the replicas of `shard` that are receiving a full copy. A copy that fails begins again at once, so only its
+    /// duration shows a fault. Until it ends, the replica cannot take over.
+    fn add_copies(&mut self, cluster: &Cluster, shard: &TopologyShard, survey: &Survey) {
+        let mut reports = shard.replicas.iter().filter_map(|replica| survey.report(&replica.id));
+        let has_linked_replica = reports.any(|report| report.facts.is_linked_replica());
+        for replica in &shard.replicas {
+            let is_copying =
+                survey.nodes.get(&replica.id).is_some_and(|node| node.condition() == Condition::Synchronizing);
+            // The rollout that adds a replica reports on its first copy.
+            let is_new = cluster.list_rollouts().any(|record| record.changes_node(&replica.id));
+            let subject = ProblemSubject::Node(replica.id.clone());
+            if !is_copying || is_new || cluster.may_be_down(&replica.id) || self.findings.contains_key(&subject) {
+                continue;
+            }
+            if has_linked_replica {
+                self.slow.insert(subject.clone());
+            }
+            self.findings.insert(subject, describe_drift(&describe_long_copy(replica, &shard.id)));
+        }
+    }
+}
+
+/// Describes a replica whose full copy has lasted long enough to be a problem.
+pub fn describe_long_copy(replica: &Node, shard: &ShardId) -> Drift {
+    let detail = "it has yet to finish a full copy of its primary's data, and cannot take over".to_owned();
+    Drift {
+        finding: Finding::Unhealthy { node: replica.to_string(), detail },
+        node: Some(replica.id.clone()),
+        shard: Some(shard.clone()),
+        slots: SlotSet::new(),
+        remedy: Remedy::InspectSync,
     }
 }
 

@@ -27,7 +27,9 @@ mod tracker;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Activity, ClusterName, Goal, HealingMode, LoadMetric, PlanState, Remedy, Tolerance};
+use slotkeeper_core::domain::{
+    Activity, ClusterName, FindingCode, Goal, HealingMode, LoadMetric, PlanState, Remedy, Tolerance,
+};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -36,8 +38,8 @@ use self::checkup::{Checkup, Restraint};
 pub use self::tracker::Treatment;
 use self::tracker::{ProblemTracker, ProblemUpdate};
 use super::{
-    Caller, Cluster, ControlError, Controller, LastingProblem, Op, Patch, PlanRecord, Repair, Request, RequestKind,
-    Submission,
+    Caller, Cluster, ControlError, Controller, LastingProblem, Op, Patch, PlanRecord, ProblemSubject, Repair, Request,
+    RequestKind, Submission,
 };
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -99,12 +101,12 @@ impl Healer {
         self.record_problems(cluster, &checkup).await?;
         // A leader that misses most primaries may itself be cut off, so it neither proposes nor ends a plan.
         let may_be_cut_off = checkup.restraint == Some(Restraint::PartialView);
-        if !is_surveyed || may_be_cut_off {
+        if !is_surveyed {
             return Ok(());
         }
 
         let cluster = self.controller.cluster(&self.cluster)?;
-        for own in list_own_plans(&cluster).filter(|own| own.is_open()) {
+        for own in list_own_plans(&cluster).filter(|own| own.is_open() && !may_be_cut_off) {
             if let Some(reason) = Box::pin(self.find_reason_to_withdraw(&cluster, &checkup, own)).await {
                 let op = Op::Withdraw { cluster: self.cluster.clone(), plan: own.plan.id.clone() };
                 return self.submit(Some(reason), op).await;
@@ -126,15 +128,19 @@ impl Healer {
         if cluster.problems.is_empty() {
             self.attempts.forget();
         }
-        if cluster.policy.healing == HealingMode::Report || checkup.restraint.is_some() {
+        if cluster.policy.healing == HealingMode::Report {
             return Ok(());
         }
         let Some((treatment, problem)) = self.choose_problem(cluster) else { return Ok(()) };
         // A plan for a less urgent problem, such as a rebalance that waits for its window, is no obstacle.
-        if list_own_plans(cluster).any(|own| find_treatment(own) <= treatment) {
+        let mut own_plans = list_own_plans(cluster).filter(|own| !is_passed_for(cluster, own, problem));
+        if own_plans.any(|own| find_treatment(own) <= treatment) {
             // The wait before another attempt begins only when this one has ended.
             self.attempts.restart_wait();
-            return Ok(());
+            return self.explain(cluster, treatment, None).await;
+        }
+        if let Some(restraint) = checkup.restraint {
+            return self.explain(cluster, treatment, Some(restraint.describe().to_owned())).await;
         }
         if !self.attempts.begin_if_due(treatment, Situation::of(cluster)) {
             return Ok(());
@@ -146,8 +152,35 @@ impl Healer {
         let result = self.controller.requests().propose_remedy(&create_caller(None), cluster, &submission).await;
         // An attempt that has failed must back off too, so this comes before the error is returned.
         self.attempts.restart_wait();
-        if let Some(record) = result? {
-            info!(cluster = %self.cluster, plan = %record.plan.id, reason = submission.reason, "proposed a remedy");
+        let obstacle = match result {
+            Ok(Some(record)) => {
+                info!(cluster = %self.cluster, plan = %record.plan.id, reason = submission.reason, "proposed a remedy");
+                return Ok(());
+            }
+            Ok(None) => "no action that it may take would help".to_owned(),
+            Err(error) if error.is_transient() => return Err(error),
+            Err(error) => error.to_string(),
+        };
+        warn!(cluster = %self.cluster, obstacle, "could not plan a remedy");
+        // The first failure is often due to gossip that is still under way.
+        if self.attempts.is_repetition() { self.explain(cluster, treatment, Some(obstacle)).await } else { Ok(()) }
+    }
+
+    /// Records why no plan follows for the problems that call for `treatment`, or with `None` that one does.
+    async fn explain(
+        &self,
+        cluster: &Cluster,
+        treatment: Treatment,
+        obstacle: Option<String>,
+    ) -> Result<(), ControlError> {
+        for problem in cluster.problems.iter().filter(|problem| Treatment::of(&problem.finding) == Some(treatment)) {
+            // The message about such a problem has already said that a person decides.
+            let is_reshard = problem.finding.name == FindingCode::ForeignClaim;
+            // The text of an obstacle can change with every attempt, so the first one stays.
+            if problem.obstacle.is_some() != obstacle.is_some() && !is_reshard {
+                let (cluster, subject) = (self.cluster.clone(), problem.subject.clone());
+                self.submit(None, Op::ExplainProblem { cluster, subject, obstacle: obstacle.clone() }).await?;
+            }
         }
         Ok(())
     }
@@ -158,12 +191,12 @@ impl Healer {
         let mut due = Vec::new();
         for problem in cluster.problems.iter().filter(|problem| !problem.is_declined) {
             if let Some(treatment) = self.tracker.find_due_treatment(&problem.subject, self.started.elapsed())
-                && !is_left_to_others(cluster, treatment)
+                && !is_left_to_others(cluster, treatment, problem)
             {
                 due.push((treatment, problem));
             }
         }
-        due.into_iter().min_by_key(|(treatment, _)| *treatment)
+        due.into_iter().min_by_key(|(treatment, problem)| (*treatment, !is_outage(cluster, problem)))
     }
 
     /// Returns why the leader would not propose its open plan `own` now. If only the problems have changed, plans its
@@ -246,7 +279,7 @@ fn is_follow_up(cluster: &Cluster, record: &PlanRecord) -> bool {
 }
 
 /// Returns whether the work of a user may make `treatment` unnecessary.
-fn is_left_to_others(cluster: &Cluster, treatment: Treatment) -> bool {
+fn is_left_to_others(cluster: &Cluster, treatment: Treatment, problem: &LastingProblem) -> bool {
     // Only a repair is urgent. The other treatments would be planned for a cluster that is still changing.
     if treatment != Treatment::Repair && cluster.has_rollout() {
         return true;
@@ -258,11 +291,20 @@ fn is_left_to_others(cluster: &Cluster, treatment: Treatment) -> bool {
         }
         // An urgent plan restores service or redundancy, so it may be about the same problem.
         let is_running = record.state_without_interruption() == PlanState::Running(Activity::Moving);
-        if record.has_urgent_work() && (is_running || record.is_queued()) {
+        if record.has_urgent_work() && (is_running || record.is_queued()) && !is_passed_for(cluster, record, problem) {
             return true;
         }
     }
     false
+}
+
+fn is_outage(cluster: &Cluster, problem: &LastingProblem) -> bool {
+    matches!(&problem.subject, ProblemSubject::Node(node) if problem.is_absence() && cluster.serves_slots(node))
+}
+
+/// Returns whether the remedy of `problem` goes before the plan of `record`, which could wait long for a full copy.
+fn is_passed_for(cluster: &Cluster, record: &PlanRecord, problem: &LastingProblem) -> bool {
+    is_outage(cluster, problem) && !record.ends_outage && record.state.is_rolling_out()
 }
 
 fn build_request(cluster: &Cluster, treatment: Treatment, problem: &LastingProblem) -> Request {

@@ -23,6 +23,8 @@ use crate::state::PROBLEMS_MAX;
 /// How long a finding must last to become a problem. With the default node timeout, Redis ends a failover in about 20
 /// s.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// The same for a finding that is normal for some minutes.
+const SLOW_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// How long a finding must be gone before its problem ends, so that a server which keeps crashing has only one.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(10);
 /// How long another finding must last to replace that of a problem, so that one failed poll withdraws no plan.
@@ -104,9 +106,13 @@ impl ProblemTracker {
         let mut room = PROBLEMS_MAX.saturating_sub(recorded.len());
         for (subject, finding) in &checkup.findings {
             let streak = &self.streaks[subject];
+            if checkup.restraint == Some(Restraint::PartialView) && *subject != ProblemSubject::Cluster {
+                continue;
+            }
+            let grace_period = if checkup.slow.contains(subject) { SLOW_GRACE_PERIOD } else { GRACE_PERIOD };
             let is_due = match recorded.iter().find(|problem| problem.subject == *subject) {
                 Some(known) => !is_same_kind(&known.finding, finding) && now >= streak.finding_since + CHANGE_PERIOD,
-                None if room > 0 && now >= streak.since + GRACE_PERIOD => {
+                None if room > 0 && now >= streak.since + grace_period => {
                     room -= 1;
                     true
                 }
@@ -180,7 +186,7 @@ mod tests {
 
     fn find(remedy: Remedy) -> Checkup {
         let finding = Check { remedy: Some(Box::new(remedy)), ..Check::fail(FindingCode::Unreachable, "a is down") };
-        Checkup { findings: BTreeMap::from([(node(), finding)]), restraint: None }
+        Checkup { findings: BTreeMap::from([(node(), finding)]), ..Checkup::default() }
     }
 
     fn record(checkup: &Checkup) -> Vec<LastingProblem> {
@@ -191,6 +197,7 @@ mod tests {
             finding,
             since: Instant(0),
             is_declined: false,
+            obstacle: None,
         }]
     }
 

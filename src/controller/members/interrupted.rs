@@ -97,7 +97,12 @@ mod tests {
     #[test]
     fn mismatch_between_record_and_raft_is_a_pending_change() {
         let invited = |id: MemberId| (id, Invited { address: format!("m{id}:1"), token: TokenId::new("t").unwrap() });
-        let recorded = Members { highest: 6, invited: [invited(4), invited(5)].into(), removed: [2, 3].into() };
+        let recorded = Members {
+            highest: 6,
+            invited: [invited(4), invited(5)].into(),
+            removed: [2, 3].into(),
+            ..Members::default()
+        };
         let pending = |members: &[MemberId], voters: &[MemberId]| {
             let members: Vec<(MemberId, String)> = members.iter().map(|id| (*id, format!("m{id}:1"))).collect();
             find_pending(&members, &voters.iter().copied().collect(), &recorded)

@@ -137,6 +137,12 @@ impl MemberAdmin<'_> {
         members
     }
 
+    /// Returns the members whose silence has been announced, each with its peer address.
+    #[must_use]
+    pub fn list_silent(self) -> BTreeMap<MemberId, String> {
+        self.controller.read(|state| state.members.silent.clone())
+    }
+
     /// Allocates an id and a join token for a new member.
     ///
     /// # Errors

@@ -43,6 +43,17 @@ impl Identifier<'_> {
         Ok(std::iter::once(address).chain(&resolved).find_map(|at| self.cluster.find_at(at).cloned()))
     }
 
+    /// Returns whether node `id`, which has replied at `address`, is a member that no longer runs at its recorded one.
+    pub(super) async fn has_moved_to(&self, address: &Address, id: &NodeId) -> bool {
+        let Some(node) = self.cluster.nodes.get(id).filter(|_| self.cluster.has_joined(id)) else { return false };
+        // The lookup has not asked a server that it found by its address.
+        if !matches!(self.resolve(address).await, Ok(None)) {
+            return false;
+        }
+        let recorded = self.nodes.read_view(&Address::from(&node.value)).await;
+        !recorded.is_ok_and(|reading| reading.own_id() == Some(id))
+    }
+
     /// Fails if node `id` announces `address` to clients, and that address now leads to another server.
     ///
     /// A node can announce a host name besides its recorded IP address. If its pod is replaced, that name leads to the

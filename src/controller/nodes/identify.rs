@@ -50,6 +50,13 @@ impl NodeQueries<'_> {
         }
         check_requested_names(patch, &ids)?;
         let mut difference = desired::compare(cluster, patch, &ids)?;
+        let queries: Vec<_> = ids.iter().map(|(address, id)| identifier.has_moved_to(address, id)).collect();
+        let answers: Vec<bool> = stream::iter(queries).buffered(CONCURRENT_QUERIES).collect().await;
+        for (address, has_moved) in ids.keys().zip(answers) {
+            if has_moved {
+                difference.moved.push(address.clone());
+            }
+        }
 
         // Check that the new servers can join, and collect the warnings about them.
         let new: Vec<Address> = listed.into_iter().filter(|at| !cluster.nodes.contains_key(&ids[at])).collect();

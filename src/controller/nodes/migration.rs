@@ -35,7 +35,11 @@ pub(super) async fn probe_plan(
         // `returning` has the servers that were in the cluster before, under another node ID. They join with their
         // keys, which the check for a new server would refuse.
         kinds.retain(|kind| !matches!(kind, ActionKind::Join { node, .. } if facts.returning.contains(node)));
-        let errors = nodes.check_membership(&cluster.topology(), &cluster.planned_topology(), survey, &kinds).await;
+        let (topology, planned) = (cluster.topology(), cluster.planned_topology());
+        let mut errors = nodes.check_membership(&topology, &planned, survey, &kinds).await;
+        for node in &facts.returning {
+            errors.extend(nodes.check_returning(&topology, &planned, survey, node).await.err());
+        }
         facts.membership_errors = errors.iter().map(ToString::to_string).collect();
     }
 

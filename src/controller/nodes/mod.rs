@@ -23,6 +23,7 @@ pub(super) mod hold;
 mod identifier;
 mod identify;
 pub(super) mod import;
+mod key_counts;
 mod leader_call;
 pub(super) mod membership;
 pub(super) mod migration;

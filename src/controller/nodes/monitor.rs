@@ -18,11 +18,11 @@ use slotkeeper_driver::nodes::{Depth, Survey};
 use tracing::{info, warn};
 
 use super::observed::Observed;
-use super::relocation;
 use super::status::PollChange;
+use super::{key_counts, relocation};
 use crate::controller::expected::{expected_changes_between, is_progressing, remove_planned_drift};
 use crate::controller::healing::checkup::Checkup;
-use crate::controller::{Caller, ControlError, Failover, Observer, Op, ReplicaMigration};
+use crate::controller::{Caller, Cluster, ControlError, Failover, Observer, Op, ReplicaMigration};
 use crate::raft::off_thread;
 
 impl<'a> Observer<'a> {
@@ -53,11 +53,12 @@ impl<'a> Observer<'a> {
             let tolerated = if is_progressing(&before) { PollChange::View } else { PollChange::Nothing };
             let needs_survey = self.record_statuses(cluster, &polled, &poll) > tolerated;
             if !needs_survey {
-                return Ok(());
+                return self.record_key_counts(term, &before, &polled, &poll).await;
             }
         }
         let survey = inspector.nodes().survey(&polled, Depth::Views).await;
         self.record_statuses(cluster, &polled, &survey);
+        self.record_key_counts(term, &before, &polled, &survey).await?;
 
         // A rollout may have changed the topology during the survey, and that must not count as drift.
         let Ok(after) = self.controller.cluster(cluster) else { return Ok(()) };
@@ -93,6 +94,20 @@ impl<'a> Observer<'a> {
             warn!(%cluster, %error, "could not reconnect the nodes; retrying");
         }
         relocation::follow_addresses(self.controller, term, inspector.nodes(), &before, survey).await
+    }
+
+    async fn record_key_counts(
+        self,
+        term: u64,
+        cluster: &Cluster,
+        polled: &Topology,
+        poll: &Survey,
+    ) -> Result<(), ControlError> {
+        let counts = key_counts::list_changes(cluster, polled, poll);
+        if counts.is_empty() {
+            return Ok(());
+        }
+        self.submit(term, Op::ObserveKeys { cluster: cluster.name.clone(), counts }).await
     }
 
     /// Commits each failover separately. One may be rejected because it conflicts with a running rollout action, and

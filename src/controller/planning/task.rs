@@ -83,6 +83,10 @@ pub struct Difference {
     pub resumed: BTreeMap<ShardId, Resize>,
     /// The nodes that the user's file with the desired cluster neither lists nor drains. They stay in the cluster.
     pub unlisted: Vec<Address>,
+    /// Whether the request lists the whole cluster.
+    pub lists_cluster: bool,
+    /// The listed addresses at which known nodes run, which have left their recorded ones.
+    pub moved: Vec<Address>,
     /// The listed nodes that the plan removes, so that the next plan can add them in another place.
     pub rejoining: Vec<Address>,
     /// Set if the request is planned again after the rollout, because one plan may not be enough.

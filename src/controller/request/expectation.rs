@@ -26,6 +26,7 @@ pub(super) fn derive_expectation(cluster: &Cluster, difference: &Difference) -> 
     }
     Some(Expectation {
         nodes: difference.listed.clone(),
+        needs_health: difference.lists_cluster,
         follow_up: difference.follow_up,
         removes_nodes: !difference.node_actions.removals.is_empty(),
         ..Expectation::default()

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::Rejection;
+use slotkeeper_core::domain::{PlanState, Rejection, ShortfallCode};
 
 use super::expectation::{derive_expectation, tolerate_drift};
 use super::{Attempt, ChangeResult, Commit, StartMode, reuse};
@@ -53,7 +53,14 @@ impl Attempt<'_> {
         if changes.is_empty() {
             return Ok(());
         }
-        let op = Op::Change { cluster: cluster.name.clone(), changes: changes.to_vec() };
+        let mut changes = changes.to_vec();
+        for change in &mut changes {
+            // The review of a plan vouches for a new address. A change without a plan is authorized again.
+            if let Change::SetNode { verified, .. } = change {
+                *verified |= cluster.policy.approvals > 0;
+            }
+        }
+        let op = Op::Change { cluster: cluster.name.clone(), changes };
         match self.controller.dry_run_op(self.caller, op) {
             // A rollout is no obstacle, because the changes take effect only when their plan starts.
             Ok(_) | Err(Rejection::RolloutActive { .. }) => Ok(()),
@@ -121,6 +128,12 @@ impl Attempt<'_> {
         if self.commit == Commit::Passing && !failed.is_empty() {
             return Err(Rejection::conflict(format!("a new plan would fail its checks: {}", failed.join("; "))).into());
         }
+        if self.commit == Commit::Passing
+            && let Some(earlier) = find_futile_repair(&cluster, &record)
+        {
+            let reason = format!("plan {} has run the same actions, and the fault remains", earlier.plan.id);
+            return Err(Rejection::conflict(reason).into());
+        }
         let op = Op::Propose { cluster: cluster.name.clone(), request, derivation, plan };
         Box::pin(self.commit_proposal(cluster, op, Arc::new(record))).await
     }
@@ -175,6 +188,27 @@ impl Attempt<'_> {
             has_flushed_nodes: false,
         }
     }
+}
+
+/// Returns the last rollout, if it has made the same repairs as the plan of `new` would, without effect. A person can
+/// still ask for them again.
+fn find_futile_repair<'a>(cluster: &'a Cluster, new: &PlanRecord) -> Option<&'a Arc<PlanRecord>> {
+    let ended_at = |record: &PlanRecord| record.rollout.as_ref()?.ended_at;
+    let last =
+        cluster.plans.values().filter(|record| ended_at(record).is_some()).max_by_key(|record| ended_at(record))?;
+    let has_failed = match &new.derivation.previous {
+        Some(Previous::Finished(id)) => *id == last.plan.id,
+        // A problem that is newer than the rollout is another fault of the same kind.
+        None if new.plan.author.is_system() => {
+            let mut problems = cluster.problems.iter().filter(|problem| problem.calls_for_repair());
+            last.state == PlanState::Failed(ShortfallCode::Drift)
+                && problems.all(|problem| Some(problem.since) < ended_at(last))
+        }
+        _ => false,
+    };
+    let has_run_all = last.rollout.as_ref().is_some_and(|rollout| rollout.obsolete.is_empty());
+    let is_same = new.plan.body.has_repairs() && last.plan.body.actions == new.plan.body.actions;
+    (has_failed && has_run_all && is_same).then_some(last)
 }
 
 /// Returns whether a rollout of `initial` has another direction in `latest`.

@@ -55,6 +55,12 @@ enum Step {
     Abort,
 }
 
+impl Step {
+    const fn is_before_turn(self) -> bool {
+        matches!(self, Self::RefreshEarly | Self::RefreshLater)
+    }
+}
+
 /// Spawns a task for each step that is due while this member is the leader. Never returns.
 pub(in crate::controller) async fn queue_loop(controller: &Controller) {
     let mut leading = controller.leading();
@@ -115,15 +121,13 @@ fn list_due_steps(cluster: &Cluster, now: domain::Instant) -> Vec<(Step, &Arc<Pl
     // starts.
     let mut is_behind_next = false;
     for open in cluster.list_waiting_plans().into_iter().filter(|open| open.is_kept_fresh()) {
-        if is_judging && !open.ends_outage {
-            continue;
-        }
         let Some(step) = choose_start_or_refresh(cluster, open, now) else { continue };
-        if has_turn(cluster, open) && !is_behind_next {
+        let is_held = is_behind_next || (is_judging && !open.ends_outage);
+        if has_turn(cluster, open) && !is_held {
             steps.push((step, open));
             is_behind_next = !cluster.lets_others_pass(open);
         } else if step == Step::Refresh {
-            let is_change_near = is_behind_next || is_change_near(cluster, open);
+            let is_change_near = is_held || is_change_near(cluster, open);
             steps.push((if is_change_near { Step::RefreshLater } else { Step::RefreshEarly }, open));
         }
     }
@@ -201,6 +205,7 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
     if !stays_due(controller, name, step, plan).await {
         return;
     }
+    let mut failing_since = Instant::now();
     loop {
         let Err(failure) = try_step(controller, name, step, record).await else { return };
         let Ok(cluster) = controller.cluster(name) else { return };
@@ -210,7 +215,11 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
             return sleep(RETRY_DELAY).await;
         }
         let reason = failure.error.to_string();
-        match choose_reaction(step, record, &failure, started.elapsed()) {
+        // A plan has time until its turn, so it outlasts a trouble that people already know of.
+        if step.is_before_turn() && failure.may_pass && has_known_trouble(&cluster) {
+            failing_since = Instant::now();
+        }
+        match choose_reaction(step, record, &failure, failing_since.elapsed()) {
             Reaction::WaitForServers => {
                 // Record once why the start is delayed, so that users can see what the plan waits for.
                 let current = &cluster.plans[plan];
@@ -243,22 +252,26 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
 
 /// What the leader does after a start or a refresh has failed.
 enum Reaction {
-    /// An obstacle on the servers can go away, such as a restarting node. Once the plan is next, the leader retries only
-    /// for [`RETRY_TIMEOUT`], so that no plan starts hours after anyone expected it.
+    /// An obstacle on the servers can go away, such as a restarting node. The leader retries only for
+    /// [`RETRY_TIMEOUT`], so that no plan starts hours after anyone expected it.
     WaitForServers,
-    /// The controller has a temporary error, such as a missing leader, or the work that goes first may remove the
-    /// obstacle.
+    /// The controller has a temporary error, such as a missing leader, or other work has changed the cluster during
+    /// the refresh.
     Retry,
     /// The failure is recorded in the plan, which then no longer starts by itself.
     GiveUp,
 }
 
+fn has_known_trouble(cluster: &Cluster) -> bool {
+    let is_rollout_waiting = cluster.list_rollouts().any(|record| record.effective_cause().is_some());
+    is_rollout_waiting || !cluster.problems.is_empty() || !cluster.maintenance.is_empty()
+}
+
 fn choose_reaction(step: Step, record: &PlanRecord, failure: &StartFailure, elapsed: Duration) -> Reaction {
     let timeout = if is_remedy(record) { REMEDY_TIMEOUT } else { RETRY_TIMEOUT };
-    let is_before_turn = matches!(step, Step::RefreshEarly | Step::RefreshLater);
-    if failure.may_pass && (is_before_turn || elapsed < timeout) {
+    if failure.may_pass && elapsed < timeout {
         Reaction::WaitForServers
-    } else if is_before_turn || failure.error.is_transient() {
+    } else if (step.is_before_turn() && elapsed < SETTLE_TIME) || failure.error.is_transient() {
         Reaction::Retry
     } else {
         Reaction::GiveUp

@@ -80,8 +80,8 @@ impl Requests<'_> {
                 (DriftScope::Ignored, false) => false,
                 (_, false) => breaks_goal(&cluster, &expectation, item, &drift),
             };
-            if is_harmful {
-                shortfalls.push(ShortfallCode::Drift.with(item.to_string()));
+            if is_harmful || (expectation.needs_health && spoils_list(&cluster, &expectation, item)) {
+                shortfalls.push(ShortfallCode::Drift.with(item.to_string()).with_remedy_of(Some(item)));
             }
             // Drift of a requested node may be the cause of another shortfall, even if it is not one itself.
             let is_expected_node = item.node.as_ref().is_some_and(|node| expectation.nodes.contains(node));
@@ -141,11 +141,13 @@ fn find_outages(
         None => serves_all_slots(cluster, drift),
     };
     if !is_serving {
-        shortfalls.push(ShortfallCode::NotServing.with("the cluster does not serve all of its slots"));
+        let shortfall = ShortfallCode::NotServing.with("the cluster does not serve all of its slots");
+        shortfalls.push(shortfall.with_remedy_of(drift.first()));
     }
     for id in &expectation.nodes {
         if is_down(cluster, drift, id) {
-            shortfalls.extend(cluster.describe_listed_outage(id));
+            let cause = drift.iter().find(|item| item.node.as_ref() == Some(id));
+            shortfalls.extend(cluster.describe_listed_outage(id).map(|shortfall| shortfall.with_remedy_of(cause)));
         }
     }
     // Another plan may have removed a requested node. That is no shortfall if a new node has its address.
@@ -218,6 +220,17 @@ fn is_down(cluster: &Cluster, drift: &[Drift], node: &NodeId) -> bool {
 /// Returns whether `drift` has an item about `node` with one of `codes`.
 fn has_drift(drift: &[Drift], node: &NodeId, codes: &[FindingCode]) -> bool {
     drift.iter().any(|item| item.node.as_ref() == Some(node) && codes.contains(&item.code()))
+}
+
+/// Returns whether `item` keeps a listed server from working, even if it is older than the request. A node that is down
+/// has a shortfall of its own.
+fn spoils_list(cluster: &Cluster, expectation: &Expectation, item: &Drift) -> bool {
+    let is_listed =
+        item.node.as_ref().is_some_and(|node| expectation.nodes.contains(node) && !cluster.is_reserved(node));
+    let is_down = matches!(item.code(), FindingCode::Unreachable | FindingCode::OtherNode);
+    // Gossip ends some drift by itself, and a rollout causes some.
+    let may_pass = matches!(item.remedy, Remedy::Wait(_)) || cluster.has_rollout();
+    is_listed && !is_down && !may_pass
 }
 
 /// Returns whether `item` undoes what a plan achieves: it is new, and changes who is a member, in which shard, or who

@@ -6,6 +6,8 @@
 //!   cluster.
 //! - A request to add a shard waits, so its plan is made for the cluster that the rollout will leave.
 
+use slotkeeper_core::domain::{ActionKind, PlanBody};
+
 use super::Attempt;
 use crate::controller::planning::task::{Strategy, Task};
 use crate::controller::{Cluster, ControlError, FollowUp};
@@ -32,7 +34,9 @@ impl Attempt<'_> {
                 Ok(task)
             }
             // The whole request is urgent, for example because it adds a replica.
-            Ok(Some(plan)) if !asks_for_moves && changed_cluster.is_urgent(&plan.body) => Ok(task),
+            Ok(Some(plan)) if !asks_for_moves && changed_cluster.is_urgent(&plan.body) && !founds_shard(&plan.body) => {
+                Ok(task)
+            }
             // The request only edits the record of nodes and shards, so it takes effect at once. Draining a replica of
             // a cache is an example.
             Ok(None) if !asks_for_moves && !changed_cluster.has_same_members(cluster) && may_overtake => Ok(task),
@@ -44,4 +48,9 @@ impl Attempt<'_> {
             }
         }
     }
+}
+
+/// Returns whether the plan joins a primary. Without moves, that is one which a rollout has yet to join itself.
+fn founds_shard(body: &PlanBody) -> bool {
+    body.actions.iter().any(|action| matches!(action.kind, ActionKind::Join { replica_of: None, .. }))
 }

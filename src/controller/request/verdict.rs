@@ -44,6 +44,7 @@ impl Requests<'_> {
         let shards = list_concerned_shards(record);
         let started = Instant::now();
         let mut has_tried_repair = false;
+        let has_skipped = record.rollout.as_ref().is_some_and(|rollout| rollout.obsolete.values().any(|ran| !ran));
         loop {
             let Assessment { mut shortfalls, can_repair, timeout } =
                 self.find_shortfalls(name, expectation, scope, shards.as_ref()).await?;
@@ -56,7 +57,9 @@ impl Requests<'_> {
                 Some(FollowUp::Remainder) => true,
                 // The plan was a repair, which can bring further faults to light, such as keys that a promoted replica
                 // has in slots of other shards.
-                Some(FollowUp::Repair) => is_repair_due && !shortfalls.is_empty(),
+                Some(FollowUp::Repair) => {
+                    (has_skipped && !has_tried_repair) || (is_repair_due && !shortfalls.is_empty())
+                }
                 // The plan should have been enough, so only a fault that a repair can end is worth another plan.
                 None => is_repair_due && can_repair,
             };

@@ -71,7 +71,13 @@ fn reviewed_plan(cluster: &Cluster, kind: &ActionKind) -> Plan {
     plan.body.actions = vec![Action { id: ActionId(1), kind: kind.clone() }];
     plan.base.fingerprint = cluster.fingerprint(&plan.body.moved_slots());
     plan.checks = checks(&ReviewInput {
-        input: Input { table: &cluster.table, shards: &shards(cluster), lost: &BTreeSet::new(), statistics: None },
+        input: Input {
+            table: &cluster.table,
+            shards: &shards(cluster),
+            lost: &BTreeSet::new(),
+            statistics: None,
+            assigns_at_once: false,
+        },
         nodes: &BTreeMap::new(),
         moving: 0,
         notes: &[],

@@ -17,6 +17,7 @@ impl Scheduler<'_> {
         let mut concurrency = ConcurrencyLimits::of(self);
         let mut chosen = Vec::new();
         let mut chosen_slots = 0;
+        let mut paced_slots = 0;
         for id in self.list_candidates(local) {
             if !self.rollout.is_queued(id) {
                 continue;
@@ -37,18 +38,22 @@ impl Scheduler<'_> {
             if !concurrency.admit(action, self.is_rolling_back()) {
                 continue;
             }
-            // The first action sets the capacity of the token bucket, so that it can begin even if it is larger than
-            // the rate allows in one second.
-            if is_first {
-                local.rate_limiter.fill(self.now_ms, per_second, action_slots);
-            }
-            let exceeds_rate = local.rate_limiter.allowance(per_second) < (chosen_slots + action_slots) as u64;
-            if exceeds_rate {
-                // A timer is needed only if nothing begins, because the runner asks again after a `Begin`.
-                if is_first {
-                    wakeup.at(self.now_ms + local.rate_limiter.wait_ms(per_second, action_slots).max(1));
+            // An assignment moves no keys, and clients wait for it.
+            let is_paced = !matches!(action.kind, ActionKind::AssignSlots { .. });
+            if is_paced {
+                // The first action sets the capacity of the token bucket, so that it can begin even if it is larger
+                // than the rate allows in one second.
+                if paced_slots == 0 {
+                    local.rate_limiter.fill(self.now_ms, per_second, action_slots);
                 }
-                break;
+                paced_slots += action_slots;
+                if local.rate_limiter.allowance(per_second) < paced_slots as u64 {
+                    // A timer is needed only if nothing begins, because the runner asks again after a `Begin`.
+                    if is_first {
+                        wakeup.at(self.now_ms + local.rate_limiter.wait_ms(per_second, action_slots).max(1));
+                    }
+                    break;
+                }
             }
             chosen.push(id);
             chosen_slots += action_slots;

@@ -11,7 +11,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use slotkeeper_core::domain::{ClusterName, PlanId, Rejection};
-use slotkeeper_core::wire::{Page, PlanDiff, PlanItem, PlanRequest, PlanResponse, PlanView, StateName, schema};
+use slotkeeper_core::wire::{
+    Page, PlanDiff, PlanItem, PlanRequest, PlanResponse, PlanView, RemedyView, StateName, schema,
+};
 use slotkeeper_render::screen::Screen;
 use utoipa::IntoParams;
 
@@ -23,6 +25,7 @@ use crate::server::extract::body::Json as Body;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, flag, number};
 use crate::server::extract::write::ConditionalWrite;
+use crate::server::findings::Findings;
 use crate::server::{App, Shared, requests, views};
 
 /// Query parameters for proposing a plan.
@@ -93,8 +96,28 @@ impl App {
                 }
                 Ok(self.respond_with_proposal(result))
             }
-            Err(error) => Err(self.locate_request_error(name, body, error)),
+            Err(error) => {
+                let remedy = Box::pin(self.find_remedy(name, &error)).await;
+                Err(self.locate_request_error(name, body, error).remedy(remedy))
+            }
         }
+    }
+
+    /// Returns what `check` would advise first, if the state of the servers can have caused `error`.
+    async fn find_remedy(&self, name: &ClusterName, error: &ControlError) -> Option<RemedyView> {
+        let cluster = self.controller.cluster(name).ok()?;
+        let concerns_node = |text: &str| cluster.nodes.values().any(|node| text.contains(&node.value.to_string()));
+        let is_about_servers = match error {
+            // A new server that does not reply has nothing to do with the faults of the cluster.
+            ControlError::NodeUnreachable(reason) => concerns_node(reason),
+            ControlError::Rejected(Rejection::ChecksFailed { .. }) => true,
+            _ => false,
+        };
+        if !is_about_servers {
+            return None;
+        }
+        let report = self.controller.nodes().drift(name).await.ok()?;
+        Findings::new(&cluster).view_drift(report.drift.first()?).remedy
     }
 
     /// Waits until this member serves the result of a plan that has just run at once, so that the caller reads no older
@@ -134,7 +157,7 @@ impl App {
                 .map(|record| views::plan(&self.config, &result.cluster, record, self.controller.now())),
             no_plan_reason: result.no_plan_reason,
             changes,
-            failures: result.shortfalls.iter().map(Into::into).collect(),
+            failures: views::failures(&result.cluster, &result.shortfalls),
             notes: result.notes,
             unlisted: result.unlisted,
             rejoining: result.rejoining,

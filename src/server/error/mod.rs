@@ -11,7 +11,7 @@ use axum::http::header::{CONNECTION, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use slotkeeper_core::domain::{PlanId, Rejection};
-use slotkeeper_core::wire::{FieldError, PROBLEM_TYPE_PREFIX, Problem, Revision};
+use slotkeeper_core::wire::{FieldError, PROBLEM_TYPE_PREFIX, Problem, RemedyView, Revision};
 use slotkeeper_render::addresses::Addresses;
 
 use self::codes::title;
@@ -104,6 +104,13 @@ impl ApiError {
             _ => ("malformed", "malformed HTTP request"),
         };
         Self::new(status, code, detail)
+    }
+
+    /// Adds what to do about the fault that has caused the error.
+    #[must_use]
+    pub fn remedy(mut self, remedy: Option<RemedyView>) -> Self {
+        self.problem.remedy = remedy;
+        self
     }
 
     /// Returns only the error body, for callers that build the response themselves.

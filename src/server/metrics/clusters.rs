@@ -81,6 +81,9 @@ impl ClusterCollector {
         }
         gauges(encoder, "cluster_problems", "Problems that have outlasted the grace period, by kind", problems)?;
 
+        let losses = self.series(|cluster| cluster.key_losses);
+        gauges(encoder, "cluster_key_losses", "Times that a primary has run without the keys of its shard", losses)?;
+
         // To *eject* a node is to fail it over. The leader stops that if many nodes seem down, because it may itself be
         // cut off.
         let suspended = self.series(|cluster| cluster.is_failover_suspended().into());

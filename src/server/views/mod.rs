@@ -23,7 +23,7 @@ use crate::server::findings::Findings;
 pub use self::admin::{audit, known_members, member, token};
 pub use self::drift::{drift_summary, unhealthy_nodes};
 pub use self::nodes::{node, node_with_status, shard_with_status};
-pub use self::plans::{describe_edits, plan, plan_item, plan_path, rollout};
+pub use self::plans::{describe_edits, failures, plan, plan_item, plan_path, rollout};
 
 pub fn cluster(cluster: &Cluster) -> ClusterView {
     // An urgent plan can interrupt a rollout, so there can be several. The first is the one that acts now or next.
@@ -56,7 +56,15 @@ fn list_problems(cluster: &Cluster) -> Vec<slotkeeper_core::wire::FindingView> {
         return Vec::new();
     }
     let findings = Findings::new(cluster);
-    cluster.problems.iter().map(|problem| findings.view_check(&problem.finding)).collect()
+    let mut views = Vec::new();
+    for problem in &cluster.problems {
+        let mut view = findings.view_check(&problem.finding);
+        if let Some(obstacle) = &problem.obstacle {
+            view.message = format!("{}; the leader cannot plan a remedy: {obstacle}", view.message);
+        }
+        views.push(view);
+    }
+    views
 }
 
 /// Builds the view of a maintenance, which reserves nodes so that an operator may stop them once it is granted.

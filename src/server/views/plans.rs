@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    Activity, Address, ClusterName, Instant, NodeId, Plan, PlanId, PlanState, Rollout, ShardId, WaitKind, is_redis_id,
-    opens_at,
+    Activity, Address, ClusterName, Instant, NodeId, Plan, PlanId, PlanState, Rollout, ShardId, Shortfall, WaitKind,
+    is_redis_id, opens_at,
 };
 use slotkeeper_core::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::{
@@ -69,7 +69,7 @@ pub fn plan_item(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, 
         waiting_for: wait(cluster, record, now),
         needs_person: cluster.needs_person(record, now),
         next: record.next.clone(),
-        failures: failures(cluster, record),
+        failures: failures(cluster, &record.shortfalls),
         title: stored_plan_title(plan),
         id: plan.id.clone(),
         state: record.state,
@@ -179,15 +179,19 @@ fn wait(cluster: &Cluster, record: &PlanRecord, now: Instant) -> Option<WaitView
     Some(wait.into())
 }
 
-/// Describes why a plan has failed. Names nodes by their addresses.
-fn failures(cluster: &Cluster, record: &PlanRecord) -> Vec<FailureView> {
-    if record.shortfalls.is_empty() {
+/// Describes why a request is not fulfilled. Names nodes by their addresses.
+pub fn failures(cluster: &Cluster, shortfalls: &[Shortfall]) -> Vec<FailureView> {
+    if shortfalls.is_empty() {
         return Vec::new();
     }
     let addresses = Addresses::of_topology(&cluster.planned_topology());
+    let findings = Findings::new(cluster);
     let mut failures = Vec::new();
-    for shortfall in &record.shortfalls {
-        failures.push(FailureView { message: addresses.replace_ids(&shortfall.message), ..shortfall.into() });
+    for shortfall in shortfalls {
+        failures.push(FailureView {
+            message: addresses.replace_ids(&shortfall.message),
+            ..findings.view_failure(shortfall)
+        });
     }
     failures
 }

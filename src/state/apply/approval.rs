@@ -15,7 +15,7 @@ use slotkeeper_core::domain::{Actor, Instant, Plan, PlanState, PlanVerb};
 use super::review::applies_to;
 use super::{healing, roll};
 use crate::state::effects::is_exposure_within;
-use crate::state::{Approval, AuditEvent, Cluster, Effects, Excess, PlanRecord};
+use crate::state::{Approval, AuditEvent, Cluster, Edit, Effects, Excess, PlanRecord};
 
 /// Approves the proposed plan of `record` if it has a ground. `cluster` is the present state, without the changes of
 /// the plan. Returns the event for the audit log if the ground is a roll or healing.
@@ -98,6 +98,10 @@ impl Cluster {
 
     /// Returns whether a plan takes no risk, and is within the policy's `auto_approve_max_slots`.
     pub(super) fn is_small(&self, effects: &Effects<'_>) -> bool {
+        // A new address could redirect clients to any host.
+        if effects.edits.iter().any(|edit| matches!(edit, Edit::SetAddress { .. })) {
+            return false;
+        }
         if effects.is_trivial() {
             return true;
         }

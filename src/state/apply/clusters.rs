@@ -67,6 +67,8 @@ impl State {
             departed: Vec::new(),
             rolls: SharedMap::default(),
             problems: Vec::new(),
+            key_counts: SharedMap::new(),
+            key_losses: 0,
         };
         // This gives the slots of a `cache` or `none` cluster their first ownership numbers.
         cluster.update_ownership(&cluster.clone());

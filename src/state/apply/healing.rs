@@ -77,6 +77,10 @@ fn is_harmless_repair(cluster: &Cluster, record: &PlanRecord, effects: &Effects<
     if !effects.given_up.is_empty() || !effects.promotions.is_empty() {
         return false;
     }
+    // Only a person knows whether a server that all peers have forgotten was removed on purpose.
+    if record.plan.checks.iter().any(|check| check.name == FindingCode::MissingNode) {
+        return false;
+    }
     for (node, new_shard) in &effects.erased {
         let is_gone = is_replaced(effects, node) || was_replaced_earlier(cluster, node);
         if !is_gone || new_shard.is_some() || cluster.is_reserved(node) {

@@ -50,6 +50,7 @@ pub(super) fn import(
     // fault, and off the list of nodes that still wait for a plan to join them.
     cluster.removed.retain(|removed| !cluster.nodes.contains_key(removed));
     cluster.unjoined = SharedMap::new();
+    cluster.key_counts = SharedMap::new();
     let unassigned = table.unassigned_count();
     log.audit.push(AuditEvent::ClusterImported { shards: shards.len(), nodes: nodes.len(), unassigned, replaces });
     Ok(())

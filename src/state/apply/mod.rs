@@ -204,6 +204,11 @@ impl State {
             Op::SetTimeBack { to } => Ok(self.set_time_back(*to)),
             Op::Member { change } => self.change_members(context, change),
             Op::Note { what } => Ok(members::note(what)),
+            Op::ReportMembers { silent } => {
+                self.transitions.record_members(&self.members.silent, silent, context.now, &context.by.principal);
+                self.members.silent.clone_from(silent);
+                Ok(Outcome::default())
+            }
             Op::AdvanceWebhook { seq } => {
                 self.transitions.advance_webhook(*seq);
                 Ok(Outcome::default())
@@ -342,6 +347,8 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
 
         // What has happened to the servers without a plan, and the leader's reactions.
         Op::Observe { failovers, .. } => observe::record_redis_failovers(cluster, context.now, failovers),
+        Op::ObserveKeys { counts, .. } => observe::record_key_counts(cluster, counts),
+        Op::ExplainProblem { subject, obstacle, .. } => Ok(problems::explain(cluster, subject, obstacle.as_deref())),
         Op::ObserveMigrations { migrations, .. } => observe::record_migrations(cluster, migrations),
         Op::ObserveAddresses { addresses, .. } => observe::record_addresses(cluster, context, addresses),
         Op::ReportElection { failover, .. } => election::record(cluster, context, failover),
@@ -362,6 +369,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         | Op::Member { .. }
         | Op::Note { .. }
         | Op::AdvanceWebhook { .. }
+        | Op::ReportMembers { .. }
         | Op::Lead { .. }
         | Op::InTerm { .. }
         | Op::SignIn { .. }
@@ -426,6 +434,7 @@ impl Cluster {
     fn remove_shard(&mut self, id: &ShardId) {
         self.revision_high = self.shards.get(id).map_or(0, |shard| shard.revision).max(self.revision_high);
         self.shards.remove(id);
+        self.key_counts.remove(id);
         self.table.remove_shard(id).expect("the shard exists and is empty");
     }
 

@@ -10,12 +10,12 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Address, Instant, Node, NodeId, NodeState, Rejection, ShardState};
+use slotkeeper_core::domain::{Address, Instant, Node, NodeId, NodeState, Rejection, ShardId, ShardState};
 
 use super::effect::{move_replica, promote};
 use super::nodes::{check_port, set_node_state};
 use super::{Context, Outcome, check_revision, rollout};
-use crate::state::{AuditEvent, Cluster, Failover, ObservedAddress, ReplicaMigration};
+use crate::state::{AuditEvent, Cluster, Failover, KeyCount, ObservedAddress, ReplicaMigration};
 
 /// Records all `failovers` atomically, so the epoch advances only once. Skips failovers that are already recorded.
 ///
@@ -128,6 +128,31 @@ pub(super) fn record_addresses(
     audit.extend(retry.audit);
     let subject = if let [observed] = addresses { Some(observed.node.to_string()) } else { None };
     Ok(Outcome { subject, audit, events: retry.events, ..Outcome::default() })
+}
+
+/// Records the key counts of those shards that still exist, and a loss for each that has slots but not their keys.
+pub(super) fn record_key_counts(cluster: &mut Cluster, counts: &[(ShardId, KeyCount)]) -> Result<Outcome, Rejection> {
+    check_observable(cluster)?;
+    let mut audit = vec![AuditEvent::KeysCounted];
+    for (id, count) in counts {
+        if cluster.find_key_loss(id, count).is_some() {
+            cluster.key_losses += 1;
+            audit.push(AuditEvent::KeysLost { shard: id.clone() });
+        }
+        if cluster.shards.contains_key(id) {
+            cluster.key_counts.insert(id.clone(), count.clone());
+        }
+    }
+    Ok(Outcome { audit, ..Outcome::default() })
+}
+
+impl Cluster {
+    /// Returns the address of the primary of `shard`, if the count `now` shows that the shard has lost its keys.
+    pub(in crate::state) fn find_key_loss(&self, shard: &ShardId, now: &KeyCount) -> Option<Address> {
+        let primary = &self.shards.get(shard)?.value.primary;
+        let is_lost = self.key_counts.get(shard)?.is_lost_in(now) && self.table.count_of(shard) > 0;
+        is_lost.then(|| Address::from(&self.nodes[primary].value))
+    }
 }
 
 /// Rejects the command unless the cluster is a Redis Cluster, the only kind whose nodes the leader polls.

@@ -15,14 +15,8 @@ const APPROVALS_MAX: u8 = 2;
 pub(super) fn check_policy(cluster: &Cluster, record: &PlanRecord) -> Result<(), Rejection> {
     let plan = &record.plan;
     let policy = &cluster.policy;
-    // Some plans gain nothing from small actions, such as the first assignment of slots in a new Redis cluster.
-    let slots_per_move = if plan.body.allows_large_actions(cluster.driver) {
-        Limits::SLOTS_PER_MOVE_MAX
-    } else {
-        policy.limits.slots_per_move
-    };
     let limits = Limits { windows: record.ordinary_windows().to_vec(), ..plan.limits.clone() };
-    check_limits(&limits, &Limits { slots_per_move, ..policy.limits.clone() })?;
+    check_limits(&limits, &policy.limits)?;
 
     let effects = record.effects();
     let requires_too_few = plan.approvals_required < policy.approvals && !cluster.is_small(&effects);

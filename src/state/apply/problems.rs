@@ -8,6 +8,8 @@ use slotkeeper_core::domain::{Check, HealthStatus, NodeState, PlanId};
 use super::{Context, Outcome};
 use crate::state::{AuditEvent, Cluster, Edit, LastingProblem, PROBLEMS_MAX, ProblemSubject};
 
+const OBSTACLE_CHARS_MAX: usize = 500;
+
 /// Adds or updates the problems in `found`, and removes those in `ended`. A repeated report changes nothing. A subject
 /// identifies a problem across reports, even if its finding changes.
 pub(super) fn report_problems(
@@ -29,6 +31,7 @@ pub(super) fn report_problems(
                     known.is_declined = false;
                 }
                 known.finding = finding.clone();
+                known.obstacle = None;
                 audit.push(AuditEvent::ProblemChanged);
             }
             None if has_room => {
@@ -39,13 +42,42 @@ pub(super) fn report_problems(
                     first_text: finding.text.clone(),
                     since: context.now,
                     is_declined: false,
+                    obstacle: None,
                 });
             }
             // The problem is unchanged, or the list is full.
             _ => {}
         }
     }
+    raise_urgency(cluster);
     Outcome { audit, ..Outcome::default() }
+}
+
+/// A waiting switchover ends an outage once the primary that it replaces is down.
+fn raise_urgency(cluster: &mut Cluster) {
+    let mut plans = Vec::new();
+    for open in cluster.open_plans().filter(|open| open.is_urgent && !open.ends_outage) {
+        let replaces_dead_primary = open.effects().promotions.values().any(|(from, to)| {
+            let subject = ProblemSubject::Node((*from).clone());
+            let is_down = cluster.problems.iter().any(|problem| problem.subject == subject && problem.is_absence());
+            is_down && cluster.nodes.contains_key(to)
+        });
+        if replaces_dead_primary {
+            plans.push(open.plan.id.clone());
+        }
+    }
+    for id in &plans {
+        cluster.record_mut(id).expect("the plan is open").ends_outage = true;
+    }
+}
+
+/// Records why the leader cannot plan the remedy of the problem about `subject`, if that still exists.
+pub(super) fn explain(cluster: &mut Cluster, subject: &ProblemSubject, obstacle: Option<&str>) -> Outcome {
+    let Some(problem) = cluster.problems.iter_mut().find(|problem| problem.subject == *subject) else {
+        return Outcome::default();
+    };
+    problem.obstacle = obstacle.map(|text| text.chars().take(OBSTACLE_CHARS_MAX).collect());
+    Outcome { audit: vec![AuditEvent::ProblemChanged], ..Outcome::default() }
 }
 
 /// Called when `context.by` rejects or stops plan `id`. Marks the problems as declined if a person has done that to a

@@ -38,7 +38,8 @@ fn check_action_slots(plan: &Plan, action: &Action, seen_slots: &mut SlotSet) ->
     let id = action.id;
     let slots = action.kind.slots();
     let limit = plan.limits.slots_per_move;
-    if slots > limit as usize {
+    let is_limited = matches!(action.kind, ActionKind::MoveSlots { .. }) || plan.driver.capabilities().external_movers;
+    if is_limited && slots > limit as usize {
         return Err(invalid_actions(&format!("{id} moves {slots} slots, but slots_per_move is {limit}")));
     }
     if action.kind.source().is_some() && action.kind.source() == action.kind.target() {

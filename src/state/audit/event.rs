@@ -93,6 +93,8 @@ pub enum AuditEvent {
     // A *problem* is a fault of the cluster that has lasted for 30 s. `finding` says which fault it is.
     ProblemBegan { finding: String },
     ProblemChanged,
+    KeysCounted,
+    KeysLost { shard: ShardId },
     ProblemEnded { finding: String },
     // A *roll* restarts all nodes in turn. The approval of its first plan, `reviewed`, also covers this plan.
     RollContinued { reviewed: PlanId },
@@ -194,6 +196,7 @@ impl AuditEvent {
                 | Self::RunIdRecorded { .. }
                 | Self::RequestFulfilled
                 | Self::ProblemChanged
+                | Self::KeysCounted
         )
     }
 

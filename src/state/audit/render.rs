@@ -104,6 +104,8 @@ impl Display for AuditEvent {
             Self::RollContinued { reviewed } => write!(f, "approved with the roll of plan {reviewed}"),
             Self::LeaderApproved => f.write_str("approved by the leader"),
             Self::ProblemBegan { finding } => write!(f, "problem began: {finding}"),
+            Self::KeysCounted => f.write_str("the keys of the primaries were counted"),
+            Self::KeysLost { shard } => write!(f, "the primary of shard {shard} has none of the shard's keys"),
             Self::ProblemChanged => f.write_str("the finding of a problem changed"),
             Self::ProblemEnded { finding } => write!(f, "problem ended: {finding}"),
             Self::ApprovalsCarriedOver { reviewed } => write!(f, "keeps the approvals of plan {reviewed}"),

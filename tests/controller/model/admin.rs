@@ -278,6 +278,17 @@ impl NodeAdmin for Servers {
         Box::pin(ready(errors))
     }
 
+    fn check_returning<'a>(
+        &'a self,
+        _: &'a Topology,
+        _: &'a Topology,
+        _: &'a Survey,
+        _: &'a NodeId,
+    ) -> BoxFuture<'a, Result<(), NodesError>> {
+        // All servers of the model are compatible.
+        Box::pin(ready(Ok(())))
+    }
+
     fn introduce<'a>(
         &'a self,
         _: &'a LeaseGuard,

@@ -190,7 +190,9 @@ impl Model {
         let node = find_node(&job.planned, id)?;
         let is_returning = job.checks.iter().any(|check| check.risks.contains(&Risk::NewIdentity(id.clone())));
         if !self.entries.contains_key(id) {
-            if !is_returning {
+            if job.has_joined(id) {
+                return Err(Obstacle::Waiting(format!("{node} does not know its primary")));
+            } else if !is_returning {
                 self.check_join(&job.topology, &job.planned, node)?;
             } else if self.query(&node.into())?.own_id() != Some(id) {
                 return Err(fail(format!("{node} cannot join: it has changed since the plan")));

@@ -48,10 +48,13 @@ impl Announcements {
                 if !world.journal.borrow().has_faults && code != "single-node-shard" {
                     world.report(8, &format!("problem-without-fault:{code}"), notification.field("message"));
                 }
-                if code == "data-loss" {
-                    self.note_named_shards(&world.records(), notification.field("message"));
-                }
                 self.problems.insert(problem, notification.field("message").to_owned());
+            }
+            "keys.lost" => {
+                if !world.journal.borrow().has_faults {
+                    world.report(8, "problem-without-fault:keys-lost", &notification.text);
+                }
+                self.note_named_shards(&world.records(), notification.field("shard"));
             }
             "problem.ended" => drop(self.problems.remove(&problem)),
             "plan.awaiting_review" => self.judge_review(world, plan),

@@ -84,7 +84,12 @@ impl Healing {
             let has_silent_node =
                 records.nodes.iter().any(|node| node.server().is_some() && !model.answers(&node.address));
             drop(model);
-            if has_plan || (problem.code == "membership" && has_silent_node) || is_restrained(world, records) {
+            let is_explained = problem.message.contains("cannot plan a remedy");
+            if has_plan
+                || is_explained
+                || (problem.code == "membership" && has_silent_node)
+                || is_restrained(world, records)
+            {
                 continue;
             }
             let has_other_plan = records.list_unfinished().any(|record| record.plan.is_by_leader());

@@ -69,11 +69,11 @@ fn find_fault(world: &World, records: &Records, record: &PlanRecord) -> Option<S
         "nothing" if record.rollout.as_ref().is_some_and(|rollout| rollout.overlap_ends_at.is_some()) => true,
         "nothing" => return Some(format!("request-stands-still:{state}")),
         "request" => return find_dead_end(records, record).map(str::to_owned),
-        "review" => journal.has_announced("plan.awaiting_review", &plan.id),
+        "review" => journal.has_asked_for_review(records, plan),
         "operator" | "start" => {
             // A person who has paused a rollout, or has not asked for a start, needs no message.
             let is_paused = record.rollout.as_ref().is_some_and(Rollout::is_paused);
-            let is_known = !plan.state.is("proposed") || journal.has_announced("plan.awaiting_review", &plan.id);
+            let is_known = !plan.state.is("proposed") || journal.has_asked_for_review(records, plan);
             let is_unscheduled = record.rollout.is_none() && !record.outcome.plan.starts_on_approval && is_known;
             is_paused || is_unscheduled || journal.has_announced("request.blocked", &plan.id)
         }

@@ -83,6 +83,9 @@ fn describe(problem: &Problem) -> String {
     for missing in problem.missing.iter().filter(|missing| !problem.detail.contains(missing.as_str())) {
         let _ = write!(text, "\n  missing: {missing}");
     }
+    if let Some(remedy) = &problem.remedy {
+        let _ = write!(text, "\n  hint: {}", remedy.hint);
+    }
     if problem.status == 401 {
         text += "\n  run `slotkeeper login`, or pass a token with --token-file FILE or SLOTKEEPER_TOKEN";
     }

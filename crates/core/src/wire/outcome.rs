@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::RemedyView;
 use super::{CauseView, PlanItem};
 use crate::domain::{PlanId, PlanState, Shortfall, Wait, WaitKind};
 
@@ -39,11 +40,15 @@ pub struct FailureView {
     pub code: String,
     /// A description. The wording may change between versions.
     pub message: String,
+    /// What to do about it, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<RemedyView>,
 }
 
 impl From<&Shortfall> for FailureView {
     fn from(shortfall: &Shortfall) -> Self {
-        Self { code: <&str>::from(shortfall.code).to_owned(), message: shortfall.message.clone() }
+        let remedy = shortfall.remedy.as_deref().map(RemedyView::without_choices);
+        Self { code: <&str>::from(shortfall.code).to_owned(), message: shortfall.message.clone(), remedy }
     }
 }
 

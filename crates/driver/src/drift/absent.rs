@@ -48,7 +48,10 @@ fn find_absence(index: &SurveyIndex<'_>, id: &NodeId, node: &NodeSurvey) -> Opti
     match node.report.as_ref().map(|report| report.own_entry()) {
         Ok(Some(_)) if index.is_member(id) => None,
         Ok(Some(me)) if me.id == *id => Some(Absence::Outside),
-        Ok(Some(me)) => Some(Absence::OtherId { reported: me.id.clone(), expected: id.clone() }),
+        Ok(Some(_)) => {
+            let is_empty = node.report.as_ref().is_ok_and(|report| report.facts.is_empty() && report.has_no_peers());
+            Some(Absence::OtherId { is_empty })
+        }
         Ok(None) => Some(Absence::NoId),
         Err(_) if node.address.is_placeholder() => Some(Absence::NoAddress),
         Err(error) => Some(Absence::NoReply(error.to_string())),
@@ -91,7 +94,6 @@ fn list_unavailable_slots(index: &SurveyIndex<'_>, node: &NodeId) -> SlotSet {
 fn find_outage(index: &SurveyIndex<'_>, node: &NodeId, slots: usize) -> Option<Outage> {
     let shard = index.topology.shards.iter().find(|shard| shard.primary.id == *node && slots > 0)?;
     Some(Outage {
-        shard: shard.id.clone(),
         slots,
         has_replica: shard.replicas.iter().any(|replica| index.reading(&replica.id).is_some()),
         stops_cluster: index.primaries().any(|(other, _)| index.reports_cluster_down(other)),

@@ -42,7 +42,7 @@ pub use self::members::can_return;
 pub(super) use self::members::{has_expected_id, live_shards, members};
 pub use self::migrations::{ObservedMigration, replica_migrations};
 pub(crate) use self::node_repairs::is_taken_for_primary;
-pub use self::node_repairs::{find_new_identities, find_replaced_nodes, find_unmet, node_repairs};
+pub use self::node_repairs::{find_forgotten, find_new_identities, find_replaced_nodes, find_unmet, node_repairs};
 pub use self::relocation::{address_updates, relocate};
 pub use self::slot_repairs::repairs;
 pub use self::stray_keys::COVERED_MAX;

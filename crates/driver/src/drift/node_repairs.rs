@@ -54,6 +54,20 @@ pub fn find_unmet<'a>(topology: &'a Topology, survey: &'a Survey) -> BTreeMap<&'
     unmet
 }
 
+/// Returns the recorded nodes that no other member lists, as after `redis-cli --cluster del-node`.
+#[must_use]
+pub fn find_forgotten(topology: &Topology, survey: &Survey) -> BTreeSet<NodeId> {
+    let members = super::members(topology, survey);
+    let mut forgotten = BTreeSet::new();
+    for node in topology.nodes() {
+        let mut peers = members.iter().filter(|(id, _)| **id != node.id).peekable();
+        if peers.peek().is_some() && peers.all(|(_, view)| !view.knows(&node.id)) {
+            forgotten.insert(node.id.clone());
+        }
+    }
+    forgotten
+}
+
 /// Maps each node whose server now runs with another ID, as it does after losing its `nodes.conf`, to that ID.
 #[must_use]
 pub fn find_new_identities(topology: &Topology, survey: &Survey) -> BTreeMap<NodeId, NodeId> {
@@ -109,12 +123,16 @@ fn dials_old_address(survey: &Survey, node: &NodeId, primary: &NodeId) -> bool {
     report.facts.is_unlinked_replica() && entry.connected && !is_current
 }
 
-/// Whether a repair can safely make `node` a replica of `shard` again. The topology must list `node` as an active
-/// replica of `shard`, while it does not actually replicate that shard's primary.
+/// Whether a repair can safely make `node` a replica of `shard` again. The topology must list `node` as a replica of
+/// `shard`, while it does not actually replicate that shard's primary.
 pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &NodeId) -> bool {
-    let is_active_replica =
-        shard.replicas.iter().any(|replica| replica.id == *node && replica.state == NodeState::Active);
-    if !is_active_replica || !is_detached_and_free(index, shard, node) {
+    // A draining replica may stay as it is, unless it runs as a primary with open slots. The repair of a slot visits
+    // only the primary of each shard, so nothing else would close them.
+    let has_open_slots =
+        index.reading(node).is_some_and(|reading| reading.has_primary_role() && reading.open_slots().next().is_some());
+    let is_needed = |state| state == NodeState::Active || (state == NodeState::Draining && has_open_slots);
+    let is_replica = shard.replicas.iter().any(|replica| replica.id == *node && is_needed(replica.state));
+    if !is_replica || !is_detached_and_free(index, shard, node) {
         return false;
     }
     // The recorded primary must still be the shard's primary, as far as the nodes tell.

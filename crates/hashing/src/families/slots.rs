@@ -55,7 +55,7 @@ impl Slots {
         shards.sort_unstable_by(|a, b| a.id.cmp(&b.id));
         // No shard is dead: even one that leaves hands over its slots.
         let lost = BTreeSet::new();
-        let input = Input { table: &after, shards: &shards, lost: &lost, statistics: None };
+        let input = Input { table: &after, shards: &shards, lost: &lost, statistics: None, assigns_at_once: false };
         let body = plan(&input, Goal::Balance { tolerance: Tolerance(0) }, &DriverKind::Cache.default_limits())?;
         let mut moved = Vec::new();
         let mut applied = after.clone();

@@ -21,6 +21,8 @@ pub(super) struct Assignment<'a> {
     slot_loads: &'a [u64],
     /// Whether each slot is hot.
     hot: Vec<bool>,
+    /// Whether each shard must receive nothing. Only [`Self::may_take`] heeds this.
+    closed: Vec<bool>,
 
     /// Each slot's planned owner.
     pub owners: Vec<u16>,
@@ -82,6 +84,7 @@ impl<'a> Assignment<'a> {
             bands,
             slot_loads,
             hot,
+            closed: vec![false; indexed.shards.len()],
             owners: indexed.owners.clone(),
             moved: SortedVec::new(),
             journal: Vec::new(),
@@ -99,6 +102,13 @@ impl<'a> Assignment<'a> {
             assignment.update_queues(shard);
         }
         assignment
+    }
+
+    /// Makes [`Self::may_take`] refuse the shards that are above their bands now.
+    pub fn close_overloaded(&mut self) {
+        for shard in self.list_overloaded() {
+            self.closed[shard] = true;
+        }
     }
 
     /// Gives `slot` to the shard `to`.
@@ -264,7 +274,8 @@ impl Assignment<'_> {
 
     /// Returns the load of the largest slot that the shard could take, or `None` if it cannot take any.
     pub fn may_take(&self, shard: usize) -> Option<u64> {
-        if self.is_weighted(shard) && self.has_room_for_slot(shard) { self.free_capacity(shard) } else { None }
+        let may_receive = self.is_weighted(shard) && self.has_room_for_slot(shard) && !self.closed[shard];
+        if may_receive { self.free_capacity(shard) } else { None }
     }
 
     /// Returns the total load of the shard's `unmoved` slots.

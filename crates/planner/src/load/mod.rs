@@ -80,9 +80,21 @@ fn plan_with(
     let ranking = Ranking::new(indexed, loads);
     let bands = LoadBands::new(indexed, loads, &ranking, tolerance);
     let bound = Bound::of(indexed, loads, &ranking, &bands);
-    let after = search::owners(indexed, loads, &ranking, &bands, bound.moves);
-    let baseline = compact::owners(indexed, loads, &bands, after);
-    let after = reduce_ranges(indexed, loads, &bands, &baseline);
+    // A server that is short of memory has no room for an exchange, in which keys arrive before others leave.
+    let is_acceptable =
+        |owners: &[u16]| metric != LoadMetric::Bytes || !feeds_overloaded(indexed, loads, &bands, owners);
+    let mut after = search::owners(indexed, loads, &ranking, &bands, bound.moves);
+    if !is_acceptable(&after) {
+        after = search::owners_without_exchanges(indexed, loads, &bands);
+    }
+    let compacted = compact::owners(indexed, loads, &bands, after.clone());
+    if is_acceptable(&compacted) || !is_acceptable(&after) {
+        after = compacted;
+    }
+    let joined = reduce_ranges(indexed, loads, &bands, &after);
+    if is_acceptable(&joined) || !is_acceptable(&after) {
+        after = joined;
+    }
 
     let desired = describe_counts(indexed, &after);
     let steps = order::steps(indexed, loads, &bands, &after, limits.slots_per_move);
@@ -96,6 +108,18 @@ fn plan_with(
     }
     body.figures.load = Some(report);
     Ok(body)
+}
+
+/// Returns whether a shard that is above its band before the plan gets a slot with a load under `owners`.
+fn feeds_overloaded(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, owners: &[u16]) -> bool {
+    let before = indexed.sum_loads(loads, &indexed.owners);
+    for (slot, &owner) in owners.iter().enumerate() {
+        let is_received = owner != indexed.owners[slot] && owner != indexed.no_owner && loads[slot] > 0;
+        if is_received && before[usize::from(owner)] > bands.hi[usize::from(owner)] {
+            return true;
+        }
+    }
+    false
 }
 
 /// Rejects a shard of weight 0 whose `min_slots` requires more than its pinned slots. Such a shard has no share of the

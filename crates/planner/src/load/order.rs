@@ -31,7 +31,7 @@ pub(super) fn steps(
     slots_per_step: u32,
 ) -> Vec<Step> {
     let mut shard_loads = indexed.sum_loads(slot_loads, &indexed.owners);
-    let mut pairs = steps_by_pair(&indexed.owners, after, slots_per_step);
+    let mut pairs = steps_by_pair(&indexed.owners, after, &|from| indexed.limit_action(from, slots_per_step));
     let gain = |shard_loads: &[u64], step: &Step| Gain::of(indexed, slot_loads, bands, shard_loads, step);
     let mut queue = BinaryHeap::with_capacity(pairs.len());
     for (pair, steps) in pairs.iter_mut().enumerate() {

@@ -95,6 +95,7 @@ impl SmallTable {
         self.owners.iter().for_each(|&owner| counts[usize::from(owner)] += 1);
         let unassigned = counts.pop().unwrap();
         IndexedInput {
+            assigns_at_once: false,
             shards: &self.shards,
             lost: vec![false; self.shards.len()],
             owners: self.owners.clone(),

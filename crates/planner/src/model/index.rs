@@ -38,9 +38,17 @@ pub(crate) struct IndexedInput<'a> {
     /// Each shard's ideal, fractional slot count.
     pub shares: Shares,
     pub statistics: Option<&'a Statistics>,
+    /// See [`Input::assigns_at_once`].
+    pub assigns_at_once: bool,
 }
 
 impl<'a> IndexedInput<'a> {
+    /// Returns the most slots that one action may take from the shard `from`, which can be `no_owner`.
+    pub fn limit_action(&self, from: u16, slots_per_move: u32) -> u32 {
+        let is_unserved = from == self.no_owner || self.lost[usize::from(from)];
+        if is_unserved && self.assigns_at_once { self.total } else { slots_per_move }
+    }
+
     pub fn new(input: &Input<'a>) -> Result<Self, PlanError> {
         let lost = check_shards(input)?;
         let no_owner = u16::try_from(input.shards.len()).expect("the shard count of a slot table fits in u16");
@@ -86,6 +94,7 @@ impl<'a> IndexedInput<'a> {
             bounds,
             shares,
             statistics: input.statistics,
+            assigns_at_once: input.assigns_at_once,
         })
     }
 

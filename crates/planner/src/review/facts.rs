@@ -18,6 +18,8 @@ pub struct Facts {
     pub drift: Vec<Drift>,
     /// The servers that join with their keys, because they were nodes of the cluster under another ID.
     pub returning: BTreeSet<NodeId>,
+    /// The recorded nodes that no other member lists. Read only for a repair.
+    pub forgotten: BTreeSet<NodeId>,
     /// Key counts and sampled key sizes.
     pub sample: Sample,
     /// A reviewer must acknowledge a plan that migrates a key larger than this many bytes.

@@ -16,7 +16,7 @@ use crate::model::gain::{ApproximateGains, ExactGains, GainInput, Gains};
 /// Exact gains are too slow for more pairs of source and target than this.
 const EXACT_PAIRS_MAX: usize = 256;
 
-/// A transfer of at most `slots_per_move` slots between two shards. Each step becomes one action.
+/// A transfer of slots between two shards. Each step becomes one action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
     /// The index of the source shard. If the slots are unassigned, this equals the number of shards.
@@ -41,12 +41,12 @@ pub(crate) struct Span {
 }
 
 /// Returns the steps that turn `before` into `after`, with the highest gain first. Both give the shard index of each
-/// slot. `counts` has each shard's number of slots in `before`.
+/// slot. `counts` has each shard's number of slots in `before`. `slots_per_step` returns the limit for a source.
 pub(crate) fn steps(
     before: &[u16],
     after: &[u16],
     counts: &[u32],
-    slots_per_step: u32,
+    slots_per_step: &dyn Fn(u16) -> u32,
     input: &GainInput<'_>,
 ) -> Vec<Step> {
     let steps = split_into_steps(before, after, slots_per_step);
@@ -59,7 +59,7 @@ pub(crate) fn steps(
 }
 
 /// Returns the same steps as [`steps`], but grouped by (source, target) pair, for a caller that orders them itself.
-pub(crate) fn steps_by_pair(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<Vec<Step>> {
+pub(crate) fn steps_by_pair(before: &[u16], after: &[u16], slots_per_step: &dyn Fn(u16) -> u32) -> Vec<Vec<Step>> {
     let mut pairs: Vec<Vec<Step>> = Vec::new();
     for step in split_into_steps(before, after, slots_per_step) {
         match pairs.last_mut() {
@@ -75,7 +75,7 @@ fn is_same_pair(a: &Step, b: &Step) -> bool {
 }
 
 /// Returns the steps sorted by source, target and slot.
-fn split_into_steps(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<Step> {
+fn split_into_steps(before: &[u16], after: &[u16], slots_per_step: &dyn Fn(u16) -> u32) -> Vec<Step> {
     let changes = list_changes(before, after);
     let mut steps: Vec<Step> = Vec::with_capacity(changes.len());
     let mut room_in_last_step = 0;
@@ -85,7 +85,7 @@ fn split_into_steps(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<S
             let continues_pair = steps.last().is_some_and(|step| step.from == from && step.to == to);
             if !continues_pair || room_in_last_step == 0 {
                 steps.push(Step { from, to, spans: Vec::with_capacity(1) });
-                room_in_last_step = slots_per_step;
+                room_in_last_step = slots_per_step(from);
             }
             let count = room_in_last_step.min(span.last - first + 1);
             let step = steps.last_mut().expect("the pair has a step by now");

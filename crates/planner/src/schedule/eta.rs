@@ -95,9 +95,9 @@ fn estimate_seconds(input: &EtaInput<'_>, location: Location) -> Option<(u64, u6
 
 /// Returns the time that the stricter rate limit takes, rounded up to whole seconds, or `None` if none applies.
 fn rate_limited_ms(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Option<u64> {
-    // In a cache cluster, `AssignSlots` actions complete as soon as the rollout starts, so they add no time.
+    // The controller begins an assignment at once, whatever the rate.
     let is_immediate =
-        |kind: &&ActionKind| !driver.capabilities().moves_data && matches!(kind, ActionKind::AssignSlots { .. });
+        |kind: &&ActionKind| !driver.capabilities().external_movers && matches!(kind, ActionKind::AssignSlots { .. });
     let immediate: usize =
         body.actions.iter().map(|action| &action.kind).filter(is_immediate).map(ActionKind::slots).sum();
     // `summary.slots` counts the slots that change their owner, and `summary.assigned` those that had none.

@@ -132,7 +132,7 @@ fn ordered_steps(indexed: &IndexedInput<'_>, after: &[u16], limits: &Limits) -> 
     let mut counts = indexed.counts.clone();
     counts.push(indexed.unassigned);
     let gain_input = GainInput { shares: &indexed.shares, weights: &weights, urgency: &urgency };
-    steps(&indexed.owners, after, &counts, limits.slots_per_move, &gain_input)
+    steps(&indexed.owners, after, &counts, &|from| indexed.limit_action(from, limits.slots_per_move), &gain_input)
 }
 
 /// Converts each step to an action and groups the actions into waves that respect the concurrency limits. Action ids

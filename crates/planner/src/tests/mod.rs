@@ -95,7 +95,13 @@ impl Cluster {
     }
 
     pub fn input(&self) -> Input<'_> {
-        Input { table: &self.table, shards: &self.shards, lost: &self.lost, statistics: self.statistics.as_ref() }
+        Input {
+            table: &self.table,
+            shards: &self.shards,
+            lost: &self.lost,
+            statistics: self.statistics.as_ref(),
+            assigns_at_once: false,
+        }
     }
 
     /// Returns the plan's review check called `name`.

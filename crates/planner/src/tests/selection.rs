@@ -32,6 +32,7 @@ pub(super) fn indexed<'a>(shards: &'a [Shard], owners: &[u16], pinned: SlotSet) 
     };
     let bounds: Vec<Bounds> = shards.iter().enumerate().map(bound).collect();
     IndexedInput {
+        assigns_at_once: false,
         shards,
         lost: vec![false; shards.len()],
         owners: owners.to_vec(),

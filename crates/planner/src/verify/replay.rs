@@ -96,7 +96,8 @@ impl Replay {
         self.is_target[usize::from(target)] = true;
         let slots = action.kind.slots();
         let ranges = action.kind.ranges();
-        if slots == 0 || slots > limits.slots_per_move as usize {
+        let is_limited = !input.assigns_at_once || matches!(action.kind, ActionKind::MoveSlots { .. });
+        if slots == 0 || (is_limited && slots > limits.slots_per_move as usize) {
             violations.add(format_args!("{id} moves {slots} slots; 1..={} are allowed", limits.slots_per_move));
         }
         if !ranges.is_sorted_by(|a, b| a.last() < b.first()) {

@@ -16,7 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    Activity, CheckLevel, Closure, FindingCode, PlanId, PlanState, Rollback, ShardId, ShardState, Slot, SlotTable,
+    Activity, CheckLevel, Closure, FindingCode, NodeId, PlanId, PlanState, Rollback, ShardId, ShardState, Slot,
+    SlotTable,
 };
 use slotkeeper_core::wire::plan::{ActionKindView, MoveView, RebalanceView, ShardChangeView};
 use slotkeeper_core::wire::{ClusterView, FindingView, PlanView, WhoAmI};
@@ -26,7 +27,7 @@ use super::form::ROWS_SHOWN;
 use super::load::meter;
 use super::slot_map::{Cell, SlotMap};
 use super::text::{Markup, Number, ToHtml, Words, code_spans, escape};
-use super::title::plan_title;
+use super::title::{describe_failover, plan_title};
 use super::{Form, ShardIndex};
 use crate::format::{describe_keys, duration, span};
 
@@ -101,15 +102,14 @@ impl<'a> Review<'a> {
     /// Describes the change in one sentence.
     #[must_use]
     pub fn title(&self) -> String {
-        let PlanView { intent, reverts, actions, .. } = self.plan;
-        plan_title(
-            intent,
-            reverts.as_ref(),
-            actions,
-            actions.is_empty(),
-            |id| self.shards.name(id).to_owned(),
-            |id| self.shards.node_name(id).to_owned(),
-        )
+        let PlanView { intent, reverts, actions, author, driver, .. } = self.plan;
+        let shard_name = |id: &ShardId| self.shards.name(id).to_owned();
+        let node_name = |id: &NodeId| self.shards.node_name(id).to_owned();
+        let is_failover = author.is_system() && !driver.capabilities().observes_nodes;
+        if is_failover && let Some(title) = describe_failover(intent, actions, shard_name, node_name) {
+            return title;
+        }
+        plan_title(intent, reverts.as_ref(), actions, actions.is_empty(), shard_name, node_name)
     }
 
     /// Returns the owner of each slot before the plan, or `None` if it is unknown or the slot had none.

@@ -33,8 +33,33 @@ pub fn stored_plan_title(plan: &Plan) -> String {
     // The title does not need the many actions that move or assign slot ranges, so they are not converted.
     let others = plan.body.actions.iter().filter(|action| action.kind.ranges().is_empty());
     let others: Vec<ActionView> = others.map(Into::into).collect();
+    let is_failover = plan.author.is_system() && !plan.driver.capabilities().observes_nodes;
+    if is_failover && let Some(title) = describe_failover(&(&plan.intent).into(), &others, shard_name, node_name) {
+        return title;
+    }
     let is_empty = plan.body.actions.is_empty();
     plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, is_empty, shard_name, node_name)
+}
+
+/// Describes a plan of the leader for caches or workers, unless it returns nodes to service.
+pub(super) fn describe_failover(
+    intent: &IntentView,
+    actions: &[ActionView],
+    shard_name: impl Fn(&ShardId) -> String,
+    node_name: impl Fn(&NodeId) -> String,
+) -> Option<String> {
+    let mut dead: Vec<String> = intent.drain.iter().map(shard_name).collect();
+    for action in actions {
+        if let ActionKindView::Promote { from, .. } = &action.kind {
+            dead.push(node_name(from));
+        }
+    }
+    match dead.as_slice() {
+        [] => None,
+        _ if !intent.add.is_empty() => None,
+        [node] => Some(format!("Failover of {node}")),
+        _ => Some(format!("Failover of {}", dead.len().counted("node"))),
+    }
 }
 
 /// Describes a plan in one sentence. `actions` may leave out those that move or assign slots, so `is_empty` says

@@ -95,6 +95,7 @@ impl NodeQueries<'_> {
         lost.extend(topology.nodes().filter(|node| node.state == NodeState::Lost).map(|node| node.id.clone()));
         changes.extend(lost.iter().map(give_up).filter(|change| !requested_losses.contains(change)));
         changes.extend(requested_losses);
+        changes.extend(list_orphan_removals(cluster, &changes));
         let mut difference = describe_recovery(make_room(cluster, changes), returning);
         if postpones_removals {
             difference.node_actions.removals.clear();
@@ -175,6 +176,20 @@ impl Recovery {
         self.replaced.extend(shard.nodes().filter(|id| has_placeholder(cluster, id)).cloned());
         Ok(())
     }
+}
+
+/// Returns the changes that drop the replicas which never joined a primary that `changes` give up, as after an abort.
+/// Their records would keep that primary from being removed.
+fn list_orphan_removals(cluster: &Cluster, changes: &[Change]) -> Vec<Change> {
+    let mut removals = Vec::new();
+    for id in cluster.unjoined.keys().filter(|id| cluster.is_drained(id) && !cluster.is_primary(id)) {
+        let primary = &cluster.shard_of(id).expect("every node is in a shard").value.primary;
+        let is_named = changes.contains(&Change::UndrainNode { node: id.clone() }) || changes.contains(&give_up(id));
+        if changes.contains(&give_up(primary)) && !is_named {
+            removals.push(Change::RemoveNode { node: id.clone(), if_match: None });
+        }
+    }
+    removals
 }
 
 /// Returns whether `id` is a node of the cluster, and its recorded address leads to no server or to another one.

@@ -97,6 +97,7 @@ pub(super) async fn collect_observations(
         if !repairs {
             return Observations { facts, ..Observations::default() };
         }
+        facts.forgotten = drift::find_forgotten(&topology, &survey);
         Observations {
             facts,
             repairs: drift::repairs(&topology, &survey, &expected_changes),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use slotkeeper_core::domain::{Check, ClusterName, Condition, Drift, Finding, NodeId, Version};
+use slotkeeper_core::domain::{Check, ClusterName, Condition, Drift, Finding, NodeId, Remedy, Version};
 use slotkeeper_driver::drift;
 use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey};
 use slotkeeper_planner::{self as planner, Facts};
@@ -13,7 +13,8 @@ use tokio::time::sleep;
 use super::compare_off_thread;
 use super::facts::collect_node_facts;
 use crate::controller::expected::{expected_changes_between, remove_planned_drift};
-use crate::controller::{ControlError, NodeQueries};
+use crate::controller::healing::checkup::describe_long_copy;
+use crate::controller::{ControlError, NodeQueries, ProblemSubject};
 
 /// A replica tries to connect once per second, so it briefly has no link after a join or a failover.
 const RECONNECT_DELAY: Duration = Duration::from_millis(1_200);
@@ -41,7 +42,19 @@ impl NodeQueries<'_> {
     /// # Errors
     /// Fails if the cluster does not exist or its driver does not query nodes.
     pub async fn drift(self, cluster: &ClusterName) -> Result<DriftReport, ControlError> {
-        self.read_drift(cluster, Depth::ChangedKeys).await
+        let mut report = self.read_drift(cluster, Depth::ChangedKeys).await?;
+        // One look cannot tell a copy that never ends from one that has just begun, but the leader's problems can.
+        let cluster = self.controller.cluster(cluster)?;
+        for problem in &cluster.problems {
+            if let ProblemSubject::Node(id) = &problem.subject
+                && report.conditions.get(id) == Some(&Condition::Synchronizing)
+                && problem.finding.remedy.as_deref() == Some(&Remedy::InspectSync)
+                && let Some(shard) = cluster.shards.containing(id)
+            {
+                report.drift.push(describe_long_copy(&cluster.nodes[id].value, shard));
+            }
+        }
+        Ok(report)
     }
 
     /// Like [`Self::drift`], with a choice of how much is read.

@@ -4,7 +4,6 @@
 //! If the cluster that it gets has an unfinished rollout, the plan is urgent and interrupts that rollout. A plan that
 //! waits is drafted for the cluster as the rollout will leave it.
 
-mod action_size;
 mod no_plan;
 mod review;
 
@@ -16,7 +15,6 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_planner::Input;
 
-use self::action_size::ActionSize;
 use self::no_plan::describe_no_plan;
 use self::review::{add_to_roll, run_checks};
 use super::actions::plan_actions;
@@ -55,7 +53,7 @@ pub fn draft(
     random: &dyn Fn() -> ids::Bits,
     observations: Option<&Observations>,
 ) -> Result<Draft, ControlError> {
-    let mut limits = task.limits.clone().unwrap_or_else(|| cluster.policy.limits.clone());
+    let limits = task.limits.clone().unwrap_or_else(|| cluster.policy.limits.clone());
     limits.validate().map_err(|invalid| Rejection::invalid("limits", &invalid))?;
     let support = limits.check_support(cluster.driver);
     support.map_err(|invalid| Rejection::invalid(&format!("limits.{}", invalid.what), &invalid.reason))?;
@@ -64,12 +62,11 @@ pub fn draft(
     let lost = lost_shards(cluster);
     let mut shards = list_shards(cluster, &task.strategy, &lost);
     cap_failing_shards(cluster, &mut shards, &task.difference.failing);
-    let input = Input { table: &cluster.table, shards: &shards, lost: &lost, statistics };
+    let assigns_at_once = !cluster.driver.capabilities().external_movers;
+    let input = Input { table: &cluster.table, shards: &shards, lost: &lost, statistics, assigns_at_once };
     let facts = observations.map(|observations| &observations.facts);
     let scope = find_scope(cluster, &input, task)?;
 
-    let guessed_size = ActionSize::guess(cluster, task, &lost);
-    guessed_size.apply(cluster, &mut limits);
     let mut body = plan_actions(cluster, input, task, &scope, &limits, observations)?;
     let remove = list_removals_without_action(cluster, task, &body)?;
     // A server is stopped by the action that removes it, so without such an action the option has no effect.
@@ -77,11 +74,6 @@ pub fn draft(
     if body.actions.is_empty() && !task.needs_plan {
         let reason = describe_no_plan(cluster, &task.strategy, body, &scope, facts);
         return Ok(Draft { plan: None, no_plan_reason: Some(reason) });
-    }
-    let size = ActionSize::of(cluster, task, &body);
-    if size != guessed_size {
-        size.apply(cluster, &mut limits);
-        body = plan_actions(cluster, input, task, &scope, &limits, observations)?;
     }
     if let Some(conflict) = cluster.find_maintenance_conflict(&body) {
         return Err(Rejection::conflict(format!("{conflict}: end the maintenance first")).into());

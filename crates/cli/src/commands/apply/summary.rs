@@ -82,6 +82,12 @@ impl Apply<'_> {
             let message = "the cluster is repaired, but the aborted rollout may have lost keys, as reported above";
             return Err(CliError::Exit(Exit::RolloutStopped, message.to_owned()));
         }
+        // The controller's verdict counts no keys, and knows nothing of servers outside the cluster.
+        let has_stray_keys = health.drift_items().iter().any(|item| item.code == FindingCode::StrayKeys);
+        let failure = failure.or_else(|| {
+            let is_unhealthy = self.args.file.is_some() && (has_stray_keys || health.has_forgotten_replica);
+            is_unhealthy.then(|| "the cluster has the problems that are shown above".to_owned())
+        });
         match failure {
             None => Ok(()),
             Some(reason) if report.changed => Err(CliError::Exit(Exit::RolloutStopped, reason)),

@@ -29,7 +29,7 @@ pub struct HealthSummary {
     /// The messages about failed or missing health checks.
     pub(super) probe_problems: Vec<String>,
     /// See [`Self::look_for_forgotten_replica`].
-    pub(super) has_forgotten_replica: bool,
+    pub has_forgotten_replica: bool,
     /// The plan that is being executed. It is read only for a Redis cluster or one with movers.
     rollout: Option<RolloutView>,
     /// Whether the user's own programs, the *movers*, execute the actions of a plan.

@@ -16,6 +16,7 @@ use crate::api::{Api, PLANNING, select_cluster};
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::shared::args::{limits_patch, parse_reason};
+use crate::shared::hints;
 use crate::shared::node_spec::{parse_spec, parse_weight};
 use crate::shared::proposal::{describe_changes, require_approvable, review_url};
 use crate::term::output::escape;
@@ -143,6 +144,9 @@ pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
 fn print_notes(response: &PlanResponse, settings: &Settings) {
     for note in response.notes.iter().chain(response.failures.iter().map(|failure| &failure.message)) {
         settings.output.note(&format!("note: {}", escape(note)));
+    }
+    if let Some(remedy) = response.failures.iter().find_map(|failure| failure.remedy.as_ref()?.data.as_ref()) {
+        settings.output.note(&format!("hint: {}", hints::render(remedy, settings)));
     }
 }
 

@@ -159,6 +159,7 @@ impl Finding {
 
             // Repairs, and *stray keys*: keys on a node that does not own their slot.
             Self::StrayKeysOnSources(_) | Self::CollectedKeys(_) => (Code::StrayKeys, Ack),
+            Self::Forgotten(_) => (Code::MissingNode, Warn),
             Self::Fault(_) | Self::Restarted(_) | Self::GivenUp(_) => (Code::Fault, Note),
             Self::UncountedStrayKeys(_) | Self::StrayKeysOnReplica(_) | Self::StrayKeys { .. } => {
                 (Code::StrayKeys, Fail)

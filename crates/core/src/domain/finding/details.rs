@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use crate::domain::{Diagnosis, NodeId, ShardId};
+use crate::domain::Diagnosis;
 
 /// How a sentence names a node or a shard: by an address, unless it has a name that people chose.
 pub type Name = String;
@@ -69,10 +69,8 @@ pub enum Absence {
     Outside,
     /// The server has another ID.
     OtherId {
-        /// The ID that the server reports.
-        reported: NodeId,
-        /// The ID in the topology.
-        expected: NodeId,
+        /// Whether it has no keys and knows no other node, as after a restart without its files.
+        is_empty: bool,
     },
     /// The server reports no ID.
     NoId,
@@ -81,8 +79,6 @@ pub enum Absence {
 /// What the absence of a primary means for clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outage {
-    /// The primary's shard.
-    pub shard: ShardId,
     /// The number of slots that no node serves.
     pub slots: usize,
     /// Whether a replica of the shard is reachable.

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use super::{Finding, Name};
+use super::Name;
 use crate::domain::SlotRange;
 
 // A text lists at most this many names, peers, slot ranges and findings.
@@ -41,7 +41,7 @@ pub(super) fn list_with_details(nodes: &[(Name, impl Display)]) -> String {
 }
 
 /// Joins the sentences of the first few findings, and counts the rest.
-pub(super) fn summarize(findings: &[Finding]) -> String {
+pub(super) fn summarize(findings: &[impl Display]) -> String {
     join_first(findings, FINDINGS_MAX, "; ", "; ")
 }
 

@@ -239,7 +239,7 @@ pub enum Finding {
     },
     /// A repair returns these slots to their owners, but some of their keys had already moved to a node that is lost.
     MovedKeysLost(Vec<SlotRange>),
-    /// These empty servers take over the slots of lost primaries, so all keys of those slots are lost.
+    /// These servers take over the slots of lost primaries without having any of their keys.
     EmptyHeirs(Vec<Name>),
     /// The plan assigns these slots, which no known node owns. If a forgotten server does, it deletes their keys.
     UnknownOwner(Vec<SlotRange>),
@@ -309,7 +309,7 @@ pub enum Finding {
     /// No drift stands in the way of the plan.
     NoDrift,
     /// This drift must be resolved before the plan can start.
-    BlockingDrift(Vec<Finding>),
+    BlockingDrift(Vec<Drift>),
     /// Evidence that another tool or controller is or may be migrating slots.
     OtherMigration(String),
     /// Every new server is unused and compatible with the cluster.
@@ -584,6 +584,9 @@ pub enum Finding {
     Fault(Box<Finding>),
     /// The server at this address has lost its node ID, and is no longer a member of the cluster.
     Restarted(Name),
+    /// The plan takes back this server, although all other nodes have forgotten it. No crash does that, so someone may
+    /// have removed it on purpose.
+    Forgotten(Name),
     /// The request declares this node lost.
     GivenUp(Name),
     /// The stray keys of this node could not be counted, and the change could delete them.

@@ -22,7 +22,7 @@ impl Finding {
             // These two remedies need an address, so there is none if the finding names the node in another way.
             Self::StrayKeysOnReplica(node) => node.parse().ok().map(Remedy::Import),
             Self::StaleReplica { primary, .. } => primary.parse().ok().map(Remedy::RestartPrimary),
-            Self::BlockingDrift(_) => Some(Remedy::CheckNodes),
+            Self::BlockingDrift(drift) => drift.first().map(|item| item.remedy.clone()),
             Self::UnavailableReplicas(nodes) | Self::UnavailablePrimaries { nodes, .. } => {
                 let (_, diagnosis) = nodes.first()?;
                 diagnosis.condition.remedy()

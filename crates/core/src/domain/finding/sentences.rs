@@ -223,7 +223,7 @@ impl Display for Finding {
                 list_ranges(slots)
             ),
             Self::EmptyHeirs(nodes) => {
-                write!(f, "all keys are lost in the slots that go to {}, which is empty", list(nodes))
+                write!(f, "all keys are lost in the slots that go to {}, which has none of them", list(nodes))
             }
             Self::UnknownOwner(slots) => write!(
                 f,
@@ -500,6 +500,9 @@ impl Display for Finding {
             // Stray keys, and what a repair does.
             Self::Fault(finding) => finding.fmt(f),
             Self::Restarted(node) => write!(f, "{node} has lost its node ID, and is no longer a member of the cluster"),
+            Self::Forgotten(node) => {
+                write!(f, "all other nodes have forgotten {node}, so someone may have removed it on purpose")
+            }
             Self::GivenUp(node) => write!(f, "{node} is declared lost"),
             Self::UncountedStrayKeys(node) => {
                 write!(f, "cannot count the stray keys of {node}, which the change could delete")
@@ -705,7 +708,7 @@ impl Display for Outage {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let replicas = only_if(!self.has_replica, ", and no replica is reachable");
         let others = only_if(self.stops_cluster, "; other primaries reply with CLUSTERDOWN");
-        write!(f, "primary of shard {}: its {} slots are unavailable{replicas}{others}", self.shard, self.slots)
+        write!(f, "it is a primary, and its {} slots are unavailable{replicas}{others}", self.slots)
     }
 }
 
@@ -714,7 +717,8 @@ fn describe_absence(node: &str, absence: &Absence) -> String {
         Absence::NoReply(error) => prefix_with_node(node, error),
         Absence::NoAddress => format!("{node} stands for a node whose address another server has taken"),
         Absence::Outside => format!("{node} does not know this cluster"),
-        Absence::OtherId { reported, expected } => format!("{node} reports node ID {reported}, expected {expected}"),
+        Absence::OtherId { is_empty: true } => format!("{node} has returned empty, with a new node ID"),
+        Absence::OtherId { is_empty: false } => format!("{node} has another node ID than the recorded one"),
         Absence::NoId => format!("{node} does not report its node ID"),
     }
 }

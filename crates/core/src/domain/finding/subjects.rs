@@ -50,6 +50,7 @@ impl Finding {
             | Self::UnknownReplica { primary: node, .. }
             | Self::ThirdPartyClaim { claimant: node, .. }
             | Self::Restarted(node)
+            | Self::Forgotten(node)
             | Self::GivenUp(node)
             | Self::Failover { to: node, .. } => vec![node.clone()],
 
@@ -118,7 +119,7 @@ impl Finding {
             | Self::OutOfMemory(usage)
             | Self::NearlyFull { usage, .. } => vec![usage.node.clone()],
             Self::ReplicaReads { sources, emptied, .. } => sources.iter().chain(emptied).cloned().collect(),
-            Self::BlockingDrift(drift) => drift.iter().flat_map(Self::nodes).collect(),
+            Self::BlockingDrift(drift) => drift.iter().flat_map(|item| item.finding.nodes()).collect(),
             Self::Fault(finding) => finding.nodes(),
             Self::Recorded(check) => check.nodes.clone(),
             _ => Vec::new(),

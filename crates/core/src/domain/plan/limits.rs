@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
-use crate::domain::{DriverKind, Invalid, PlanBody, SLOT_COUNT, WINDOWS_MAX, Window, are_within, double_option};
+use crate::domain::{DriverKind, Invalid, PlanBody, WINDOWS_MAX, Window, are_within, double_option};
 
 /// Concurrency and rate limits of a rollout. A plan's approval covers these limits, so an operator can later slow
 /// the rollout down, but cannot speed it up beyond them.
@@ -14,7 +14,7 @@ pub struct Limits {
     pub moves_per_source: u32,
     /// Maximum concurrent actions per target shard, at least 1.
     pub moves_per_target: u32,
-    /// Maximum slots per action, `1..=1024`.
+    /// Maximum slots per move, `1..=1024`. It also limits the assignments that external movers execute.
     pub slots_per_move: u32,
     /// Slot rate limit across the rollout, at least 1. `None` means unlimited.
     pub slots_per_second: Option<u32>,
@@ -240,20 +240,5 @@ impl PlanBody {
     pub fn is_unpaced(&self, driver: DriverKind) -> bool {
         let capabilities = driver.capabilities();
         capabilities.runs_at_once || (!capabilities.moves_data && self.has_assignments() && !self.has_moves())
-    }
-
-    /// Whether an action may contain more slots than the policy's `slots_per_move`. This is allowed in two cases. One
-    /// is a plan that is exempt from rollout limits (see `is_unpaced`). The other is the initial slot assignment of a
-    /// Redis cluster, where every action waits for a round of gossip, so small actions would only add delay.
-    #[must_use]
-    pub fn allows_large_actions(&self, driver: DriverKind) -> bool {
-        let is_redis_cluster = driver.capabilities().observes_nodes;
-        self.is_unpaced(driver) || (is_redis_cluster && self.is_initial_assignment())
-    }
-
-    /// Whether the plan gives every slot its first owner, as in a new cluster.
-    fn is_initial_assignment(&self) -> bool {
-        let without_source = self.actions.iter().filter(|action| action.kind.source().is_none());
-        without_source.map(|action| action.kind.slots()).sum::<usize>() == SLOT_COUNT
     }
 }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
+use crate::domain::{Drift, Remedy};
 use crate::domain::{NewerName, PlanId};
 
 /// What keeps a request from making progress now.
@@ -59,6 +60,17 @@ pub struct Shortfall {
     pub code: ShortfallCode,
     /// A description that names nodes by address.
     pub message: String,
+    /// What `check` advises about it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<Box<Remedy>>,
+}
+
+impl Shortfall {
+    /// Adds the remedy of `drift`, if there is any.
+    #[must_use]
+    pub fn with_remedy_of(self, drift: Option<&Drift>) -> Self {
+        Self { remedy: drift.map(|drift| Box::new(drift.remedy.clone())), ..self }
+    }
 }
 
 /// The kinds of [`Shortfall`].
@@ -85,6 +97,6 @@ pub enum ShortfallCode {
 impl ShortfallCode {
     /// Returns a shortfall of this kind.
     pub fn with(self, message: impl Into<String>) -> Shortfall {
-        Shortfall { code: self, message: message.into() }
+        Shortfall { code: self, message: message.into(), remedy: None }
     }
 }

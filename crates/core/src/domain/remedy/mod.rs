@@ -174,6 +174,8 @@ pub enum Remedy {
     AwaitGossip,
     /// Wait until a full sync has ended.
     AwaitSync,
+    /// Wait for a full copy that has lasted long, or remove what keeps making it fail.
+    InspectSync,
     /// Wait until a server has written its data to disk.
     AwaitSave,
     /// Wait until another tool has migrated the slot.

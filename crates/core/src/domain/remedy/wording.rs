@@ -169,6 +169,10 @@ impl Writer<'_> {
                 .and("and only then run CLUSTER SETSLOT with NODE on both nodes"),
             Remedy::AwaitGossip => say("wait for gossip"),
             Remedy::AwaitSync => say("wait for the sync to end"),
+            Remedy::InspectSync => say(
+                "wait if the copy makes progress; if it keeps starting again, read the primary's log, and raise its \
+                 client-output-buffer-limit for replicas or its repl-timeout",
+            ),
             Remedy::AwaitSave => say("no action needed: wait for the save to end"),
             Remedy::AwaitOtherTool => say("let the tool that is migrating the slot finish"),
 

@@ -87,11 +87,41 @@ pub(super) async fn check(
     check_primaries(topology, survey)?;
     let peers = list_one_per_version(topology, planned, survey);
     let primary = replica_of.map(|shard| Address::from(&shard.primary));
-    // The outer error is a failed connection, and the inner one an incompatibility.
-    let compatible = method::check_join(&servers.links, &address, &peers, primary.as_ref()).await;
-    let compatible = compatible.map_err(|error| to_nodes_error(&error))?;
-    compatible.map_err(|reason| NodesError::Refused(format!("{address} cannot join: {reason}")))?;
+    check_compatible(servers, &address, &peers, primary.as_ref()).await?;
     Ok(Candidate { id: found, address, notes: Vec::new() })
+}
+
+/// Like [`check`], for a server that a repair takes back. It may have keys, and its primary may be gone.
+pub(super) async fn check_returning(
+    servers: &Servers,
+    topology: &Topology,
+    planned: &Topology,
+    survey: &Survey,
+    id: &NodeId,
+) -> Result<(), NodesError> {
+    let address = address_of(planned, id)?;
+    let reading = servers.client(&address).read().await?;
+    announced_port::check(servers, &address, &reading).await?;
+    let running = members(topology, survey);
+    if running.is_empty() {
+        return Ok(());
+    }
+    let shard = planned.shards.iter().find(|shard| shard.replicas.iter().any(|replica| replica.id == *id));
+    let primary = shard.map(|shard| &shard.primary).filter(|primary| running.iter().any(|(id, _)| **id == primary.id));
+    let peers = list_one_per_version(topology, planned, survey);
+    check_compatible(servers, &address, &peers, primary.map(Address::from).as_ref()).await
+}
+
+async fn check_compatible(
+    servers: &Servers,
+    address: &Address,
+    peers: &[Address],
+    primary: Option<&Address>,
+) -> Result<(), NodesError> {
+    // The outer error is a failed connection, and the inner one an incompatibility.
+    let compatible = method::check_join(&servers.links, address, peers, primary).await;
+    let compatible = compatible.map_err(|error| to_nodes_error(&error))?;
+    compatible.map_err(|reason| NodesError::Refused(format!("{address} cannot join: {reason}")))
 }
 
 /// Returns one member of each product and version, with which the candidate must be compatible.

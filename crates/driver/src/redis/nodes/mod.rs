@@ -269,6 +269,16 @@ impl NodeAdmin for Servers {
         })
     }
 
+    fn check_returning<'a>(
+        &'a self,
+        topology: &'a Topology,
+        planned: &'a Topology,
+        survey: &'a Survey,
+        node: &'a NodeId,
+    ) -> BoxFuture<'a, Result<(), NodesError>> {
+        Box::pin(candidate::check_returning(self, topology, planned, survey, node))
+    }
+
     fn introduce<'a>(
         &'a self,
         guard: &'a LeaseGuard,

@@ -49,6 +49,18 @@ pub(crate) fn owners(
     assignment.owners
 }
 
+/// Like [`owners`], but without exchanges: a shard that begins above its band only gives. It still gets a hot slot that
+/// it must hold, and the slots that a drain or its `min_slots` leave no other place for.
+pub(super) fn owners_without_exchanges(indexed: &IndexedInput<'_>, slot_loads: &[u64], bands: &LoadBands) -> Vec<u16> {
+    let mut assignment = Assignment::new(indexed, slot_loads, bands);
+    assignment.close_overloaded();
+    place::place_hot_slots(&mut assignment);
+    place::place_orphans(&mut assignment);
+    greedy::balance(&mut assignment);
+    slot_counts::enforce_bounds(&mut assignment);
+    assignment.owners
+}
+
 /// A shorter search for a table that is almost balanced. Returns the new owners, or `None` if a shard remains outside
 /// its band or its slot count bounds.
 pub(super) fn complete(indexed: &IndexedInput<'_>, slot_loads: &[u64], bands: &LoadBands) -> Option<Vec<u16>> {

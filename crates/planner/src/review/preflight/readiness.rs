@@ -45,7 +45,7 @@ pub(super) fn running_lost_nodes(facts: &Facts) -> Option<Finding> {
 pub(super) fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
     let effects = PlanEffects::of(body, shards);
     let blocking = facts.drift.iter().filter(|drift| drift.blocks(Operation::Start(&effects)));
-    if_any(blocking.map(|drift| drift.finding.clone()), Finding::BlockingDrift).unwrap_or(Finding::NoDrift)
+    if_any(blocking.cloned(), Finding::BlockingDrift).unwrap_or(Finding::NoDrift)
 }
 
 /// Reports whether the controller's ACL user may run the commands that it needs on the plan's primaries.

@@ -7,7 +7,7 @@
 //! - `Reattach` makes it replicate its shard's primary again. It then replaces its data with the primary's.
 //! - `CollectKeys` moves its stray keys to their owners, and `DiscardKeys` deletes them. Both *clear* its keys.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     ActionKind, Finding, FindingCode, NodeFacts, NodeId, NodeRepair, Payload, PlanBody, Shard, SlotSet,
@@ -23,7 +23,8 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(keys_lost_on_promotion(body, facts));
     findings.extend(evictions(body, shards, facts));
     findings.extend(unwritable_holders(body, facts));
-    findings.extend(empty_heirs(body, facts));
+    findings.extend(empty_heirs(body, shards, facts));
+    findings.extend(forgotten_servers(body, shards, facts));
     findings
 }
 
@@ -194,17 +195,53 @@ fn unwritable_holders(body: &PlanBody, facts: &Facts) -> Option<Finding> {
 }
 
 /// Requires the acknowledgement of data loss if an *heir*, the node that replaces a lost primary, has none of its keys.
-/// That is the case if the heir is empty and does not run as a replica, so that the shard's slots start empty.
-fn empty_heirs(body: &PlanBody, facts: &Facts) -> Option<Finding> {
+fn empty_heirs(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
     let mut heirs = Vec::new();
     for action in &body.actions {
         let ActionKind::Promote { shard, from, to } = &action.kind else { continue };
-        let Some(heir) = facts.find_available(to) else { continue };
-        let has_slots = body.shards.iter().any(|change| change.id == *shard && change.before > 0);
-        let is_empty_primary = !heir.is_replica() && heir.keys.unwrap_or(0) == 0;
-        if has_slots && facts.is_lost(from) && is_empty_primary {
+        let (Some(heir), Some(shard)) = (facts.find_available(to), shards.iter().find(|known| known.id == *shard))
+        else {
+            continue;
+        };
+        let has_slots = body.shards.iter().any(|change| change.id == shard.id && change.before > 0);
+        if has_slots && facts.is_lost(from) && lacks_keys_of(shard, heir, shards, facts) {
             heirs.push(heir.address.clone());
         }
     }
     if_any(heirs, Finding::EmptyHeirs)
+}
+
+/// Returns whether `heir` cannot have the keys that `shard` had. An empty replica alone does not show that, because its
+/// shard may have had none.
+fn lacks_keys_of(shard: &Shard, heir: &NodeFacts, shards: &[Shard], facts: &Facts) -> bool {
+    let is_empty = heir.keys.unwrap_or(0) == 0;
+    if !heir.is_replica() {
+        return is_empty;
+    }
+    // A replica copies whichever server runs at its primary's address.
+    let mut returning = shard.nodes().filter(|id| facts.returning.contains(*id));
+    let has_copied_empty_server = is_empty && returning.any(|id| facts.nodes.get(id).is_some_and(NodeFacts::is_empty));
+    // Redis has moved the replica here from another shard, and the primary has died before the copy.
+    let mut others = shards.iter().filter(|other| other.id != shard.id);
+    let has_foreign_copy = others.any(|other| {
+        let primary = facts.find_available(&other.primary).filter(|primary| !primary.is_replica());
+        primary.is_some_and(|primary| primary.replication_id.is_some() && primary.replication_id == heir.replication_id)
+    });
+    has_copied_empty_server || has_foreign_copy
+}
+
+/// Reports the servers that the plan takes back although all peers have forgotten them, with or without their ID.
+fn forgotten_servers(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Finding> {
+    let mut servers = BTreeSet::new();
+    for (repair, node) in body.node_repairs() {
+        if repair == NodeRepair::Meet && facts.forgotten.contains(node) {
+            servers.insert(node);
+        }
+    }
+    for shard in shards {
+        if shard.nodes().any(|id| facts.is_lost(id) && facts.forgotten.contains(id)) {
+            servers.extend(shard.nodes().filter(|id| facts.returning.contains(*id)));
+        }
+    }
+    servers.into_iter().map(|id| Finding::Forgotten(facts.name_node(id))).collect()
 }

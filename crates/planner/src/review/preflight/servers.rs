@@ -77,8 +77,8 @@ fn find_working<'a>(facts: &'a Facts, id: &NodeId) -> Option<&'a NodeFacts> {
     facts.find_available(id).filter(|node| !node.lost)
 }
 
-/// Compares the servers of a shard that receives its first slots with its sources, and a replica to promote with its
-/// primary.
+/// Compares the servers of a shard that receives its first slots with its sources, and a returning server or a replica
+/// to promote with its primary.
 pub(super) fn different_settings(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Vec<Finding> {
     let new_shards: BTreeSet<&ShardId> =
         body.shards.iter().filter(|change| change.before == 0).map(|change| &change.id).collect();
@@ -94,6 +94,13 @@ pub(super) fn different_settings(participants: &Participants<'_>, body: &PlanBod
             // `insert` returns false for a difference that this node has already reported.
             differences.retain(|difference| seen.insert((&node.address, difference.clone())));
             findings.extend(report_differences(node, source, differences));
+        }
+    }
+    for id in &facts.returning {
+        let shard = participants.shards.values().find(|shard| shard.replicas.contains(id));
+        let primary = shard.and_then(|shard| find_working(facts, &shard.primary));
+        if let Some((node, primary)) = facts.find_available(id).zip(primary) {
+            findings.extend(report_differences(node, primary, node.compare_with(primary)));
         }
     }
     for (from, to) in list_promotions(body) {

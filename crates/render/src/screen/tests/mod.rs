@@ -40,7 +40,7 @@ fn plan() -> Plan {
     (limits.slots_per_move, limits.bytes_per_second) = (4, Some(16 << 20));
     let goal = Goal::Balance { tolerance: Tolerance(0) };
     let mut body = planner::plan(
-        &Input { table: &table, shards: &shards, lost: &BTreeSet::new(), statistics: None },
+        &Input { table: &table, shards: &shards, lost: &BTreeSet::new(), statistics: None, assigns_at_once: false },
         goal,
         &limits,
     )

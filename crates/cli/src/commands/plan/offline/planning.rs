@@ -34,7 +34,8 @@ impl DesiredCluster {
         // Offline, no shard is declared lost, and nothing is known about the earlier owners of the slots.
         let lost = BTreeSet::new();
         let history = OwnerHistory::default();
-        let input = Input { table, shards, lost: &lost, statistics };
+        let input =
+            Input { table, shards, lost: &lost, statistics, assigns_at_once: !DRIVER.capabilities().external_movers };
         let resized_shards =
             if move_slots.is_some() { BTreeMap::new() } else { planner::find_resizes(&input, &self.former) };
         let request = AssemblyInput {
