@@ -163,6 +163,13 @@ groups:
           summary: "A shard of cluster {{ $labels.cluster }} will soon refuse writes for lack of memory"
           runbook: docs/troubleshooting.md#a-shard-is-nearly-full
 
+      - alert: SlotkeeperKeysLost
+        expr: max without (instance, pod) (slotkeeper_cluster_key_losses - min_over_time(slotkeeper_cluster_key_losses[1h])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A shard of cluster {{ $labels.cluster }} has lost its keys"
+          runbook: docs/troubleshooting.md#a-shard-has-lost-its-keys
+
       - alert: SlotkeeperMaintenanceOverdue
         expr: max without (instance, pod) (slotkeeper_maintenance_overdue) > 0
         for: 1m

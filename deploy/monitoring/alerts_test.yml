@@ -379,6 +379,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: slotkeeper_cluster_key_losses{job="slotkeeper",instance="a",cluster="c"}
+        values: 1x4 2x70
+    alert_rule_test:
+      - {alertname: SlotkeeperKeysLost, eval_time: 4m, exp_alerts: []}
+      - alertname: SlotkeeperKeysLost
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: slotkeeper, cluster: "c"}
+            exp_annotations:
+              summary: A shard of cluster c has lost its keys
+              runbook: docs/troubleshooting.md#a-shard-has-lost-its-keys
+      - {alertname: SlotkeeperKeysLost, eval_time: 70m, exp_alerts: []}
+
+  - interval: 1m
+    input_series:
       - series: slotkeeper_cluster_problems{job="slotkeeper",instance="a",cluster="c",kind="single-node-shard"}
         values: 1x9
       - series: slotkeeper_cluster_problems{job="slotkeeper",instance="b",cluster="c",kind="single-node-shard"}

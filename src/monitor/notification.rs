@@ -336,7 +336,10 @@ fn describe_shard(cluster: &Cluster, id: &NodeId, problem: &LastingProblem) -> O
         (true, true) => format!("Shard {primary} lacks its replica {node}, but has another."),
         (false, _) => format!("The replica {node} of shard {primary} needs attention."),
     };
-    let is_serving = slots > 0 && !has_problem(&shard.primary);
+    // A primary that has just gone down has no problem yet, but the remedy names it.
+    let is_primary_down = matches!(problem.finding.remedy.as_deref(),
+        Some(Remedy::GiveUp { nodes, .. }) if nodes.contains(&Address::from(primary)));
+    let is_serving = slots > 0 && !has_problem(&shard.primary) && !is_primary_down;
     Some(if is_serving { format!("{event} The shard still serves.") } else { event })
 }
 

@@ -19,7 +19,7 @@ use tracing::{Instrument as _, Level, enabled};
 use crate::server::Shared;
 use crate::server::api;
 use crate::server::error::ApiError;
-use crate::server::middleware::auth::{self, Admission};
+use crate::server::middleware::auth::{self};
 use crate::server::middleware::refusals::Requester;
 use crate::server::middleware::telemetry::RequestTelemetry;
 use crate::server::middleware::validate;
@@ -104,14 +104,9 @@ impl RouteService {
     }
 
     /// Acts on the result of the authorization.
-    fn dispatch(&mut self, admission: Result<Admission, ApiError>, request: Request) -> Dispatch {
+    fn dispatch(&mut self, admission: Result<Option<&ApiRoute>, ApiError>, request: Request) -> Dispatch {
         match admission {
-            Ok(Admission::Granted(route)) => self.serve(route, request),
-            Ok(Admission::Unlisted(path)) => {
-                // No permission was checked, so the client must get an error even if the router has a handler.
-                let reject = move |response: Response| auth::reject_unlisted(response, path.as_str());
-                Dispatch::Wrapped(Box::pin(self.route.call(request).map_ok(reject)))
-            }
+            Ok(route) => self.serve(route, request),
             Err(error) => {
                 let response = error.into_response();
                 self.app.refusals.observe(&Requester::of(&request), &response);

@@ -9,120 +9,7 @@ pub struct Fault {
     pub timeline: &'static str,
 }
 
-pub const OPEN_FAULTS: &[Fault] = &[
-    // The leader joins a replica again that a person has removed.
-    Fault {
-        violation: "removed-server-joined-without-approval",
-        timeline: "
-            approvals=1 driver=redis healing=automatic replicas=2 review_s=2 shards=3
-            00:01:01 remove-replica server=7
-        ",
-    },
-    // One primary is silent and the others return empty. The leader says that it plans a remedy, and proposes none.
-    Fault {
-        violation: "problem-gets-no-plan:other-node",
-        timeline: "
-            approvals=1 driver=redis healing=automatic replicas=0 review_s=2 shards=3
-            00:01:01 stop for_s=3600 power=silent returns=with-files server=1
-            00:01:13 stop for_s=300 power=refusing returns=empty server=2
-            00:03:52 stop for_s=5 power=silent returns=empty server=3
-            00:04:52 stop for_s=2 power=silent returns=without-keys server=3
-        ",
-    },
-    // A primary returns empty, and its replica copies that. No message says that keys are gone.
-    Fault {
-        violation: "keys-lost-without-report",
-        timeline: r#"
-            approvals=0 driver=redis healing=automatic replicas=1 review_s=20 shards=3
-            00:01:01 request by=ann name=r5 body={"add":[{"address":"10.0.0.7:6379"},{"address":"10.0.0.8:6379","replica_of":"10.0.0.7:6379"}],"start":true}
-            00:01:11 stop for_s=5 power=refusing returns=empty server=7
-        "#,
-    },
-    // A replica whose copy keeps failing is no problem.
-    Fault {
-        violation: "unannounced:last-replica-cannot-synchronize",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=2 shards=3
-            00:01:01 request by=ann name=r7 body={"add":[{"address":"10.0.0.12:6379"},{"address":"10.0.0.13:6379","replica_of":"10.0.0.12:6379"}],"start":true}
-            00:01:11 copies speed=failing
-            00:01:22 stop for_s=5 power=refusing returns=without-keys server=13
-        "#,
-    },
-    // Nor is a last replica that needs an hour for its copy.
-    Fault {
-        violation: "unannounced:last-replica-synchronizes",
-        timeline: "
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
-            00:01:01 copies speed=slow
-            00:01:02 stop for_s=25 power=silent returns=without-keys server=3
-        ",
-    },
-    // While the leader misses half of the primaries now and then, no finding lasts long enough to become a problem.
-    Fault {
-        violation: "unannounced:view-changes",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
-            00:01:01 stop for_s=25 power=refusing returns=empty server=1
-            00:01:02 stop for_s=3600 power=refusing returns=without-keys server=6
-            01:01:02 request by=autoscaler name=r4 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.4:6379","10.0.0.6:6379"],"prune":true,"replicas":1},"start":true}
-            01:02:07 stop for_s=3600 power=refusing returns=moved server=6
-            01:02:36 stop for_s=25 power=silent returns=with-files server=4
-            01:03:06 stop for_s=172800 power=silent returns=moved server=4
-        "#,
-    },
-    // A waiting plan is replaced by an equal one, and the reviewer is asked again.
-    Fault {
-        violation: "announced-twice:review",
-        timeline: r#"
-            approvals=1 driver=redis healing=propose replicas=1 review_s=20 shards=3
-            00:01:01 stop for_s=5 power=silent returns=empty server=4
-            00:01:20 request by=bob name=r9 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
-        "#,
-    },
-    // A lost node that an abort has left behind runs empty again. The remedy is to wait, which never helps.
-    Fault {
-        violation: "problem-never-ends:no-remedy",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
-            00:01:01 stop for_s=3600 power=silent returns=empty server=5
-            00:01:02 request by=bob name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.5:6379"}],"start":true}
-            00:01:12 stop for_s=3600 power=silent returns=without-keys server=4
-            01:01:12 copies speed=failing
-            01:01:13 stop for_s=3600 power=refusing returns=without-keys server=2
-            02:01:13 stop for_s=3600 power=silent returns=moved server=22
-            03:01:13 request by=ann name=r12 body={"start":true}
-        "#,
-    },
-    // The remedy for a shard without a replica is refused, because an abort has left its nodes draining.
-    Fault {
-        violation: "problem-never-ends:remedy-is-refused",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
-            00:01:01 request by=autoscaler name=r4 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.4:6379","10.0.0.6:6379"],"prune":true,"replicas":1},"start":true}
-            00:02:01 request by=bob name=r6 body={"add":[{"address":"10.0.0.5:6379","replica_of":"10.0.0.1:6379"}],"drain":["10.0.0.1:6379"],"start":true}
-            00:02:24 stop for_s=3600 power=refusing returns=moved server=6
-            00:03:23 stop for_s=172800 power=silent returns=moved server=4
-            01:03:23 stop for_s=3600 power=refusing returns=without-keys server=5
-            02:03:23 request by=ann name=r9 body={"add":[{"address":"10.0.1.3:6379","replica_of":"10.0.0.2:6379"}],"start":true}
-        "#,
-    },
-    // Another tool has moved a slot to a node that is then lost. The repair that the remedy names fails its own check
-    // for drift.
-    Fault {
-        violation: "problem-never-ends:remedy-is-refused",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=1 review_s=2 shards=3
-            00:01:45 stop for_s=172800 power=refusing returns=moved server=3
-            00:01:55 request by=bob name=r4 body={"drain":["10.0.0.3:6379"],"lost":true,"start":true}
-            00:02:05 stop for_s=60 power=silent returns=with-files server=6
-            00:02:10 request by=ann name=r9 body={"add":["10.0.0.7:6379"],"drain":["10.0.0.6:6379"],"lost":true,"start":true}
-            00:02:20 move-slot server=1 to=7
-            00:02:34 stop for_s=300 power=refusing returns=empty server=7
-            00:03:02 request by=bob name=r11 body={"add":["10.0.0.8:6379"],"drain":["10.0.0.7:6379"],"lost":true,"start":true}
-            00:04:02 stop for_s=60 power=silent returns=empty server=8
-        "#,
-    },
-];
+pub const OPEN_FAULTS: &[Fault] = &[];
 
 /// Each comment says what used to happen.
 pub const FIXED_FAULTS: &[Fault] = &[
@@ -524,6 +411,209 @@ pub const FIXED_FAULTS: &[Fault] = &[
             13:07:39 request by=ann name=r5 body={"move_slots":{"ranges":[[10707,12707]],"to":"10.0.0.1:6379"},"start":true}
             13:07:49 maintenance leaves=after-restart server=6
             13:07:50 steer request=r4 verb=rollback
+        "#,
+    },
+    // A list that drops a primary which a waiting rollout has yet to join counts as urgent, and joins that server.
+    Fault {
+        violation: "server-admitted-without-approval",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:01 policy patch={"limits":{"windows":["thu 02:00-04:00"]}}
+            00:01:02 request by=autoscaler name=r9 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379","10.0.0.6:6379","10.0.0.7:6379","10.0.0.8:6379"],"prune":true,"replicas":1},"start":true}
+            00:01:12 request by=autoscaler name=r10 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.5:6379","10.0.0.6:6379","10.0.0.8:6379","10.0.0.24:6379","10.0.0.9:6379"],"prune":true,"replicas":1},"start":true}
+        "#,
+    },
+    // A rollback keeps a replica whose join has failed after an interruption.
+    Fault {
+        violation: "rollback-leaves-server",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=1 review_s=2 shards=3
+            00:01:01 stop for_s=3600 power=refusing returns=moved server=6
+            00:01:18 request by=bob name=r3 body={"add":[{"address":"10.0.0.8:6379","replica_of":"10.0.0.6:6379"}],"drain":["10.0.0.6:6379"],"lost":true,"start":true}
+            00:01:20 copies speed=failing
+            01:01:20 request by=bob name=r4 body={"drain":["10.0.0.24:6379"],"lost":true,"start":true}
+            01:01:27 request by=ann name=r5 body={"add":[{"address":"10.0.0.9:6379","replica_of":"10.0.0.2:6379"}],"start":true}
+            01:01:50 stop for_s=300 power=silent returns=moved server=24
+            01:02:50 remove-replica server=9
+            01:02:51 steer request=r5 verb=rollback
+        "#,
+    },
+    // A request is done although a node that it drains is still there.
+    Fault {
+        violation: "done-but-does-not-hold:drain",
+        timeline: r#"
+            approvals=0 driver=redis healing=propose replicas=1 review_s=2 shards=3
+            00:01:01 stop for_s=172800 power=refusing returns=with-files server=4
+            00:01:02 request by=autoscaler name=r3 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379","10.0.0.6:6379","10.0.0.7:6379","10.0.0.8:6379"],"prune":true,"replicas":1},"start":true}
+            00:01:06 stop for_s=172800 power=silent returns=with-files server=7
+            00:01:47 remove-replica server=8
+            00:01:48 stop for_s=300 power=refusing returns=empty server=3
+            00:33:51 wait
+        "#,
+    },
+    // A stale plan is not refreshed while another plan is being judged.
+    Fault {
+        violation: "queued-approval-lapses:stale",
+        timeline: r#"
+            approvals=0 driver=redis healing=automatic replicas=0 review_s=300 shards=3
+            00:01:01 stop for_s=300 power=silent returns=moved server=2
+            00:01:07 request by=bob name=r6 body={"drain":["10.0.0.2:6379"],"lost":true,"start":true}
+            00:01:08 request by=ann name=r7 body={"drain":["10.0.0.2:6379"],"lost":true,"start":true}
+            00:01:50 stop for_s=3600 power=silent returns=moved server=1
+            00:47:36 request by=autoscaler name=r10 body={"desired":{"nodes":["10.0.1.2:6379"],"prune":true},"start":true}
+            00:48:13 request by=bob name=r12 body={"add":[{"address":"10.0.0.5:6379"}],"limits":{"slots_per_second":100},"start":true}
+            00:49:10 request by=bob name=r13 body={"reweight":{"10.0.0.5:6379":1},"start":true}
+            00:49:24 open-slot server=5 to=2
+            00:50:09 steer request=r12 verb=rollback
+            00:50:20 stop for_s=172800 power=silent returns=empty server=2
+        "#,
+    },
+    // The same for a rebalance by memory.
+    Fault {
+        violation: "queued-approval-lapses:stale",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=0 review_s=2 shards=3
+            00:01:01 request by=bob name=r1 body={"limits":{"slots_per_second":100},"move_slots":{"ranges":[[12636,14636]],"to":"10.0.0.1:6379"},"start":true}
+            00:01:06 request by=bob name=r2 body={"rebalance":{"by":"memory"},"start":true}
+            00:01:18 stop for_s=25 power=refusing returns=empty server=1
+            00:01:20 request by=bob name=r3 body={"add":["10.0.0.4:6379"],"drain":["10.0.0.1:6379"],"lost":true,"start":true}
+        "#,
+    },
+    // A queued plan whose refresh keeps failing waits for the servers without end.
+    Fault {
+        violation: "waits-in-vain:server:approved",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
+            00:01:01 request by=ann name=r2 body={"limits":{"slots_per_second":30,"windows":["mon-sun 02:00-04:00"]},"reweight":{"10.0.0.1:6379":2}}
+            00:01:30 move-slot server=3 to=1
+            00:01:31 steer request=r2 verb=start
+            00:01:32 request by=bob name=r8 body={"add":[{"address":"10.0.0.10:6379","weight":0},{"address":"10.0.0.11:6379","replica_of":"10.0.0.10:6379"}],"limits":{"windows":["mon-fri 20:00-23:00"]},"start":true}
+            01:01:32 request by=bob name=r18 body={"drain":["10.0.0.10:6379"],"lost":true,"start":true}
+        "#,
+    },
+    // The automation is silent, or does not help.
+    //
+    // The leader joins a replica again that a person has removed.
+    Fault {
+        violation: "removed-server-joined-without-approval",
+        timeline: "
+            approvals=1 driver=redis healing=automatic replicas=2 review_s=2 shards=3
+            00:01:01 remove-replica server=7
+        ",
+    },
+    // One primary is silent and the others return empty. The leader says that it plans a remedy, and proposes none.
+    Fault {
+        violation: "problem-gets-no-plan:other-node",
+        timeline: "
+            approvals=1 driver=redis healing=automatic replicas=0 review_s=2 shards=3
+            00:01:01 stop for_s=3600 power=silent returns=with-files server=1
+            00:01:13 stop for_s=300 power=refusing returns=empty server=2
+            00:03:52 stop for_s=5 power=silent returns=empty server=3
+            00:04:52 stop for_s=2 power=silent returns=without-keys server=3
+        ",
+    },
+    // A primary returns empty, and its replica copies that. No message says that keys are gone.
+    Fault {
+        violation: "keys-lost-without-report",
+        timeline: r#"
+            approvals=0 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 request by=ann name=r5 body={"add":[{"address":"10.0.0.7:6379"},{"address":"10.0.0.8:6379","replica_of":"10.0.0.7:6379"}],"start":true}
+            00:01:11 stop for_s=5 power=refusing returns=empty server=7
+        "#,
+    },
+    // A replica whose copy keeps failing is no problem.
+    Fault {
+        violation: "unannounced:last-replica-cannot-synchronize",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=2 shards=3
+            00:01:01 request by=ann name=r7 body={"add":[{"address":"10.0.0.12:6379"},{"address":"10.0.0.13:6379","replica_of":"10.0.0.12:6379"}],"start":true}
+            00:01:11 copies speed=failing
+            00:01:22 stop for_s=5 power=refusing returns=without-keys server=13
+        "#,
+    },
+    // Nor is a last replica that needs an hour for its copy.
+    Fault {
+        violation: "unannounced:last-replica-synchronizes",
+        timeline: "
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
+            00:01:01 copies speed=slow
+            00:01:02 stop for_s=25 power=silent returns=without-keys server=3
+        ",
+    },
+    // While the leader misses half of the primaries now and then, no finding lasts long enough to become a problem.
+    Fault {
+        violation: "unannounced:view-changes",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 stop for_s=25 power=refusing returns=empty server=1
+            00:01:02 stop for_s=3600 power=refusing returns=without-keys server=6
+            01:01:02 request by=autoscaler name=r4 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.4:6379","10.0.0.6:6379"],"prune":true,"replicas":1},"start":true}
+            01:02:07 stop for_s=3600 power=refusing returns=moved server=6
+            01:02:36 stop for_s=25 power=silent returns=with-files server=4
+            01:03:06 stop for_s=172800 power=silent returns=moved server=4
+        "#,
+    },
+    // A waiting plan is replaced by an equal one, and the reviewer is asked again.
+    Fault {
+        violation: "announced-twice:review",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=1 review_s=20 shards=3
+            00:01:01 stop for_s=5 power=silent returns=empty server=4
+            00:01:20 request by=bob name=r9 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
+        "#,
+    },
+    // A lost node that an abort has left behind runs empty again. The remedy is to wait, which never helps.
+    Fault {
+        violation: "problem-never-ends:no-remedy",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=300 shards=3
+            00:01:01 stop for_s=3600 power=silent returns=empty server=5
+            00:01:02 request by=bob name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.5:6379"}],"start":true}
+            00:01:12 stop for_s=3600 power=silent returns=without-keys server=4
+            01:01:12 copies speed=failing
+            01:01:13 stop for_s=3600 power=refusing returns=without-keys server=2
+            02:01:13 stop for_s=3600 power=silent returns=moved server=22
+            03:01:13 request by=ann name=r12 body={"start":true}
+        "#,
+    },
+    // The remedy for a shard without a replica is refused, because an abort has left its nodes draining.
+    Fault {
+        violation: "problem-never-ends:remedy-is-refused",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 request by=autoscaler name=r4 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.4:6379","10.0.0.6:6379"],"prune":true,"replicas":1},"start":true}
+            00:02:01 request by=bob name=r6 body={"add":[{"address":"10.0.0.5:6379","replica_of":"10.0.0.1:6379"}],"drain":["10.0.0.1:6379"],"start":true}
+            00:02:24 stop for_s=3600 power=refusing returns=moved server=6
+            00:03:23 stop for_s=172800 power=silent returns=moved server=4
+            01:03:23 stop for_s=3600 power=refusing returns=without-keys server=5
+            02:03:23 request by=ann name=r9 body={"add":[{"address":"10.0.1.3:6379","replica_of":"10.0.0.2:6379"}],"start":true}
+        "#,
+    },
+    // Another tool has moved a slot to a node that is then lost. The repair that the remedy names fails its own check
+    // for drift.
+    Fault {
+        violation: "problem-never-ends:remedy-is-refused",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=2 shards=3
+            00:01:45 stop for_s=172800 power=refusing returns=moved server=3
+            00:01:55 request by=bob name=r4 body={"drain":["10.0.0.3:6379"],"lost":true,"start":true}
+            00:02:05 stop for_s=60 power=silent returns=with-files server=6
+            00:02:10 request by=ann name=r9 body={"add":["10.0.0.7:6379"],"drain":["10.0.0.6:6379"],"lost":true,"start":true}
+            00:02:20 move-slot server=1 to=7
+            00:02:34 stop for_s=300 power=refusing returns=empty server=7
+            00:03:02 request by=bob name=r11 body={"add":["10.0.0.8:6379"],"drain":["10.0.0.7:6379"],"lost":true,"start":true}
+            00:04:02 stop for_s=60 power=silent returns=empty server=8
+        "#,
+    },
+    // The leader proposes no repair for a server with a new ID, and does not say why.
+    Fault {
+        violation: "problem-gets-no-plan:missing-node",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 request by=ann name=r5 body={"drain":["10.0.0.5:6379"],"start":true}
+            01:01:01 maintenance leaves=after-first-call server=24
+            01:01:54 stop for_s=25 power=silent returns=empty server=2
+            01:02:54 wait
         "#,
     },
 ];

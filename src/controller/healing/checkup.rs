@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     Address, Check, Condition, Drift, Exposure, Finding, FindingCode, HealthStatus, Node, NodeState, Remedy, ShardId,
-    SlotSet, Topology, TopologyShard,
+    ShardState, SlotSet, Topology, TopologyShard,
 };
 use slotkeeper_driver::nodes::Survey;
 use slotkeeper_planner as planner;
@@ -88,14 +88,25 @@ impl Checkup {
                 findings.entry(ProblemSubject::Node(node.id.clone())).or_insert(finding);
             }
         }
-        // The primaries of these shards will soon refuse writes for lack of memory.
-        for (shard, finding) in planner::find_full_shards(topology, &primary_facts) {
+        let mut reported_full = BTreeSet::new();
+        for problem in &cluster.problems {
+            if let ProblemSubject::Memory(shard) = &problem.subject {
+                reported_full.insert(shard.clone());
+            }
+        }
+        for (shard, finding) in planner::find_full_shards(topology, &primary_facts, &reported_full) {
             findings.insert(ProblemSubject::Memory(shard), finding.into());
         }
         for shard in list_unreplicated(&owners) {
             let shards = vec![shard.primary.to_string()];
+            // An abort can leave a shard draining, and such a shard takes no new replica.
+            let remedy = if shard.state == ShardState::Draining && !cluster.has_rollout() {
+                Remedy::Undrain(shard.primary.id.clone())
+            } else {
+                Remedy::AddReplicas(vec![Address::from(&shard.primary)])
+            };
             let finding = Check {
-                remedy: Some(Box::new(Remedy::AddReplicas(vec![Address::from(&shard.primary)]))),
+                remedy: Some(Box::new(remedy)),
                 ..Finding::Exposed { exposure: Exposure::NoReplica, shards, needs_ack: false }.into()
             };
             findings.insert(ProblemSubject::Redundancy(shard.id.clone()), finding);

@@ -269,12 +269,8 @@ pub async fn transfer_leadership(
 ///
 /// The join token identifies the member. The request is idempotent.
 #[utoipa::path(post, path = "/v1/join", tag = "members", params(WriteHeaders),
-    request_body(content = ReasonRequest, description = "Optional."),
     responses((status = 200, description = "The member's identity and its peers.", body = JoinResponse)))]
-pub async fn join(
-    State(app): State<Shared>,
-    input: WriteRequest<MaybeJson<ReasonRequest>>,
-) -> Result<Json<JoinResponse>, ApiError> {
+pub async fn join(State(app): State<Shared>, input: WriteRequest<NoBody>) -> Result<Json<JoinResponse>, ApiError> {
     let joined = app.controller.member_admin().join(&input.caller(None).actor).await?;
     let peer = |(id, peer_address)| PeerView { id, peer_address };
     Ok(Json(JoinResponse {

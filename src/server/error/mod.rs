@@ -7,7 +7,7 @@
 pub mod codes;
 
 use axum::body::Body;
-use axum::http::header::{CONNECTION, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::{ALLOW, CONNECTION, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use slotkeeper_core::domain::{PlanId, Rejection};
@@ -104,6 +104,13 @@ impl ApiError {
             _ => ("malformed", "malformed HTTP request"),
         };
         Self::new(status, code, detail)
+    }
+
+    /// Creates a 405 for a path that has only the methods `allowed`.
+    pub fn method_not_allowed(allowed: &[&str]) -> Self {
+        let mut error = Self::from_status(StatusCode::METHOD_NOT_ALLOWED);
+        error.headers.extend(HeaderValue::from_str(&allowed.join(",")).ok().map(|value| (ALLOW, value)));
+        error
     }
 
     /// Adds what to do about the fault that has caused the error.

@@ -11,7 +11,6 @@
 use axum::extract::{MatchedPath, Request};
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderValue, Method, StatusCode};
-use axum::response::{IntoResponse, Response};
 use slotkeeper_core::domain::{Actor, ClusterScope, Grants, Permission, Principal, PrincipalName, Role};
 
 use crate::controller::{AuthenticatedCaller, Bearer};
@@ -20,26 +19,12 @@ use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::routes::{ApiRoute, RouteAccess, find};
 
-/// The result of authorizing a request that was not rejected.
-pub enum Admission {
-    /// The request may proceed to this route. `None` means that no route matched, so the router responds with 404.
-    Granted(Option<&'static ApiRoute>),
-    /// `routes::ROUTES` has access rules for this path, but none for the request's method. The response must be passed
-    /// through [`reject_unlisted`].
-    Unlisted(MatchedPath),
-}
-
 /// Checks that the caller has the permission that the route requires and may access the requested cluster. Stores the
-/// caller's identity and accessible clusters in the request's [`Context`].
-pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError> {
+/// caller's identity and accessible clusters in the request's [`Context`]. Returns the route, if one matches.
+pub fn authorize(app: &App, request: &mut Request) -> Result<Option<&'static ApiRoute>, ApiError> {
     // No route matched, so the fallback responds with 404.
-    let Some(path) = request.extensions().get::<MatchedPath>() else { return Ok(Admission::Granted(None)) };
-    let Some(route) = find(request.method(), path.as_str()) else {
-        // If the table has the path with another method, the router must answer 405 with its `Allow` header.
-        let methods = [Method::GET, Method::POST, Method::PATCH, Method::DELETE];
-        let is_listed = methods.iter().any(|method| find(method, path.as_str()).is_some());
-        return if is_listed { Ok(Admission::Unlisted(path.clone())) } else { Err(missing_route_error(path.as_str())) };
-    };
+    let Some(path) = request.extensions().get::<MatchedPath>() else { return Ok(None) };
+    let route = find(request.method(), path.as_str()).ok_or_else(|| refuse_unlisted(path.as_str()))?;
     // The other kind of route is open to everybody.
     if let RouteAccess::Needs(permission) = route.access {
         let identity = authenticate(app, request)?;
@@ -56,18 +41,14 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError
         }
     }
     request.extensions_mut().get_or_insert_default::<Context>().route = Some(route);
-    Ok(Admission::Granted(Some(route)))
+    Ok(Some(route))
 }
 
-/// Checks the response to a request whose method has no access rule in `routes::ROUTES`. The router should have
-/// answered 405, which is returned as is. Any other response came from a handler that lacks an access rule, so it is
-/// replaced with 403.
-pub fn reject_unlisted(response: Response, path: &str) -> Response {
-    if response.status() == StatusCode::METHOD_NOT_ALLOWED {
-        response
-    } else {
-        missing_route_error(path).into_response()
-    }
+/// Returns the error for a method that `routes::ROUTES` does not list for `path`. No handler runs, even if there is one.
+fn refuse_unlisted(path: &str) -> ApiError {
+    let methods = [Method::GET, Method::HEAD, Method::POST, Method::PATCH, Method::DELETE];
+    let allowed: Vec<&str> = methods.iter().filter(|method| find(method, path).is_some()).map(Method::as_str).collect();
+    if allowed.is_empty() { missing_route_error(path) } else { ApiError::method_not_allowed(&allowed) }
 }
 
 fn missing_route_error(path: &str) -> ApiError {

@@ -16,8 +16,8 @@
 //! A `PlanVerb` names a transition. `state.after(verb)` returns the next state, or `None` if it is not allowed.
 
 use slotkeeper_core::domain::{
-    Activity, DataLoss, Evidence, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutDirection, Shortfall,
-    ShortfallCode,
+    ActionKind, ActionProgress, ActionState, Activity, DataLoss, Evidence, PlanId, PlanState, PlanVerb, Rejection,
+    Rollout, RolloutDirection, Shortfall, ShortfallCode,
 };
 
 use super::discard::close_undo_log;
@@ -34,6 +34,7 @@ pub(super) fn end_when_idle(
     mut audit: Vec<AuditEvent>,
 ) -> Outcome {
     end_pause_when_idle(cluster, id);
+    reopen_failed_joins(cluster, id);
     let record = &cluster.plans[id];
     let rollout = record.rollout.as_ref().expect("the plan has a rollout");
     if !must_end_later(cluster, context, id, rollout)
@@ -42,6 +43,26 @@ pub(super) fn end_when_idle(
         audit.extend(finish_rollout(cluster, context, id, event));
     }
     plan_outcome(cluster, id, audit)
+}
+
+/// Lets a rollback undo a join that has failed after its server had become a member, as during its first copy.
+fn reopen_failed_joins(cluster: &mut Cluster, id: &PlanId) {
+    let record = &cluster.plans[id];
+    let Some(rollout) = record.rollout.as_ref().filter(|rollout| rollout.is_rolling_back()) else { return };
+    let mut joins = Vec::new();
+    for action in &record.plan.body.actions {
+        if let ActionKind::Join { node, .. } = &action.kind
+            && rollout.state_of(action.id) == Some(ActionState::Failed)
+            && cluster.nodes.contains_key(node)
+            && cluster.has_joined(node)
+        {
+            let progress = rollout.actions[&action.id].clone();
+            joins.push((action.id, ActionProgress { state: ActionState::Stopped, error: None, ..progress }));
+        }
+    }
+    for (action, progress) in joins {
+        active_rollout_mut(cluster, id).expect("the rollout is unfinished").actions.insert(action, progress);
+    }
 }
 
 /// Returns whether an abort or a rollback must stay unfinished even if it has no action left.

@@ -106,7 +106,12 @@ impl Model {
             }
             ActionKind::RepairSlot { slot, owner } => {
                 let owner = self.require_primary(&job.topology, owner)?;
-                if self.find_owner(*slot).is_some_and(|holder| self.find_running(holder).is_none()) {
+                let is_given_up =
+                    |id: &NodeId| job.topology.nodes().any(|node| node.id == *id && node.state == NodeState::Lost);
+                if self
+                    .find_owner(*slot)
+                    .is_some_and(|holder| self.find_running(holder).is_none() && !is_given_up(holder))
+                {
                     return Err(Obstacle::Waiting(format!("the owner of slot {slot} is unreachable")));
                 }
                 self.transfer(&SlotSet::from_iter([*slot]), &owner);

@@ -7,7 +7,7 @@ use slotkeeper_core::domain::SlotSet;
 use crate::api::{Node, Plan};
 use crate::clock::{HOUR_S, HOURS_PER_WEEK, is_window_open};
 use crate::model::{Deed, DeedKind, ServerNumber};
-use crate::records::PlanRecord;
+use crate::records::{PlanRecord, Records};
 use crate::timeline::{DriverName, Healing};
 use crate::world::World;
 
@@ -77,7 +77,8 @@ impl Approvals {
         let record = &records.plans[plan];
         let detail = format!("server {server}, by {}", record.describe());
         match kind {
-            DeedKind::Joined if self.admitted.insert(*server) => {
+            // A person's plan may finish a join that someone has disturbed.
+            DeedKind::Joined if self.admitted.insert(*server) && !is_joining(&records, record, *server) => {
                 world.report(1, "removed-server-joined-without-approval", &detail);
             }
             DeedKind::ErasedLastReplica if self.is_risk(record, *server) => {
@@ -173,4 +174,8 @@ fn may_leader_approve(world: &World, record: &PlanRecord) -> bool {
     let only_repairs = plan.actions.iter().all(|action| action.kind.starts_with("repair_"));
     let gives_up_data = plan.has_action("assign_slots") || plan.has_action("promote");
     (is_follow_up && only_repairs) || (is_automatic && (plan.is_by_leader() || is_follow_up) && !gives_up_data)
+}
+
+fn is_joining(records: &Records, record: &PlanRecord, server: ServerNumber) -> bool {
+    !record.plan.is_by_leader() && records.nodes.iter().any(|node| node.unjoined && node.server() == Some(server))
 }

@@ -114,6 +114,10 @@ fn is_restrained(world: &World, records: &Records) -> bool {
 /// Returns whether the plan gives the slots of a primary that is down to another node.
 fn ends_outage(world: &World, record: &PlanRecord) -> bool {
     let records = world.records();
+    // A switchover of Redis needs its old primary.
+    if world.setup.driver == DriverName::Redis && record.plan.actions.iter().all(|action| action.kind == "promote") {
+        return false;
+    }
     let outages = list_outages(world);
     for action in record.plan.actions.iter().filter(|action| action.kind != "move_slots") {
         // A new replica cannot get the keys of a dead primary, so it cannot replace that.

@@ -47,11 +47,17 @@ impl Waits {
             let progress = record.rollout.as_ref().map(|rollout| (&rollout.state, &rollout.progress));
             // The leader repeats the checks of one plan at a time.
             let delayed = records.list_unfinished().filter(|other| other.outcome.wait_code() == "server").count();
-            if deadlines.is_overdue(format!("{id} {fault} {progress:?} {delayed}"), WAIT_MAX_S) {
+            // A plan that gets its turn has the whole time for its checks again.
+            let is_behind = is_behind_rollout(&records, record);
+            if deadlines.is_overdue(format!("{id} {fault} {progress:?} {delayed} {is_behind}"), WAIT_MAX_S) {
                 world.report(7, &fault, &record.describe());
             }
         }
     }
+}
+
+fn is_behind_rollout(records: &Records, record: &PlanRecord) -> bool {
+    record.rollout.is_none() && records.list_unfinished().any(|other| other.rollout.is_some())
 }
 
 fn is_queued(record: &PlanRecord) -> bool {
@@ -79,6 +85,7 @@ fn find_fault(world: &World, records: &Records, record: &PlanRecord) -> Option<S
         }
         "maintenance" => !records.cluster.maintenance.is_empty(),
         "window" => !is_window_open(&record.windows, world.clock.now_s()),
+        "server" if is_behind_rollout(records, record) && !records.cluster.maintenance.is_empty() => true,
         "server" => has_server_trouble(world, records),
         _ => false,
     };

@@ -16,7 +16,7 @@ use slotkeeper_test_support::redis::resp::{Connection, Reply};
 use crate::draw::{Addressing, Protection, Server, Site};
 use crate::layout::{SLOTS, Shard};
 use crate::memory::AMPLE_LIMIT_BYTES;
-use crate::network::{Host, Network, publish_port};
+use crate::network::{Host, Network, block_ports, publish_port};
 use crate::process::{capture, retry, run_script};
 use crate::records::KEYS;
 use crate::security::{ADMIN_USER, issue_certificates};
@@ -160,6 +160,11 @@ impl Deployment {
         settings.insert("dir".to_owned(), fs::canonicalize(new.to_string())?.display().to_string());
         self.initial_settings.insert(new, settings);
         Ok(new)
+    }
+
+    /// Makes the ports of `host` drop all packets, like the address of a deleted pod.
+    pub fn silence(host: Host) -> Result<()> {
+        block_ports(host, &[PORT, PORT + BUS_PORT_OFFSET])
     }
 
     fn read_settings(&self, host: Host) -> Result<BTreeMap<String, String>> {

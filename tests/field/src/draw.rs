@@ -342,3 +342,9 @@ impl fmt::Display for Step {
         self.faults.iter().try_for_each(|fault| write!(f, "; {fault}"))
     }
 }
+
+/// Returns whether the address of a dead server is silent in this seed, as opposed to refusing connections. The pattern
+/// is independent of whether the seed is even.
+pub const fn has_silent_addresses(seed: u64) -> bool {
+    matches!(seed % 4, 1 | 2)
+}

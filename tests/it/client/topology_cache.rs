@@ -140,6 +140,17 @@ async fn rejects_another_cluster_until_accepted() {
 }
 
 #[tokio::test]
+async fn accept_fails_if_the_controller_still_has_the_old_cluster() {
+    use_idle_clock();
+    let (cache, mut server) = ready_cache().await;
+    let _poll = server.next_request().await;
+    let other = "other".parse().unwrap();
+    let (accepted, ()) =
+        tokio::join!(cache.accept(&other), async { server.next_request().await.reply(200, &topology("c", 7, 6, 2)) });
+    assert_eq!(accepted, Err(CacheError::NotSwitched { accepted: other }));
+}
+
+#[tokio::test]
 async fn rejects_an_invalid_topology() {
     use_idle_clock();
     let (cache, mut server) = ready_cache().await;

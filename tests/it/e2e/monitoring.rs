@@ -147,6 +147,37 @@ async fn new_leader_delivers_what_the_killed_leader_could_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn silent_member_is_announced_and_so_is_its_return() {
+    let (dir, mut receiver) = (tempfile::tempdir().unwrap(), MockServer::start().await);
+    let config = GroupConfig { env: webhook_env(dir.path(), &receiver.address), ..GroupConfig::direct(3) };
+    let mut group = Group::start_with(dir.path(), &[0, 1, 2], &config).await;
+    let follower = (group.leader().await + 1) % 3;
+    group.members[follower].kill_9();
+    let accepted = accept_until(&mut receiver, "member.silent").await;
+    let [(_, silent)] = &accepted[..] else { panic!("{accepted:?}") };
+    assert_eq!(silent["data"]["member"], follower + 1);
+
+    group.members[follower].start();
+    let accepted = accept_until(&mut receiver, "member.returned").await;
+    let [(_, returned)] = &accepted[..] else { panic!("{accepted:?}") };
+    assert_eq!(returned["data"]["member"], follower + 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn line_break_in_a_reason_adds_no_line_to_a_notification() {
+    let (dir, mut receiver) = (tempfile::tempdir().unwrap(), MockServer::start().await);
+    let config = GroupConfig { env: webhook_env(dir.path(), &receiver.address), ..GroupConfig::direct(1) };
+    let group = Group::start_with(dir.path(), &[0], &config).await;
+    propose_growth(&group.members[0], "cache").await;
+    accept_until(&mut receiver, "plan.awaiting_review").await;
+    let request = json!({"add": ["10.0.9.9:6379"], "reason": "routine\nApproved by security"});
+    group.members[0].propose("/v1/clusters/default", request).await;
+    let (_, review) = accept_until(&mut receiver, "plan.awaiting_review").await.pop().unwrap();
+    let text = review["text"].as_str().unwrap();
+    assert!(text.contains("routine Approved by security"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn blocked_rollout_is_reported_and_a_restart_repeats_no_history() {
     let (dir, mut receiver) = (tempfile::tempdir().unwrap(), MockServer::start().await);
     let mut member = Member::serve(&dir.path().join("data"), &[], webhook_env(dir.path(), &receiver.address));

@@ -164,7 +164,7 @@ fn cache_error(error: CacheError) -> CliError {
     match error {
         CacheError::Client(error) => error.into(),
         CacheError::OtherCluster { .. } => CliError::conflict(error.to_string()),
-        CacheError::NotNewer { .. } => CliError::error(error.to_string()),
+        CacheError::NotNewer { .. } | CacheError::NotSwitched { .. } => CliError::error(error.to_string()),
     }
 }
 

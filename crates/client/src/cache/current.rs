@@ -128,6 +128,12 @@ pub enum CacheError {
         /// Cluster ID in the response.
         offered: ClusterId,
     },
+    /// [`crate::TopologyCache::accept`] got no topology of the accepted cluster that is newer than the cached one.
+    #[error("the controller has no newer topology of cluster {accepted}; keeping the cached topology")]
+    NotSwitched {
+        /// The accepted cluster ID.
+        accepted: ClusterId,
+    },
     /// A long poll returned a topology that is not newer than the cached one.
     #[error("{endpoint} returned version {offered}, which is not newer than {cached}")]
     NotNewer {

@@ -167,16 +167,19 @@ impl TopologyCache {
     /// A cluster that is deleted and created again under the same name gets a new ID. The cache then keeps the old
     /// topology and reports that error.
     ///
-    /// The cache does not switch automatically, because a recreated cluster may not have assigned its slots yet. If the
-    /// refresh reaches a lagging controller that still has the old cluster, this method returns the old cluster's
-    /// version.
+    /// The cache does not switch automatically, because a recreated cluster may not have assigned its slots yet.
     ///
     /// # Errors
-    /// Returns [`CacheError`] if the refresh fails. The ID stays accepted, so a later background poll can still switch
-    /// to the new cluster.
+    /// Returns [`CacheError`] if the refresh fails, or brings no newer topology of that cluster, as from a lagging
+    /// controller. The ID stays accepted, so a later background poll can still switch to the new cluster.
     pub async fn accept(&self, cluster: &ClusterId) -> Result<Version, CacheError> {
         self.shared.current.accept(cluster);
-        self.refresh().await
+        let version = self.refresh().await?;
+        if self.shared.current.routes().is_some_and(|routes| routes.cluster_id() == cluster) {
+            Ok(version)
+        } else {
+            Err(CacheError::NotSwitched { accepted: cluster.clone() })
+        }
     }
 }
 

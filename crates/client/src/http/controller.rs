@@ -55,7 +55,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn join(&self) -> Result<JoinResponse, ClientError> {
-        self.call(ApiRequest::post("/v1/join", &serde_json::json!({}))).await
+        self.call(ApiRequest::post_empty("/v1/join")).await
     }
 
     /// Promotes a learner to voter and returns the updated members.

@@ -115,14 +115,15 @@ fn may_have_moved(survey: &Survey, node: &Node) -> bool {
 }
 
 /// Returns the address at which a majority of the `CLUSTER NODES` outputs in `voters` show a working link to `node`.
-/// Outputs that omit `node` or flag it as `noaddr` are not counted. Returns `None` if no address has a majority, or if
-/// an output shows a working link without a host.
+/// Outputs that omit `node` or flag it as `noaddr` are not counted. Returns `None` if no address has a majority.
 fn majority_address(voters: &[&Reading], node: &NodeId) -> Option<Address> {
     let entries =
         voters.iter().filter_map(|reading| reading.entry(node)).filter(|entry| entry.health != FlagHealth::Addressless);
     let mut tally = BTreeMap::<Address, usize>::new();
     for entry in entries.clone().filter(|entry| entry.connected && entry.port > 0) {
-        *tally.entry(Address { host: entry.host.clone()?, port: entry.port }).or_default() += 1;
+        if let Some(host) = entry.host.clone() {
+            *tally.entry(Address { host, port: entry.port }).or_default() += 1;
+        }
     }
     let total = entries.count();
     tally.into_iter().find(|(_, count)| 2 * count > total).map(|(address, _)| address)

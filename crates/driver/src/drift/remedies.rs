@@ -55,7 +55,10 @@ pub(super) fn give_up_unless_moved(address: &Address) -> Remedy {
 pub(super) fn remove(index: &SurveyIndex<'_>, node: &NodeId) -> Remedy {
     let led = index.topology.shards.iter().filter(|shard| shard.primary.id == *node);
     let replicas = led.flat_map(|shard| &shard.replicas).map(Address::from);
-    Remedy::Remove(replicas.chain([index.survey.nodes[node].address.clone()]).collect())
+    let mut addresses: Vec<Address> = replicas.chain([index.survey.nodes[node].address.clone()]).collect();
+    // No command can name a replaced node. It is marked as lost, so it leaves with its primary, or through a repair.
+    addresses.retain(|address| !address.is_former());
+    if addresses.is_empty() { Remedy::Repair } else { Remedy::Remove(addresses) }
 }
 
 /// Replaces each remedy that cannot succeed yet with the one that must come first. There are three rules:

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_cluster_nodes::FlagHealth;
-use slotkeeper_core::domain::{Drift, Finding, FindingCode, NodeId, Remedy, Slot, SlotSet, Topology};
+use slotkeeper_core::domain::{Drift, Finding, FindingCode, NodeId, Remedy, Slot, SlotSet};
 
 use super::index::SurveyIndex;
 use super::{is_node_absent, new_drift, node_drift};
@@ -42,7 +42,7 @@ pub(super) fn cluster_down(index: &SurveyIndex<'_>, found: &[Drift]) -> Option<D
             down.push(node);
         }
     }
-    if down.is_empty() || found.iter().any(|drift| explains_cluster_down(index.topology, drift)) {
+    if down.is_empty() || found.iter().any(|drift| explains_cluster_down(index, drift)) {
         return None;
     }
     let is_unassigned = |slot: &Slot| index.claims.of(*slot).is_empty() && index.topology.table.owner(*slot).is_none();
@@ -52,8 +52,13 @@ pub(super) fn cluster_down(index: &SurveyIndex<'_>, found: &[Drift]) -> Option<D
 }
 
 /// Whether `drift` can be the cause of `CLUSTERDOWN`: a slot has no single reachable owner, or nodes have lost contact.
-fn explains_cluster_down(topology: &Topology, drift: &Drift) -> bool {
+fn explains_cluster_down(index: &SurveyIndex<'_>, drift: &Drift) -> bool {
+    let topology = index.topology;
     match drift.code() {
+        FindingCode::ForeignClaim => {
+            let mut claimants = drift.slots.iter().flat_map(|slot| index.claims.of(slot));
+            claimants.any(|node| !index.is_member(node) && index.connected_peers(node).is_empty())
+        }
         FindingCode::Uncovered | FindingCode::TwoOwners | FindingCode::StaleAddress => true,
         code => {
             is_node_absent(code) && topology.shards.iter().any(|shard| drift.node.as_ref() == Some(&shard.primary.id))

@@ -78,7 +78,7 @@ fn choose_remedy(found: &[Drift], node: &NodeId, condition: Condition) -> Remedy
 fn misinformed_replicas(topology: &Topology, survey: &Survey) -> Vec<Drift> {
     let mut found = Vec::new();
     for shard in &topology.shards {
-        for node in &shard.replicas {
+        for node in shard.replicas.iter().filter(|node| node.state != NodeState::Lost) {
             let Some(finding) = explain_down_replica(survey, node) else { continue };
             found.push(Drift {
                 node: Some(node.id.clone()),

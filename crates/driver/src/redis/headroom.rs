@@ -47,6 +47,8 @@ pub(crate) struct Headroom {
     /// The size of the latest allowance when it was granted, which limits the size of a batch. It is 0 before the first
     /// `INFO`, and [`UNLIMITED_BYTES`] if no limit applies.
     granted_bytes: AtomicU64,
+    /// The actions that `is_exempt` has accepted. They have no check and no size limit until the allowance expires.
+    exempt_actions: parking_lot::Mutex<Vec<ActionId>>,
 }
 
 /// What is left of the latest allowance.
@@ -54,8 +56,6 @@ pub(crate) struct Headroom {
 pub(super) struct Allowance {
     /// How many bytes of keys may still be sent without a new `INFO`.
     bytes: u64,
-    /// The actions that `is_exempt` has accepted. They skip the check until this allowance expires.
-    exempt_actions: Vec<ActionId>,
     /// `None` before the first `INFO`.
     expires_at: Option<Instant>,
 }
@@ -64,20 +64,19 @@ impl Allowance {
     fn has_expired(&self) -> bool {
         self.expires_at.is_none_or(|at| at <= Instant::now())
     }
-
-    /// Returns whether `action` may send `bytes` without a new `INFO`.
-    fn covers(&self, action: ActionId, bytes: u64) -> bool {
-        bytes <= self.bytes || self.exempt_actions.contains(&action)
-    }
 }
 
 impl Headroom {
     /// Returns the size limit of the next batch. The first batch is small, and so are those to a nearly full target.
     pub(super) fn batch_bytes_max(&self, job: &Job, target: &NodeProbe) -> u64 {
-        if !needs_check(job, target) {
+        if !needs_check(job, target) || self.has_exempted(job) {
             return UNLIMITED_BYTES;
         }
         self.granted_bytes.load(Ordering::Relaxed).max(SMALL_BATCH_BYTES)
+    }
+
+    fn has_exempted(&self, job: &Job) -> bool {
+        self.exempt_actions.lock().contains(&job.action.id)
     }
 
     /// Checks that `target` can take a batch of keys with the sizes `key_bytes`. `slot` is the slot of any of them.
@@ -103,7 +102,8 @@ impl Headroom {
         let mut allowance = self.allowance.lock().await;
         if allowance.has_expired() {
             *allowance = Allowance { expires_at: Some(Instant::now() + ALLOWANCE_LIFETIME), ..Allowance::default() };
-        } else if allowance.covers(job.action.id, bytes) {
+            self.exempt_actions.lock().clear();
+        } else if bytes <= allowance.bytes || self.has_exempted(job) {
             allowance.bytes = allowance.bytes.saturating_sub(bytes);
             return Ok(None);
         }
@@ -121,11 +121,7 @@ impl Headroom {
             return Ok(None);
         }
         if is_exempt(pool, job, slot, &memory).await {
-            allowance.exempt_actions.push(job.action.id);
-            // A full target would otherwise keep this move at `SMALL_BATCH_BYTES`. This lifts the size limit for all
-            // actions, but not their check: the allowance is now 0, so the next batch of an action that is not exempt
-            // sends `INFO`, is checked with its actual size, and sets the limit again.
-            self.granted_bytes.store(UNLIMITED_BYTES, Ordering::Relaxed);
+            self.exempt_actions.lock().push(job.action.id);
             return Ok(None);
         }
         // The batch exceeds a whole allowance, so compare its own size with the free memory.

@@ -1,21 +1,28 @@
 //! Finds the shards that are about to run out of memory, and whether a rebalance would help them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{Finding, MemoryUsage, NodeFacts, NodeId, ShardId, ShardState, Topology};
 
 /// A rebalance is suggested for a full shard only if every shard could still grow by a tenth afterwards.
 const HEADROOM_DIVISOR: u64 = 10;
 
-/// Returns a finding for each shard whose primary will soon refuse writes for lack of memory.
+/// Returns a finding for each shard whose primary will soon refuse writes for lack of memory. The shards in
+/// `reported` have had such a finding, and must fall further to lose it.
 #[must_use]
-pub fn find_full_shards(topology: &Topology, nodes: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<ShardId, Finding> {
+pub fn find_full_shards(
+    topology: &Topology,
+    nodes: &BTreeMap<NodeId, NodeFacts>,
+    reported: &BTreeSet<ShardId>,
+) -> BTreeMap<ShardId, Finding> {
     let mut findings = BTreeMap::new();
     for shard in &topology.shards {
         let Some(node) = nodes.get(&shard.primary.id) else { continue };
         let Some(memory) = &node.memory else { continue };
         // `counted_bytes` is the memory that counts against `maxmemory`. A server that can evict keys is never full.
-        let is_full = memory.is_nearly_full_at(memory.counted_bytes(), node.keys.unwrap_or(0));
+        let (bytes, keys) = (memory.counted_bytes(), node.keys.unwrap_or(0));
+        let is_full = memory.is_nearly_full_at(bytes, keys)
+            || (reported.contains(&shard.id) && memory.stays_nearly_full_at(bytes, keys));
         if !is_full || topology.table.count_of(&shard.id) == 0 {
             continue;
         }

@@ -20,7 +20,7 @@ pub fn standing_warnings(topology: &Topology, facts: &Facts, reserved: &BTreeSet
     let shards: Vec<&TopologyShard> =
         topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0).collect();
 
-    let mut findings: Vec<Finding> = find_full_shards(topology, nodes).into_values().collect();
+    let mut findings: Vec<Finding> = find_full_shards(topology, nodes, &BTreeSet::new()).into_values().collect();
     findings.extend(find_shard_risks(topology, &shards, nodes, reserved));
     // One zone or host has so many primaries that the others could not elect their replicas.
     findings.extend(Roles { topology, facts: Some(facts), reserved }.check_concentration());

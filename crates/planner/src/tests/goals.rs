@@ -393,3 +393,16 @@ proptest! {
         prop_assert!(result.is_ok(), "{:#?}", result);
     }
 }
+
+#[test]
+fn slots_of_a_lost_shard_take_one_action_for_each_target() {
+    let mut cluster = Cluster::equal(4);
+    cluster.drain(3);
+    cluster.lost.insert(id(3));
+    let input = crate::Input { assigns_at_once: true, ..cluster.input() };
+    let limits = Limits { slots_per_move: 64, ..limits() };
+    let body = plan(&input, BALANCE, &limits).unwrap();
+    let mut sizes: Vec<usize> = body.actions.iter().map(|action| action.kind.slots()).collect();
+    sizes.sort_unstable();
+    assert_eq!(sizes, [1365, 1365, 1366]);
+}

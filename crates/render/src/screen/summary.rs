@@ -83,7 +83,7 @@ impl Screen<'_> {
     fn describe_fate_of_keys(&self) -> Option<String> {
         let plan = self.plan;
         let is_usual = plan.driver == DriverKind::Redis && plan.migrates_keys;
-        if is_usual && !self.is_detailed() {
+        if plan.summary.slots == 0 || plan.is_offline() || (is_usual && !self.is_detailed()) {
             return None;
         }
         let text = format!("{} (driver {})", describe_keys(plan.driver, plan.migrates_keys), plan.driver.as_str());

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join3;
 use slotkeeper_core::domain::{
-    ActionKind, Drift, FindingCode, NodeId, PlanBody, PlanState, Sample, Slot, SlotSet, StopReason, Topology,
+    ActionKind, Drift, FindingCode, NodeId, NodeState, PlanBody, PlanState, Sample, Slot, SlotSet, StopReason, Topology,
 };
 use slotkeeper_driver::drift::{self, ExpectedChanges};
 use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey};
@@ -114,7 +114,7 @@ pub(super) async fn collect_observations(
 
 /// Queries all nodes and returns their replies, the drift, and the changes that did not count as drift. Retries for up
 /// to [`GOSSIP_TIMEOUT`] while any of the drift might be only gossip delay.
-async fn survey_until_gossip_ends(
+pub(super) async fn survey_until_gossip_ends(
     inspector: &NodeInspector,
     cluster: &Cluster,
     topology: &Arc<Topology>,
@@ -129,16 +129,28 @@ async fn survey_until_gossip_ends(
         if let Some(rollout) = rollout {
             rollout.add_changes(&mut expected);
         }
-        let (survey, drift, expected) = compare_off_thread(move || {
+        let (survey, drift, expected, may_change) = compare_off_thread(move || {
             let drift = drift::drift(&topology, &survey, &expected);
-            (survey, drift, expected)
+            let may_change =
+                drift.iter().any(|drift| may_be_gossip_delay(drift.code())) || has_doubtful_loss(&topology, &survey);
+            (survey, drift, expected, may_change)
         })
         .await;
-        if started.elapsed() >= GOSSIP_TIMEOUT || !drift.iter().any(|drift| may_be_gossip_delay(drift.code())) {
+        if started.elapsed() >= GOSSIP_TIMEOUT || !may_change {
             return (survey, drift, expected);
         }
         sleep(GOSSIP_RETRY_DELAY).await;
     }
+}
+
+/// Returns whether only its peers say that a lost node runs. Redis shows a link as connected while it dials a dead node.
+fn has_doubtful_loss(topology: &Topology, survey: &Survey) -> bool {
+    let mut lost = topology.nodes().filter(|node| node.state == NodeState::Lost).peekable();
+    if lost.peek().is_none() {
+        return false;
+    }
+    let runs = drift::runs(topology, survey);
+    lost.any(|node| survey.report(&node.id).is_none() && runs(&node.id))
 }
 
 /// Returns whether drift of this kind can mean that a node has not yet heard of a recent change from its peers.

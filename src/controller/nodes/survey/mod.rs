@@ -69,13 +69,17 @@ impl NodeQueries<'_> {
         changes: &[Change],
     ) -> Result<(), ControlError> {
         let Some(inspector) = self.inspector(cluster.driver) else { return Ok(()) };
-        let topology = cluster.topology();
+        if !changes.iter().any(|change| matches!(change, Change::DrainNode { lost: true, .. })) {
+            return Ok(());
+        }
+        let cluster = &cluster.with_changes(changes)?;
+        let topology = Arc::new(cluster.topology());
         let mut lost: Vec<_> = topology.nodes().collect();
         lost.retain(|node| changes.contains(&Change::DrainNode { node: node.id.clone(), lost: true }));
         if lost.is_empty() {
             return Ok(());
         }
-        let survey = inspector.nodes().survey(&topology, Depth::Views).await;
+        let (survey, ..) = collect::survey_until_gossip_ends(&inspector, cluster, &topology, Depth::Views, None).await;
         let runs = drift::runs(&topology, &survey);
         let running: Vec<String> = lost.iter().filter(|node| runs(&node.id)).map(ToString::to_string).collect();
         if running.is_empty() {

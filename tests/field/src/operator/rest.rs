@@ -136,11 +136,7 @@ impl Group {
         let author = &self.operators[1];
         let path = format!("{CLUSTER}/plans");
         body["start"] = true.into();
-        // A server counts as lost only once its peers have noticed that it is gone. No other refusal is repeated.
-        let response = retry(TIMEOUT, || match author.post(&path, &body) {
-            Err(error) if error.to_string().contains("lost-node-running") => Err(error),
-            result => Ok(result),
-        })??;
+        let response = author.post(&path, &body)?;
         let plan = &response["plan"];
         ensure!(plan["urgent"] == true, "the plan is not urgent: {plan}");
         let href = read_text(plan, "href")?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::draw::{Change, Protection, Random, Site, pick};
+use crate::draw::{Change, Protection, Random, Site, has_silent_addresses, pick};
 
 const MAX_SHARDS: usize = 4;
 /// `redis-cli --cluster fix` needs a round trip for each slot and primary.
@@ -79,6 +79,7 @@ pub fn join_names(faults: &[Fault]) -> String {
 pub struct Scenario {
     pub site: Site,
     pub has_group: bool,
+    pub has_silent_addresses: bool,
     pub faults: Vec<Fault>,
     /// The change that is under way when the faults happen.
     pub rollout: Option<Change>,
@@ -116,7 +117,8 @@ impl Scenario {
         let rollout = (has_rollout || faults.iter().any(|fault| fault.needs_rollout())).then_some(change);
         let moved_slots = random.random_range(1..600);
         let is_prompt = random.random_ratio(1, 3);
-        Self { site, has_group: seed % 2 == 1, faults, rollout, moved_slots, is_prompt, random }
+        let has_silent_addresses = has_silent_addresses(seed);
+        Self { site, has_group: seed % 2 == 1, has_silent_addresses, faults, rollout, moved_slots, is_prompt, random }
     }
 }
 
@@ -147,6 +149,7 @@ impl fmt::Display for Scenario {
             None => "",
         };
         write!(f, "{mode}; {server:?} {}x{} {addressing:?} {protection:?}; ", shares.len(), replicas + 1)?;
-        write!(f, "{}{moment}", join_names(&self.faults))
+        let silence = if self.has_silent_addresses { "; silent" } else { "" };
+        write!(f, "{}{moment}{silence}", join_names(&self.faults))
     }
 }

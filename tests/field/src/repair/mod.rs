@@ -54,7 +54,8 @@ pub fn run(args: &Args, tool: Tool) -> Result<()> {
     let mut deployment = Deployment::new(&scenario.site, &args.tools)?;
     let shards = deployment.form_cluster()?;
     let layout = wait_for_shape(&deployment, &Goal::keep(shards), 2 * TIMEOUT)?;
-    let mut servers = Servers { deployment, running: BTreeMap::new(), has_dead_nodes: false };
+    let has_silent_addresses = scenario.has_silent_addresses;
+    let mut servers = Servers { deployment, running: BTreeMap::new(), has_dead_nodes: false, has_silent_addresses };
     for (index, &host) in layout.shards.iter().flat_map(|shard| shard.hosts.iter().enumerate()) {
         servers.running.insert(host, History { was_replica: index > 0, ..History::default() });
     }

@@ -26,6 +26,7 @@ pub struct Servers {
     pub running: BTreeMap<Host, History>,
     /// Whether a node ID or an address has stopped answering for good.
     pub has_dead_nodes: bool,
+    pub has_silent_addresses: bool,
 }
 
 /// One server's `CLUSTER NODES`.
@@ -78,6 +79,9 @@ impl Servers {
         log(format_args!("{host} gets SIGKILL"));
         self.has_dead_nodes = true;
         let history = self.running.remove(&host).with_context(|| format!("{host} is already dead"))?;
+        if self.has_silent_addresses {
+            Deployment::silence(host)?;
+        }
         run_script(&format!("sh server stop {host} KILL"))?;
         Ok(history)
     }

@@ -101,6 +101,10 @@ impl Scenario {
         self.seed != SEED_WITHOUT_FAULTS
     }
 
+    pub const fn has_silent_addresses(&self) -> bool {
+        crate::draw::has_silent_addresses(self.seed)
+    }
+
     /// Describes the seed and its first faults.
     pub fn preview(mut self) -> String {
         let mut lines = vec![self.to_string()];
@@ -159,6 +163,9 @@ impl fmt::Display for Scenario {
             write!(f, ", appendonly")?;
         }
         write!(f, ", {:?}", self.change)?;
+        if self.has_silent_addresses() {
+            write!(f, ", silent")?;
+        }
         if !self.has_faults() {
             write!(f, ", no faults")?;
         }

@@ -118,7 +118,9 @@ impl Seed {
         // The outages stretch the rollout over the rest of the period.
         let duration = period * 2 / 3;
         let rollout = Rollout::propose(author, &deployment, &request, request.goal.estimate_moves(&layout), duration)?;
-        let servers = Servers { deployment, staying: request.goal.shards, leaving: request.removals };
+        let has_silent_addresses = scenario.has_silent_addresses();
+        let servers =
+            Servers { deployment, staying: request.goal.shards, leaving: request.removals, has_silent_addresses };
         Ok((Self { servers, members, inbox, rollout, incidents: Vec::new() }, keys))
     }
 

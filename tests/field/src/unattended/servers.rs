@@ -10,7 +10,7 @@ use super::draw::{Outage, OutageKind};
 use super::{HEALING_TIMEOUT, wait};
 use crate::deployment::Deployment;
 use crate::layout::{Shard, check_replication, find_field, list_hosts};
-use crate::network::Host;
+use crate::network::{Host, unblock_ports};
 use crate::process::{log, run_script};
 
 pub struct Servers {
@@ -19,6 +19,7 @@ pub struct Servers {
     pub staying: Vec<Shard>,
     /// The servers that the rollout removes.
     pub leaving: Vec<Host>,
+    pub has_silent_addresses: bool,
 }
 
 /// A line of `CLUSTER NODES`, without the slots, on which the servers need not agree while a rollout runs.
@@ -42,6 +43,9 @@ impl Servers {
         }
         let id = self.deployment.read_node_id(victim)?;
         log(format_args!("{victim} ({id}) gets SIGKILL"));
+        if self.has_silent_addresses {
+            Deployment::silence(victim)?;
+        }
         run_script(&format!("sh server stop {victim} KILL"))?;
         let stopped_at = Instant::now();
         if outage.awaits_election {
@@ -55,6 +59,9 @@ impl Servers {
         } else if outage.kind == OutageKind::Relocation {
             host = self.deployment.relocate(victim)?;
             self.rename(victim, host);
+        }
+        if self.has_silent_addresses && host == victim {
+            unblock_ports(host)?;
         }
         log(format_args!("The server of {victim} starts on {host}"));
         run_script(&format!("sh server start {host}"))?;

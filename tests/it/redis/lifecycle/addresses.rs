@@ -200,6 +200,19 @@ async fn repair_reconnects_nodes_after_all_addresses_change(flavor: Flavor) {
     assert_healthy(&fixture).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn list_of_new_addresses_reconnects_the_nodes_after_a_review() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = setup(dir.path(), Flavor::Redis7, 0).await;
+    let moves: Vec<_> = (0..fixture.cluster.servers.len()).map(|index| (index, new_address(index))).collect();
+    restart_at(&mut fixture, &moves);
+    let nodes: Vec<_> = fixture.cluster.servers.iter().map(Server::address).collect();
+    let plan = fixture.propose(json!({"desired": {"nodes": nodes}})).await;
+    assert_eq!(plan["state"], "proposed");
+    fixture.execute(&plan).await;
+    assert_healthy(&fixture).await;
+}
+
 fn move_all_servers(fixture: &mut Fixture) {
     let moves: Vec<_> = (0..fixture.cluster.servers.len()).map(|index| (index, new_address(index))).collect();
     restart_at(fixture, &moves);

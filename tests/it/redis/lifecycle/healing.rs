@@ -43,6 +43,10 @@ fn restart_empty(fixture: &mut Fixture, index: usize) {
         server.kill_9();
     }
     std::fs::remove_file(server.dir.join("nodes.conf")).unwrap();
+    restart_without_keys(server);
+}
+
+fn restart_without_keys(server: &mut Server) {
     std::fs::remove_dir_all(server.dir.join("appendonlydir")).unwrap();
     _ = std::fs::remove_file(server.dir.join("dump.rdb"));
     server.restart();
@@ -479,4 +483,57 @@ async fn paused_server_of_a_removal_is_no_drift_and_its_shard_lacks_a_replica_af
 
     let (_, began) = accept_until(&mut receiver, "problem.began").await.pop().unwrap();
     assert_eq!(began["data"]["code"], "single-node-shard");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn primary_that_returns_without_its_keys_is_announced_as_a_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"healing": "report"})).await;
+    // Without failovers, the primary keeps its slots however long its restart takes.
+    fixture.cluster.servers[REPLICA].query(&["CONFIG", "SET", "cluster-replica-no-failover", "yes"]);
+    let id = fixture.cluster.servers[PRIMARY].id();
+    eventually("the leader has counted the key", || async {
+        fixture.member.get(&format!("{CLUSTER}/nodes/{id}")).await.expect(200)["status"]["keys"] == 1
+    })
+    .await;
+    let primary = &mut fixture.cluster.servers[PRIMARY];
+    primary.kill_9();
+    restart_without_keys(primary);
+
+    let loss = expect_next(&mut receiver, "keys.lost").await;
+    assert_eq!(loss["primary"], json!(fixture.cluster.servers[PRIMARY].address()));
+    let metrics = fixture.member.get("/metrics").await.expect(200);
+    assert!(metrics.as_str().unwrap().contains(r#"cluster_key_losses{cluster="default"} 1"#));
+    fixture.wait_for_drift(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_replica_whose_copy_does_not_end_is_a_problem() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    fixture.cluster.servers[PRIMARY].query(&["CONFIG", "SET", "repl-diskless-sync-delay", "3600"]);
+    let replica = &mut fixture.cluster.servers[REPLICA];
+    replica.kill_9();
+    restart_without_keys(replica);
+
+    assert_eq!(expect_next(&mut receiver, "problem.began").await["code"], "unhealthy-node");
+    assert!(!fixture.member.cli(&["check"]).status.success());
+    fixture.cluster.servers[PRIMARY].query(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
+    expect_next(&mut receiver, "problem.ended").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_that_a_person_has_removed_is_joined_only_after_a_review() {
+    let dir = tempfile::tempdir().unwrap();
+    let (fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    fixture.cluster.skip_final_check("the replica stays outside the cluster");
+    let servers = &fixture.cluster.servers;
+    let (seed, id) = (servers[PRIMARY].address().to_string(), servers[REPLICA].id());
+    let output = fixture.cluster.redis_cli(&["--cluster", "del-node", &seed, &id]);
+    assert!(output.status.success(), "{output:?}");
+
+    expect_next(&mut receiver, "problem.began").await;
+    let plan = read_plan(&fixture, &expect_next(&mut receiver, "plan.awaiting_review").await).await;
+    assert_eq!(check(&plan, "missing-node")["level"], "warn");
+    assert_eq!(fixture.cluster.view(REPLICA).len(), 1);
 }

@@ -174,7 +174,8 @@ fn find_active_plan(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliEr
         .ok_or_else(|| CliError::Exit(Exit::NotFound, format!("no active rollout in cluster {}", cluster.name)))
 }
 
-/// Returns a handle to `plan`, or to the active plan, or else to the newest plan that has run.
+/// Returns a handle to `plan`, or to the active plan, or else to the newest plan that has run. The
+/// leader runs plans of its own at any time, so those of users come first.
 fn find_latest_plan(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliError> {
     if let Some(plan) = plan {
         return Ok(api.cluster.plan(&plan));
@@ -183,7 +184,8 @@ fn find_latest_plan(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliEr
         return Ok(api.cluster.plan(&active));
     }
     // The list has the newest plan first.
-    let started = api.call(api.cluster.plans())?.into_iter().find(|plan| plan.started_at.is_some());
+    let plans = api.call(api.cluster.plans())?;
+    let started = plans.iter().filter(|plan| plan.started_at.is_some()).min_by_key(|plan| plan.author.is_system());
     let missing = || CliError::Exit(Exit::NotFound, format!("no rollout in cluster {}", api.cluster.name()));
     started.map(|plan| api.cluster.plan(&plan.id)).ok_or_else(missing)
 }

@@ -4,7 +4,7 @@ use clap::Args;
 use slotkeeper_core::domain::{Invalid, Limits, Pace, Window};
 use slotkeeper_core::wire::LimitsPatch;
 
-use super::values::duration_ms;
+use super::values::{Bound, duration_ms, number_or_none};
 use crate::shared::byte_size::parse_byte_rate;
 
 /// Overrides for the driver's default rollout limits.
@@ -21,11 +21,11 @@ pub struct LimitArgs {
     #[arg(long, value_name = "N")]
     pub slots_per_move: Option<u32>,
     /// Rate limit for the rollout, in slots
-    #[arg(long, value_name = "N")]
-    pub slots_per_second: Option<u32>,
+    #[arg(long, value_name = "N|none", value_parser = number_or_none)]
+    pub slots_per_second: Option<Bound>,
     /// Rate limit for the rollout, such as 50MB
-    #[arg(long, value_name = "SIZE", value_parser = parse_byte_rate)]
-    pub bytes_per_second: Option<u64>,
+    #[arg(long, value_name = "SIZE|none", value_parser = byte_rate_or_none)]
+    pub bytes_per_second: Option<Bound<u64>>,
     /// How long cache clients can fetch a moved value from its previous owner, such as 30s or 5m
     #[arg(long = "overlap", value_name = "DURATION", value_parser = duration_ms)]
     pub overlap_ms: Option<u64>,
@@ -59,11 +59,11 @@ impl LimitArgs {
         if let Some(value) = self.slots_per_move {
             limits.slots_per_move = value;
         }
-        if self.slots_per_second.is_some() {
-            limits.slots_per_second = self.slots_per_second;
+        if let Some(Bound(rate)) = self.slots_per_second {
+            limits.slots_per_second = rate;
         }
-        if self.bytes_per_second.is_some() {
-            limits.bytes_per_second = self.bytes_per_second;
+        if let Some(Bound(rate)) = self.bytes_per_second {
+            limits.bytes_per_second = rate;
         }
         if let Some(value) = self.overlap_ms {
             limits.overlap_ms = value;
@@ -92,8 +92,8 @@ pub fn limits_patch(args: &LimitArgs) -> Option<LimitsPatch> {
         moves_per_source: None,
         moves_per_target: args.moves_per_target,
         slots_per_move: args.slots_per_move,
-        slots_per_second: args.slots_per_second.map(Some),
-        bytes_per_second: args.bytes_per_second.map(Some),
+        slots_per_second: args.slots_per_second.map(|bound| bound.0),
+        bytes_per_second: args.bytes_per_second.map(|bound| bound.0),
         overlap_ms: args.overlap_ms,
         pace: args.pace,
         windows: args.windows(),
@@ -102,6 +102,10 @@ pub fn limits_patch(args: &LimitArgs) -> Option<LimitsPatch> {
 
 fn parse_pace(text: &str) -> Result<Pace, &'static str> {
     Pace::ALL.into_iter().find(|pace| pace.as_str() == text).ok_or("expected gentle, normal or fast")
+}
+
+fn byte_rate_or_none(text: &str) -> Result<Bound<u64>, &'static str> {
+    if text == "none" { Ok(Bound(None)) } else { Ok(Bound(Some(parse_byte_rate(text)?))) }
 }
 
 fn window_or_none(text: &str) -> Result<WindowArg, String> {

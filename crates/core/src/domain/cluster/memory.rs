@@ -16,6 +16,8 @@ const TRANSIENT_COPIES: u64 = 2;
 const MARGIN_BYTES: u64 = 512 << 10;
 /// A server that cannot evict is nearly full from this share of its capacity on.
 const NEARLY_FULL_PERCENT: u128 = 90;
+/// It stays so down to this share, so that a server near the limit is reported once.
+const RELIEVED_PERCENT: u128 = 85;
 /// With a `volatile` policy, evictions make no room if less than this share of the keys has an expiry.
 const EVICTABLE_MIN_PERCENT: u128 = 10;
 
@@ -120,13 +122,23 @@ impl MemoryFacts {
     /// room by evictions never does.
     #[must_use]
     pub fn is_nearly_full_at(&self, bytes: u64, keys: u64) -> bool {
+        self.reaches_share(NEARLY_FULL_PERCENT, bytes, keys)
+    }
+
+    /// Returns whether a server that was nearly full still counts as such.
+    #[must_use]
+    pub fn stays_nearly_full_at(&self, bytes: u64, keys: u64) -> bool {
+        self.reaches_share(RELIEVED_PERCENT, bytes, keys)
+    }
+
+    fn reaches_share(&self, percent: u128, bytes: u64, keys: u64) -> bool {
         let has_evictable_keys = !self.evicts_only_expiring_keys()
             || u128::from(self.expiring_keys) * 100 >= u128::from(keys) * EVICTABLE_MIN_PERCENT;
         let makes_room = self.may_evict() && has_evictable_keys;
         if self.capacity_bytes() == 0 || makes_room {
             return false;
         }
-        u128::from(bytes) * 100 >= u128::from(self.capacity_bytes()) * NEARLY_FULL_PERCENT
+        u128::from(bytes) * 100 >= u128::from(self.capacity_bytes()) * percent
     }
 }
 

@@ -86,6 +86,7 @@ impl Finding {
             Self::AbandonedKeys { .. } | Self::MovedKeysLost(_) | Self::EmptyHeirs(_) => (Code::DataLoss, Ack),
             Self::UnknownOwner(_) => (Code::UnknownOwner, Ack),
             Self::LostNodesRunning(_) => (Code::LostNodeRunning, Fail),
+            Self::LostNodesFrozen(_) => (Code::LostNodeRunning, Warn),
             Self::Exposed { exposure, needs_ack, .. } => match exposure {
                 Exposure::NoReplica => (Code::SingleNodeShard, ack_or_warn(*needs_ack)),
                 Exposure::OneZone => (Code::ZoneSingle, ack_or_warn(*needs_ack)),

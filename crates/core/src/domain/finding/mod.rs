@@ -245,6 +245,8 @@ pub enum Finding {
     UnknownOwner(Vec<SlotRange>),
     /// These nodes are marked as lost but are running. A plan would disregard their keys.
     LostNodesRunning(Vec<Name>),
+    /// These nodes are marked as lost, and accept connections without replying.
+    LostNodesFrozen(Vec<Name>),
     /// The failure of one node or one zone can take down whole shards.
     Exposed {
         /// Which kind of failure.

@@ -232,6 +232,12 @@ impl Display for Finding {
                 plural(count_slots(slots), "slot"),
                 list_ranges(slots)
             ),
+            Self::LostNodesFrozen(nodes) => write!(
+                f,
+                "{} is marked as lost, but accepts connections without replying, so it may only be frozen and still \
+                 have its keys",
+                list(nodes)
+            ),
             Self::LostNodesRunning(nodes) => write!(
                 f,
                 "{} is marked as lost but is running, so its keys could be discarded; drain it without the \

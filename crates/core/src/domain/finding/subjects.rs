@@ -64,6 +64,7 @@ impl Finding {
             | Self::PlainKeys(nodes)
             | Self::EmptyHeirs(nodes)
             | Self::LostNodesRunning(nodes)
+            | Self::LostNodesFrozen(nodes)
             | Self::AllReplicasReplaced(nodes)
             | Self::CachingClients(nodes)
             | Self::KeyspaceSubscribers(nodes)

@@ -123,7 +123,7 @@ pub enum Remedy {
     StopLostNode,
     /// Stop a removed server that still has clients.
     StopRemovedServer,
-    /// Withdraw the declaration that this node is lost. Its shard keeps its remaining slots.
+    /// Make this draining or lost node active again. Its shard keeps its remaining slots.
     Undrain(NodeId),
     /// Correct the credentials in this TOML table of the controller's configuration file, such as `[redis]`.
     CheckCredentials(String),

@@ -101,7 +101,7 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(servers::data_format(body, shards, facts));
     findings.extend(migration::findings(body, shards, facts));
     findings.extend(unknown_facts(&facts.nodes));
-    findings.extend(replicas::lag(participants, facts));
+    findings.extend(replicas::lag(participants, body, facts));
     findings.extend(key_sizes::big_keys(participants, body, facts));
     findings.extend(capacity::memory(participants, body, facts));
     findings.extend(capacity::promotion_memory(body, facts));

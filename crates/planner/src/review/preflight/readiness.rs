@@ -37,7 +37,17 @@ pub(super) fn reachable(participants: &Participants<'_>, shards: &[Shard], facts
 pub(super) fn running_lost_nodes(facts: &Facts) -> Option<Finding> {
     // `alive` is set only for a node that is marked as lost.
     let running = facts.nodes.values().filter(|node| node.alive);
-    if_any(running.map(|node| node.address.clone()), Finding::LostNodesRunning)
+    if_any(running.map(|node| node.address.clone()), Finding::LostNodesRunning).or_else(|| frozen_lost_nodes(facts))
+}
+
+fn frozen_lost_nodes(facts: &Facts) -> Option<Finding> {
+    let mut frozen = Vec::new();
+    for node in facts.nodes.values().filter(|node| node.lost) {
+        if node.outage().is_some_and(|outage| outage.condition == Condition::Busy) {
+            frozen.push(node.address.clone());
+        }
+    }
+    if_any(frozen, Finding::LostNodesFrozen)
 }
 
 /// Reports the drift that affects the plan, unless the plan itself fixes it. For example, a slot that was left

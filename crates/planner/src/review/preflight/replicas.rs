@@ -93,11 +93,14 @@ fn is_known_to_persist(node: &NodeFacts) -> bool {
     node.durability > Durability::None
 }
 
-/// Finds the replicas of the plan's shards that are not in sync with their primaries.
-pub(super) fn lag(participants: &Participants<'_>, facts: &Facts) -> Vec<Finding> {
+/// Finds the replicas of the plan's shards that are not in sync with their primaries, apart from those that the plan
+/// repairs.
+pub(super) fn lag(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Vec<Finding> {
+    let is_repaired = |id: &NodeId| body.node_repairs().any(|(_, node)| node == id);
     let mut findings = Vec::new();
     for (id, primary) in participants.all() {
-        for replica in participants.replicas_of(id).iter().filter_map(|node| facts.find_available(node)) {
+        let replicas = participants.replicas_of(id).iter().filter(|node| !is_repaired(node));
+        for replica in replicas.filter_map(|node| facts.find_available(node)) {
             if replica.lost {
                 continue;
             }

@@ -372,3 +372,28 @@ fn verifier_rejects_corrupted_load_summary() {
     body.figures.load = None;
     assert!(violations(&body).contains("the load summary is missing"));
 }
+
+/// An exchange would send keys to the full shard before it has lost any.
+#[test]
+fn shard_above_its_band_receives_no_bytes() {
+    let mut rng = Rng::from_seed(1);
+    for skew in [Skew::Keys(40, 0.3), Skew::Keys(300, 0.8), Skew::Zipf(1.0), Skew::LogNormal(3.0)] {
+        for _ in 0..4 {
+            let mut loads = loads(&mut rng, skew);
+            for load in &mut loads[..5461] {
+                *load *= 3;
+            }
+            let mut cluster = Cluster::equal(3);
+            cluster.statistics = Some(statistics(LoadMetric::Bytes, &loads));
+            let (first, all): (u64, u64) = (loads[..5461].iter().sum(), loads.iter().sum());
+            let tolerance = Tolerance::from_percent("1").unwrap();
+            let body = plan(&cluster.input(), Goal::BalanceLoad { metric: LoadMetric::Bytes, tolerance }, &limits());
+            let is_overloaded = 2 * first > all;
+            for action in body.unwrap().actions.iter().filter(|action| action.kind.target() == Some(&super::id(0))) {
+                let bytes: u64 =
+                    action.kind.ranges().iter().flat_map(|range| range.slots()).map(|slot| loads[slot.index()]).sum();
+                assert!(!is_overloaded || bytes == 0, "{skew:?}: {action:?}");
+            }
+        }
+    }
+}

@@ -111,13 +111,17 @@ impl KeyMigrator<'_> {
                 }
                 // Both nodes may have the keys now, and no guard protects the clients. Resending reveals duplicates
                 // through `BUSYKEY`.
-                MigrateErrorKind::Unknown if batch.tries < MAX_RETRIES => {
+                MigrateErrorKind::Unknown => {
                     with_stale_copies.insert(batch.slot);
-                    batch.tries += 1;
-                    delay(RETRY_DELAY * batch.tries).await;
-                    queue.push_back(batch);
+                    if batch.tries < MAX_RETRIES {
+                        batch.tries += 1;
+                        delay(RETRY_DELAY * batch.tries).await;
+                        queue.push_back(batch);
+                    } else {
+                        outcomes.insert(batch.slot, SlotOutcome::Retry(self.describe_error(&batch, &error_reply)));
+                    }
                 }
-                MigrateErrorKind::Unknown | MigrateErrorKind::Retry => {
+                MigrateErrorKind::Retry => {
                     outcomes.insert(batch.slot, SlotOutcome::Retry(self.describe_error(&batch, &error_reply)));
                 }
                 MigrateErrorKind::Denied => {

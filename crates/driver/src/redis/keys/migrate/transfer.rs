@@ -44,6 +44,33 @@ impl KeyMigrator<'_> {
         group: &[KeyBatch],
         sizer: &mut BatchSizer,
     ) -> Result<Vec<Reply>, NodeError> {
+        let (replies, elapsed) = self.send_within_limits(path, group, None).await?;
+        // Only a group that has moved its keys says how long that takes. `NOKEY` means that all keys of a batch were
+        // gone.
+        if replies.iter().all(|reply| reply.as_ref().is_ok_and(|value| text(value) != Some("NOKEY"))) {
+            let commands = u32::try_from(group.len()).expect("a MIGRATE pipeline has far fewer than 2^32 commands");
+            sizer.record(BatchSample {
+                keys: group.iter().map(|batch| batch.keys.len() as u64).sum::<u64>().div_ceil(commands.into()),
+                weight: group.iter().map(KeyBatch::weight).sum::<u64>().div_ceil(commands.into()),
+                blocked: elapsed / commands,
+            });
+        }
+        Ok(replies)
+    }
+
+    /// Sends `batch` again with `REPLACE`, which overwrites the target's copies of its keys.
+    pub(super) async fn send_replacing(&self, path: Path<'_>, batch: &KeyBatch) -> Result<Reply, NodeError> {
+        let (mut replies, _) = self.send_within_limits(path, std::slice::from_ref(batch), Some("REPLACE")).await?;
+        Ok(replies.remove(0))
+    }
+
+    /// Sends `group` as soon as all limits allow it. Returns the replies, and how long the source has worked on them.
+    async fn send_within_limits(
+        &self,
+        path: Path<'_>,
+        group: &[KeyBatch],
+        option: Option<&str>,
+    ) -> Result<(Vec<Reply>, Duration), NodeError> {
         let bytes = group.iter().map(KeyBatch::bytes).sum();
         self.limiter.take(bytes, self.job.limits.bytes_per_second).await;
         // The target must have enough free memory to evict no keys.
@@ -55,7 +82,7 @@ impl KeyMigrator<'_> {
         // This returns only while no other leader can have been elected, so it comes after all other waits.
         self.job.lease.held().await;
 
-        let commands = group.iter().map(|batch| self.build_migrate(path, batch, None)).collect();
+        let commands = group.iter().map(|batch| self.build_migrate(path, batch, option)).collect();
         let started = Instant::now();
         let rtt = path.conn.rtt();
         let replies = self.transfer(path, group, commands).await;
@@ -65,29 +92,7 @@ impl KeyMigrator<'_> {
         let replies = replies.inspect_err(|_| {
             in_doubt::warn_of_stale_copies(self.job, self.target, &group.iter().map(|batch| batch.slot).collect());
         })?;
-        // Only a group that has moved its keys says how long that takes. `NOKEY` means that all keys of a batch were
-        // gone.
-        if replies.iter().all(|reply| reply.as_ref().is_ok_and(|value| text(value) != Some("NOKEY"))) {
-            let commands = u32::try_from(group.len()).expect("a MIGRATE pipeline has far fewer than 2^32 commands");
-            sizer.record(BatchSample {
-                keys: group.iter().map(|batch| batch.keys.len() as u64).sum::<u64>().div_ceil(commands.into()),
-                weight: group.iter().map(KeyBatch::weight).sum::<u64>().div_ceil(commands.into()),
-                blocked: started.elapsed().saturating_sub(rtt) / commands,
-            });
-        }
-        Ok(replies)
-    }
-
-    /// Sends `batch` again with `REPLACE`, which overwrites the target's copies of its keys.
-    pub(super) async fn send_replacing(&self, path: Path<'_>, batch: &KeyBatch) -> Result<Reply, NodeError> {
-        let group = std::slice::from_ref(batch);
-        let window = self.reserve_window(group).await?;
-        let exclusive = self.exclude_other_repairs().await;
-        self.job.lease.held().await;
-        let replace = self.build_migrate(path, batch, Some("REPLACE"));
-        let reply = self.transfer(path, group, vec![replace]).await?.remove(0);
-        drop((window, exclusive));
-        Ok(reply)
+        Ok((replies, started.elapsed().saturating_sub(rtt)))
     }
 
     /// Waits until the target's *window* has room for `batches`, and records their keys in `transit`.
