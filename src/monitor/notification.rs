@@ -275,8 +275,8 @@ fn announce_obstacle(problem: &LastingProblem, cluster: Option<&Cluster>) -> Mes
     }
     message.data["obstacle"] = json!(problem.obstacle);
     let advice = match problem.subject {
-        ProblemSubject::Memory(_) => "raise maxmemory, or add a shard",
-        _ => "run `slotkeeper check`, and follow its first hint",
+        ProblemSubject::Memory(_) => "raise maxmemory, or add a shard".to_owned(),
+        _ => Remedy::FixFindings.to_string(),
     };
     message.data["hint"] = json!(advice);
     add_hint(&mut message);
@@ -349,7 +349,7 @@ fn plural_with_verb(slots: usize) -> String {
 
 fn announce_loss(shard: &ShardId, primary: &Address) -> Message {
     let lines = vec![
-        format!("Shard {primary} has lost its keys. Its primary is empty, and its replicas copy that."),
+        format!("Shard {primary} has lost its keys: its primary now runs without them."),
         "Hint: if you need the keys, restore them from a backup, or from the files of a stopped replica".to_owned(),
     ];
     Message { kind: "keys.lost", lines, data: json!({"shard": shard, "primary": primary.to_string()}), plan: None }

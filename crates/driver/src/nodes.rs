@@ -83,6 +83,11 @@ pub trait NodeAdmin: Send + Sync {
         Box::pin(std::future::ready(Vec::new()))
     }
 
+    /// Describes each server of `survey` that announces a port of its own host which does not lead to it.
+    fn list_wrong_ports<'a>(&'a self, _survey: &'a Survey) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
     /// Looks for a migration by another tool or controller on the primaries. Takes a few seconds if a migration has
     /// just ended. Changes nothing.
     fn find_other_migrations<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, OtherMigrations>;

@@ -250,9 +250,7 @@ pub struct HotKeys {
     pub owner_alone: Millionths,
     /// Load of the busiest node when nodes forward misses to their parents in the tree, at most once per key.
     pub nodes_climb: Millionths,
-    /// Load of the busiest node when clients retry a miss at the parent node themselves, and the caches are warm.
-    pub clients_climb_warm: Millionths,
-    /// Like `clients_climb_warm`, but all requests arrive before any cache is filled.
+    /// Load of the busiest node when clients retry a miss at the parent node themselves, and no cache is filled yet.
     pub clients_climb_cold: Millionths,
     /// The theoretical upper bound on the load in `nodes_climb`.
     pub bound: Millionths,

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Address, Check, Condition, Drift, Exposure, Finding, FindingCode, HealthStatus, Node, NodeState, Remedy, ShardId,
-    ShardState, SlotSet, Topology, TopologyShard,
+    Address, CauseCode, Check, Condition, Drift, Exposure, Finding, FindingCode, HealthStatus, Node, NodeState, Remedy,
+    ShardId, ShardState, SlotSet, Topology, TopologyShard,
 };
 use slotkeeper_driver::nodes::Survey;
 use slotkeeper_planner as planner;
@@ -136,13 +136,15 @@ impl Checkup {
         for replica in &shard.replicas {
             let is_copying =
                 survey.nodes.get(&replica.id).is_some_and(|node| node.condition() == Condition::Synchronizing);
-            // The rollout that adds a replica reports on its first copy.
-            let is_new = cluster.list_rollouts().any(|record| record.changes_node(&replica.id));
+            // The first copy of a new replica is expected, for as long as its rollout sees progress.
+            let join = cluster.list_rollouts().find(|record| record.changes_node(&replica.id));
+            let cause = join.and_then(|record| record.effective_cause());
+            let is_new = join.is_some() && cause.is_none_or(|cause| cause.code != CauseCode::ActionStalled);
             let subject = ProblemSubject::Node(replica.id.clone());
             if !is_copying || is_new || cluster.may_be_down(&replica.id) || self.findings.contains_key(&subject) {
                 continue;
             }
-            if has_linked_replica {
+            if has_linked_replica || join.is_some() {
                 self.slow.insert(subject.clone());
             }
             self.findings.insert(subject, describe_drift(&describe_long_copy(replica, &shard.id)));

@@ -41,7 +41,7 @@ pub fn plan_actions(
         Strategy::Resize | Strategy::Rebalance(_) | Strategy::MoveSlots(_) | Strategy::Recovery { .. } => {
             run_blocking(|| plan_slot_moves(cluster, input, task, scope, limits, observations))
         }
-        Strategy::Repair { .. } | Strategy::CleanUp => {
+        Strategy::Repair { .. } | Strategy::CleanUp { .. } => {
             plan_repair(cluster, &input, limits, observations, &task.strategy)
         }
         Strategy::Switchover(switchover) => {
@@ -208,7 +208,7 @@ fn plan_repair(
     };
     // A clean-up only closes what an interrupted rollout has left open. A full repair also assigns the slots that have
     // no owner.
-    let mut slots = if *strategy == Strategy::CleanUp {
+    let mut slots = if matches!(strategy, Strategy::CleanUp { .. }) {
         BTreeMap::new()
     } else {
         cover_unclaimed_slots(cluster, &observations.facts)

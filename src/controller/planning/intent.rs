@@ -52,7 +52,7 @@ fn list_added_shards(cluster: &Cluster, task: &Task) -> Vec<(ShardId, Weight)> {
         Strategy::Recovery { .. }
         | Strategy::Revert(_)
         | Strategy::Repair { .. }
-        | Strategy::CleanUp
+        | Strategy::CleanUp { .. }
         | Strategy::Switchover(_)
         | Strategy::ReplaceReplicas => return Vec::new(),
     };
@@ -107,7 +107,7 @@ fn list_drained_shards(cluster: &Cluster, task: &Task) -> Vec<ShardId> {
         }
         Strategy::MoveSlots(_)
         | Strategy::Repair { .. }
-        | Strategy::CleanUp
+        | Strategy::CleanUp { .. }
         | Strategy::Switchover(_)
         | Strategy::ReplaceReplicas => Vec::new(),
     }

@@ -73,7 +73,10 @@ pub fn add_node_repairs(
             NodeRepair::Forget if cluster.nodes.contains_key(&node) => false,
             // `CleanUp` repairs only what an interrupted plan has left behind. If that plan was removing a node, it may
             // have reset the server before all peers had forgotten the node.
-            NodeRepair::Forget => is_full_repair || (*strategy == Strategy::CleanUp && found.replaced.contains(&node)),
+            NodeRepair::Forget => match strategy {
+                Strategy::CleanUp { forgets_failed_nodes } => *forgets_failed_nodes || found.replaced.contains(&node),
+                _ => is_full_repair,
+            },
             _ if !cluster.nodes.contains_key(&node) => false,
             NodeRepair::Meet => true,
             // The repair of a slot collects its keys from every primary, including stray keys. If the plan repairs a

@@ -51,7 +51,10 @@ pub enum Strategy {
     /// Like `Repair`, but also replace nodes and reassign the slots of lost shards.
     Recovery { discards_stray_keys: bool },
     /// Repair only what an interrupted rollout leaves behind.
-    CleanUp,
+    CleanUp {
+        /// Whether the servers also forget the failed nodes that are in no shard.
+        forgets_failed_nodes: bool,
+    },
     /// Only change primaries.
     Switchover(Switchover),
     /// Only join new replicas, and remove the nodes that they replace.
@@ -149,7 +152,7 @@ impl Difference {
 impl Strategy {
     /// Returns whether the plan repairs drift.
     pub const fn repairs(&self) -> bool {
-        matches!(self, Self::Repair { .. } | Self::Recovery { .. } | Self::CleanUp)
+        matches!(self, Self::Repair { .. } | Self::Recovery { .. } | Self::CleanUp { .. })
     }
 
     /// Returns whether the plan only has other nodes serve the slots of dead ones.

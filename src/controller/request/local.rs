@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Address, ClusterName, Drift, FindingCode, NodeId, NodeState, Rejection, ShardState, Weight,
+    Address, ClusterName, Drift, Finding, FindingCode, NodeId, NodeState, Rejection, ShardState, Weight,
 };
 
 use super::{Attempt, ChangeResult, Commit, Requests};
@@ -42,7 +42,9 @@ impl Attempt<'_> {
         }
         // The clean-up changes nothing in the topology. `Remainder` has the request planned again right after it.
         let difference = Difference { follow_up: Some(FollowUp::Remainder), ..Difference::default() };
-        let task = self.create_task(cluster, Strategy::CleanUp, difference)?;
+        // A dead primary that has failed over is in no shard, so the request itself cannot drain it.
+        let forgets_failed_nodes = patch.prunes() && patch.lost && !drift.iter().any(|item| is_listed(item, patch));
+        let task = self.create_task(cluster, Strategy::CleanUp { forgets_failed_nodes }, difference)?;
         // Try a dry run first, and skip the clean-up if its plan cannot run. The request itself may remove the
         // obstacle, as the drain of a dead node does.
         let preview = Self { commit: Commit::Nothing, ..self };
@@ -55,7 +57,13 @@ impl Attempt<'_> {
             result = Box::pin(self.propose(cluster, task)).await?;
         }
         let is_apart = drift.iter().any(|item| item.code() == FindingCode::StaleAddress);
-        let cause = if is_apart { "the nodes are not connected" } else { "an earlier change was interrupted" };
+        let cause = if is_apart {
+            "the nodes are not connected"
+        } else if forgets_failed_nodes {
+            "the servers have open slots, or list a node that is gone"
+        } else {
+            "an earlier change was interrupted"
+        };
         result.notes.push(format!("{cause}: a repair comes first, and the request is planned after it"));
         Ok(result.plan.is_some().then_some(result))
     }
@@ -214,4 +222,10 @@ fn check_no_shard_is_left(cluster: &Cluster, address: &Address, named: &BTreeSet
         )));
     }
     Ok(())
+}
+
+/// Returns whether `item` is about a node outside the topology that `patch` may still list.
+fn is_listed(item: &Drift, patch: &Patch) -> bool {
+    let Finding::UnknownNode { address: Some(address), .. } = &item.finding else { return false };
+    patch.list_servers().iter().any(|listed| listed.to_string() == *address)
 }

@@ -199,10 +199,8 @@ const fn describe_rollback(rollback: Rollback) -> &'static str {
         Rollback::Full | Rollback::StaleCache => {
             "Moved slots return to their previous owners, and the plan's changes are undone."
         }
-        Rollback::Partial => {
-            "Moved slots return to their previous owners. Assignments, repairs and removals are final."
-        }
-        Rollback::Ineffective => "No completed action is undone, because assignments, repairs and removals are final.",
+        Rollback::Partial => "Moved slots return to their previous owners. Repairs and removals are final.",
+        Rollback::Ineffective => "No completed action is undone, because repairs and removals are final.",
         Rollback::Refused => "The rollback is refused if the slots still cannot move back.",
     }
 }

@@ -54,7 +54,17 @@ impl Announcements {
                 if !world.journal.borrow().has_faults {
                     world.report(8, "problem-without-fault:keys-lost", &notification.text);
                 }
-                self.note_named_shards(&world.records(), notification.field("shard"));
+                let (records, shard) = (world.records(), notification.field("shard"));
+                self.note_named_shards(&records, shard);
+                // A rollout may have moved some of the emptied slots away since.
+                let actions = records
+                    .plans
+                    .values()
+                    .filter(|record| record.is_unfinished())
+                    .flat_map(|record| &record.plan.actions);
+                for action in actions.filter(|action| action.from.as_deref() == Some(shard)) {
+                    self.reported.insert_all(&action.ranges);
+                }
             }
             "problem.ended" => drop(self.problems.remove(&problem)),
             "plan.awaiting_review" => self.judge_review(world, plan),
@@ -94,6 +104,7 @@ impl Announcements {
         {
             self.reported.insert_all(&check.ranges);
             self.reported.insert_all(&plan.list_abandoned_slots());
+            self.reported.insert_all(&plan.actions.iter().filter_map(|action| action.slot).map(Slot::at).collect());
             self.note_named_shards(&world.records(), &check.message);
         }
     }
@@ -165,6 +176,8 @@ impl Announcements {
                     return None;
                 }
                 Some(Link::Copying { speed: CopySpeed::Failing, .. }) => Some("last-replica-cannot-synchronize"),
+                // The rollout that adds the replica shows its first copy.
+                Some(Link::Copying { .. }) if is_being_added(&records, &replica.id) => return None,
                 Some(Link::Copying { .. }) => Some("last-replica-synchronizes"),
                 _ => trouble.or(Some("last-replica-is-down")),
             };
@@ -199,6 +212,12 @@ impl Announcements {
             self.reported.insert_all(&unreported);
         }
     }
+}
+
+fn is_being_added(records: &Records, node: &str) -> bool {
+    let rollouts = records.list_unfinished().filter(|record| record.rollout.is_some());
+    let mut actions = rollouts.flat_map(|record| &record.plan.actions);
+    actions.any(|action| action.kind == "join" && action.node.as_deref() == Some(node))
 }
 
 fn names_shard(records: &Records, shard: &Shard, text: &str) -> bool {

@@ -82,7 +82,14 @@ impl Results {
             // A shard stays if failovers have left no other one to take its slots.
             let can_leave =
                 |node: &Node| records.nodes.iter().any(|other| other.shard != node.shard && other.state == "active");
-            if let Some(node) = added.find(|node| node.state == "active" && can_leave(node)) {
+            // Another plan can have made a new replica the primary of its shard.
+            let others =
+                records.plans.values().filter(|other| other.sequence > record.sequence && other.rollout.is_some());
+            let promotions = others.flat_map(|other| &other.plan.actions).filter(|action| action.kind == "promote");
+            let promoted: BTreeSet<&String> = promotions.filter_map(|action| action.to.as_ref()).collect();
+            if let Some(node) =
+                added.find(|node| node.state == "active" && can_leave(node) && !promoted.contains(&node.id))
+            {
                 world.report(
                     3,
                     "rollback-leaves-server",

@@ -31,7 +31,11 @@ impl Waits {
             self.queued.insert(id.clone());
         } else if was_queued && record.plan.state.is("expired") {
             world.report(7, "queued-approval-lapses:expired", &record.describe());
-        } else if was_queued && self.stale.contains(id) && record.outcome.plan.state.is("proposed") {
+        } else if was_queued
+            && self.stale.contains(id)
+            && record.outcome.plan.state.is("proposed")
+            && !record.plan.is_by_leader()
+        {
             world.report(7, "queued-approval-lapses:stale", &record.describe());
         }
     }
@@ -60,6 +64,11 @@ fn is_behind_rollout(records: &Records, record: &PlanRecord) -> bool {
     record.rollout.is_none() && records.list_unfinished().any(|other| other.rollout.is_some())
 }
 
+fn is_queue_held(records: &Records) -> bool {
+    let mut rollouts = records.list_unfinished().filter_map(|record| record.rollout.as_ref());
+    !records.cluster.maintenance.is_empty() || rollouts.any(|rollout| rollout.cause.is_some())
+}
+
 fn is_queued(record: &PlanRecord) -> bool {
     let waits_for_turn = matches!(record.outcome.wait_code(), "request" | "window" | "maintenance" | "nothing");
     record.is_newest() && record.plan.state.is("approved") && record.outcome.is_in_progress() && waits_for_turn
@@ -85,7 +94,8 @@ fn find_fault(world: &World, records: &Records, record: &PlanRecord) -> Option<S
         }
         "maintenance" => !records.cluster.maintenance.is_empty(),
         "window" => !is_window_open(&record.windows, world.clock.now_s()),
-        "server" if is_behind_rollout(records, record) && !records.cluster.maintenance.is_empty() => true,
+        // The plan could not start anyway, and keeps its place.
+        "server" if is_behind_rollout(records, record) && is_queue_held(records) => true,
         "server" => has_server_trouble(world, records),
         _ => false,
     };

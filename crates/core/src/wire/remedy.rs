@@ -24,7 +24,7 @@ use crate::domain::{Address, ClusterName, PlanId, Remedy, RemedyStep, RolloutDir
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RemedyView {
     /// `wait`, `repair`, `cover`, `collect-keys`, `forget`, `give-up`, `replace`, `add-replica`, `adopt`, `remove`,
-    /// `rebalance`, `balance-primaries` or `outside`. Later releases may add kinds.
+    /// `undrain`, `rebalance`, `balance-primaries` or `outside`. Later releases may add kinds.
     pub kind: String,
     /// What the operator can do, in words. The wording may change between versions.
     pub hint: String,
@@ -42,7 +42,7 @@ pub struct RemedyView {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RemedyChoice {
     /// `repair`, `discard-stray-keys`, `give-up`, `replace`, `add-replica`, `adopt`, `remove`, `set-address`,
-    /// `rebalance` or `balance-primaries`. Later releases may add kinds.
+    /// `undrain`, `rebalance` or `balance-primaries`. Later releases may add kinds.
     pub kind: String,
     /// The requests to send, in order. After an abort, wait until the rollout has ended. A plan that a request proposes
     /// must be approved and run before the next request.
@@ -116,6 +116,7 @@ const fn classify(remedy: &Remedy) -> &'static str {
         Remedy::GiveUp { .. } => "give-up",
         Remedy::Import(_) => "adopt",
         Remedy::Remove(_) => "remove",
+        Remedy::Undrain(_) => "undrain",
         Remedy::Replace(_) => "replace",
         Remedy::AddReplicas(_) => "add-replica",
         Remedy::Rebalance | Remedy::RebalanceMemory => "rebalance",
@@ -153,12 +154,12 @@ fn build_request(step: &RemedyStep, base: &str) -> Option<(&'static str, RemedyR
             ("adopt", "POST", format!("{base}/adopt"), Some(json!({"seed": seed, "replace": true})))
         }
         RemedyStep::Remove { node } => ("remove", "POST", format!("{}/drain", node_path(node)), Some(json!({}))),
+        RemedyStep::Undrain { node } => propose("undrain", json!({"undrain": [node]})),
         RemedyStep::SetAddress { node, to } => ("set-address", "PATCH", node_path(node), Some(json!({"address": to}))),
         // `TakeBack` needs an address that only the operator knows. `RemedyView::new` builds the request for `Abort`.
         // The others are not offered as choices.
         RemedyStep::TakeBack { .. }
         | RemedyStep::Check
-        | RemedyStep::Undrain { .. }
         | RemedyStep::ShowRollout
         | RemedyStep::Resume { .. }
         | RemedyStep::Abort

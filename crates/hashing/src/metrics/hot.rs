@@ -76,7 +76,6 @@ pub fn simulate(members: &[ComparedNode], arity: u32, keys: &[Key], counts: &[u6
         owner_alone: peak_load(simulation.owner_alone()),
         // A node that is already fetching the key does not forward another request, so it acts like a filled cache.
         nodes_climb: peak_load(simulation.climb(Caches::Fill)),
-        clients_climb_warm: peak_load(simulation.climb(Caches::Fill)),
         clients_climb_cold: peak_load(simulation.climb(Caches::StayEmpty)),
         bound: Millionths(bound(positions)),
     }

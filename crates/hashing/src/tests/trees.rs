@@ -27,7 +27,7 @@ fn only_node_forwarding_absorbs_a_cold_burst() {
     let hot = simulate(&equal(100), 4, &keys(1), &[1]);
     assert_eq!(100_000_000, hot.owner_alone.0, "one of the 100 nodes serves all requests");
     assert_eq!(hot.clients_climb_cold, hot.owner_alone, "in a cold burst every client reaches the owner");
-    assert!(hot.nodes_climb <= hot.bound && hot.clients_climb_warm <= hot.bound, "{hot:?}");
+    assert!(hot.nodes_climb <= hot.bound, "{hot:?}");
     // The bound is twice the bit length of the node count, and 100 has 7 bits.
     assert_eq!(14_000_000, hot.bound.0);
 }

@@ -56,7 +56,9 @@ impl<'a> Comparison<'a> {
         if risk == ShardRisk::NoReplica && !review.driver.capabilities().moves_data {
             return Vec::new();
         }
-        let is_usual = self.is_by_design(risk, before.values());
+        // A new cluster has no existing shards, so its own show what the operator has chosen.
+        let usual_layout = if before.is_empty() { after } else { before };
+        let is_usual = self.is_by_design(risk, usual_layout.values());
         let mut affected = BTreeMap::new();
         for (id, shard) in *after {
             let former = before.get(id);
@@ -118,17 +120,16 @@ impl<'a> Comparison<'a> {
         // The first pair is about zones, and the second about hosts.
         for (old, new) in self.list_concentrations(self.before).into_iter().zip(self.list_concentrations(self.after)) {
             let Some(new) = new else { continue };
+            let has_replica_outside = self.after.values().any(|shard| self.can_leave(&new, shard));
             let is_new = match old {
                 // The cluster already had a concentration. It is news only if the plan makes it possible to end it.
                 Some(old) => new.is_avoidable && !old.is_avoidable,
-                // The plan creates the concentration. An unavoidable one, such as 3 primaries in 2 zones, is not
-                // reported for a new cluster. It is reported for an existing one, which keeps its majority if the
-                // reviewer rejects the plan.
-                None => new.is_avoidable || !self.before.is_empty(),
+                // The plan creates the concentration. A new cluster that lies in one zone, or on one host, is not meant
+                // to survive its loss.
+                None => new.is_avoidable || has_replica_outside || !self.before.is_empty(),
             };
             if is_new {
-                let can_spread = new.is_avoidable && self.after.values().any(|shard| self.can_leave(&new, shard));
-                return Some(new.describe(can_spread));
+                return Some(new.describe(new.is_avoidable && has_replica_outside));
             }
         }
         None

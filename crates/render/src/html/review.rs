@@ -245,8 +245,8 @@ impl<'a> Review<'a> {
             _ if !self.plan.state.can_act() => ("Closed", "The plan has ended"),
             Rollback::Full => ("Possible", "Until the rollout ends"),
             Rollback::StaleCache => ("Possible", "May expose stale cache values"),
-            Rollback::Partial => ("Partial", "Assignments, repairs and removals are final"),
-            Rollback::Ineffective => ("Not possible", "Assignments, repairs and removals are final"),
+            Rollback::Partial => ("Partial", "Repairs and removals are final"),
+            Rollback::Ineffective => ("Not possible", "Repairs and removals are final"),
             Rollback::Refused => ("Not possible", "The slots cannot move back"),
         }
     }

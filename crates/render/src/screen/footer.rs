@@ -81,7 +81,7 @@ const fn describe_undo(rollback: Rollback) -> &'static str {
     match rollback {
         Rollback::Full => "Abort keeps moved slots; rollback returns them.",
         Rollback::StaleCache => "Abort keeps moved slots; rollback returns them and may expose stale values.",
-        Rollback::Partial => "Abort keeps moved slots; rollback returns them, but not those assigned or repaired.",
+        Rollback::Partial => "Abort keeps moved slots; rollback returns them, but not those that were repaired.",
         Rollback::Ineffective => "Abort keeps completed actions, and a rollback does not undo them.",
         Rollback::Refused => "Abort keeps moved slots; rollback is refused, because they cannot move back.",
     }

@@ -93,6 +93,8 @@ impl NodeQueries<'_> {
         let leftover_settings =
             if is_idle { inspector.nodes().list_changed_settings(&topology, &survey).await } else { Vec::new() };
 
+        let wrong_ports = inspector.nodes().list_wrong_ports(&survey).await;
+
         let report = compare_off_thread(move || {
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
             drift.extend(drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift));
@@ -103,6 +105,7 @@ impl NodeQueries<'_> {
             let mut warnings = planner::standing_warnings(&topology, &facts, &after.reserved_nodes());
             warnings.extend(holder.map(|holder| Finding::HeldByOther(holder.to_string()).into()));
             warnings.extend(leftover_settings.into_iter().map(|change| Finding::LeftoverSetting(change).into()));
+            warnings.extend(wrong_ports.into_iter().map(|fault| Finding::WrongPort(fault).into()));
             let node_timeout_ms = facts.nodes.values().filter_map(|node| node.node_timeout_ms).max();
             DriftReport { version, nodes, drift, conditions, warnings, node_timeout_ms }
         });

@@ -64,7 +64,7 @@ pub(super) fn run_checks(
 const fn is_relevant(strategy: &Strategy, check: FindingCode) -> bool {
     match check {
         FindingCode::NotEmptied | FindingCode::SingleNodeShard | FindingCode::ZoneSingle | FindingCode::HostSingle => {
-            !matches!(strategy, Strategy::Repair { .. } | Strategy::CleanUp | Strategy::Switchover(_))
+            !matches!(strategy, Strategy::Repair { .. } | Strategy::CleanUp { .. } | Strategy::Switchover(_))
         }
         FindingCode::OffBalance => !matches!(strategy, Strategy::Recovery { .. } | Strategy::MoveSlots(_)),
         _ => true,

@@ -308,6 +308,8 @@ async fn clients_get_announced_host_names_and_ports(flavor: Flavor) {
     set("cluster-announce-hostname", "a.example.test");
     set("cluster-announce-port", "7");
     wait_for_address(&fixture, server, "127.0.0.1:7").await;
+    let report = fixture.member.get(&format!("{CLUSTER}/drift")).await.expect(200);
+    assert!(report["warnings"].as_array().unwrap().iter().any(|item| item["code"] == "server-settings"), "{report}");
     set("cluster-preferred-endpoint-type", "hostname");
     wait_for_address(&fixture, server, "a.example.test:7").await;
     let node = fixture.member.get(&format!("{CLUSTER}/nodes/{}", server.id())).await.expect(200);

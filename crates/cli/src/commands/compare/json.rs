@@ -28,7 +28,6 @@ pub fn comparison(comparison: &Comparison) -> Value {
             "requests": hot.requests,
             "owner_alone": ratio(hot.owner_alone),
             "nodes_climb": ratio(hot.nodes_climb),
-            "clients_climb_warm": ratio(hot.clients_climb_warm),
             "clients_climb_cold": ratio(hot.clients_climb_cold),
             "bound": ratio(hot.bound),
         },

@@ -62,8 +62,8 @@ fn describe_hot_keys(comparison: &Comparison) -> String {
     let keys = if hot.keys == 1 { "the hottest key".to_owned() } else { format!("the {} hottest keys", hot.keys) };
     format!(
         "Random cache trees of arity {} for {keys}, load on the busiest node relative to its share: {:.1} \
-         without a tree, {:.1} with node forwarding (bound {:.1}), {:.1} with client traversal and warm caches, \
-         {:.1} in a cold burst",
-        hot.arity, hot.owner_alone, hot.nodes_climb, hot.bound, hot.clients_climb_warm, hot.clients_climb_cold
+         without a tree, {:.1} with node forwarding or warm caches (bound {:.1}), {:.1} with client traversal \
+         in a cold burst",
+        hot.arity, hot.owner_alone, hot.nodes_climb, hot.bound, hot.clients_climb_cold
     )
 }

@@ -65,8 +65,8 @@ const fn describe_rollback(rollback: Rollback) -> &'static str {
     match rollback {
         Rollback::Full => "Moved slots return to their sources.",
         Rollback::StaleCache => "Moved slots return to their sources, which may serve stale values.",
-        Rollback::Partial => "Moved slots return to their sources, but assignments and repairs are final.",
-        Rollback::Ineffective => "This undoes nothing, because assignments and repairs are final.",
+        Rollback::Partial => "Moved slots return to their sources, but repairs are final.",
+        Rollback::Ineffective => "This undoes nothing, because repairs and removals are final.",
         Rollback::Refused => "The servers cannot migrate the moved slots back.",
     }
 }

@@ -118,7 +118,9 @@ impl Finding {
             Self::CommandsDenied { .. } => (Code::AclPermissions, Fail),
             Self::UnknownFacts { .. } => (Code::UnknownFacts, Warn),
             Self::ShortNodeTimeouts(_) => (Code::NodeTimeout, Warn),
-            Self::DifferentSettings { .. } | Self::LeftoverSetting(_) => (Code::ServerSettings, Warn),
+            Self::DifferentSettings { .. } | Self::LeftoverSetting(_) | Self::WrongPort(_) => {
+                (Code::ServerSettings, Warn)
+            }
             Self::MissingModule { .. } => (Code::MissingModule, Ack),
 
             // Whether the server versions can exchange keys.

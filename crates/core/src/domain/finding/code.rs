@@ -86,7 +86,7 @@ finding_codes! {
         Unreachable = "unreachable",
         /// The server at a node's address has another ID or has left the cluster, or a second server has its ID.
         OtherNode = "other-node",
-        /// A node replies, but is neither healthy nor synchronizing.
+        /// A node replies, but is not healthy. A full copy to a replica counts only once it has lasted long.
         UnhealthyNode = "unhealthy-node",
         /// A replica has become the primary of its shard. The leader records that by itself.
         Failover = "failover",
@@ -189,7 +189,7 @@ finding_codes! {
         /// A replica lacks an ACL user of its primary, or the primary could not log in to it. A plan that promotes it
         /// needs an acknowledgement.
         Lockout = "lockout",
-        /// Fails if a node that is marked as lost is running.
+        /// Fails if a node that is marked as lost is running. Warns if it accepts connections but does not reply.
         LostNodeRunning = "lost-node-running",
         /// Fails if a server cannot join or leave.
         Membership = "membership",

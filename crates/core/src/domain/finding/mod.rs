@@ -679,6 +679,8 @@ pub enum Finding {
     HeldByOther(String),
     /// A server setting that a rollout has changed and not restored.
     LeftoverSetting(String),
+    /// A server announces a port that does not lead to it. The text names both.
+    WrongPort(String),
 
     // Drift of slots.
     /// No node claims slots.

@@ -589,6 +589,7 @@ impl Display for Finding {
                  replicas{}",
                 only_if(*can_spread, ": balance the primaries to spread them")
             ),
+            Self::WrongPort(fault) => f.write_str(fault),
             Self::LeftoverSetting(change) => write!(f, "{change}; the next rollout restores it"),
 
             // Drift (differences between the servers and the recorded topology) of slots.

@@ -41,8 +41,8 @@ impl Plan {
 
     fn refuses_rollback(&self) -> bool {
         let cannot_migrate_back = self.has_check(FindingCode::NoRollback);
-        // An assigned slot has no source, so a mover has no node that could take back the data written to it since.
-        let strands_data = self.driver.capabilities().external_movers && self.body.has_assignments();
+        // An assigned slot has no source, so no node could take back the data written to it since.
+        let strands_data = self.driver.capabilities().moves_data && self.body.has_assignments();
         cannot_migrate_back || strands_data
     }
 
@@ -50,11 +50,9 @@ impl Plan {
         match action.kind {
             ActionKind::Join { .. }
             | ActionKind::MoveSlots { .. }
+            | ActionKind::AssignSlots { .. }
             | ActionKind::Promote { .. }
             | ActionKind::SetReplicaOf { .. } => false,
-            // An assignment can be reverted if it changes only the controller's slot table. If it also changes the
-            // servers, the planner has added the check `one-way`.
-            ActionKind::AssignSlots { .. } => self.has_check(FindingCode::OneWay),
             ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => true,
             // A removal is final in a plan that does nothing else. Any other plan removes nodes last, and refuses a
             // rollback from then on, so a rollback that is accepted never meets a completed removal.

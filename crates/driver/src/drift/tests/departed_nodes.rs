@@ -49,7 +49,7 @@ fn reset_primary_makes_its_slots_unavailable() {
     assert_eq!(found.len(), 1, "{found:#?}");
     assert_eq!((found[0].code(), found[0].slots.len(), repaired), (FindingCode::OtherNode, 5461, 0));
     assert!(
-        found[0].to_string().starts_with("127.0.0.1:21000 does not know this cluster; primary of"),
+        found[0].to_string().starts_with("127.0.0.1:21000 does not know this cluster; it is a primary"),
         "{}",
         found[0].to_string()
     );

@@ -392,7 +392,7 @@ fn other_node_at_an_address_is_reported_and_its_view_ignored() {
     let found = drift(&topology, &survey, &ExpectedChanges::default());
     let kinds: Vec<_> = found.iter().map(Drift::code).collect();
     assert_eq!(kinds, [FindingCode::OtherNode]);
-    assert!(found[0].to_string().contains(P2) && found[0].to_string().contains(R2), "{}", found[0].to_string());
+    assert_eq!(found[0].node, Some(id(R2)));
 }
 
 #[test]

@@ -17,7 +17,7 @@ fn unavailable_slots_are_reported_first() {
     // Add an unexpected open slot.
     texts.edit(&[P2], " 5461-10922", " 5461-10922 [5461->-3ff99ba2b5e26e3974d67804ec06fc2106c86fea]");
     let actual = found(&texts, &[P1]);
-    let message = format!("127.0.0.1:21000: connection refused; primary of shard {P1}: its 5461 slots are unavailable");
+    let message = "127.0.0.1:21000: connection refused; it is a primary, and its 5461 slots are unavailable".to_owned();
     assert_eq!(actual[0], (FindingCode::Unreachable, 5461, message.clone()));
     assert_eq!(actual[1].0, FindingCode::OpenSlot);
 

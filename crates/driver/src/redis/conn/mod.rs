@@ -16,6 +16,7 @@ mod log;
 mod outages;
 pub(super) mod pool;
 pub(crate) mod reply;
+mod silence;
 mod stream;
 pub(crate) mod tcp;
 pub(crate) mod tls;

@@ -14,6 +14,7 @@ use slotkeeper_core::domain::{Address, Host};
 use tokio::net::{TcpStream, lookup_host};
 
 use super::error::ConnectionError;
+use super::silence;
 use crate::redis::config::Networks;
 use crate::redis::wait::delay;
 
@@ -75,7 +76,7 @@ async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<(TcpStream, So
     let mut last_error = io::Error::other("the host name did not resolve");
     loop {
         if let Some(address) = untried.next() {
-            attempts.push(async move { TcpStream::connect(address).await.map(|stream| (stream, address)) });
+            attempts.push(async move { silence::connect(address).await.map(|stream| (stream, address)) });
         }
         tokio::select! {
             result = attempts.next() => match result {
@@ -111,7 +112,7 @@ mod tests {
     async fn refusing_and_silent_addresses_are_skipped() {
         let (_not_listening, refusing) = bind();
         let (socket, silent) = bind();
-        let _never_accepting = socket.listen(1).unwrap();
+        let listener = socket.listen(1).unwrap();
         // Once the backlog is full, the kernel drops further connection requests.
         let mut backlog = Vec::new();
         while let Ok(stream) = timeout(Duration::from_millis(300), TcpStream::connect(silent)).await {
@@ -125,5 +126,13 @@ mod tests {
         }
         let error = connect_to_any(vec![refusing, refusing]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+
+        // Once an attempt has timed out, the next one gives up by itself, and still finds a server that has returned.
+        assert!(timeout(Duration::from_millis(1_500), connect_to_any(vec![silent])).await.is_err());
+        assert_eq!(connect_to_any(vec![silent]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        for _ in &backlog {
+            listener.accept().await.unwrap();
+        }
+        assert_eq!(connect_to_any(vec![silent]).await.unwrap().1, silent);
     }
 }

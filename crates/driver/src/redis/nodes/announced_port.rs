@@ -1,14 +1,15 @@
-//! Checks that a new server can be reached at the port that it announces with `cluster-announce-port` or its variants.
+//! Checks that a server can be reached at the port that it announces with `cluster-announce-port` or its variants.
 //!
 //! Redis redirects clients to that port. Neither a join nor a migration has to use it, so both can succeed although
 //! the port is wrong, and leave the moved slots unavailable.
 
+use futures::future::join_all;
 use slotkeeper_core::domain::Address;
 use tokio::time::timeout;
 
 use super::Servers;
 use super::client::REPLY_TIMEOUT;
-use crate::nodes::{Depth, NodesError};
+use crate::nodes::{Depth, NodesError, Survey};
 use crate::reading::Reading;
 use crate::redis::conn::tcp;
 
@@ -17,11 +18,30 @@ use crate::redis::conn::tcp;
 ///
 /// An address on another host is not tried, because it may work only in the network of the clients.
 pub(super) async fn check(servers: &Servers, address: &Address, reading: &Reading) -> Result<(), NodesError> {
-    let Some(announced) = find_announced(servers, address, reading).await? else { return Ok(()) };
-    let Some(fault) = find_fault(servers, &announced, reading).await else { return Ok(()) };
-    Err(NodesError::Refused(format!(
-        "{address} cannot join: it announces port {} to clients, but {fault}; correct its cluster-announce settings, or \
-         forward that port to it",
+    match describe_fault(servers, address, reading).await? {
+        Some(fault) => Err(NodesError::Refused(format!("{address} cannot join: it {fault}"))),
+        None => Ok(()),
+    }
+}
+
+/// Describes each server of `survey` that [`check`] would refuse.
+pub(super) async fn list_faults(servers: &Servers, survey: &Survey) -> Vec<String> {
+    let mut queries = Vec::new();
+    for node in survey.nodes.values() {
+        let Ok(reading) = &node.report else { continue };
+        queries.push(async move {
+            let fault = describe_fault(servers, &node.address, reading).await.ok()??;
+            Some(format!("{} {fault}", node.address))
+        });
+    }
+    join_all(queries).await.into_iter().flatten().collect()
+}
+
+async fn describe_fault(servers: &Servers, address: &Address, reading: &Reading) -> Result<Option<String>, NodesError> {
+    let Some(announced) = find_announced(servers, address, reading).await? else { return Ok(None) };
+    let Some(fault) = find_fault(servers, &announced, reading).await else { return Ok(None) };
+    Ok(Some(format!(
+        "announces port {} to clients, but {fault}; correct its cluster-announce settings, or forward that port to it",
         announced.port
     )))
 }

@@ -152,6 +152,10 @@ impl NodeAdmin for Servers {
         Box::pin(temporary_changes::list_changed_settings(self, topology, survey))
     }
 
+    fn list_wrong_ports<'a>(&'a self, survey: &'a Survey) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(announced_port::list_faults(self, survey))
+    }
+
     fn find_other_migrations<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, OtherMigrations> {
         let primaries: Vec<Address> = members::live_shards(topology).map(|shard| (&shard.primary).into()).collect();
         Box::pin(async move { other_migrations::find(self, Some(&topology.cluster_id), &primaries).await })

@@ -59,6 +59,24 @@ async fn repair_keeps_imported_keys_of_node_losing_its_last_slot() {
     assert_slot_intact(&cluster, OTHER, 0, KEYS);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn repair_opens_no_slot_while_it_waits_for_a_replica() {
+    let mut cluster = Cluster::start(3, 0, 1, &[]);
+    let job = repair(&cluster, &Arc::new(cluster.topology()), SLOT, 0);
+    import(&cluster, 1, SLOT, 20);
+    for index in [1, 0, 2] {
+        set_slot(&cluster, index, SLOT, "NODE", 1);
+    }
+    cluster.servers[3].kill_9();
+    cluster.skip_final_check("the replica stays down");
+    let result = tokio::time::timeout(Duration::from_secs(5), cluster.execute(&job)).await;
+    assert!(!matches!(result, Ok(Ok(()))), "the repair must wait for the replica");
+    for server in &cluster.servers[..3] {
+        let nodes = server.text(&["CLUSTER", "NODES"]);
+        assert!(!nodes.contains('['), "{nodes}");
+    }
+}
+
 /// Keys left on the importing node would be unreachable once the owner closes the slot.
 #[tokio::test(flavor = "multi_thread")]
 async fn repair_returns_oversized_keys() {

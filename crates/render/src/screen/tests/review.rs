@@ -52,10 +52,10 @@ fn lossy_plan_is_shown_as_irreversible() {
     let moves = "  shard-d => shard-e   877   12230-13106\n";
     assert!(text.contains(moves) && text.contains("  shard-a -> shard-e   723 "), "{text}");
     assert!(text.contains("\n  => slots are reassigned without their keys\n"), "{text}");
-    let footer = text.split("Abort keeps").nth(1).unwrap().replace('\n', " ");
-    assert!(footer.starts_with(" moved slots; rollback returns them, but not those assigned or repaired"), "{text}");
-    let text = render(&lossy_plan(false), Format::Table, false).replace('\n', " ");
-    assert!(!text.contains("returns") && text.contains("a rollback does not undo them"), "{text}");
+    for has_moves in [true, false] {
+        let text = render(&lossy_plan(has_moves), Format::Table, false).replace('\n', " ");
+        assert!(!text.contains("returns") && text.contains("rollback is refused"), "{text}");
+    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Plain lists of servers on several hosts.
 
+use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
 use super::*;
@@ -41,4 +42,28 @@ fn list_separates_copies_and_primaries_that_share_a_host() {
     assert_eq!(primary_hosts, [1, 2, 3]);
     user.assert_intact();
     user.run("apply -f cluster.toml --dry-run --detailed-exitcode", 0);
+}
+
+#[test]
+fn new_cluster_that_cannot_survive_a_zone_gets_a_warning() {
+    let user = User::with_empty_servers(6, &options(Flavor::Redis7));
+    let names: Vec<String> = (0..6).map(|index| user.address(index)).collect();
+    let mut file = String::new();
+    for shard in names.chunks(2) {
+        writeln!(file, "[[shard]]\nnodes = {shard:?}").unwrap();
+    }
+    // Each text has the zone of each server.
+    for (zones, is_concentrated, is_single) in
+        [("abbcca", false, false), ("abbaab", true, false), ("aabaca", false, true)]
+    {
+        let mut text = format!("{file}[zones]\n");
+        for zone in ['a', 'b', 'c'].into_iter().filter(|zone| zones.contains(*zone)) {
+            let members: Vec<_> = zones.match_indices(zone).map(|(index, _)| &names[index]).collect();
+            writeln!(text, "{zone} = {members:?}").unwrap();
+        }
+        user.write_file(&text);
+        let output = user.run("apply -f cluster.toml --dry-run", 0);
+        let found = (output.contains("primaries-concentrated"), output.contains("zone-single"));
+        assert_eq!(found, (is_concentrated, is_single), "{zones}: {output}");
+    }
 }

@@ -99,7 +99,7 @@ fn retry_does_not_forget_a_failed_node_that_nobody_named() {
 
 /// The named primary is in no shard after its failover, but its successor still has the slots.
 #[test]
-fn dead_former_primary_does_not_count_as_drained_or_pruned() {
+fn dead_former_primary_is_not_drained_and_is_pruned_only_as_lost() {
     let mut user = User::with_cluster(4, 1, &options(Flavor::Redis7));
     let apply = format!("apply --seed {} --yes", user.address(0));
     let drain = format!("{apply} --drain-shard {}", user.address(3));
@@ -112,7 +112,11 @@ fn dead_former_primary_does_not_count_as_drained_or_pruned() {
     user.run(&drain, 5);
 
     user.write_file(&user.run(&format!("cluster export -q --seed {}", user.address(0)), 0));
-    assert_contains(&user.run("apply -f cluster.toml --yes --prune --lost", 3), "unknown-node");
+    assert_contains(&user.run("apply -f cluster.toml --yes --prune", 3), "unknown-node");
+    user.run("apply -f cluster.toml --yes --prune --lost", 0);
+    for index in [0, 1, 2, 4, 5, 6, 7] {
+        assert_eq!(user.cluster.view(index).len(), 7);
+    }
 }
 
 /// A removal ends with a pause of its server, which outlasts a killed run.

@@ -15,6 +15,7 @@ use slotkeeper_core::domain::Slot;
 
 use super::SlotAssignment;
 use crate::redis::actions::redirects;
+use crate::redis::confirm::Replicas;
 use crate::redis::keys::in_doubt::resolve_in_doubt;
 use crate::redis::keys::listing::{Listings, key_size_limit};
 use crate::redis::keys::migrate::KeyMigrator;
@@ -27,9 +28,14 @@ impl SlotAssignment<'_> {
     /// Moves the slot's keys from the primary `from` to the target `to`. If `from` does not own the slot, even keys
     /// above the key size limit are moved, because clients may be unable to reach them where they are.
     pub(super) async fn fetch(&self, slot: Slot, from: &NodeProbe, to: &NodeProbe) -> Result<(), NodeError> {
+        let window = self.migrations.window(&to.id);
+        // No key moves until the replicas of `to` confirm, and an open slot would fail multi-key commands meanwhile. A
+        // half-moved slot must not wait, because clients cannot reach its moved keys until it is open.
+        if from.slot_state(slot).is_stable_owner() && to.slot_state(slot).is_untouched() {
+            window.confirm(&Replicas::of(self.pool, self.job, to)).await?;
+        }
         self.open(slot, from, to).await?;
         let returns_keys = !from.slot_state(slot).is_owner();
-        let window = self.migrations.window(&to.id);
         let migrator = KeyMigrator {
             pool: self.pool,
             migrations: self.migrations,
