@@ -74,9 +74,11 @@ async fn report_silent_members(controller: &Controller, term: u64, led_for: Dura
             silent.insert(member.id, member.address);
         }
     }
-    if silent != recorded
-        && let Err(error) = controller.submit_in(term, &Caller::system("healing"), Op::ReportMembers { silent }).await
-    {
+    if silent == recorded {
+        return;
+    }
+    let op = Op::ReportMembers { silent: silent.into_iter().collect() };
+    if let Err(error) = controller.submit_in(term, &Caller::system("healing"), op).await {
         debug!(%error, "could not record the silent members; retrying");
     }
 }

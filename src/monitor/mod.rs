@@ -96,6 +96,9 @@ fn log_transition(transition: &Transition) {
             // The description can change while a problem lasts. Repeat the one that was logged when it began.
             info!(%cluster, was = problem.first_text, seq, "problem ended");
         }
+        StateChange::ProblemWorsened(problem) => {
+            warn!(%cluster, detail = problem.finding.text, seq, "problem worsened");
+        }
         StateChange::ProblemStuck(problem) => {
             warn!(%cluster, detail = problem.finding.text, obstacle = problem.obstacle, seq, "problem needs a person");
         }

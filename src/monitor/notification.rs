@@ -60,7 +60,8 @@ impl Notification {
             }
             StateChange::StartRefused { plan, reason } => PlanFacts::of(cluster, plan).announce_refusal(reason),
             StateChange::EndBlocked { plan, cause } => PlanFacts::of(cluster, plan).announce_blockage(Some(cause)),
-            StateChange::ProblemBegan(problem) => announce_problem(problem, cluster),
+            StateChange::ProblemBegan(problem) => announce_problem("problem.began", problem, cluster),
+            StateChange::ProblemWorsened(problem) => announce_problem("problem.worsened", problem, cluster),
             StateChange::ProblemEnded(problem) => announce_recovery(problem),
             StateChange::ProblemStuck(problem) => announce_obstacle(problem, cluster),
             StateChange::KeysLost { shard, primary } => announce_loss(shard, primary),
@@ -140,9 +141,12 @@ impl<'a> PlanFacts<'a> {
     /// Words a change of state that does not end the request, or returns `None` if people need not hear of it.
     fn announce_state(&self, from: Option<PlanState>, to: PlanState, cause: Option<&Cause>) -> Option<Message> {
         let was_blocked = from.is_some_and(PlanState::is_blocked);
+        let was_refused =
+            self.record.is_some_and(|record| record.start_failure.is_some() && !record.plan.list_failures().is_empty());
         let is_ending = self.record.and_then(|record| record.rollout.as_ref()).is_some_and(Rollout::is_ending);
         let mut message = match to {
-            PlanState::Proposed if self.repeats_review => return None,
+            // A refused start has a message of its own.
+            PlanState::Proposed if self.repeats_review || was_refused => return None,
             PlanState::Proposed => self.announce_review(),
             PlanState::Stopped(StopReason::Blocked) => self.announce_blockage(cause),
             PlanState::Running(Activity::Moving) if was_blocked => self.start_message("request.resumed", "continues"),
@@ -247,8 +251,8 @@ fn repeats_review(cluster: &Cluster, record: &PlanRecord) -> bool {
     was_announced && can_start && is_same
 }
 
-fn announce_problem(problem: &LastingProblem, cluster: Option<&Cluster>) -> Message {
-    let mut message = describe_problem("problem.began", "Problem", problem);
+fn announce_problem(kind: &'static str, problem: &LastingProblem, cluster: Option<&Cluster>) -> Message {
+    let mut message = describe_problem(kind, "Problem", &problem.finding.text, problem);
     let Some(cluster) = cluster else { return message };
     add_context(&mut message, problem, cluster);
     let is_surveyed = cluster.driver.capabilities().observes_nodes;
@@ -267,8 +271,7 @@ fn announce_problem(problem: &LastingProblem, cluster: Option<&Cluster>) -> Mess
 }
 
 fn announce_obstacle(problem: &LastingProblem, cluster: Option<&Cluster>) -> Message {
-    let mut message = describe_problem("problem.needs_person", "Problem", problem);
-    message.lines = vec![format!("Problem: {}", problem.finding.text)];
+    let mut message = describe_problem("problem.needs_person", "Problem", &problem.finding.text, problem);
     message.lines.push(format!("The leader cannot plan a remedy: {}", problem.obstacle.as_deref().unwrap_or_default()));
     if let Some(cluster) = cluster {
         add_context(&mut message, problem, cluster);
@@ -295,9 +298,15 @@ fn add_context(message: &mut Message, problem: &LastingProblem, cluster: &Cluste
     for line in &mut message.lines {
         *line = addresses.replace_ids(line);
     }
-    if let ProblemSubject::Node(node) = &problem.subject
-        && let Some(headline) = describe_shard(cluster, node, problem)
-    {
+    let headline = match &problem.subject {
+        ProblemSubject::Node(node) => describe_shard(cluster, node, problem),
+        ProblemSubject::Memory(shard) => cluster.shards.get(shard).map(|shard| {
+            let primary = &cluster.nodes[&shard.value.primary].value;
+            format!("Shard {primary} is nearly out of memory. It serves reads, and refuses writes once it is full.")
+        }),
+        ProblemSubject::Cluster | ProblemSubject::Redundancy(_) => None,
+    };
+    if let Some(headline) = headline {
         message.lines.insert(0, headline);
     }
 }
@@ -324,6 +333,9 @@ fn describe_shard(cluster: &Cluster, id: &NodeId, problem: &LastingProblem) -> O
         return Some(match (slots, is_down) {
             (0, true) => format!("{node} is down. It owns no slots now, so clients do not need it."),
             (_, true) => format!("Shard {node} is down. Its {} not served.", plural_with_verb(slots)),
+            _ if problem.finding.remedy.as_deref() == Some(&Remedy::Treat(Condition::RefusingWrites)) => {
+                format!("Shard {node} refuses writes. It still serves reads.")
+            }
             (_, false) => format!("The primary of shard {node} needs attention."),
         });
     }
@@ -373,10 +385,10 @@ const fn is_line_break(character: char) -> bool {
 }
 
 fn announce_recovery(problem: &LastingProblem) -> Message {
-    describe_problem("problem.ended", "No longer a problem", problem)
+    describe_problem("problem.ended", "No longer a problem", &problem.first_text, problem)
 }
 
-fn describe_problem(kind: &'static str, label: &str, problem: &LastingProblem) -> Message {
+fn describe_problem(kind: &'static str, label: &str, text: &str, problem: &LastingProblem) -> Message {
     let subject = match &problem.subject {
         ProblemSubject::Cluster => "cluster".to_owned(),
         ProblemSubject::Node(node) => format!("node/{node}"),
@@ -393,7 +405,7 @@ fn describe_problem(kind: &'static str, label: &str, problem: &LastingProblem) -
         "message": problem.first_text,
         "hint": hint,
     });
-    Message { kind, lines: vec![format!("{label}: {}", problem.first_text)], data, plan: None }
+    Message { kind, lines: vec![format!("{label}: {text}")], data, plan: None }
 }
 
 /// Escapes Slack markup. A rollout's error can quote key names, and people choose their own names, which

@@ -82,8 +82,9 @@ impl<'a> Findings<'a> {
         match remedy {
             // An import replaces the topology for which the rollout was planned.
             Remedy::Import(_) => Some(first),
-            // A request to remove a node is refused while a rollout is going to remove it.
-            Remedy::Remove(addresses) => {
+            // A request to remove a node is refused while a rollout is going to remove it. One that does nothing else
+            // is the remedy already.
+            Remedy::Remove(addresses) if !record.plan.body.is_removal() => {
                 let mut nodes = addresses.iter().filter_map(|address| self.cluster.find_at(address));
                 nodes.find_map(|node| self.cluster.find_rollout_that_removes(node))
             }

@@ -22,7 +22,7 @@
 //!
 //! These types are stored in the log. `docs/decisions/0004-versions.md` says how to add to them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -529,7 +529,7 @@ pub enum Op {
     /// Record which members of the group have been silent for a long time.
     ReportMembers {
         /// Those members, each with its peer address.
-        silent: BTreeMap<MemberId, String>,
+        silent: Vec<(MemberId, String)>,
     },
     /// Fail over unhealthy cache nodes, as far as the cluster's policy allows. Withdraws the leader's earlier proposal.
     /// A running rollout stops at a safe point, so that the new plan goes first.

@@ -7,6 +7,8 @@
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{Check, FindingCode, Instant, NodeId, Remedy, ShardId};
 
+use super::Cluster;
+
 /// Maximum number of problems per cluster. The outage of a zone would otherwise flood the webhook.
 pub const PROBLEMS_MAX: usize = 32;
 
@@ -53,5 +55,13 @@ impl LastingProblem {
     #[must_use]
     pub fn calls_for_repair(&self) -> bool {
         self.finding.remedy.as_deref().is_some_and(Remedy::is_repair)
+    }
+}
+
+impl Cluster {
+    /// Returns whether `problem` is that a node which serves slots is gone.
+    #[must_use]
+    pub fn is_outage(&self, problem: &LastingProblem) -> bool {
+        matches!(&problem.subject, ProblemSubject::Node(node) if problem.is_absence() && self.serves_slots(node))
     }
 }

@@ -77,6 +77,8 @@ pub enum StateChange {
     ProblemEnded(LastingProblem),
     /// The leader cannot plan the remedy of a problem.
     ProblemStuck(LastingProblem),
+    /// A primary that already had a problem has gone down.
+    ProblemWorsened(LastingProblem),
     /// The primary of a shard runs without the keys that the shard had.
     KeysLost {
         /// The shard.
@@ -210,8 +212,8 @@ fn list_failovers(before: &Cluster, after: &Cluster) -> Vec<StateChange> {
     failovers
 }
 
-/// Returns the problems that have ended or begun. A problem is identified by its `subject`, such as a node, so a change
-/// of its details is no transition.
+/// Returns the problems that have ended or begun. A problem is identified by its `subject`, such as a node, so most
+/// changes of its details are no transition.
 fn list_problem_changes(before: &Cluster, after: &Cluster) -> Vec<StateChange> {
     let mut changes = Vec::new();
     for old in &before.problems {
@@ -222,6 +224,9 @@ fn list_problem_changes(before: &Cluster, after: &Cluster) -> Vec<StateChange> {
     for new in &after.problems {
         match before.problems.iter().find(|old| old.subject == new.subject) {
             None => changes.push(StateChange::ProblemBegan(new.clone())),
+            Some(old) if !old.is_absence() && after.is_outage(new) => {
+                changes.push(StateChange::ProblemWorsened(new.clone()));
+            }
             Some(old) if old.obstacle.is_none() && new.obstacle.is_some() => {
                 changes.push(StateChange::ProblemStuck(new.clone()));
             }

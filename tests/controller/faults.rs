@@ -616,6 +616,46 @@ pub const FIXED_FAULTS: &[Fault] = &[
             01:02:54 wait
         "#,
     },
+    // A list with a new address counts as done, because the servers need no action to reconnect.
+    Fault {
+        violation: "done-but-does-not-hold:list",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=1 review_s=2 shards=3
+            00:01:01 policy patch={"limits":{"windows":["mon-fri 20:00-23:00"]}}
+            00:01:10 fill server=3
+            00:02:10 request by=autoscaler name=r4 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379","10.0.0.6:6379","10.0.0.7:6379","10.0.0.8:6379"],"prune":true,"replicas":1},"start":true}
+            00:02:39 stop for_s=60 power=refusing returns=moved server=4
+            01:02:39 request by=ann name=r6 body={"add":[{"address":"10.0.0.9:6379","replica_of":"10.0.0.1:6379"}],"start":true}
+            01:02:54 stop for_s=60 power=refusing returns=moved server=4
+        "#,
+    },
+    // An outage waits for an action that waits for its retry.
+    Fault {
+        violation: "outage-waits:request",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=0 review_s=2 shards=3
+            00:01:02 request by=bob name=r6 body={"add":[{"address":"10.0.0.5:6379","replica_of":"10.0.0.2:6379"}],"start":true}
+            00:01:12 stop for_s=2 power=silent returns=empty server=5
+            00:01:35 request by=ann name=r11 body={"drain_shards":["10.0.0.2:6379"],"limits":{"slots_per_second":30},"start":true}
+            00:01:49 stop for_s=172800 power=refusing returns=with-files server=2
+            00:02:06 request by=bob name=r12 body={"drain":["10.0.0.2:6379"],"lost":true,"start":true}
+        "#,
+    },
+    // The remedy of a departed node aborts the rollout that would remove it.
+    Fault {
+        violation: "problem-never-ends:remedy-has-no-effect",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=2 review_s=2 shards=3
+            00:01:01 policy patch={"limits":{"windows":["thu 02:00-04:00"]}}
+            00:01:02 request by=bob name=r3 body={"drain":["10.0.0.7:6379"],"start":true}
+            00:01:10 maintenance leaves=after-first-call server=6
+            00:01:11 policy patch={"healing":"report"}
+            00:01:12 policy patch={"limits":{"windows":[]}}
+            00:02:11 request by=ann name=r11 body={"drain":["10.0.0.2:6379"],"limits":{"slots_per_second":100},"start":true}
+            00:02:12 stop for_s=3600 power=silent returns=empty server=2
+            00:02:58 policy patch={"limits":{"windows":["thu 02:00-04:00"]}}
+        "#,
+    },
 ];
 
 pub fn is_open(violation: &str) -> bool {

@@ -84,7 +84,7 @@ impl World {
                 let task = self.cancel(is_known).pop();
                 self.schedule(ON_CALL_DELAY_S, task.unwrap_or(Task::Unblock { plan, attempt: 0 }));
             }
-            "problem.began" | "problem.needs_person" => self.page_on_call(),
+            "problem.began" | "problem.worsened" | "problem.needs_person" => self.page_on_call(),
             "problem.ended" if self.records().cluster.problems.is_empty() => {
                 self.journal.borrow_mut().remedies = 0;
                 self.journal.borrow_mut().was_remedy_accepted = None;
@@ -99,6 +99,9 @@ impl World {
         self.cover("event", &name_of(&event));
         self.journal.borrow_mut().events += 1;
         self.journal.borrow_mut().has_faults |= event.is_fault();
+        if event.is_fault() || matches!(event, Event::Steer { .. }) {
+            self.journal.borrow_mut().disturbed_s = self.clock.now_s();
+        }
         match event {
             Event::Request { by, name, body } => drop(self.propose(by, name, body).await),
             Event::Steer { verb: Verb::Repeat, request } => self.repeat(&request).await,

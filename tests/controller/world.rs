@@ -50,6 +50,8 @@ pub struct Journal {
     /// The plans whose rollout a person has throttled.
     pub throttled: BTreeSet<String>,
     pub has_faults: bool,
+    /// When a fault has last happened, or a person has last steered a plan.
+    pub disturbed_s: u64,
     /// Counts the events, and the starts of servers.
     pub events: usize,
     pub reviewer_returns_s: u64,

@@ -143,8 +143,8 @@ fn is_type_name(word: &str) -> bool {
     word.starts_with(char::is_uppercase) && word.contains(char::is_lowercase)
 }
 
-/// Returns the database schema, followed by the stored types in alphabetical order.
-fn describe_format() -> String {
+/// Returns the declarations of `roots` and of all types that they contain, in alphabetical order.
+fn list_declarations(roots: &[&str]) -> Vec<String> {
     let mut declarations: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for dir in SOURCE_DIRS {
         for path in list_files(&resolve(dir)) {
@@ -156,7 +156,7 @@ fn describe_format() -> String {
 
     let exempt_types = [OPEN_TYPES, NAME_TYPES, FOREIGN_TYPES, UNSTORED_TYPES].concat();
     let mut stored = BTreeSet::new();
-    let mut pending = ROOT_TYPES.to_vec();
+    let mut pending = roots.to_vec();
     while let Some(name) = pending.pop() {
         if exempt_types.contains(&name) || !stored.insert(name) {
             continue;
@@ -171,7 +171,11 @@ fn describe_format() -> String {
             pending.extend(words.filter(|word| is_type_name(word)));
         }
     }
+    stored.into_iter().map(|name| declarations[name].join("\n")).collect()
+}
 
+/// Returns the database schema, followed by the stored types.
+fn describe_format() -> String {
     let mut text = String::new();
     for path in list_files(&resolve("migrations")) {
         for line in fs::read_to_string(path).unwrap().lines() {
@@ -182,11 +186,23 @@ fn describe_format() -> String {
             }
         }
     }
-    for name in stored {
+    for declaration in list_declarations(ROOT_TYPES) {
         text.push('\n');
-        text += &declarations[name].join("\n");
+        text += &declaration;
     }
     text
+}
+
+/// JSON writes the keys of a map as strings, and serde cannot read them back as numbers inside a tagged enum such as
+/// `Op`. The followers would reject the entry, and the group could commit nothing more.
+#[test]
+fn commands_have_no_map_with_numbers_as_keys() {
+    const TEXT_KEYS: [&str; 5] = ["Address", "NodeId", "PlanId", "ShardId", "String"];
+    for declaration in list_declarations(&["Command"]) {
+        for map in declaration.split("Map<").skip(1) {
+            assert!(TEXT_KEYS.contains(&split_words(map).next().unwrap()), "{declaration}");
+        }
+    }
 }
 
 #[test]

@@ -137,14 +137,14 @@ impl Checkup {
             let is_copying =
                 survey.nodes.get(&replica.id).is_some_and(|node| node.condition() == Condition::Synchronizing);
             // The first copy of a new replica is expected, for as long as its rollout sees progress.
-            let join = cluster.list_rollouts().find(|record| record.changes_node(&replica.id));
+            let join = cluster.active_plan().filter(|record| record.changes_node(&replica.id));
             let cause = join.and_then(|record| record.effective_cause());
             let is_new = join.is_some() && cause.is_none_or(|cause| cause.code != CauseCode::ActionStalled);
             let subject = ProblemSubject::Node(replica.id.clone());
             if !is_copying || is_new || cluster.may_be_down(&replica.id) || self.findings.contains_key(&subject) {
                 continue;
             }
-            if has_linked_replica || join.is_some() {
+            if has_linked_replica {
                 self.slow.insert(subject.clone());
             }
             self.findings.insert(subject, describe_drift(&describe_long_copy(replica, &shard.id)));
@@ -219,7 +219,7 @@ fn describe_drift(item: &Drift) -> Check {
 ///
 /// A Redis server that restarts without its `nodes.conf` has a new node ID. The repair records it as a new node at the
 /// same address. The old node is marked as lost, and has a placeholder address (`is_former`) until it is removed.
-fn is_replaced(node: &Node) -> bool {
+pub(super) fn is_replaced(node: &Node) -> bool {
     Address::from(node).is_former()
 }
 

@@ -177,7 +177,7 @@ impl Healer {
             // The message about such a problem has already said that a person decides.
             let is_reshard = problem.finding.name == FindingCode::ForeignClaim;
             // The text of an obstacle can change with every attempt, so the first one stays.
-            if problem.obstacle.is_some() != obstacle.is_some() && !is_reshard {
+            if problem.obstacle.is_some() != obstacle.is_some() && !is_reshard && !awaits_other_node(cluster, problem) {
                 let (cluster, subject) = (self.cluster.clone(), problem.subject.clone());
                 self.submit(None, Op::ExplainProblem { cluster, subject, obstacle: obstacle.clone() }).await?;
             }
@@ -196,7 +196,7 @@ impl Healer {
                 due.push((treatment, problem));
             }
         }
-        due.into_iter().min_by_key(|(treatment, problem)| (*treatment, !is_outage(cluster, problem)))
+        due.into_iter().min_by_key(|(treatment, problem)| (*treatment, !cluster.is_outage(problem)))
     }
 
     /// Returns why the leader would not propose its open plan `own` now. If only the problems have changed, plans its
@@ -298,13 +298,19 @@ fn is_left_to_others(cluster: &Cluster, treatment: Treatment, problem: &LastingP
     false
 }
 
-fn is_outage(cluster: &Cluster, problem: &LastingProblem) -> bool {
-    matches!(&problem.subject, ProblemSubject::Node(node) if problem.is_absence() && cluster.serves_slots(node))
+/// Returns whether `problem` is only that a replaced node cannot be removed while another node is down. That node has a
+/// problem of its own.
+fn awaits_other_node(cluster: &Cluster, problem: &LastingProblem) -> bool {
+    let is_replaced = |problem: &LastingProblem| match &problem.subject {
+        ProblemSubject::Node(id) => cluster.nodes.get(id).is_some_and(|node| checkup::is_replaced(&node.value)),
+        _ => false,
+    };
+    is_replaced(problem) && cluster.problems.iter().any(|other| other.is_absence() && !is_replaced(other))
 }
 
 /// Returns whether the remedy of `problem` goes before the plan of `record`, which could wait long for a full copy.
 fn is_passed_for(cluster: &Cluster, record: &PlanRecord, problem: &LastingProblem) -> bool {
-    is_outage(cluster, problem) && !record.ends_outage && record.state.is_rolling_out()
+    cluster.is_outage(problem) && !record.ends_outage && record.state.is_rolling_out()
 }
 
 fn build_request(cluster: &Cluster, treatment: Treatment, problem: &LastingProblem) -> Request {

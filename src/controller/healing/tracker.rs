@@ -63,11 +63,13 @@ pub struct ProblemUpdate {
     pub ended: Vec<ProblemSubject>,
 }
 
-/// The time for which every checkup has had a finding for one subject.
+/// The time for which the checkups have had a finding for one subject. That of a node outlasts short gaps.
 #[derive(Debug)]
 struct Streak {
     /// Since when the subject has had any finding.
     since: Duration,
+    /// Since when the checkups have lacked the finding.
+    paused_at: Option<Duration>,
     finding: Check,
     /// Since when the finding has had this code and this remedy.
     finding_since: Duration,
@@ -145,17 +147,31 @@ impl ProblemTracker {
     }
 
     fn extend_streaks(&mut self, checkup: &Checkup, now: Duration) {
-        self.streaks.retain(|subject, _| checkup.findings.contains_key(subject));
+        self.streaks.retain(|subject, streak| {
+            if checkup.findings.contains_key(subject) {
+                return true;
+            }
+            // A server in a crash loop is up for a few seconds at a time.
+            let paused_at = *streak.paused_at.get_or_insert(now);
+            matches!(subject, ProblemSubject::Node(_)) && now < paused_at + RECOVERY_PERIOD
+        });
         for (subject, finding) in &checkup.findings {
             let treatment = Treatment::of(finding);
-            let new =
-                Streak { since: now, finding: finding.clone(), finding_since: now, treatment, treatment_since: now };
+            let new = Streak {
+                since: now,
+                paused_at: None,
+                finding: finding.clone(),
+                finding_since: now,
+                treatment,
+                treatment_since: now,
+            };
             let streak = self.streaks.entry(subject.clone()).or_insert(new);
-            if !is_same_kind(&streak.finding, finding) {
+            let was_paused = streak.paused_at.take().is_some();
+            if was_paused || !is_same_kind(&streak.finding, finding) {
                 streak.finding = finding.clone();
                 streak.finding_since = now;
             }
-            if streak.treatment != treatment {
+            if was_paused || streak.treatment != treatment {
                 streak.treatment = treatment;
                 streak.treatment_since = now;
             }
@@ -164,7 +180,7 @@ impl ProblemTracker {
 
     /// Returns the treatment that the finding for `subject` has called for during a whole grace period.
     pub fn find_due_treatment(&self, subject: &ProblemSubject, now: Duration) -> Option<Treatment> {
-        let streak = self.streaks.get(subject)?;
+        let streak = self.streaks.get(subject).filter(|streak| streak.paused_at.is_none())?;
         if now >= streak.treatment_since + GRACE_PERIOD { streak.treatment } else { None }
     }
 }
@@ -213,12 +229,14 @@ mod tests {
     }
 
     #[test]
-    fn one_good_checkup_restarts_the_grace_period() {
-        let mut tracker = ProblemTracker::default();
-        let down = find(Remedy::ReachNode);
-        assert_eq!(find_first_report(&mut tracker, &down, &[], 0..29), None);
-        assert_eq!(find_first_report(&mut tracker, &Checkup::default(), &[], 29..30), None);
-        assert_eq!(find_first_report(&mut tracker, &down, &[], 30..99), Some(60));
+    fn only_a_lasting_recovery_restarts_the_grace_period() {
+        for (returns_at, reported_at) in [(35, 35), (40, 70)] {
+            let mut tracker = ProblemTracker::default();
+            let down = find(Remedy::ReachNode);
+            assert_eq!(find_first_report(&mut tracker, &down, &[], 0..29), None);
+            assert_eq!(find_first_report(&mut tracker, &Checkup::default(), &[], 29..returns_at), None);
+            assert_eq!(find_first_report(&mut tracker, &down, &[], returns_at..99), Some(reported_at));
+        }
     }
 
     #[test]

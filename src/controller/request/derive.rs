@@ -50,11 +50,9 @@ impl Attempt<'_> {
                 (Strategy::Revert(id.clone()), Difference { changes, ..Difference::default() })
             }
         };
-        let (strategy, difference) = if difference.moved.is_empty() {
-            (strategy, difference)
-        } else {
-            Box::pin(self.derive_reconnection(cluster, difference.moved)).await?
-        };
+        if !difference.moved.is_empty() {
+            return Box::pin(self.derive_reconnection(cluster, difference.moved)).await;
+        }
         let mut task = self.create_task(cluster, strategy, difference)?;
         // A balance by load needs statistics. If the user has uploaded none, read them from the servers.
         if let Strategy::Rebalance(Goal::BalanceLoad { metric, .. }) = task.strategy
@@ -156,16 +154,13 @@ impl Attempt<'_> {
 
     /// Returns the repair that records the new addresses of the listed nodes, and reconnects them. Nothing else can be
     /// done before that, so a follow-up does the rest of the request.
-    async fn derive_reconnection(
-        self,
-        cluster: &Cluster,
-        moved: Vec<Address>,
-    ) -> Result<(Strategy, Difference), ControlError> {
+    async fn derive_reconnection(self, cluster: &Cluster, moved: Vec<Address>) -> Result<Task, ControlError> {
         let repair =
             Repair { servers: moved.into_iter().map(|address| (address, None)).collect(), ..Repair::default() };
         let (strategy, mut difference) = self.derive_repair(cluster, &repair).await?;
         difference.follow_up = Some(FollowUp::Remainder);
-        Ok((strategy, difference))
+        // The servers may need no action, but only a plan has a follow-up.
+        Ok(Task { needs_plan: true, ..self.create_task(cluster, strategy, difference)? })
     }
 
     /// Returns a `Recovery` if the repair must change the topology, for example to replace a restarted server, and a

@@ -79,7 +79,12 @@ impl RolloutRunner {
     pub(super) fn update_progress(&self, cluster: &Cluster, record: &PlanRecord, local: &mut LocalProgress) {
         local.must_yield = cluster.must_yield();
         local.yields_to_repair = cluster.yields_to_repair();
-        local.yields_to_outage = cluster.yields_to_outage();
+        let yields_to_outage = cluster.yields_to_outage();
+        // An action that waits for its retry can make way only in its next attempt.
+        if yields_to_outage && !local.yields_to_outage {
+            local.retries.clear();
+        }
+        local.yields_to_outage = yields_to_outage;
         if let Some(rollout) = &record.rollout {
             self.follow_rollout(record, rollout, local);
         }

@@ -205,8 +205,9 @@ impl State {
             Op::Member { change } => self.change_members(context, change),
             Op::Note { what } => Ok(members::note(what)),
             Op::ReportMembers { silent } => {
-                self.transitions.record_members(&self.members.silent, silent, context.now, &context.by.principal);
-                self.members.silent.clone_from(silent);
+                let silent = silent.iter().cloned().collect();
+                self.transitions.record_members(&self.members.silent, &silent, context.now, &context.by.principal);
+                self.members.silent = silent;
                 Ok(Outcome::default())
             }
             Op::AdvanceWebhook { seq } => {

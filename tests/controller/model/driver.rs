@@ -266,7 +266,9 @@ impl Model {
             }
         }
         let node = find_node(&topology, id)?;
-        if node.state == NodeState::Lost && self.find_running(id).is_some() {
+        // No one finds a server that has moved after its peers have forgotten it.
+        let is_found = |server: &Server| server.address == Address::from(node) || self.entries.contains_key(id);
+        if node.state == NodeState::Lost && self.find_running(id).is_some_and(is_found) {
             return Err(fail(format!("{node} is marked as lost but is running")));
         }
         if let Some(peer) = self.find_silent_peer(&topology, &[id]) {

@@ -272,6 +272,15 @@ impl Model {
         served == SLOT_COUNT
     }
 
+    /// Returns the slots that the servers give to the node `id`, whatever the controller has recorded.
+    pub fn list_owned_slots(&self, id: &str) -> SlotSet {
+        self.entries
+            .iter()
+            .find(|(known, _)| known.as_str() == id)
+            .map(|(_, entry)| entry.slots.clone())
+            .unwrap_or_default()
+    }
+
     /// Returns the slots whose running owner lacks their key.
     pub fn list_missing_keys(&self) -> SlotSet {
         let mut missing = SlotSet::new();

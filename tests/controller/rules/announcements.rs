@@ -16,6 +16,9 @@ use crate::world::World;
 
 const ANNOUNCEMENT_MAX_S: u64 = 90;
 /// The acknowledgements that tell a reviewer of lost keys.
+const FIRST_COPY_FAILS: &str = "new-replica-cannot-synchronize";
+/// After this time without progress, a rollout counts as stalled.
+const STALL_S: u64 = 600;
 const LOSS_ACKS: [&str; 4] = ["data-loss", "stale-replica", "replica-ahead", "unknown-owner"];
 
 #[derive(Default)]
@@ -56,6 +59,9 @@ impl Announcements {
                 }
                 let (records, shard) = (world.records(), notification.field("shard"));
                 self.note_named_shards(&records, shard);
+                for node in records.nodes.iter().filter(|node| node.shard == shard) {
+                    self.reported.insert_all(&world.servers.read().list_owned_slots(&node.id));
+                }
                 // A rollout may have moved some of the emptied slots away since.
                 let actions = records
                     .plans
@@ -86,7 +92,9 @@ impl Announcements {
         let was_replaced = was_needless || matches!(previous.state.word(), "superseded" | "withdrawn");
         let is_same = previous.actions == current.actions && previous.required_acks == current.required_acks;
         let is_by_leader = previous.is_by_leader() && current.is_by_leader() && !world.journal.borrow().has_declined;
-        if was_replaced && is_same && is_by_leader && now_s < at_s + ANNOUNCEMENT_MAX_S {
+        // A new fault can keep a plan from starting for a while, and a person can replace it.
+        let is_undisturbed = world.journal.borrow().disturbed_s < at_s;
+        if was_replaced && is_same && is_by_leader && is_undisturbed && now_s < at_s + ANNOUNCEMENT_MAX_S {
             world.report(8, "announced-twice:review", &format!("{} and {id}: {}", previous.id, current.title));
         }
     }
@@ -133,7 +141,8 @@ impl Announcements {
             });
             // Decision 0027: a new leader begins the grace period again.
             let term = *world.member.controller.leading().borrow();
-            if !is_announced && deadlines.is_overdue(format!("{} {trouble} {term:?}", shard.id), ANNOUNCEMENT_MAX_S) {
+            let limit_s = if trouble == FIRST_COPY_FAILS { STALL_S + ANNOUNCEMENT_MAX_S } else { ANNOUNCEMENT_MAX_S };
+            if !is_announced && deadlines.is_overdue(format!("{} {trouble} {term:?}", shard.id), limit_s) {
                 let situation = if has_view_changed { "view-changes" } else { trouble };
                 world.report(8, &format!("unannounced:{situation}"), &format!("{trouble} in the shard of {primary}"));
             }
@@ -174,6 +183,9 @@ impl Announcements {
                 Some(link) if link == Link::Up || world.setup.driver != DriverName::Redis => {
                     self.replicated.insert(shard.id.clone());
                     return None;
+                }
+                Some(Link::Copying { speed: CopySpeed::Failing, .. }) if is_being_added(&records, &replica.id) => {
+                    Some(FIRST_COPY_FAILS)
                 }
                 Some(Link::Copying { speed: CopySpeed::Failing, .. }) => Some("last-replica-cannot-synchronize"),
                 // The rollout that adds the replica shows its first copy.

@@ -7,7 +7,7 @@ use slotkeeper_core::domain::SlotSet;
 use crate::api::{Node, Plan};
 use crate::clock::{HOUR_S, HOURS_PER_WEEK, is_window_open};
 use crate::model::{Deed, DeedKind, ServerNumber};
-use crate::records::{PlanRecord, Records};
+use crate::records::PlanRecord;
 use crate::timeline::{DriverName, Healing};
 use crate::world::World;
 
@@ -78,7 +78,7 @@ impl Approvals {
         let detail = format!("server {server}, by {}", record.describe());
         match kind {
             // A person's plan may finish a join that someone has disturbed.
-            DeedKind::Joined if self.admitted.insert(*server) && !is_joining(&records, record, *server) => {
+            DeedKind::Joined if self.admitted.insert(*server) && !is_added_by_person(record, *server) => {
                 world.report(1, "removed-server-joined-without-approval", &detail);
             }
             DeedKind::ErasedLastReplica if self.is_risk(record, *server) => {
@@ -176,6 +176,6 @@ fn may_leader_approve(world: &World, record: &PlanRecord) -> bool {
     (is_follow_up && only_repairs) || (is_automatic && (plan.is_by_leader() || is_follow_up) && !gives_up_data)
 }
 
-fn is_joining(records: &Records, record: &PlanRecord, server: ServerNumber) -> bool {
-    !record.plan.is_by_leader() && records.nodes.iter().any(|node| node.unjoined && node.server() == Some(server))
+fn is_added_by_person(record: &PlanRecord, server: ServerNumber) -> bool {
+    !record.plan.is_by_leader() && record.plan.has_action("join") && record.plan.list_servers().any(|own| own == server)
 }

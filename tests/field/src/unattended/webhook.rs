@@ -124,7 +124,7 @@ pub fn check_messages(messages: &[Message]) -> Result<()> {
                 let change = (message.read("from")?, message.read("to")?);
                 last_failovers.insert(message.read("shard")?, change.clone()) != Some(change)
             }
-            "request.resumed" => true,
+            "request.resumed" | "problem.worsened" | "member.silent" | "member.returned" => true,
             _ => bail!("a message has an unknown type: {body}"),
         };
         ensure!(is_new, "the message {id} repeats an event, or ends a problem that has not begun: {body}");

@@ -537,3 +537,15 @@ async fn replica_that_a_person_has_removed_is_joined_only_after_a_review() {
     assert_eq!(check(&plan, "missing-node")["level"], "warn");
     assert_eq!(fixture.cluster.view(REPLICA).len(), 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outage_of_a_primary_that_already_has_a_problem_is_announced() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start_with_webhook(dir.path(), 3, 0).await;
+    fixture.cluster.skip_final_check("the primary stays down");
+    fixture.cluster.servers[PRIMARY].query(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    let began = expect_next(&mut receiver, "problem.began").await;
+    fixture.cluster.servers[PRIMARY].kill_9();
+    let worsened = expect_next(&mut receiver, "problem.worsened").await;
+    assert_eq!((&worsened["problem"], &worsened["code"]), (&began["problem"], &json!("unreachable")));
+}

@@ -2,7 +2,8 @@
 //!
 //! A *failure* is the controller's reason why the request is not fulfilled.
 
-use slotkeeper_core::domain::FindingCode;
+use slotkeeper_core::domain::Remedy;
+use slotkeeper_core::wire::FindingView;
 
 use super::Apply;
 use crate::commands::check::HealthSummary;
@@ -70,22 +71,17 @@ impl Apply<'_> {
         if self.args.repair && !health.is_ok() {
             return Err(CliError::conflict("problems remain that a repair cannot fix"));
         }
-        // `--prune --lost` asks to remove every node that the file does not list, even a dead one. A dead primary that
-        // has failed over belongs to no shard, so the plan has not removed it.
-        let has_unknown_node = health.drift_items().iter().any(|item| item.code == FindingCode::UnknownNode);
-        if self.args.prune && self.args.lost && has_unknown_node {
-            return Err(CliError::conflict(
-                "the cluster still knows a node that the file does not list, as shown above",
-            ));
-        }
         if !report.earlier_data_loss.is_empty() {
             let message = "the cluster is repaired, but the aborted rollout may have lost keys, as reported above";
             return Err(CliError::Exit(Exit::RolloutStopped, message.to_owned()));
         }
-        // The controller's verdict counts no keys, and knows nothing of servers outside the cluster.
-        let has_stray_keys = health.drift_items().iter().any(|item| item.code == FindingCode::StrayKeys);
+        // A file describes the whole cluster, so any fault counts, unless it passes by itself.
+        let is_lasting = |item: &FindingView| {
+            item.remedy.as_ref().is_none_or(|remedy| !matches!(remedy.data, Some(Remedy::Wait(_))))
+        };
+        let has_fault = health.drift_items().iter().any(is_lasting) || health.has_forgotten_replica;
         let failure = failure.or_else(|| {
-            let is_unhealthy = self.args.file.is_some() && (has_stray_keys || health.has_forgotten_replica);
+            let is_unhealthy = self.args.file.is_some() && has_fault;
             is_unhealthy.then(|| "the cluster has the problems that are shown above".to_owned())
         });
         match failure {
