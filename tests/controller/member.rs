@@ -36,6 +36,7 @@ const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Notification {
     #[serde(rename = "type")]
     pub kind: String,
+    pub timestamp: String,
     pub text: String,
     pub data: Value,
 }

@@ -396,6 +396,14 @@ impl World {
             let body = json!({"repair": true, "add": moved});
             choices.push(vec![Call { method: "POST".to_owned(), path: format!("{CLUSTER}/plans"), body }]);
         }
+        // So does the refusal of a plan for a lost node that runs.
+        let is_running = |node: &&Node| {
+            node.server().is_some_and(|server| model.is_running(server) && model.server(server).id.as_str() == node.id)
+        };
+        if let Some(node) = records.nodes.iter().filter(|node| node.state == "lost").find(is_running) {
+            let body = json!({"undrain": [node.id]});
+            choices.push(vec![Call { method: "POST".to_owned(), path: format!("{CLUSTER}/plans"), body }]);
+        }
         let mut journal = self.journal.borrow_mut();
         let index = journal.remedies.checked_rem(choices.len())?;
         journal.remedies += 1;

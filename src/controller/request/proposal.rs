@@ -9,7 +9,7 @@ use std::sync::Arc;
 use slotkeeper_core::domain::{PlanState, Rejection, ShortfallCode};
 
 use super::expectation::{derive_expectation, tolerate_drift};
-use super::{Attempt, ChangeResult, Commit, StartMode, reuse};
+use super::{Attempt, ChangeResult, Commit, StartMode, replace, reuse};
 use crate::controller::nodes::membership;
 use crate::controller::planning::draft::{self, Draft};
 use crate::controller::planning::inputs::Observations;
@@ -97,6 +97,11 @@ impl Attempt<'_> {
         let open = reuse::find_open_plan(&cluster, caller, &self.submission.request, &task).cloned();
         if let Some(open) = &open {
             task.previous = Some(Previous::Refreshed(open.plan.id.clone()));
+        } else if self.submission.previous.is_none()
+            && let Some(replaced) = replace::find_replaced_list(&cluster, caller, &self.submission.request)
+        {
+            // The author's earlier list may have got its plan while the servers of this one were being checked.
+            task.previous = Some(Previous::Amended(replaced.plan.id.clone()));
         }
 
         // The plan is made for the cluster that it will find at its start, after a running rollout has ended or

@@ -95,6 +95,13 @@ impl Cluster {
             Some(Precedence::Maintenance(maintenance)) => return Some(self.wait_for_maintenance(maintenance)),
             None => {}
         }
+        // The values of a cache stop moving when a window closes.
+        if !rollout.unmoved_values.is_empty()
+            && record.state == PlanState::Running(Activity::Moving)
+            && let Some(opens_at) = opens_at(record.windows(), now)
+        {
+            return Some(wait_for_window(opens_at, now));
+        }
         // The *cause* is the obstacle that the leader has recorded for the rollout. Its code says who must act.
         if let Some(cause) = record.effective_cause() {
             // Movers are the programs that execute the actions for a user's own service.

@@ -18,7 +18,7 @@ const ANNOUNCEMENT_MAX_S: u64 = 90;
 /// The acknowledgements that tell a reviewer of lost keys.
 const FIRST_COPY_FAILS: &str = "new-replica-cannot-synchronize";
 /// After this time without progress, a rollout counts as stalled.
-const STALL_S: u64 = 600;
+const STALL_S: u64 = 30;
 const LOSS_ACKS: [&str; 4] = ["data-loss", "stale-replica", "replica-ahead", "unknown-owner"];
 
 #[derive(Default)]
@@ -42,6 +42,11 @@ pub struct Announcements {
 
 impl Announcements {
     pub fn judge_notification(&mut self, world: &World, notification: &Notification) {
+        // An election can repeat the last message.
+        let is_same = |last: &Notification| last.timestamp == notification.timestamp && last.text == notification.text;
+        if world.journal.borrow().notifications.last().is_some_and(is_same) {
+            return;
+        }
         let problem = notification.field("problem").to_owned();
         let plan = notification.field("plan");
         match notification.kind.as_str() {
@@ -74,7 +79,6 @@ impl Announcements {
             }
             "problem.ended" => drop(self.problems.remove(&problem)),
             "plan.awaiting_review" => self.judge_review(world, plan),
-            // An election can repeat the last message, which then has the same ID.
             "request.finished" if world.journal.borrow().has_announced("request.finished", plan) => {
                 world.report(8, "announced-twice:end", &notification.text);
             }
