@@ -1,6 +1,6 @@
 //! Stock servers, one per host, and the cluster that they form before slotkeeper first sees them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use slotkeeper_test_support::redis::resp::{Connection, Reply};
 use crate::draw::{Addressing, Protection, Server, Site};
 use crate::layout::{SLOTS, Shard};
 use crate::memory::AMPLE_LIMIT_BYTES;
-use crate::network::{Host, Network, block_ports, publish_port};
+use crate::network::{Host, Network, block_ports, publish_port, unblock_ports};
 use crate::process::{capture, retry, run_script};
 use crate::records::KEYS;
 use crate::security::{ADMIN_USER, issue_certificates};
@@ -46,6 +46,7 @@ pub struct Deployment {
     host_count: u8,
     /// What each server reported when it first started.
     initial_settings: BTreeMap<Host, BTreeMap<String, String>>,
+    silent_hosts: BTreeSet<Host>,
 }
 
 impl Deployment {
@@ -67,6 +68,7 @@ impl Deployment {
             tls: issue_certificates()?,
             host_count: 0,
             initial_settings: BTreeMap::new(),
+            silent_hosts: BTreeSet::new(),
         })
     }
 
@@ -112,6 +114,7 @@ impl Deployment {
     }
 
     pub fn connect(&self, host: Host) -> Result<Connection> {
+        ensure!(!self.silent_hosts.contains(&host), "{host} is silent");
         let access = self.site.protection.access(ADMIN_USER);
         Connection::open_with((host.ip(), PORT).into(), &access, TIMEOUT, || Arc::clone(&self.tls))
             .with_context(|| format!("cannot connect to {host}"))
@@ -163,8 +166,14 @@ impl Deployment {
     }
 
     /// Makes the ports of `host` drop all packets, like the address of a deleted pod.
-    pub fn silence(host: Host) -> Result<()> {
+    pub fn silence(&mut self, host: Host) -> Result<()> {
+        self.silent_hosts.insert(host);
         block_ports(host, &[PORT, PORT + BUS_PORT_OFFSET])
+    }
+
+    pub fn end_silence(&mut self, host: Host) -> Result<()> {
+        self.silent_hosts.remove(&host);
+        unblock_ports(host).map(drop)
     }
 
     fn read_settings(&self, host: Host) -> Result<BTreeMap<String, String>> {

@@ -35,7 +35,8 @@ impl Cluster {
             ActionKind::Remove { .. } | ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => return None,
         };
         let node = needed.into_iter().flatten().find(|node| self.is_reserved(node))?;
-        Some(format!("{} is in maintenance and cannot {task}", self.nodes[node].value))
+        // In the cluster that a rollout will leave, a maintenance can still name a node that is gone.
+        Some(format!("{} is in maintenance and cannot {task}", self.nodes.get(node)?.value))
     }
 
     /// Describes a node that the plan takes out of a shard while another node of that shard stays in maintenance.

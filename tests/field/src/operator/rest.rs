@@ -408,7 +408,7 @@ impl Caller {
         self.send(&Call { method: "GET", path: path.to_owned(), body: None })?.into_success()
     }
 
-    fn post(&self, path: &str, body: &Value) -> Result<Value> {
+    pub fn post(&self, path: &str, body: &Value) -> Result<Value> {
         self.send(&Call { method: "POST", path: path.to_owned(), body: Some(body.clone()) })?.into_success()
     }
 

@@ -80,7 +80,7 @@ impl Servers {
         self.has_dead_nodes = true;
         let history = self.running.remove(&host).with_context(|| format!("{host} is already dead"))?;
         if self.has_silent_addresses {
-            Deployment::silence(host)?;
+            self.deployment.silence(host)?;
         }
         run_script(&format!("sh server stop {host} KILL"))?;
         Ok(history)

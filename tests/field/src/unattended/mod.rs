@@ -159,7 +159,13 @@ impl Seed {
             killer.map_or(Ok(()), |killer| killer.join().unwrap())
         });
         // A member that has exited explains any other failure.
-        let result = self.members.check_running().and(result).and_then(|()| self.rollout.wait_until_unblocked());
+        let result = self.members.check_running().and(result).and_then(|()| {
+            // Only the leader knew which keys a crashed target had not yet replicated.
+            if fault.leader_death.is_some() && incident.crashed_shard.is_some() {
+                self.rollout.accept_possible_loss()?;
+            }
+            self.rollout.wait_until_unblocked()
+        });
         incident.is_healed = result.is_ok();
         self.incidents.push(incident);
         result.map(drop)
@@ -215,6 +221,7 @@ impl Incident {
         });
         let shards = shards.with_context(|| format!("the cluster is not whole after the return of {host}"))?;
         log("The cluster is whole");
+        servers.follow_swaps(&shards);
         self.healing_time = Some(returned_at.elapsed());
         self.has_failover = outage.role == Role::Primary && shards.iter().any(|shard| shard.replicas().contains(&host));
         Ok(())

@@ -66,6 +66,17 @@ impl Rollout {
         })
     }
 
+    /// Resumes the rollout if it is blocked because a loss of keys cannot be excluded.
+    pub fn accept_possible_loss(&self) -> Result<()> {
+        let path = read_text(&self.read_outcome()?["plan"], "href")? + "/rollout";
+        let rollout = wait(TIMEOUT, || self.author.get(&path))?;
+        if rollout["state_reason"] == "blocked" && rollout["cause"]["code"] == "possible-data-loss" {
+            log("A person accepts the possible loss");
+            self.author.post(&format!("{path}/resume"), &json!({"acks": [rollout["required_ack"]]}))?;
+        }
+        Ok(())
+    }
+
     /// Waits until the outcome of the request is final.
     pub fn wait_for_end(&self) -> Result<()> {
         let started = Instant::now();

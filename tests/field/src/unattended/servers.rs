@@ -10,7 +10,7 @@ use super::draw::{Outage, OutageKind};
 use super::{HEALING_TIMEOUT, wait};
 use crate::deployment::Deployment;
 use crate::layout::{Shard, check_replication, find_field, list_hosts};
-use crate::network::{Host, unblock_ports};
+use crate::network::Host;
 use crate::process::{log, run_script};
 
 pub struct Servers {
@@ -44,7 +44,7 @@ impl Servers {
         let id = self.deployment.read_node_id(victim)?;
         log(format_args!("{victim} ({id}) gets SIGKILL"));
         if self.has_silent_addresses {
-            Deployment::silence(victim)?;
+            self.deployment.silence(victim)?;
         }
         run_script(&format!("sh server stop {victim} KILL"))?;
         let stopped_at = Instant::now();
@@ -61,11 +61,20 @@ impl Servers {
             self.rename(victim, host);
         }
         if self.has_silent_addresses && host == victim {
-            unblock_ports(host)?;
+            self.deployment.end_silence(host)?;
         }
         log(format_args!("The server of {victim} starts on {host}"));
         run_script(&format!("sh server start {host}"))?;
         Ok(host)
+    }
+
+    /// Notes which replicas have swapped shards. By decision 0027, the leader records that and does not undo it.
+    pub fn follow_swaps(&mut self, observed: &[Shard]) {
+        for shard in &mut self.staying {
+            if let Some(now) = observed.iter().find(|now| shard.hosts.contains(&now.primary())) {
+                shard.hosts = now.hosts.iter().copied().filter(|host| !self.leaving.contains(host)).collect();
+            }
+        }
     }
 
     fn rename(&mut self, old: Host, new: Host) {
@@ -127,7 +136,14 @@ impl Servers {
                 }
             }
             let replicas = shard.replicas();
-            ensure!(replicas.len() == self.deployment.site.replicas, "{primary} has the replicas {replicas:?}");
+            // A former primary of a draining shard can follow the receiver of its last slots. By decision 0027, it stays
+            // there until the drain removes it, if its own shard has another replica.
+            let is_complete = if self.leaving.contains(&primary) {
+                !replicas.is_empty()
+            } else {
+                replicas.iter().filter(|host| !self.leaving.contains(host)).count() == self.deployment.site.replicas
+            };
+            ensure!(is_complete, "{primary} has the replicas {replicas:?}");
             shards.push(shard);
         }
         ensure!(list_hosts(&shards).len() == hosts.len(), "a replica follows no primary: {nodes:?}");
