@@ -292,6 +292,8 @@ impl Cluster {
             copies.extend(new_shards.iter().filter(|(_, shard)| **shard == Some(id)).map(|(node, _)| *node));
             // An operator who declares a target's replica lost thereby accepts that the moves go on without it.
             copies.retain(|node| if eroded.contains(id) { !is_given_up(node) } else { !self.is_lost(node) });
+            // A node that has been absent for a while is no reason to erase another.
+            copies.retain(|node| !eroded.contains(id) || !self.is_absent(node));
             let zones = copies.iter().filter_map(|node| self.nodes.get(*node)).map(|node| node.value.zone.as_ref());
             if let Some(exposure) = Exposure::of(zones) {
                 exposures.insert(id.clone(), exposure);

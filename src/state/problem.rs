@@ -59,6 +59,13 @@ impl LastingProblem {
 }
 
 impl Cluster {
+    /// Returns whether `node` has the problem that it does not reply, or has left the cluster.
+    #[must_use]
+    pub fn is_absent(&self, node: &NodeId) -> bool {
+        let subject = ProblemSubject::Node(node.clone());
+        self.problems.iter().any(|problem| problem.subject == subject && problem.is_absence())
+    }
+
     /// Returns whether `problem` is that a node which serves slots is gone.
     #[must_use]
     pub fn is_outage(&self, problem: &LastingProblem) -> bool {

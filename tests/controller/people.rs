@@ -99,7 +99,7 @@ impl World {
         self.cover("event", &name_of(&event));
         self.journal.borrow_mut().events += 1;
         self.journal.borrow_mut().has_faults |= event.is_fault();
-        if event.is_fault() || matches!(event, Event::Steer { .. }) {
+        if event.is_fault() || matches!(event, Event::Steer { .. } | Event::Policy { .. }) {
             self.journal.borrow_mut().disturbed_s = self.clock.now_s();
         }
         match event {
@@ -221,14 +221,23 @@ impl World {
         let mut named = nodes_at_first.iter().flatten().filter(|node| text.contains(&node.address));
         let has_new_meaning =
             named.any(|old| nodes_before.iter().any(|new| new.address == old.address && new.id != old.id));
+        let running: Vec<String> = self
+            .records()
+            .list_unfinished()
+            .filter(|record| record.rollout.is_some())
+            .map(|record| record.plan.id.clone())
+            .collect();
         let Some(Answer::Plan(repeated)) = self.propose(by, format!("{name}-again"), body).await else { return };
         self.cover("verb", "repeat");
         let Some(first) = self.member.api.get::<Outcome>(&format!("/plans/{plan}/outcome")).await else { return };
         let Some(second) = self.member.api.get::<Outcome>(&format!("/plans/{repeated}/outcome")).await else { return };
+        // Another person's rollout may have begun to do the same since.
+        let is_done_by_other = !running.contains(&first.plan.id) && running.contains(&second.plan.id);
         if !first.is_final()
             && first.plan.id != second.plan.id
             && nodes_before == self.records().nodes
             && !has_new_meaning
+            && !is_done_by_other
         {
             let detail = format!("{plan} is unfinished, and the same request has got {repeated}");
             self.report(5, "repeated-request-is-another", &detail);

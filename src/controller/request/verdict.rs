@@ -71,6 +71,15 @@ impl Requests<'_> {
                     // which can reveal shortfalls that the expectation of the finished plan did not cover.
                     Ok(result) if shortfalls.is_empty() => shortfalls = result.shortfalls,
                     Ok(_) => {}
+                    // The interrupted rollouts wait for this verdict, so it cannot wait for them.
+                    Err(ControlError::Rejected(Rejection::RolloutActive { plan, .. }))
+                        if self.controller.cluster(name)?.active.is_none() =>
+                    {
+                        if record.follow_up() == Some(FollowUp::Remainder) {
+                            let reason = format!("the rest cannot be planned before the end of plan {plan}");
+                            shortfalls.push(ShortfallCode::NoFollowUp.with(reason));
+                        }
+                    }
                     // The queue will call this function again.
                     Err(error) if error.is_transient() => return Err(error),
                     Err(error) => {

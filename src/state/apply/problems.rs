@@ -57,11 +57,11 @@ pub(super) fn report_problems(
 fn raise_urgency(cluster: &mut Cluster) {
     let mut plans = Vec::new();
     for open in cluster.open_plans().filter(|open| open.is_urgent && !open.ends_outage) {
-        let replaces_dead_primary = open.effects().promotions.values().any(|(from, to)| {
-            let subject = ProblemSubject::Node((*from).clone());
-            let is_down = cluster.problems.iter().any(|problem| problem.subject == subject && problem.is_absence());
-            is_down && cluster.nodes.contains_key(to)
-        });
+        let replaces_dead_primary = open
+            .effects()
+            .promotions
+            .values()
+            .any(|(from, to)| cluster.is_absent(from) && cluster.nodes.contains_key(to));
         if replaces_dead_primary {
             plans.push(open.plan.id.clone());
         }

@@ -307,6 +307,11 @@ impl Model {
 
     fn switch_over(&mut self, job: &Job, shard: &ShardId, to: &NodeId) -> Result<(), Obstacle> {
         let shard = find_shard(&job.topology, shard)?;
+        // The last running server has no peer to meet.
+        let is_alone = self.entries.keys().all(|id| self.find_running(id).is_none());
+        if is_alone && self.find_running(to).is_some() {
+            self.meet(number_of(to));
+        }
         let Some(successor) = self.find_running(to).filter(|_| self.entries.contains_key(to)) else {
             return Err(Obstacle::Waiting(format!("{to} is unreachable")));
         };

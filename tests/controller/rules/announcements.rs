@@ -43,7 +43,9 @@ pub struct Announcements {
 impl Announcements {
     pub fn judge_notification(&mut self, world: &World, notification: &Notification) {
         // An election can repeat the last message.
-        let is_same = |last: &Notification| last.timestamp == notification.timestamp && last.text == notification.text;
+        let is_same = |last: &Notification| {
+            last.timestamp == notification.timestamp && last.data == notification.data && last.kind == notification.kind
+        };
         if world.journal.borrow().notifications.last().is_some_and(is_same) {
             return;
         }
