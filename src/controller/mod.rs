@@ -59,7 +59,7 @@ pub use self::consensus::Group;
 pub use self::error::ControlError;
 pub use self::events::{ClusterEvent, EventKind, subscribe};
 pub use self::healing::{Healer, Treatment};
-pub use self::health::HealthChecker;
+pub use self::health::{HealthChecker, STALL_MS_MAX};
 pub use self::ids::Random;
 pub use self::maintenance::{EndOptions, StopPermit, begin_maintenance, end_maintenance};
 pub use self::members::{Invitation, Joined, Member, MemberAdmin, Membership, Removal};

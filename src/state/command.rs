@@ -415,6 +415,13 @@ pub enum Op {
         /// The slots whose values the leader leaves to the clients. Their overlap lasts for its full time.
         left: SlotSet,
     },
+    /// End the overlaps of a previous owner that has stopped, has restarted or has not replied for too long.
+    EndOverlaps {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The shard that the slots have left.
+        shard: ShardId,
+    },
     /// Record that the leader has finished copying the values of a memcached shard to a replica.
     EndFill {
         /// The cluster name.
@@ -980,7 +987,10 @@ impl Op {
             Self::ReportDataLoss { .. } => "rollout.data_loss",
             Self::AddCheckpoints { .. } => "rollout.checkpoint",
             Self::SetClaim { .. } => "rollout.claim",
-            Self::SetMigrated { .. } | Self::SetTargetMemory { .. } | Self::EndValueMove { .. } => "rollout.progress",
+            Self::SetMigrated { .. }
+            | Self::SetTargetMemory { .. }
+            | Self::EndValueMove { .. }
+            | Self::EndOverlaps { .. } => "rollout.progress",
             Self::EndFill { .. } => "node.fill",
             Self::ObserveAddresses { .. } | Self::ReportRunIds { .. } => "node.observe",
             Self::Retry { .. } => "rollout.resume",
@@ -1060,6 +1070,7 @@ impl Op {
             | Self::SetClaim { cluster, .. }
             | Self::SetMigrated { cluster, .. }
             | Self::EndValueMove { cluster, .. }
+            | Self::EndOverlaps { cluster, .. }
             | Self::EndFill { cluster, .. }
             | Self::ReportRunIds { cluster, .. }
             | Self::ReturnReplicas { cluster }
@@ -1157,6 +1168,7 @@ impl Op {
             | Self::SetClaim { .. }
             | Self::SetMigrated { .. }
             | Self::EndValueMove { .. }
+            | Self::EndOverlaps { .. }
             | Self::EndFill { .. }
             | Self::ReportRunIds { .. }
             | Self::ReturnReplicas { .. }

@@ -11,8 +11,8 @@ from pymemcache.exceptions import MemcacheError
 
 from fleet import TIMEOUT, CommandError, Fleet, eventually
 from slotkeeper.memcached import MemcachedClient
-from test_failover import health, restart, wait_for_status
-from test_values import VALUES, list_warnings, read_values, show_rollout, start_with_values
+from test_failover import connect, health, restart, wait_for_status
+from test_values import VALUES, begin_replacement, has_overlap, list_warnings, read_values, show_rollout, start_with_values
 
 
 @pytest.fixture
@@ -132,6 +132,33 @@ def test_shard_whose_nodes_have_all_died_returns(fleet):
         restart(fleet, node)
     wait_until_filled(fleet, replica)
     assert [show_node(fleet, node)["state"] for node in (primary, replica)] == ["active", "active"]
+
+
+def test_replica_that_is_full_of_old_values_is_filled(fleet):
+    (primary, *_), cache, client = start_with_values(fleet, "memcached")
+    current = {f"new:{number:04}": bytes(1000) for number in range(3000)}
+    client.set_many(current)
+    replica = fleet.start_server("memcached", "-m", "8")
+    with connect(replica) as server:
+        for number in range(12_000):
+            server.set(f"1000000000:old:{number:04}", bytes(1000))
+        assert server.stats()[b"evictions"] > 0
+    plan = fleet.finish("plan", "create", f"--add={replica},replica-of={primary}")
+    assert (list_warnings(fleet, plan), health(fleet, replica)["values"]) == ([], "complete")
+    fleet.servers[primary].kill()
+    eventually(lambda: show_node(fleet, primary)["state"] == "lost")
+    fleet.catch_up(cache)
+    assert read_values(client, current) == current
+
+
+def test_long_stall_of_a_source_ends_its_overlap(fleet):
+    source, plan, cache, _ = begin_replacement(fleet, "memcached")
+    fleet.servers[source].stop()
+    time.sleep(25)
+    assert has_overlap(fleet, cache)
+    eventually(lambda: fleet.has_succeeded(plan))
+    assert list_warnings(fleet, plan) == ["values-left"]
+    assert not has_overlap(fleet, cache)
 
 
 def test_replica_that_is_too_small_is_reported_and_keeps_its_primary_from_maintenance(fleet):

@@ -391,7 +391,7 @@ def test_failed_promotion_is_reported(fleet):
     wait_for_status(fleet, "healthy", replica)
 
 
-def test_ejected_replica_is_reported_and_cannot_return_unnoticed_with_plain_keys(fleet):
+def test_former_redis_primary_with_plain_keys_returns_and_is_healthy_only_in_sync(fleet):
     (primary, *_), cache = start(fleet, "--plain-keys=true", kind="redis")
     replica, _ = add_redis_replica(fleet, primary, primary)
     fleet.servers[primary].kill()
@@ -399,16 +399,25 @@ def test_ejected_replica_is_reported_and_cannot_return_unnoticed_with_plain_keys
     restart(fleet, primary)
     wait_for_status(fleet, "healthy", primary)
     assert f"{primary} is healthy but still lost" in fleet.cli("cluster", "show")["health"]["problems"][0]
-    with pytest.raises(CommandError, match="flush or resynchronize"):
-        fleet.cli("node", "undrain", primary)
-    fleet.cli("node", "remove", primary)
-    with pytest.raises(CommandError):
-        join(fleet, primary, replica)
+    fleet.cli("node", "undrain", primary)
+    eventually(lambda: (health(fleet, primary) or {}).get("status") == "unknown")
     with connect(primary, "redis") as server:
         replicate(server, replica)
-    join(fleet, primary, replica)
     wait_for_status(fleet, "healthy", primary)
     eventually(lambda: not fleet.cli("cluster", "show")["health"]["problems"])
+
+
+def test_ejected_memcached_replica_cannot_return_unnoticed_with_plain_keys(fleet):
+    (primary, *_), cache = start(fleet, "--plain-keys=true")
+    replica = fleet.start_server("memcached")
+    join(fleet, replica, primary)
+    eventually(lambda: (health(fleet, replica) or {}).get("status") == "healthy")
+    fleet.servers[primary].kill()
+    eventually(lambda: cache.route(KEY) == replica)
+    restart(fleet, primary)
+    wait_for_status(fleet, "healthy", primary)
+    with pytest.raises(CommandError, match="flush or resynchronize"):
+        fleet.cli("node", "undrain", primary)
 
 
 def test_probe_kinds_and_address_restrictions(fleet):

@@ -5,12 +5,13 @@ import time
 from contextlib import closing
 
 import pytest
+import redis
 
 from fleet import FAST_MOVES, ROOT, TIMEOUT, eventually, free_port
 from slotkeeper import Node, ServerKind
 from slotkeeper.memcached import MemcachedClient
 from slotkeeper.redis import RedisClient
-from test_failover import connect, owners, restart, start
+from test_failover import connect, owners, restart, start, wait_for_status
 
 # The controller waits for the overlap before it moves values, unless the overlap is longer than 12 s.
 SHORT_OVERLAP = "--overlap=500ms"
@@ -160,21 +161,110 @@ def test_refused_scan_falls_back_to_the_overlap(fleet):
 
 
 @pytest.mark.parametrize("kind", ["memcached", "redis"])
-def test_target_that_evicts_gets_no_further_values(fleet, kind):
-    # Each source gets two actions, so the short overlap can split its values into two jobs at most.
-    nodes, cache, client = start_with_values(fleet, kind, "--slots-per-move=1024")
-    large = {f"large:{number}": bytes(20_000) for number in range(4000)}
-    for key, value in large.items():
-        client.set(key, value)
+def test_full_target_evicts_old_values_and_gets_the_moving_ones(fleet, kind):
+    _, cache, client = start_with_values(fleet, kind)
     options = ["--maxmemory", "5mb", "--maxmemory-policy", "allkeys-lru"] if kind == "redis" else ["-m", "5"]
     added = fleet.start_server(kind, *options)
-    plan = fleet.finish("plan", "create", "--add", added)
-    assert list_warnings(fleet, plan) == ["values-left"]
+    # The old and the moving values have one size, so that memcached keeps them in the same slab class.
+    moving = {f"new:{number:04}": bytes(1000) for number in range(2000)}
+    client.mset(moving) if kind == "redis" else client.set_many(moving)
     with connect(added, kind) as server:
-        evictions = server.info()["evicted_keys"] if kind == "redis" else server.stats()[b"evictions"]
-    assert evictions > 0
-    # Of 20 MB, the target gets the 5 MiB that fit. Each job then ends with its current batch of 1 MiB.
-    assert show_rollout(fleet, plan)["progress"]["bytes_moved"] <= (5 + 2 * len(nodes)) * 2**20
+        for number in range(8000):
+            server.set(f"1000000000:old:{number:04}", bytes(1000))
+        before = count_evictions(server)
+        # Redis measures the age of a key in seconds.
+        time.sleep(2)
+        plan = fleet.finish("plan", "create", "--add", added)
+        assert count_evictions(server) > before > 0
+    assert list_warnings(fleet, plan) == []
+    fleet.catch_up(cache)
+    # Redis evicts the oldest of a few random keys, which can all be new.
+    assert len(read_values(client, moving)) >= 0.99 * len(moving)
+
+
+def count_evictions(server):
+    return server.info()["evicted_keys"] if isinstance(server, redis.Redis) else server.stats()[b"evictions"]
+
+
+def begin_replacement(fleet, kind, overlap="1h"):
+    """Begins to replace a server, whose values wait for the controller. Returns it, the plan, the cache and a client."""
+    options = ["--healing=report", "--probe-timeout=500ms", f"--overlap={overlap}"]
+    (source, *_), cache, client = start_with_values(fleet, kind, *options)
+    added = fleet.start_server(kind)
+    plan = fleet.roll_out("plan", "create", "--add", added, "--drain", source)
+    eventually(lambda: source not in owners(cache))
+    return source, plan, cache, client
+
+
+def has_overlap(fleet, cache):
+    return any(map(fleet.catch_up(cache).previous_node, range(16384)))
+
+
+@pytest.mark.parametrize("kind", ["memcached", "redis"])
+def test_source_that_stalls_keeps_its_overlap_and_its_values(fleet, kind):
+    source, plan, cache, client = begin_replacement(fleet, kind, overlap="8s")
+    with fleet.servers[source].stopped():
+        wait_for_status(fleet, "unhealthy", source)
+        assert has_overlap(fleet, cache)
+    eventually(lambda: fleet.has_succeeded(plan))
+    assert list_warnings(fleet, plan) == []
+    assert not has_overlap(fleet, cache)
+    assert read_values(client) == VALUES
+
+
+def test_rollout_does_not_wait_for_the_overlap_of_a_dead_source(fleet):
+    source, plan, cache, _ = begin_replacement(fleet, "memcached")
+    fleet.servers[source].kill()
+    eventually(lambda: fleet.has_succeeded(plan))
+    assert list_warnings(fleet, plan) == ["values-left"]
+    assert not has_overlap(fleet, cache)
+
+
+def test_snapshot_of_a_source_that_restarts_between_two_probes_is_not_moved(fleet):
+    source, plan, cache, client = begin_replacement(fleet, "redis")
+    fleet.configure("--probe-failures=100")
+    key = next(key for key in VALUES if cache.topology.previous_node(cache.topology.slot_of(key)) == source)
+    with connect(source, "redis") as server:
+        server.save()
+    client.delete(key)
+    # A server reports its uptime in whole seconds.
+    time.sleep(3)
+    fleet.servers[source].kill()
+    restart(fleet, source)
+    eventually(lambda: fleet.has_succeeded(plan))
+    assert not has_overlap(fleet, cache)
+    assert client.get(key) is None
+
+
+@pytest.mark.parametrize("overlap", ["0s", "4s"])
+@pytest.mark.parametrize("probe", ["memcached", "tcp"])
+@pytest.mark.parametrize("plain_keys", ["false", "true"])
+def test_plan_says_which_values_are_kept(fleet, plain_keys, probe, overlap):
+    options = [f"--plain-keys={plain_keys}", f"--probe={probe}", f"--overlap={overlap}", *FAST_MOVES]
+    _, cache = start(fleet, *options)
+    client = fleet.enter_context(closing(MemcachedClient(cache, timeout=TIMEOUT, default_noreply=False)))
+    client.set_many(VALUES)
+    added = fleet.start_server("memcached")
+    plan = fleet.roll_out("plan", "create", "--add", added)
+    eventually(lambda: owners(cache).count(added) == 4096)
+    used, unused, *_ = (key for key in VALUES if cache.route(key) == added)
+    client.get(used)
+    eventually(lambda: fleet.has_succeeded(plan))
+    fleet.catch_up(cache)
+    promises = {
+        "the controller moves the values": {used, unused},
+        "during the overlap are kept": {used},
+        "without their values": set(),
+    }
+    message = find_check(fleet, plan, "cache-values")["message"]
+    assert [keys for words, keys in promises.items() if words in message] == [set(read_values(client, [used, unused]))]
+
+
+def test_add_without_a_rate_limit_publishes_few_topologies(fleet):
+    start_with_values(fleet, "memcached", "--overlap=2s")
+    before = fleet.cli("cluster", "show")["epoch"]
+    fleet.finish("plan", "create", "--add", fleet.start_server("memcached"))
+    assert fleet.cli("cluster", "show")["epoch"] - before <= 5
 
 
 def test_hashed_long_key_is_reported(fleet):

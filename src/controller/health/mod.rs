@@ -8,22 +8,25 @@
 //! 3. Commit the changes of health that consecutive probes show (`tracker`).
 //! 4. Propose a plan that takes dead primaries out of service, or that brings recovered ones back (`failover`).
 //! 5. Record which memcached servers have restarted.
+//! 6. End the overlaps of previous owners that have failed (`previous_owners`).
 
 mod failover;
+mod previous_owners;
 mod probe;
 mod promotion;
 mod tracker;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use slotkeeper_core::domain::{Address, ClusterName, Node, NodeId};
+use slotkeeper_core::domain::{Address, ClusterName, Node, NodeId, ShardId};
 use slotkeeper_driver::health::{ProbeError, Prober};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+pub use self::previous_owners::STALL_MS_MAX;
 use self::tracker::HealthTracker;
 use super::{Caller, ControlError, Controller, Op};
 
@@ -43,6 +46,8 @@ pub struct HealthChecker {
     /// Unhealthy nodes for which this leader has proposed a failover. If that plan needs a person's approval, it is
     /// proposed only once per outage.
     proposed_failovers: BTreeSet<NodeId>,
+    /// When this leader first saw each of the present overlaps, by their previous owner.
+    previous_owners: BTreeMap<ShardId, Instant>,
 }
 
 impl HealthChecker {
@@ -56,6 +61,7 @@ impl HealthChecker {
             term,
             tracker: HealthTracker::default(),
             proposed_failovers: BTreeSet::new(),
+            previous_owners: BTreeMap::new(),
         }
     }
 
@@ -74,9 +80,10 @@ impl HealthChecker {
             let passed = list_passed(&results).cloned().collect();
             let round_outcome = Box::pin(self.handle_round(results, now_ms)).await;
             let restarts_outcome = Box::pin(self.notice_restarts(passed)).await;
+            let overlaps_outcome = Box::pin(self.check_previous_owners()).await;
 
             // An error that repeats in every round is logged only once.
-            let error = round_outcome.and(restarts_outcome).err().map(|error| error.to_string());
+            let error = round_outcome.and(restarts_outcome).and(overlaps_outcome).err().map(|error| error.to_string());
             if let Some(message) = &error
                 && error != last_error
             {

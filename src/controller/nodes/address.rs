@@ -26,13 +26,26 @@ pub(super) async fn authorize_connection(
     cluster: &ClusterName,
     address: &Address,
 ) -> Result<(), ControlError> {
+    if nodes.sends_credentials_to(address) {
+        record_authentication(controller, caller, cluster, address).await?;
+    }
+    Ok(())
+}
+
+/// Commits the audit record that must precede a password on its way to an address from a request.
+///
+/// # Errors
+/// Fails like [`authorize_connection`].
+pub(super) async fn record_authentication(
+    controller: &Controller,
+    caller: &Caller,
+    cluster: &ClusterName,
+    address: &Address,
+) -> Result<(), ControlError> {
     let op = Op::Authenticate { cluster: cluster.clone(), address: address.clone() };
     // The idempotency key and the precondition belong to the request's own command.
     let caller = Caller { idempotency: None, precondition: None, ..caller.clone() };
-    if nodes.sends_credentials_to(address) {
-        controller.submit(&caller, op).await?;
-    }
-    Ok(())
+    controller.submit(&caller, op).await.map(drop)
 }
 
 /// Marks an address change as verified if the driver finds the same server at the new address. The state machine

@@ -7,18 +7,20 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, future, stream};
 use slotkeeper_core::domain::{
-    Finding, FindingCode, HealthStatus, Node, NodeId, NodeState, ProbeKind, Rejection, ShardId,
+    Address, Finding, FindingCode, HealthStatus, Node, NodeId, NodeState, ProbeKind, Rejection, ShardId,
 };
-use slotkeeper_driver::health::{Prober, Protocol};
+use slotkeeper_driver::health::{ProbeError, Prober, Protocol};
 
+use super::address::record_authentication;
 use super::fitness::{CONCURRENT_PROBES_MAX, ServerRole, check_servers};
-use crate::controller::{Change, Cluster, ControlError, NodeQueries, Place};
+use crate::controller::{Caller, Change, Cluster, ControlError, NodeQueries, Place};
 
 impl NodeQueries<'_> {
     /// Refuses a new server, or the new address of a server, that fails the probe of its cluster or has another
     /// protocol than the other servers. A probe can send a password, so `changes` must have been authorized.
     pub(in crate::controller) async fn probe_new_addresses(
         self,
+        caller: &Caller,
         cluster: &Cluster,
         changes: &[Change],
     ) -> Result<(), ControlError> {
@@ -31,7 +33,7 @@ impl NodeQueries<'_> {
         let Some(prober) = self.access.prober.get() else { return Ok(()) };
         let servers = nodes.iter().map(|(node, role)| (node, *role)).collect();
         let example = find_protocol(prober.as_ref(), cluster).await;
-        for (node, result) in check_servers(prober.as_ref(), cluster, servers, example).await {
+        for (node, result) in self.probe_requested(caller, cluster, servers, example).await? {
             result.map_err(|error| ControlError::NodeUnreachable(format!("cannot use {node}: {error}")))?;
         }
         Ok(())
@@ -77,9 +79,10 @@ impl NodeQueries<'_> {
     /// records its first successful probe at once.
     pub(in crate::controller) async fn probe_workers(
         self,
+        caller: &Caller,
         cluster: &Cluster,
         workers: &[Node],
-    ) -> BTreeMap<NodeId, String> {
+    ) -> Result<BTreeMap<NodeId, String>, ControlError> {
         let mut errors = BTreeMap::new();
         let mut servers = Vec::new();
         for worker in workers {
@@ -90,13 +93,31 @@ impl NodeQueries<'_> {
                 _ => servers.push((worker, ServerRole::of(cluster, worker))),
             }
         }
-        let Some(prober) = self.access.prober.get() else { return errors };
-        for (worker, result) in check_servers(prober.as_ref(), cluster, servers, None).await {
+        for (worker, result) in self.probe_requested(caller, cluster, servers, None).await? {
             if let Err(error) = result {
                 errors.insert(worker.id.clone(), error.to_string());
             }
         }
-        errors
+        Ok(errors)
+    }
+
+    /// Runs [`check_servers`] for servers that a request names. Every probe of an address that is not on record goes
+    /// through here, so that the audit log names each one that gets the password.
+    async fn probe_requested<'a>(
+        self,
+        caller: &Caller,
+        cluster: &Cluster,
+        servers: Vec<(&'a Node, ServerRole<'a>)>,
+        example: Option<(&'a Node, Protocol)>,
+    ) -> Result<Vec<(&'a Node, Result<(), ProbeError>)>, ControlError> {
+        let Some(prober) = self.access.prober.get() else { return Ok(Vec::new()) };
+        for (node, _) in &servers {
+            let address = Address::from(*node);
+            if cluster.find_at(&address).is_none() && prober.sends_credentials_to(&cluster.policy.health, node) {
+                record_authentication(self.controller, caller, &cluster.name, &address).await?;
+            }
+        }
+        Ok(check_servers(prober.as_ref(), cluster, servers, example).await)
     }
 }
 

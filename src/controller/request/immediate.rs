@@ -73,7 +73,7 @@ impl Requests<'_> {
         // running node that is to be declared dead.
         self.controller.dry_run_op(caller, op.clone())?;
         self.controller.nodes().refuse_duplicate_servers(&cluster, &changes).await?;
-        self.controller.nodes().probe_new_addresses(&cluster, &changes).await?;
+        self.controller.nodes().probe_new_addresses(caller, &cluster, &changes).await?;
         self.controller.nodes().refuse_running_lost_nodes(&cluster, &changes).await?;
         if dry_run {
             let after = cluster.with_changes(&changes)?;

@@ -74,7 +74,7 @@ impl Attempt<'_> {
         let at_start = &cluster.at_plan_start(task.follows_rollout);
         self.controller.nodes().refuse_duplicate_servers(at_start, changes).await?;
         if !self.probes_list(cluster) {
-            self.controller.nodes().probe_new_addresses(at_start, changes).await?;
+            self.controller.nodes().probe_new_addresses(self.caller, at_start, changes).await?;
         }
         self.controller.nodes().refuse_lost_nodes_that_pass(cluster, changes).await?;
         membership::check_request(self.controller, cluster, &task.difference).await?;

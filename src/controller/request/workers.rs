@@ -51,7 +51,7 @@ impl Attempt<'_> {
 
         let mut workers: Vec<Node> = additions.iter().flat_map(Change::new_nodes).cloned().collect();
         workers.extend(difference.listed.iter().filter_map(|id| Some(cluster.nodes.get(id)?.value.clone())));
-        let errors = self.controller.nodes().probe_workers(cluster, &workers).await;
+        let errors = self.controller.nodes().probe_workers(self.caller, cluster, &workers).await?;
         check_some_pass(&workers, &errors)?;
         // A probe can take its whole timeout, in which the leader may have found more workers unhealthy.
         let latest = self.controller.cluster(&cluster.name)?;

@@ -96,7 +96,7 @@ impl Rollouts<'_> {
             && self.is_new_and_valid(caller, cluster, &op)?
         {
             // `derivation.changes` are the changes of the topology that the start applies, such as added nodes.
-            nodes.probe_new_addresses(&current, &record.derivation.changes).await?;
+            nodes.probe_new_addresses(caller, &current, &record.derivation.changes).await?;
             // The executor probes the targets before each action, but it never sees a plan that runs at once.
             if current.driver.capabilities().runs_at_once {
                 let body = &record.plan.body;

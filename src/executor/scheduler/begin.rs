@@ -3,7 +3,7 @@
 use slotkeeper_core::domain::{Action, ActionKind, Activity, PlanState};
 
 use super::limits::ConcurrencyLimits;
-use super::{BATCH_SLOTS_MAX, LocalProgress, NextWakeup, RunnerStep, Scheduler, slots_per_second};
+use super::{LocalProgress, NextWakeup, RunnerStep, Scheduler, slots_per_second};
 
 impl Scheduler<'_> {
     /// Returns the step that begins as many actions as the limits allow and as fit in one Raft entry.
@@ -28,7 +28,7 @@ impl Scheduler<'_> {
             }
             let is_first = chosen.is_empty();
             let action_slots = self.rollout.active_part(action).kind.touched();
-            if !is_first && chosen_slots + action_slots > BATCH_SLOTS_MAX {
+            if !is_first && chosen_slots + action_slots > self.batch_slots_max {
                 break;
             }
             if self.is_deferred(action, local, wakeup) {

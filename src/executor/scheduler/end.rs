@@ -1,6 +1,8 @@
 //! Decides whether a rollout in which no action can begin now is complete, is blocked, or must keep waiting.
 
-use slotkeeper_core::domain::{Action, ActionKind, ActionState, Activity, Cause, CauseCode, PlanState, Remedy};
+use slotkeeper_core::domain::{
+    Action, ActionKind, ActionState, Activity, Cause, CauseCode, PlanState, Remedy, SlotRange,
+};
 
 use super::{LocalProgress, NextWakeup, RunnerStep, Scheduler};
 
@@ -14,9 +16,9 @@ impl Scheduler<'_> {
         }
         match self.state {
             PlanState::Running(Activity::Moving) => self.complete_or_block(local, wakeup),
-            PlanState::Running(Activity::Aborting) => self.complete_abort_or_rollback(),
+            PlanState::Running(Activity::Aborting) => self.complete_abort_or_rollback(local),
             PlanState::Running(Activity::RollingBack) if !self.rollout.has_revertible() => {
-                self.complete_abort_or_rollback()
+                self.complete_abort_or_rollback(local)
             }
             _ => None,
         }
@@ -48,14 +50,14 @@ impl Scheduler<'_> {
         let can_proceed = has_pending && (wakeup.is_set() || self.has_movers);
         match first_failed {
             Some(action) if !can_proceed => Some(RunnerStep::Block(self.explain_failure(action))),
-            None if !has_pending => Some(self.complete_after_overlap()),
+            None if !has_pending => Some(self.complete_after_overlap(local)),
             _ => None,
         }
     }
 
     /// An abort or a rollback needs a last step only to verify the servers or to wait for an overlap. Otherwise, the
     /// state machine ends it together with its last action.
-    fn complete_abort_or_rollback(&self) -> Option<RunnerStep> {
+    fn complete_abort_or_rollback(&self, local: &LocalProgress) -> Option<RunnerStep> {
         let must_verify_servers = self.is_redis_cluster && !self.has_movers;
         if must_verify_servers {
             return Some(RunnerStep::Complete);
@@ -63,16 +65,17 @@ impl Scheduler<'_> {
         // That is so if cache moves have finished before their overlap, to make way for an urgent plan.
         let has_overlap = self.rollout.overlap_ends_at.is_some();
         if has_overlap {
-            return Some(self.complete_after_overlap());
+            return Some(self.complete_after_overlap(local));
         }
         None
     }
 
     /// Waits for the *overlap*, in which cache clients still read from the previous owners, because the end of the
     /// rollout removes those nodes.
-    fn complete_after_overlap(&self) -> RunnerStep {
+    fn complete_after_overlap(&self, local: &LocalProgress) -> RunnerStep {
+        let has_overlap = local.slots_without_overlap.len() < SlotRange::ALL.count();
         match self.rollout.overlap_ends_at {
-            Some(end) if end > self.now => RunnerStep::Wait(Some(end.since_ms(self.now))),
+            Some(end) if has_overlap && end > self.now => RunnerStep::Wait(Some(end.since_ms(self.now))),
             _ => RunnerStep::Complete,
         }
     }

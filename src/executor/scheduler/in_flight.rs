@@ -2,7 +2,7 @@
 
 use slotkeeper_core::domain::{ActionId, SlotSet};
 
-use super::{BATCH_SLOTS_MAX, LocalProgress, NextWakeup, RunnerStep, Scheduler};
+use super::{LocalProgress, NextWakeup, RunnerStep, Scheduler};
 
 /// What an action in flight needs next.
 enum Need<'a> {
@@ -67,6 +67,8 @@ impl Scheduler<'_> {
             0
         } else if self.rollout.awaits_values(self.action(id)) {
             return Need::AwaitWork;
+        } else if self.has_lost_overlap(id, local) {
+            0
         } else {
             self.overlap_ms
         };
@@ -76,6 +78,11 @@ impl Scheduler<'_> {
         }
     }
 
+    fn has_lost_overlap(&self, id: ActionId, local: &LocalProgress) -> bool {
+        let mut slots = self.action(id).kind.ranges().iter().flat_map(|range| range.slots());
+        slots.all(|slot| local.slots_without_overlap.contains(slot))
+    }
+
     /// Returns the longest prefix of `ids` that fits in one Raft entry.
     fn batch(&self, ids: Vec<ActionId>) -> Vec<ActionId> {
         let mut slots = 0;
@@ -83,7 +90,7 @@ impl Scheduler<'_> {
             let before = slots;
             slots += self.action(*id).kind.touched();
             // The first action with slots always fits, however large it is.
-            before == 0 || slots <= BATCH_SLOTS_MAX
+            before == 0 || slots <= self.batch_slots_max
         };
         ids.into_iter().take_while(fits).collect()
     }

@@ -24,7 +24,7 @@ mod tests;
 mod waves;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, Activity, DriverKind, Instant, Limits, PlanBody, PlanState, Rollout, opens_at,
+    Action, ActionId, Activity, DriverKind, Instant, Limits, PlanBody, PlanState, Rollout, SlotRange, opens_at,
 };
 
 pub use self::limits::surveys_max;
@@ -34,7 +34,7 @@ pub use self::step::RunnerStep;
 pub use self::stops::request_stops;
 use crate::controller::PlanRecord;
 
-/// Maximum slots per Raft entry, unless a single action has more.
+/// Maximum slots per Raft entry for the drivers that move data.
 const BATCH_SLOTS_MAX: usize = 64;
 /// The longest sleep while the rollout waits for one of the plan's time windows to open. The scheduler then reads the
 /// wall clock again, in case it was adjusted.
@@ -79,6 +79,8 @@ pub fn next_step(
         has_movers: !executor_driven,
         // A driver that moves the data itself leaves nothing on the previous owner.
         overlap_ms: if driver.capabilities().moves_data { 0 } else { record.plan.limits.overlap_ms },
+        // Each entry of a cache's rollout publishes a topology, which every client must fetch.
+        batch_slots_max: if driver.capabilities().caches_values { SlotRange::ALL.count() } else { BATCH_SLOTS_MAX },
         surveys_max: local.surveys_max,
         now_ms,
         now,
@@ -100,6 +102,8 @@ struct Scheduler<'a> {
     has_movers: bool,
     /// How long a move stays in flight, so that cache clients can still fetch values from the previous owner.
     overlap_ms: u64,
+    /// The maximum slots per Raft entry, unless a single action has more.
+    batch_slots_max: usize,
     /// The limit on concurrent actions that read `CLUSTER NODES` from every primary. It is lower in large clusters.
     surveys_max: usize,
     /// The monotonic clock.

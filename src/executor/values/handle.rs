@@ -3,6 +3,7 @@
 //! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
 //! to hide values which may be outdated.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -125,4 +126,24 @@ impl JobHandle {
         }
         given_up
     }
+}
+
+/// Joins the ends of a plan's moves into one command. These commands come last, because they can end a rollout.
+pub(super) fn merge_move_ends(ops: Vec<Op>) -> Vec<Op> {
+    let mut merged = Vec::new();
+    let mut ends: BTreeMap<(ClusterName, PlanId), (SlotSet, SlotSet)> = BTreeMap::new();
+    for op in ops {
+        match op {
+            Op::EndValueMove { cluster, plan, moved, left } => {
+                let (all_moved, all_left) = ends.entry((cluster, plan)).or_default();
+                all_moved.insert_all(&moved);
+                all_left.insert_all(&left);
+            }
+            other => merged.push(other),
+        }
+    }
+    for ((cluster, plan), (moved, left)) in ends {
+        merged.push(Op::EndValueMove { cluster, plan, moved, left });
+    }
+    merged
 }

@@ -9,10 +9,11 @@ use slotkeeper_core::domain::{ActionId, ActionKind, Cause, CauseCode, FillState,
 use crate::controller::{Cluster, PlanRecord};
 use crate::executor::scheduler::LocalProgress;
 
-/// Sets `held_promotions` and `filling` in `local`, and gives it the message that explains the wait to the operator.
+/// Tells `local` which values and overlaps the rollout must wait for, with the message that explains the wait.
 pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecord, local: &mut LocalProgress) {
     local.held_promotions.clear();
     local.filling.clear();
+    local.slots_without_overlap = cluster.list_slots_without_overlap();
     let Some(rollout) = &record.rollout else { return };
     for action in &record.plan.body.actions {
         let reason = match &action.kind {

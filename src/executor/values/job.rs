@@ -23,14 +23,15 @@ use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use crate::controller::{Cluster, Controller};
+use crate::controller::{Cluster, Controller, STALL_MS_MAX};
 
 /// A client learns a new topology within this time, even if its controller is cut off from the leader. Until then, it
 /// can write to the old server only, which would leave the job's copy outdated. See "Staleness" in
 /// `docs/reference/cache-protocol.md`.
 pub(super) const LEARNING_TIME: Duration = Duration::from_secs(12);
-/// A job gives up if no value has moved in this time since its first failure.
-const OUTAGE_MAX: Duration = Duration::from_secs(20);
+/// A job gives up if no value has moved in this time since its first failure. It outlasts the stall of a source whose
+/// overlap goes on.
+const OUTAGE_MAX: Duration = Duration::from_millis(STALL_MS_MAX + 10_000);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One job with all that it needs.

@@ -24,14 +24,15 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::handle::{JobHandle, JobResult};
+use super::handle::{JobHandle, JobResult, merge_move_ends};
 use super::job::{JobRunner, LEARNING_TIME, MoveResult};
 use super::work::{Subject, Work, describe_stranding, list_work};
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op};
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum time between two commits of the number of moved values.
-const COUNT_INTERVAL: Duration = Duration::from_secs(2);
+/// The time between two commits while jobs run. Each end of an overlap publishes a topology, so the jobs that end within
+/// this time share one.
+const COMMIT_INTERVAL: Duration = Duration::from_secs(2);
 /// Limits the leader's memory and the load on the targets.
 const CONCURRENT_JOBS_MAX: usize = 4;
 
@@ -55,8 +56,8 @@ pub(super) struct Supervisor {
     postponed_since: BTreeMap<Subject, Instant>,
     jobs: BTreeMap<Subject, JobHandle>,
     tasks: JoinSet<(Subject, JobResult)>,
-    /// When the number of moved values was last committed.
-    counted_at: Instant,
+    /// When the counts and results of the jobs were last committed.
+    committed_at: Instant,
 }
 
 impl Supervisor {
@@ -80,7 +81,7 @@ impl Supervisor {
             postponed_since: BTreeMap::new(),
             jobs: BTreeMap::new(),
             tasks: JoinSet::new(),
-            counted_at: Instant::now(),
+            committed_at: Instant::now(),
         }
     }
 
@@ -201,33 +202,33 @@ impl Supervisor {
         self.jobs.insert(subject, handle);
     }
 
-    /// Commits the counts if they are due, and the result of each job that has ended. After an error, the job keeps its
-    /// handle and its result, so the next round tries again.
+    /// Commits the counts and the results of the jobs, if they are due. After an error, a job keeps its handle and its
+    /// result, so a later round tries again.
     async fn commit_results(&mut self) -> Result<(), ControlError> {
         while let Some(ended) = self.tasks.try_join_next() {
             let (subject, result) = ended.expect("a job does not panic");
             self.jobs.get_mut(&subject).expect("a job keeps its handle until it has ended").result = Some(result);
         }
-        let is_count_due = self.counted_at.elapsed() >= COUNT_INTERVAL;
-        if is_count_due {
-            self.counted_at = Instant::now();
+        if !self.tasks.is_empty() && self.committed_at.elapsed() < COMMIT_INTERVAL {
+            return Ok(());
         }
+        self.committed_at = Instant::now();
+        // The counts come first, because a result can end the rollout.
         let subjects: Vec<Subject> = self.jobs.keys().cloned().collect();
-        for subject in subjects {
-            let has_ended = self.jobs[&subject].result.is_some();
-            // The count comes first, because the result can end the rollout.
-            if is_count_due || has_ended {
-                self.commit_count(&subject).await?;
-            }
-            if has_ended {
-                let routes = Arc::clone(&self.routes.borrow());
-                let ops = self.jobs[&subject].list_result_ops(&subject, &self.name, &routes);
-                for op in ops {
-                    self.submit(op).await?;
-                }
-                self.jobs.remove(&subject);
+        for subject in &subjects {
+            self.commit_count(subject).await?;
+        }
+        let routes = Arc::clone(&self.routes.borrow());
+        let mut ops = Vec::new();
+        for (subject, job) in &self.jobs {
+            if job.result.is_some() {
+                ops.extend(job.list_result_ops(subject, &self.name, &routes));
             }
         }
+        for op in merge_move_ends(ops) {
+            self.submit(op).await?;
+        }
+        self.jobs.retain(|_, job| job.result.is_none());
         Ok(())
     }
 

@@ -48,6 +48,13 @@ fn describe_recovered_nodes(cluster: &Cluster) -> impl Iterator<Item = String> {
         if cluster.driver.capabilities().external_movers {
             return format!("node {node} is healthy but still lost; it has its data from before the outage");
         }
+        let primary = cluster.shard_of(&node.id).map(|shard| &cluster.nodes[&shard.value.primary].value);
+        if let Some(primary) = primary.filter(|primary| primary.id != node.id && cluster.manages_replication()) {
+            return format!(
+                "node {node} is healthy but still lost; remove it, or make it a replica of {primary} and return it to \
+                 service"
+            );
+        }
         // Cache clients normally put a number into each key that changes with the slot's owner, which hides old values.
         // `can_revive_values` is true if they do not, and would read the values from before the outage again.
         let flush = if cluster.can_revive_values() { "flush it and " } else { "" };

@@ -359,6 +359,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::Eject { nodes, proposal, .. } => failover::eject(cluster, context, nodes, proposal.as_ref()),
         Op::Readmit { nodes, proposal, .. } => failover::readmit(cluster, context, nodes, proposal),
         Op::ReturnReplicas { .. } => Ok(restarts::return_replicas(cluster)),
+        Op::EndOverlaps { shard, .. } => Ok(values::give_up_previous_owner(cluster, shard)),
         Op::EndFill { node, number, is_complete, .. } => Ok(values::end_fill(cluster, node, *number, *is_complete)),
 
         // These are listed one by one, so that a new operation without a handler does not compile.

@@ -16,7 +16,7 @@
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, FillState, Moving, NodeId, PlanId, Rejection, SlotRange, SlotSet, ranges_of,
+    ActionId, ActionKind, FillState, Moving, NodeId, PlanId, Rejection, ShardId, SlotRange, SlotSet, ranges_of,
 };
 
 use super::active::{active_rollout, active_rollout_mut, end_when_idle};
@@ -93,6 +93,15 @@ fn end_overlaps(cluster: &mut Cluster, slots: &SlotSet) {
         }
     }
     cluster.ownership.overlaps = remaining;
+}
+
+/// Ends the overlaps whose previous owner is `shard`. The values that are still there are lost.
+pub(super) fn give_up_previous_owner(cluster: &mut Cluster, shard: &ShardId) -> Outcome {
+    let slots = cluster.end_overlaps_with(shard);
+    if slots == 0 {
+        return Outcome::default();
+    }
+    Outcome { audit: vec![AuditEvent::OverlapEnded { slots }], ..Outcome::default() }
 }
 
 /// Records whether a fill has copied all values to the replica `node`.

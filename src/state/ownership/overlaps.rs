@@ -8,12 +8,38 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Moving, ProbeKind, ShardId, SlotNumbers, SlotSet, ranges_of};
+use slotkeeper_core::domain::{Moving, ProbeKind, ShardId, SlotNumbers, SlotRange, SlotSet, ranges_of};
 
 use super::Overlap;
 use crate::state::Cluster;
 
 impl Cluster {
+    /// Ends the overlaps whose previous owner is `shard`, and returns the number of their slots.
+    pub(in crate::state) fn end_overlaps_with(&mut self, shard: &ShardId) -> usize {
+        let mut slots = 0;
+        for moving in self.published_moves() {
+            if moving.from == *shard {
+                self.ownership.previous.set(moving.range, 0);
+                slots += moving.range.count();
+            }
+        }
+        self.ownership.overlaps.retain(|overlap| overlap.moving.from != *shard);
+        slots
+    }
+
+    /// Returns the slots for which cache clients know no previous owner.
+    #[must_use]
+    pub fn list_slots_without_overlap(&self) -> SlotSet {
+        let mut slots = SlotSet::new();
+        slots.insert_range(SlotRange::ALL);
+        let mut overlapping = SlotSet::new();
+        for (range, _) in self.ownership.previous.runs() {
+            overlapping.insert_range(range);
+        }
+        slots.remove_all(&overlapping);
+        slots
+    }
+
     /// Ends the overlaps whose previous owner is no longer readable, or whose slots were `renewed` again. Keeps the
     /// `previous` numbers only of the remaining overlaps, so one that has ended can never resume.
     pub(super) fn prune_overlaps(&mut self, renewed: &SlotSet, replaced: &BTreeSet<ShardId>, previous: &SlotNumbers) {
@@ -53,11 +79,13 @@ impl Cluster {
         }
     }
 
-    /// Whether clients may still read the values on the previous owner of `moving`. Its primary must be in service, and
+    /// Whether clients may still read the values on the previous owner of `moving`. Its primary must not be lost, and
     /// must be the same server as before, because clients have deleted the changed keys only there.
+    ///
+    /// Failed probes do not end an overlap. A write that cannot delete its key on the previous owner reports an error.
     fn is_readable(&self, moving: &Moving, replaced: &BTreeSet<ShardId>) -> bool {
         !replaced.contains(&moving.from)
-            && self.shards.get(&moving.from).is_some_and(|shard| self.is_in_service(&shard.value.primary))
+            && self.shards.get(&moving.from).is_some_and(|shard| !self.is_lost(&shard.value.primary))
     }
 
     /// Whether a node of `previous_owner` may still have a value that was changed during the overlap.

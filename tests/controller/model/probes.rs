@@ -59,6 +59,14 @@ impl Prober for Servers {
         })
     }
 
+    fn refuses_connections<'a>(&'a self, _: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, bool> {
+        Box::pin(ready(self.read_power(&node.into()) == Power::Refusing))
+    }
+
+    fn sends_credentials_to(&self, _: &HealthPolicy, _: &Node) -> bool {
+        false
+    }
+
     fn find_access<'a>(
         &'a self,
         policy: &'a HealthPolicy,

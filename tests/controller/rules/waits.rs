@@ -81,7 +81,9 @@ fn find_fault(world: &World, records: &Records, record: &PlanRecord) -> Option<S
     let state = plan.state.word();
     let code = record.outcome.wait_code();
     let is_justified = match code {
-        "nothing" if record.rollout.as_ref().is_some_and(|rollout| rollout.overlap_ends_at.is_some()) => true,
+        "nothing" if record.rollout.as_ref().is_some_and(|rollout| rollout.overlap_ends_at.is_some()) => {
+            !records.topology.moving.is_empty()
+        }
         "nothing" => return Some(format!("request-stands-still:{state}")),
         "request" => return find_dead_end(records, record).map(str::to_owned),
         "review" => journal.has_asked_for_review(records, plan),

@@ -16,7 +16,7 @@ use std::time::Duration;
 use slotkeeper_client::{Routes, ServerKind};
 use slotkeeper_core::domain::Address;
 
-use super::job::{CacheAccess, Protocol, Selection, StoredKey, ValueJob, describe_skipped, parse_stored_key};
+use super::job::{CacheAccess, Listing, Protocol, Selection, StoredKey, ValueJob, describe_skipped, parse_stored_key};
 use super::memcached::Memcached;
 use super::server::{CacheServer as _, Item, Storage, ValueError, Version};
 
@@ -26,9 +26,9 @@ use super::server::{CacheServer as _, Item, Storage, ValueError, Version};
 const PROVISIONAL_TTL: Duration = Duration::from_secs(10);
 /// A further scan finds the keys that an earlier one has missed. Under constant writes, each scan finds a few.
 const SCANS_MAX: usize = 3;
-/// A fill ends as soon as the replica evicts values. It still counts as done if it has handled this share of the keys,
-/// because a replica of the same size as a full primary evicts just before it has all values.
-const FULL_PERCENT_MIN: u64 = 90;
+/// A replica that evicts is filled if it keeps this share of the values. A replica of the same size as a full primary
+/// has room for nearly all of them.
+const KEPT_PERCENT_MIN: usize = 90;
 
 /// See [`super::ValueMover::fill_replica`].
 pub(super) async fn fill_replica(
@@ -47,24 +47,17 @@ pub(super) async fn fill_replica(
     let evictions = filler.target.count_evictions().await?;
     let mut skipped = 0;
     for _ in 0..SCANS_MAX {
-        let routes = job.latest_routes();
-        // A key that is too long for memcached is stored as a hash. Its slot is unknown, so it is only counted.
-        let select = |stored: &[u8]| match parse_stored_key(stored) {
-            Some(StoredKey::Hashed(_)) => Selection::Hashed,
-            Some(StoredKey::Readable(_)) if locate(&routes, stored, primary, replica).is_some() => Selection::Take,
-            _ => Selection::Ignore,
-        };
-        let mut listing = job.scan(&mut filler.source, select).await?;
+        let mut listing = filler.scan().await?;
         skipped = listing.skipped;
-        let total = listing.keys.remaining();
         let mut copied = 0;
         while let Some(batch) = job.next_batch(&mut listing.keys).await? {
             copied += filler.copy_batch(&batch.keys).await?;
-            if filler.target.count_evictions().await? > evictions {
-                let error = ValueError::Evicting(replica.clone());
-                let is_nearly_done = (total - listing.keys.remaining()) * 100 >= total * FULL_PERCENT_MIN;
-                return if is_nearly_done { Ok(Some(error.to_string())) } else { Err(error) };
-            }
+        }
+        // The replica may have evicted only values with an old number. If it has evicted copies, to repeat them would
+        // just displace others.
+        if filler.target.count_evictions().await? > evictions {
+            filler.check_room().await?;
+            break;
         }
         if copied == 0 {
             break;
@@ -108,13 +101,49 @@ struct MissingValue<'a> {
 }
 
 impl Filler<'_> {
-    /// Copies those of the primary's stored `keys` that the replica lacks. Returns how many it has confirmed.
-    async fn copy_batch(&mut self, keys: &[Vec<u8>]) -> Result<usize, ValueError> {
+    /// Lists the primary's current values.
+    async fn scan(&mut self) -> Result<Listing, ValueError> {
+        let routes = self.job.latest_routes();
+        let (primary, replica) = (self.primary, self.replica);
+        // A key that is too long for memcached is stored as a hash. Its slot is unknown, so it is only counted.
+        let select = |stored: &[u8]| match parse_stored_key(stored) {
+            Some(StoredKey::Hashed(_)) => Selection::Hashed,
+            Some(StoredKey::Readable(_)) if locate(&routes, stored, primary, replica).is_some() => Selection::Take,
+            _ => Selection::Ignore,
+        };
+        self.job.scan(&mut self.source, select).await
+    }
+
+    /// Fails unless the replica has kept most of the primary's values.
+    async fn check_room(&mut self) -> Result<(), ValueError> {
+        let mut listing = self.scan().await?;
+        let mut total = 0;
+        let mut kept = 0;
+        while let Some(batch) = self.job.next_batch(&mut listing.keys).await? {
+            let pairs = self.pair_keys(&batch.keys);
+            let keys: Vec<&[u8]> = pairs.iter().map(|(_, key)| key.as_slice()).collect();
+            total += keys.len();
+            kept += self.target.read_versions(&keys).await?.iter().flatten().count();
+        }
+        if kept * 100 < total * KEPT_PERCENT_MIN {
+            return Err(ValueError::Refused(format!("{} has room for only {kept} of {total} values", self.replica)));
+        }
+        Ok(())
+    }
+
+    /// Returns each of the primary's stored `keys` that is still current, with its stored key on the replica.
+    fn pair_keys<'k>(&self, keys: &'k [Vec<u8>]) -> Vec<(&'k [u8], Vec<u8>)> {
         let routes = self.job.latest_routes();
         let mut pairs = Vec::new();
         for stored in keys {
             pairs.extend(locate(&routes, stored, self.primary, self.replica).map(|key| (stored.as_slice(), key)));
         }
+        pairs
+    }
+
+    /// Copies those of the primary's stored `keys` that the replica lacks. Returns how many it has confirmed.
+    async fn copy_batch(&mut self, keys: &[Vec<u8>]) -> Result<usize, ValueError> {
+        let pairs = self.pair_keys(keys);
         let values = self.read_missing(&pairs).await?;
 
         // The order matters: store provisionally first, and only then read the primary again. A version is memcached's

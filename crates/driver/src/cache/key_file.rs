@@ -59,11 +59,6 @@ impl KeyWriter {
 }
 
 impl KeyReader {
-    /// Returns how many keys have not been read yet.
-    pub const fn remaining(&self) -> u64 {
-        self.remaining
-    }
-
     /// Reads keys until one of the limits is reached. The last key may take the batch above `bytes_max`. Returns `None`
     /// at the end of the list.
     pub async fn read_batch(&mut self, keys_max: usize, bytes_max: u64) -> Result<Option<Batch>, ValueError> {

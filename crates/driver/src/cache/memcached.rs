@@ -106,11 +106,6 @@ impl CacheServer for Memcached {
         Ok(())
     }
 
-    async fn count_evictions(&mut self) -> Result<u64, ValueError> {
-        let stats = self.read_stats().await?;
-        find_number(&stats, "evictions").ok_or_else(|| self.invalid_reply("stats"))
-    }
-
     async fn read_uptime(&mut self) -> Result<Duration, ValueError> {
         let stats = self.read_stats().await?;
         find_number(&stats, "uptime").map(Duration::from_secs).ok_or_else(|| self.invalid_reply("stats"))
@@ -182,6 +177,12 @@ impl Memcached {
             versions.push(if self.line == MISS { None } else { Some(self.parse_version("mg")?) });
         }
         Ok(versions)
+    }
+
+    /// Returns how many values the server has evicted since it started.
+    pub async fn count_evictions(&mut self) -> Result<u64, ValueError> {
+        let stats = self.read_stats().await?;
+        find_number(&stats, "evictions").ok_or_else(|| self.invalid_reply("stats"))
     }
 
     /// Like [`CacheServer::add`], but no value lives longer than `ttl_max`.

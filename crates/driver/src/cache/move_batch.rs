@@ -31,13 +31,7 @@ pub(super) struct Servers<'a, Server> {
     access: &'a CacheAccess,
     database: u32,
     pub(super) source: Server,
-    targets: BTreeMap<Address, Target<Server>>,
-}
-
-struct Target<Server> {
-    server: Server,
-    /// What the server had evicted before it got the first value.
-    evictions: u64,
+    targets: BTreeMap<Address, Server>,
 }
 
 /// The server that made a batch fail.
@@ -88,7 +82,7 @@ impl<'a, Server: CacheServer> Servers<'a, Server> {
         let locks: Vec<&[u8]> = placements.iter().filter_map(|placement| placement.lock.as_deref()).collect();
         let target = self.target(owner).await.map_err(Fault::Target)?;
         let locked_at = Instant::now();
-        let versions = target.server.lock(&locks).await.map_err(Fault::Target)?;
+        let versions = target.lock(&locks).await.map_err(Fault::Target)?;
         let mut held_locks = Vec::new();
         let mut held = Vec::new();
         for ((placement, lock), version) in placements.iter().zip(locks).zip(versions) {
@@ -107,16 +101,9 @@ impl<'a, Server: CacheServer> Servers<'a, Server> {
         if let Some(target) = self.targets.get_mut(owner)
             && locked_at.elapsed() < LOCK_TTL
         {
-            target.server.delete(&held_locks).await.map_err(Fault::Target)?;
+            target.delete(&held_locks).await.map_err(Fault::Target)?;
         }
-        result?;
-
-        let target = self.target(owner).await.map_err(Fault::Target)?;
-        // Stop once the owner evicts, because each further value would only displace another.
-        if target.server.count_evictions().await.map_err(Fault::Target)? > target.evictions {
-            return Err(Fault::Target(ValueError::Evicting(owner.clone())));
-        }
-        Ok(())
+        result
     }
 
     /// Reads, stores and deletes the values whose locks the job holds.
@@ -173,7 +160,7 @@ impl<'a, Server: CacheServer> Servers<'a, Server> {
         if locked_at.elapsed() >= LOCK_USABLE {
             return Err(ValueError::Unavailable(format!("the move to {address} took too long for its locks")));
         }
-        let result = target.server.add(&items).await;
+        let result = target.add(&items).await;
         let results = result.inspect_err(|_| _ = self.targets.remove(&address))?;
         for (value, storage) in due.iter_mut().zip(results) {
             match storage {
@@ -223,19 +210,18 @@ impl<'a, Server: CacheServer> Servers<'a, Server> {
             return Ok(());
         }
         let address = &values[0].placement.copies[copy].address;
-        let result = self.target(address).await?.server.delete(&keys).await;
+        let result = self.target(address).await?.delete(&keys).await;
         result.map(drop).inspect_err(|_| _ = self.targets.remove(address))
     }
 
     /// Returns the connection to a target, and opens it on first use. A connection that has failed is removed from
     /// `targets`.
-    async fn target(&mut self, address: &Address) -> Result<&mut Target<Server>, ValueError> {
+    async fn target(&mut self, address: &Address) -> Result<&mut Server, ValueError> {
         match self.targets.entry(address.clone()) {
             Entry::Occupied(known) => Ok(known.into_mut()),
             Entry::Vacant(entry) => {
-                let mut server = Server::connect(&self.access.settings, address, self.database).await?;
-                let evictions = server.count_evictions().await?;
-                Ok(entry.insert(Target { server, evictions }))
+                let server = Server::connect(&self.access.settings, address, self.database).await?;
+                Ok(entry.insert(server))
             }
         }
     }

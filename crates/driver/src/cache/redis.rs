@@ -67,10 +67,6 @@ impl CacheServer for Redis {
         }
     }
 
-    async fn count_evictions(&mut self) -> Result<u64, ValueError> {
-        self.read_info_number("stats", "evicted_keys").await
-    }
-
     async fn read_uptime(&mut self) -> Result<Duration, ValueError> {
         self.read_info_number("server", "uptime_in_seconds").await.map(Duration::from_secs)
     }

@@ -32,9 +32,6 @@ pub enum ValueError {
     /// Another attempt would meet the same obstacle.
     #[error("{0}")]
     Refused(String),
-    /// The server that receives the values has evicted others.
-    #[error("{0} began to evict values")]
-    Evicting(Address),
 }
 
 /// A value as it was read from a server.
@@ -87,9 +84,6 @@ pub(super) trait CacheServer: Sized + Send {
 
     /// Lists the keys. A key can be listed twice.
     fn scan(&mut self, sink: &mut impl KeySink) -> impl Future<Output = Result<(), ValueError>> + Send;
-
-    /// Returns how many values the server has evicted since it started.
-    fn count_evictions(&mut self) -> impl Future<Output = Result<u64, ValueError>> + Send;
 
     /// Returns the time since the server started, in whole seconds.
     fn read_uptime(&mut self) -> impl Future<Output = Result<Duration, ValueError>> + Send;

@@ -116,6 +116,12 @@ pub trait Prober: Send + Sync {
     /// the server does not reply in time, or is no memcached.
     fn read_run_id<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Option<String>>;
 
+    /// Returns whether the host of `node` replies that nothing listens on its port. A stalled server does not.
+    fn refuses_connections<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, bool>;
+
+    /// Returns whether a probe would send a password to `node`.
+    fn sends_credentials_to(&self, policy: &HealthPolicy, node: &Node) -> bool;
+
     /// Returns the means to move the values of the cache that has `node`. Fails if the probe cannot tell the protocol
     /// of `node`.
     fn find_access<'a>(
@@ -190,6 +196,20 @@ impl Prober for NetworkProber {
             let result = timeout(Duration::from_millis(policy.timeout_ms), read_run_id(&settings, &node.into())).await;
             result.ok().flatten()
         })
+    }
+
+    fn refuses_connections<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let settings = self.settings.load_full();
+            let attempt = tcp::is_refused(&settings.networks, &node.host, node.port);
+            timeout(Duration::from_millis(policy.timeout_ms), attempt).await.unwrap_or(false)
+        })
+    }
+
+    fn sends_credentials_to(&self, policy: &HealthPolicy, node: &Node) -> bool {
+        let settings = self.settings.load();
+        let (credentials, _) = settings.access(&node.host, node.port);
+        policy.probe == ProbeKind::Redis && credentials.is_some()
     }
 
     fn find_access<'a>(

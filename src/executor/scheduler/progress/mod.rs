@@ -116,6 +116,8 @@ pub struct LocalProgress {
     /// The replicas that the plan has added to a cache, and to which the leader is still copying their primary's
     /// values. The rollout does not complete before this is empty.
     pub filling: BTreeSet<NodeId>,
+    /// The slots of a cache that have no overlap now. The failure of a previous owner ends an overlap early.
+    pub slots_without_overlap: SlotSet,
     /// The limit on concurrent *surveys*, which are actions that query every primary, such as joins and promotions. It
     /// falls as the cluster grows.
     pub surveys_max: usize,
@@ -177,6 +179,7 @@ impl LocalProgress {
             health: HealthWatch::default(),
             held_promotions: BTreeSet::new(),
             filling: BTreeSet::new(),
+            slots_without_overlap: SlotSet::new(),
             surveys_max: limits::SURVEYS_MAX,
             followed_primaries: BTreeSet::new(),
             last_state: None,

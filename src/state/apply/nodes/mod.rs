@@ -141,8 +141,9 @@ pub(super) fn drain(cluster: &mut Cluster, id: &NodeId, lost: bool, log: &mut Ch
 pub(super) fn undrain(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog) -> Result<(), Rejection> {
     // An ejected replica has missed writes, and with plain keys, no ownership number hides its outdated values. If its
     // primary is lost too, the return needs a plan, which warns of that. Otherwise no operator would be warned.
-    let may_serve_old_values =
-        cluster.can_revive_values() && cluster.health.get(id).is_some_and(|health| health.ejected);
+    // Clients do not read a Redis replica, and a failover promotes it only after a probe has found it in sync.
+    let is_ejected = cluster.health.get(id).is_some_and(|health| health.ejected);
+    let may_serve_old_values = is_ejected && cluster.can_revive_values() && !cluster.manages_replication();
     if may_serve_old_values
         && let Some(shard) = cluster.shard_of(id).map(|shard| &shard.value)
         && cluster.nodes[&shard.primary].value.state != NodeState::Lost

@@ -76,3 +76,25 @@ async fn address_is_audited_before_it_receives_the_password() {
     let moved = steal_password(operator, (Method::PATCH, &format!("{CLUSTER}/nodes/{}", server.id())), node).await;
     assert_eq!(moved, ["olga"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn address_is_audited_before_a_probe_sends_it_the_password() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("password");
+    std::fs::write(&file, PASSWORD).unwrap();
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
+    let member = controller(dir.path(), &format!("[redis]\npassword_file = {:?}\n", file.display())).await;
+    for driver in ["cache", "none"] {
+        member.cli_ok(&["cluster", "create", driver, "--driver", driver, "--probe", "redis"]);
+        let token = cli_json(&member, &["token", "create", driver, "--role", "operator", "--clusters", driver]);
+        let operator = (&member, token["secret"].as_str().unwrap());
+        let node = |port| json!({"host": "127.0.0.1", "port": port});
+        let dry_run = format!("/v1/clusters/{driver}/plans?dry_run=true");
+        let added = steal_password(operator, (Method::POST, &dry_run), |port| json!({"add": [node(port)]})).await;
+        assert_eq!(added, [driver]);
+        let list = |port| json!({"desired": {"nodes": [format!("127.0.0.1:{port}")]}});
+        assert_eq!(steal_password(operator, (Method::POST, &dry_run), list).await, [driver]);
+        let nodes = format!("/v1/clusters/{driver}/nodes");
+        assert_eq!(steal_password(operator, (Method::POST, &nodes), node).await, [driver]);
+    }
+}

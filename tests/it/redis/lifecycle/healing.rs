@@ -493,7 +493,7 @@ async fn primary_that_returns_without_its_keys_is_announced_as_a_loss() {
     fixture.cluster.servers[REPLICA].query(&["CONFIG", "SET", "cluster-replica-no-failover", "yes"]);
     let id = fixture.cluster.servers[PRIMARY].id();
     eventually("the leader has counted the key", || async {
-        fixture.member.get(&format!("{CLUSTER}/nodes/{id}")).await.expect(200)["status"]["keys"] == 1
+        fixture.member.get(&format!("{CLUSTER}/shards/{id}")).await.expect(200)["status"]["load"]["keys"] == 1
     })
     .await;
     let primary = &mut fixture.cluster.servers[PRIMARY];

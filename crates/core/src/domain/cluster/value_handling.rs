@@ -33,10 +33,10 @@ impl ValueHandling {
     /// Returns the handling under the settings of a cache and the overlap of a plan.
     #[must_use]
     pub const fn of(plain_keys: bool, probe: ProbeKind, overlap_ms: u64) -> Self {
-        if plain_keys {
-            Self::PlainKeys
-        } else if overlap_ms == 0 {
+        if overlap_ms == 0 {
             Self::NoOverlap
+        } else if plain_keys {
+            Self::PlainKeys
         } else if matches!(probe, ProbeKind::Auto | ProbeKind::Memcached | ProbeKind::Redis) {
             Self::Moved
         } else {

@@ -170,7 +170,8 @@ impl Display for Finding {
                 write!(f, "{slots} slots of {} start with an empty cache", list(shards))
             }
             Self::CacheValues(ValueHandling::Moved) => f.write_str(
-                "the controller moves the values until a target evicts, except those of memcached keys above 239 bytes",
+                "the controller moves the values, except those of memcached keys above 239 bytes; a full target evicts \
+                 other values to make room",
             ),
             Self::CacheValues(ValueHandling::PlainKeys) => f.write_str(
                 "the controller does not move plain keys; only values that a slotkeeper client uses during the overlap are kept",

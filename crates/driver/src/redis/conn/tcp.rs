@@ -40,6 +40,12 @@ pub(crate) async fn connect(
     })
 }
 
+/// Returns whether `host` refuses a connection to `port`. The caller sets the time limit.
+pub(crate) async fn is_refused(networks: &Networks, host: &Host, port: u16) -> bool {
+    let Ok(allowed) = resolve(networks, host, port).await else { return false };
+    connect_to_any(allowed).await.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
 /// Returns the addresses of `host` that `networks` allows.
 ///
 /// # Errors
