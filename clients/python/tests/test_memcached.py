@@ -254,6 +254,57 @@ def test_move_never_undoes_a_write_at_any_step(cluster, before_request, monkeypa
     assert position > 7
 
 
+@pytest.mark.parametrize(("source", "target"), [(0, 1), (1, 0)])
+@pytest.mark.parametrize("change", ["overlap", "new server", "rollback"])
+def test_flush_reaches_a_value_that_moves_between_any_two_requests(cluster, before_request, source, target, change):
+    client, other = cluster.client(), cluster.client()
+    moves = [(source, target, 2), (target, source, 3)] if change == "rollback" else [(source, target, 2)]
+
+    def move_when_due(_, command):
+        if command is not PooledClient.flush_all:
+            return
+        request = next(requests)
+        while pending and pending[0][0] == request:
+            _, (previous, owner, number) = pending.pop(0)
+            cluster.publish([owner], previous=previous, number=number)
+            other.get("k")
+
+    for positions in itertools.combinations_with_replacement(range(6), len(moves)):
+        before_request.clear()
+        cluster.publish([source])
+        client.set("k", "old")
+        if change != "new server":
+            cluster.publish([target], previous=source, number=2)
+        requests, pending = itertools.count(), list(zip(positions, moves, strict=True))
+        before_request.append(move_when_due)
+        assert client.flush_all()
+        assert client.get("k") is None, positions
+
+
+@pytest.mark.parametrize(("primary", "replica"), [(0, 1), (1, 0)])
+def test_flush_reaches_a_value_that_a_fill_copies(cluster, before_request, primary, replica):
+    def fill():
+        if value := cluster.direct[primary].get("1:k"):
+            cluster.direct[replica].add("1:k", value)
+
+    cluster.publish([primary, replica])
+    for position in range(4):
+        cluster.direct[primary].set("1:k", "old")
+        interleave(before_request, position, fill)
+        assert cluster.client().flush_all()
+        assert cluster.direct[replica].get("1:k") is None
+
+
+def test_move_never_undoes_a_flush_at_any_step(cluster, before_request):
+    cluster.start_move(2)
+    client = cluster.client()
+    for position in range(10):
+        cluster.old.set("1:k", "old")
+        flushed = interleave(before_request, position, client.flush_all)
+        client.get("k")
+        assert (flushed, client.get("k"), cluster.replica.get("2:k")) == ([True], None, None)
+
+
 def test_read_never_misses_while_another_client_moves_the_key(cluster, before_request):
     client = cluster.client()
     for position in range(9):
@@ -379,6 +430,34 @@ def test_dead_previous_owner_is_a_miss_but_fails_a_write(own_cluster):
     own_cluster.kill(1)
     with pytest.raises((OSError, MemcacheServerError)):
         client.get("k")
+
+
+@pytest.mark.parametrize("ignore_exc", [False, True])
+def test_no_write_succeeds_while_the_previous_owner_stalls(own_cluster, monkeypatch, ignore_exc):
+    own_cluster.start_move()
+    client = own_cluster.client(timeout=1, ignore_exc=ignore_exc)
+    own_cluster.old.set_many({"1:replaced": 1, "1:deleted": 1, "1:counter": 1, "1:idle": 1})
+    writes = [
+        lambda: client.set("replaced", 2),
+        lambda: client.delete("deleted"),
+        lambda: client.delete_many(["deleted"]),
+        lambda: client.add("counter", 2),
+        lambda: client.incr("counter", 1),
+        lambda: client.touch("counter", -1),
+    ]
+    with own_cluster.fleet.servers[own_cluster.nodes[0]].stopped():
+        assert client.get("idle") is None
+        for write in writes:
+            if ignore_exc:
+                assert write() is False
+            else:
+                with pytest.raises(ConnectionError):
+                    write()
+    monkeypatch.setattr(_breaker.Breaker, "allow", lambda _: True)
+    assert client.get_many(["idle", "counter"]) == {"idle": b"1", "counter": b"1"}
+    assert client.set("replaced", 3) and client.delete("deleted")
+    own_cluster.new.flush_all()  # An eviction must not uncover an old value.
+    assert client.get_many(["replaced", "deleted"]) == {}
 
 
 def test_ignore_exc_returns_failure_values_and_loses_nothing(own_cluster):

@@ -143,7 +143,7 @@ def connect(node, **options):
 
 def start(client, *args):
     """Starts a command of a synchronous adapter. The result yields the next call to a server, and then sends it."""
-    operation, replies = client._router.execute(client._cache.topology, Command(args, {})), None
+    operation, replies = client._router.execute(Command(args, {})), None
     while True:
         try:
             calls = operation.send(replies)
@@ -401,6 +401,91 @@ def test_keys_matches_like_redis_and_lists_only_current_values(adapter, nodes, m
         assert sorted(client.keys(pattern)) == sorted(reference.keys(pattern)), pattern
 
 
+def build_exchange(first, second):
+    """Returns an overlap in which two servers have exchanged their halves of the slots."""
+    document = build_topology([first, second]).document
+    moving = []
+    for shard, other in itertools.permutations(document["shards"]):
+        move = {"range": shard["ranges"][0], "from": other["id"], "to": shard["id"]}
+        moving.append(move | {"serving": "to", "ownership": 1})
+    return Topology(document | {"moving": moving})
+
+
+def list_changes(name, a, b):
+    """Returns the topology in which values are written, and those in which another client then moves them."""
+    at_rest = build_topology([a], number=1)
+    return {
+        "overlap": [at_rest, build_topology([b], a)],
+        "exchange": [build_topology([b, a], number=1), build_exchange(a, b)],
+        "new server": [at_rest, at_rest, build_topology([b], a)],
+        "rollback": [at_rest, build_topology([b], a), build_topology([a], b, number=3)],
+        "two moves": [at_rest, at_rest, build_topology([b], a), build_topology([a], b, number=3)],
+    }[name]
+
+
+@pytest.mark.parametrize("command", ["FLUSHDB", "FLUSHALL", "KEYS", "SCAN"])
+@pytest.mark.parametrize("change", ["overlap", "exchange", "new server", "rollback", "two moves", "adoption"])
+def test_flush_and_scan_reach_values_that_move_between_any_two_requests(nodes, command, change):
+    keys, cache = [b"a", b"b"], SimpleNamespace()  # The keys are in different halves of the slots.
+    options = {"adopt": lambda key: nodes[0]} if change == "adoption" else {}
+    first, *topologies = [None, build_topology(nodes[1:2])] if options else list_changes(change, *nodes[:2])
+    client, other = (RedisClient(cache, socket_timeout=TIMEOUT, **options) for _ in range(2))
+    arguments = {"KEYS": ["*"], "SCAN": [0]}.get(command, [])
+    schedules = itertools.combinations_with_replacement(range(6), len(topologies))
+    for positions, is_reversed in itertools.product(schedules, [False, True]):
+        for node in nodes[:2]:
+            client._server(node).client.flushall()
+        if options:
+            connect(nodes[0]).mset(dict.fromkeys(keys, 1))
+        else:
+            cache.topology = first
+            other.mset(dict.fromkeys(keys, 1))
+        cache.topology = topologies[0]
+        client.exists("absent")  # The client learns of the adopted server.
+        pending = list(zip(positions, topologies, strict=True))
+        operation, replies, requests = client._router.execute(Command([command, *arguments], {})), None, 0
+        with pytest.raises(StopIteration) as stop:
+            while calls := operation.send(replies):
+                results = {}
+                for call in sorted(calls, key=lambda call: call.node, reverse=is_reversed):
+                    while pending and pending[0][0] == requests:
+                        cache.topology = pending.pop(0)[1]
+                        other.mget(keys)
+                    results[call.node] = client._send(call.node, [call])
+                    requests += 1
+                replies = [results[call.node] for call in calls]
+        if arguments:
+            assert sorted(stop.value.value if command == "KEYS" else stop.value.value[1]) == keys, positions
+        else:
+            assert other.mget(keys) == [None, None], positions
+
+
+@pytest.mark.parametrize("pause_before", [["MULTI", "DUMP", "PTTL", "EXEC"], ["RESTORE"], ["DEL"]], ids=str)
+def test_stalled_mover_does_not_undo_a_flush(adapter, move, pause_before):
+    move.old.set("1:k", 41)
+    steps = start(RedisClient(SimpleNamespace(topology=move.topology), socket_timeout=TIMEOUT), "GET", "k")
+    assert pause_before in steps
+    assert adapter(move.topology).flushdb()
+    finish(steps)
+    assert (move.old.dbsize(), move.new.dbsize()) == (0, 0)
+
+
+def test_scan_ends_while_further_slots_keep_moving(nodes, round_trips):
+    class Rollout:
+        @property
+        def topology(self):
+            last = len(round_trips)
+            return Topology(build_topology(nodes[:1]).document | {"ownership": [[0, last, 3], [last + 1, 16383, 2]]})
+
+    assert RedisClient(Rollout(), socket_timeout=TIMEOUT).keys() == []
+    assert len(round_trips) == 2
+
+
+def test_scan_at_rest_has_one_pass(adapter, nodes, round_trips):
+    assert adapter(build_topology(nodes)).keys() == []
+    assert sorted(round_trips) == sorted(nodes)
+
+
 def test_command_tables_agree_with_the_server(redis_8):
     server = connect(redis_8, protocol=2, decode_responses=True)
     server.response_callbacks.clear()
@@ -637,6 +722,35 @@ def test_dead_previous_owner_is_a_miss_but_fails_a_write(adapter, nodes):
     with pytest.raises(redis.ConnectionError):
         client.delete("k")
     assert connect(nodes[0]).dbsize() == 0
+
+
+@pytest.mark.parametrize("ignore_exc", [False])
+def test_no_write_succeeds_while_the_previous_owner_stalls(adapter, shared_fleet, nodes, move, monkeypatch, ignore_exc):
+    monkeypatch.setattr("slotkeeper._breaker.DELAY_MIN_SECONDS", 3600)
+    client = adapter(move.topology, socket_timeout=1)
+    move.old.mset({"1:replaced": 1, "1:deleted": 1, "1:counter": 1, "1:idle": 1})
+    writes = [
+        lambda: client.set("replaced", 2),
+        lambda: client.mset({"replaced": 2}),
+        lambda: client.pipeline().set("replaced", 2).execute()[0],
+        lambda: client.delete("deleted"),
+        lambda: client.unlink("deleted"),
+        lambda: client.incr("counter"),
+        lambda: client.expire("counter", 0),
+    ]
+    with shared_fleet.servers[nodes[0]].stopped():
+        assert client.get("idle") is None
+        for write in writes:
+            if ignore_exc:
+                assert write() is False
+            else:
+                with pytest.raises(redis.ConnectionError):
+                    write()
+    monkeypatch.setattr("slotkeeper._breaker.Breaker.allow", lambda _: True)
+    assert client.mget("idle", "counter") == [b"1", b"1"]
+    assert (client.set("replaced", 3), client.delete("deleted")) == (True, 1)
+    move.new.flushall()  # An eviction must not uncover an old value.
+    assert client.mget("replaced", "deleted") == [None, None]
 
 
 def test_returning_slot_has_no_old_values(adapter, nodes):

@@ -46,7 +46,8 @@ KEY_COUNT_INDEXES = {
 }
 READS = frozenset(_READS_OF_ONE_KEY + _READS_OF_ALL_ARGUMENTS + _READS_OF_COUNTED_KEYS + ["LCS"])
 SPLITTABLE = frozenset(["DEL", "EXISTS", "MGET", "MSET", "TOUCH", "UNLINK"])
-BROADCAST = frozenset(["FLUSHALL", "FLUSHDB", "PING", "SCRIPT LOAD"])
+FLUSHES = frozenset(["FLUSHALL", "FLUSHDB"])
+BROADCAST = frozenset(["PING", "SCRIPT LOAD"])
 
 
 def normalize_word(argument: Any) -> str:

@@ -13,8 +13,17 @@ from typing import Any, NamedTuple, TypeVar
 import redis
 from redis.client import NEVER_DECODE
 
-from ._adapter import LOCK_TTL_SECONDS, LOCK_USABLE_SECONDS
-from ._redis_commands import BROADCAST, READS, SPLITTABLE, compile_glob, find_keys, normalize_word, replaces_value
+from ._adapter import LOCK_TTL_SECONDS, LOCK_USABLE_SECONDS, plan_passes
+from ._redis_commands import (
+    BROADCAST,
+    FLUSHES,
+    READS,
+    SPLITTABLE,
+    compile_glob,
+    find_keys,
+    normalize_word,
+    replaces_value,
+)
 from ._topology import Location, Node, Placement, ServerKind, Topology
 
 SCAN_COUNT = 1000
@@ -68,6 +77,7 @@ class _FailedMove(NamedTuple):
 class Router:
     """Turns commands into operations. An operation returns or raises what redis-py would."""
 
+    read_topology: Callable[[], Topology]
     encoder: Any
     lock_wait_seconds: float
     read_previous: bool
@@ -78,23 +88,31 @@ class Router:
     """Returns whether the last request to a server failed."""
     _adopted_nodes: set[Node] = field(default_factory=set)
 
-    def execute(self, topology: Topology, command: Command) -> Operation[Any]:
+    def execute(self, command: Command) -> Operation[Any]:
         name = normalize_word(command.args[0])
+        if name in FLUSHES:
+            return (yield from self._flush(command))
+        if name == "KEYS":
+            return (yield from self._scan(["MATCH", command.args[1]]))
+        if name == "SCAN":
+            return 0, (yield from self._scan(command.args[2:]))
+        topology = self.read_topology()
         if name in BROADCAST:
             replies = yield [Call(node, *command) for node in (yield from self._list_nodes(topology))]
             return _check(replies)[0] if replies else None
-        if name == "KEYS":
-            return (yield from self._scan(topology, ["MATCH", command.args[1]]))
-        if name == "SCAN":
-            return 0, (yield from self._scan(topology, command.args[2:]))
         if name == "GET" and self.hot and self.hot(command.args[1]):
             return (yield from self._get_hot(topology, command.args[1]))
-        return (yield from self.execute_batch(topology, [command], transaction=False))[0]
+        return (yield from self._execute_batch(topology, [command], transaction=False))[0]
 
-    def execute_batch(
+    def execute_pipeline(
+        self, commands: list[Command], transaction: bool | None, raise_on_error: bool
+    ) -> Operation[list[Any]]:
+        """If `transaction` is `None`, the pipeline is a transaction if all keys are in one slot."""
+        return (yield from self._execute_batch(self.read_topology(), commands, transaction, raise_on_error))
+
+    def _execute_batch(
         self, topology: Topology, commands: list[Command], transaction: bool | None, raise_on_error: bool = True
     ) -> Operation[list[Any]]:
-        """Runs a pipeline. If `transaction` is `None`, it is a transaction if all keys are in one slot."""
         names = [normalize_word(command.args[0]) for command in commands]
         atomic = False
         if transaction is not False:
@@ -274,7 +292,7 @@ class Router:
         else:
             read_at = time.monotonic()
             commands = [Command(["PTTL", key], {}), Command(["GET", key], _RAW)]
-            ttl_ms, value = yield from self.execute_batch(topology, commands, transaction=False)
+            ttl_ms, value = yield from self._execute_batch(topology, commands, transaction=False)
         limit_ms = self.hot_ttl_seconds * 1000
         remaining_ms = limit_ms if ttl_ms == -1 else min(ttl_ms, limit_ms)
         remaining_ms = int(remaining_ms - (time.monotonic() - read_at) * 1000)
@@ -282,14 +300,27 @@ class Router:
             yield [_call("SET", copy, value, "PX", remaining_ms) for copy in missed]
         return self.encoder.decode(value)
 
-    def _scan(self, topology: Topology, arguments: Sequence[Any]) -> Operation[list[Any]]:
+    def _flush(self, command: Command) -> Operation[Any]:
+        replies = []
+        for topology in plan_passes(self.read_topology, is_flush=True, adopts=self.adopt is not None):
+            nodes = yield from self._list_nodes(topology)
+            replies += yield [Call(node, *command) for node in nodes]
+        return _check(replies)[0] if replies else None
+
+    def _scan(self, arguments: Sequence[Any]) -> Operation[list[Any]]:
         """Returns the application's keys that match the options of `SCAN`, from all servers."""
+        found: set[bytes] = set()
+        for topology in plan_passes(self.read_topology, is_flush=False, adopts=self.adopt is not None):
+            found |= yield from self._scan_servers(topology, arguments)
+        return [self.encoder.decode(key) for key in found]
+
+    def _scan_servers(self, topology: Topology, arguments: Sequence[Any]) -> Operation[set[bytes]]:
         options = dict(zip(map(normalize_word, arguments[::2]), arguments[1::2], strict=True))
         pattern = self._encode(options.get("MATCH", "*"))
         glob = compile_glob(pattern)
         options = {"COUNT": SCAN_COUNT} | options | {"MATCH": b"*" + pattern}
         words = [word for option in options.items() for word in option]
-        found: dict[bytes, None] = {}
+        found: set[bytes] = set()
         cursors = dict.fromkeys((yield from self._list_nodes(topology)), 0)
         while cursors:
             replies = yield [Call(node, ["SCAN", cursor, *words], _RAW) for node, cursor in cursors.items()]
@@ -299,8 +330,8 @@ class Router:
                 for stored in stored_keys:
                     for key in stored, stored.partition(b":")[2]:
                         if glob.fullmatch(key) and self._is_current(topology, key, Location(node, stored)):
-                            found[key] = None
-        return [self.encoder.decode(key) for key in found]
+                            found.add(key)
+        return found
 
     def _is_current(self, topology: Topology, key: bytes, location: Location) -> bool:
         """Returns whether reads of the key use the location, unlike a lock or a value from an earlier ownership."""

@@ -9,13 +9,13 @@ from pymemcache.client.base import Client, PooledClient
 from pymemcache.client.hash import HashClient
 from pymemcache.exceptions import MemcacheIllegalInputError
 
-from ._adapter import DEFAULT_TIMEOUT_SECONDS, check_hot_ttl, check_options
+from ._adapter import DEFAULT_TIMEOUT_SECONDS, check_hot_ttl, check_options, plan_passes
 from ._cache import TopologyCache, log
 from ._errors import NoRouteError
 from ._fork import reset_after_fork
 from ._memcached_server import NO_RESPONSE, Entry, Item, Server
 from ._memcached_store import SERVER_ERRORS, Store
-from ._topology import MEMCACHED_KEY_MAX_BYTES, Key, Location, Node, Placement, ServerKind
+from ._topology import MEMCACHED_KEY_MAX_BYTES, Key, Location, Node, Placement, ServerKind, Topology
 
 _CAS_RANGE = 2**64
 # The topology and the circuit breakers replace these arguments of HashClient. A pool has at most one connection per
@@ -192,23 +192,16 @@ class MemcachedClient:
         """Empties every server of the cluster and of an adopted `HashClient`, and returns `True`.
 
         If `adopt` is a function, only the servers that it has returned so far are known. Flush the others yourself.
+        With a `delay`, the servers empty themselves in no particular order, so a value that moves just then can remain.
         """
         if isinstance(self._adopt, HashClient):
             self._adopted_nodes.update(_to_node(client.server) for client in self._adopt.clients.values())
         errors: list[Exception] = []
         try:
-            topology = self._cache.topology
+            for topology in plan_passes(lambda: self._cache.topology, is_flush=True, adopts=self._adopt is not None):
+                errors += self._flush_servers(topology, delay)
         except NoRouteError as error:
-            self._raise_first([error])
-            return False
-        nodes = {node for node in self._adopted_nodes | topology.idle_nodes if not self._is_down(node)}
-        for node in nodes | (topology.nodes - topology.idle_nodes):
-            try:
-                self._server(node).call(PooledClient.flush_all, delay)
-            except SERVER_ERRORS as error:
-                # No read goes to an idle node, so it may be down.
-                if node not in topology.idle_nodes or node in self._adopted_nodes:
-                    errors.append(error)
+            errors.append(error)
         self._raise_first(errors)
         return not errors
 
@@ -221,6 +214,18 @@ class MemcachedClient:
     set_multi = set_many
     delete_multi = delete_many
     disconnect_all = close
+
+    def _flush_servers(self, topology: Topology, delay: int) -> list[Exception]:
+        errors: list[Exception] = []
+        nodes = {node for node in self._adopted_nodes | topology.idle_nodes if not self._is_down(node)}
+        for node in nodes | (topology.nodes - topology.idle_nodes):
+            try:
+                self._server(node).call(PooledClient.flush_all, delay)
+            except SERVER_ERRORS as error:
+                # No read goes to an idle node, so it may be down.
+                if node not in topology.idle_nodes or node in self._adopted_nodes:
+                    errors.append(error)
+        return errors
 
     def _get(self, keys: Iterable[Key], partial: bool) -> dict[Key, Any]:
         # A read does not wait for a move lock, because the previous owner's value is current.

@@ -16,6 +16,7 @@ from redis.commands.core import AsyncCoreCommands, CoreCommands
 
 from ._adapter import DEFAULT_TIMEOUT_SECONDS, LOCK_POLL_SECONDS, check_hot_ttl, check_options
 from ._breaker import Breaker
+from ._errors import NoRouteError
 from ._fork import reset_after_fork
 from ._redis_router import SERVER_FAILURES, Call, Command, Operation, Router, is_unreachable
 from ._topology import Node, Topology
@@ -107,7 +108,9 @@ class _Client:
         }
         # redis-py connects lazily, so this only validates the options.
         encoder = self._client_class(**self._options).get_encoder()
-        self._router = Router(encoder, timeout_seconds, read_previous, hot, hot_ttl, adopt, self._is_down)
+        self._router = Router(
+            lambda: cache.topology, encoder, timeout_seconds, read_previous, hot, hot_ttl, adopt, self._is_down
+        )
         self._nodes: frozenset[Node] = frozenset()
         self._servers: dict[Node, _Server] = {}
         self._inherited: list[object] = []
@@ -135,7 +138,11 @@ class _Client:
         server = self._servers.get(node)
         return server is not None and server.breaker.is_open
 
-    def _remove_departed_servers(self, topology: Topology) -> list[_Server]:
+    def _remove_departed_servers(self) -> list[_Server]:
+        try:
+            topology = self._cache.topology
+        except NoRouteError:
+            return []
         known, self._nodes = self._nodes, topology.nodes
         if known is topology.nodes:
             return []
@@ -188,10 +195,9 @@ class RedisClient(_Client, CoreCommands):
         self.close()
 
     def _run(self, start: Callable[..., Operation[T]], *arguments: Any) -> T:
-        topology = self._cache.topology
         # Another thread may still use a departed server, so garbage collection closes its connections.
-        self._remove_departed_servers(topology)
-        operation = start(topology, *arguments)
+        self._remove_departed_servers()
+        operation = start(*arguments)
         replies: Any = None
         while True:
             try:
@@ -251,11 +257,10 @@ class AsyncRedisClient(_Client, AsyncCoreCommands):  # type: ignore[misc]
         return await asyncio.shield(task)
 
     async def _complete(self, start: Callable[..., Operation[T]], *arguments: Any) -> T:
-        topology = self._cache.topology
-        for server in self._remove_departed_servers(topology):
+        for server in self._remove_departed_servers():
             with suppress(*SERVER_FAILURES):
                 await server.client.connection_pool.disconnect(inuse_connections=False)
-        operation = start(topology, *arguments)
+        operation = start(*arguments)
         replies: Any = None
         while True:
             try:
@@ -312,7 +317,7 @@ class _Pipeline:
 
     def _flush(self, raise_on_error: bool) -> Any:
         commands, self._commands = self._commands, []
-        return self._client._run(self._client._router.execute_batch, commands, self._transaction, raise_on_error)
+        return self._client._run(self._client._router.execute_pipeline, commands, self._transaction, raise_on_error)
 
 
 class Pipeline(_Pipeline, CoreCommands):
