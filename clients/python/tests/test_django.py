@@ -6,6 +6,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import flask
+import flask_caching
 import pytest
 from django.core.cache.backends.memcached import PyMemcacheCache
 from pymemcache import HashClient
@@ -112,12 +114,34 @@ def test_backend_adopts_the_values_of_the_stock_backend(fleets):
     assert create_backend(fleet, "memcached", adopt=HashClient(servers)).get_many(values) == values
 
 
-def test_backend_without_a_topology_waits_only_at_startup(monkeypatch):
+@pytest.mark.parametrize("kind", BACKENDS)
+def test_ignore_exc_hides_a_dead_server_from_django_and_flask(fleet, kind):
+    fleet.start_controllers()
+    fleet.assign(node := fleet.start_server(kind))
+    backend = create_backend(fleet, kind, ignore_exc=True)
+    options = {"endpoints": fleet.urls, "token": fleet.client_token, "ignore_exc": True}
+    config = {"CACHE_TYPE": f"slotkeeper.flask.{BACKENDS[kind].__name__}", "CACHE_OPTIONS": options}
+    flask_backend = flask_caching.Cache(flask.Flask(__name__), config=config).cache
+    eventually(lambda: backend.add("k", 1) and flask_backend.set("k", 1))
+    fleet.servers[node].kill()
+
+    backend.set("k", 2)
+    backend.set_many({"k": 2})
+    backend.delete_many(["k"])
+    assert (backend.get("k", 7), backend.get_many(["k"]), backend.get_or_set("k", 7)) == (7, {}, 7)
+    for cache in backend, flask_backend:
+        assert not any([cache.get("k"), cache.add("k", 2), cache.delete("k"), cache.clear()])
+    assert not any([backend.touch("k"), backend.has_key("k"), flask_backend.set("k", 2)])
+    assert (flask_backend.get_many("k"), flask_backend.set_many({"k": 2})) == ([None], [])
+
+
+@pytest.mark.parametrize("kind", BACKENDS)
+def test_backend_without_a_topology_waits_only_at_startup(monkeypatch, kind):
     waits = []
     ready = TopologyCache.ready
     monkeypatch.setattr(_settings, "_STARTUP_WAIT_SECONDS", 0.1)
     monkeypatch.setattr(TopologyCache, "ready", lambda self, wait: (waits.append(wait), ready(self, wait)))
     with pytest.raises(NoRouteError):
-        backends.MemcachedCache("http://127.0.0.1:1", {}).get("key")
-    assert backends.MemcachedCache("http://127.0.0.1:1", {"OPTIONS": {"ignore_exc": True}}).get("key", 7) == 7
+        BACKENDS[kind]("http://127.0.0.1:1", {}).get("key")
+    assert BACKENDS[kind]("http://127.0.0.1:1", {"OPTIONS": {"ignore_exc": True}}).get("key", 7) == 7
     assert waits[1] == 0

@@ -501,8 +501,9 @@ def test_command_tables_agree_with_the_server(redis_8):
         assert keys == server.execute_command("COMMAND", "GETKEYS", *name.split(), *args[1:]), name
 
 
-def test_unroutable_commands_send_nothing(adapter, nodes, round_trips):
-    client = adapter(build_topology(nodes))
+@pytest.mark.parametrize("ignore_exc", [False, True])
+def test_unroutable_commands_send_nothing(adapter, nodes, round_trips, ignore_exc):
+    client = adapter(build_topology(nodes), ignore_exc=ignore_exc)
     for message, command in [
         ("RENAME: its keys are in different slots", lambda: client.rename("a", "b")),
         ("MSETNX: its keys are in different slots", lambda: client.msetnx({"a": 1, "b": 2})),
@@ -511,6 +512,10 @@ def test_unroutable_commands_send_nothing(adapter, nodes, round_trips):
         ("cannot route SORT", lambda: client.sort("a", by="weight:*")),
         ("cannot route DBSIZE", client.dbsize),
         ("cannot route WATCH", client.pipeline().execute_command("WATCH", "a").execute),
+        ("cannot route WATCH", lambda: client.pipeline().watch("a")),
+        ("cannot route WATCH", lambda: client.watch("a")),
+        ("cannot route UNWATCH", client.pipeline().unwatch),
+        ("cannot route UNWATCH", client.unwatch),
         ("transaction: its keys are in different slots", client.pipeline(True).incr("a").incr("b").execute),
         ("NoneType", lambda: client.mset({"a": 1, "b": None})),
     ]:
@@ -571,6 +576,7 @@ def test_registered_script_runs_on_the_owner(move):
     move.old.set("1:k", 40)
     assert increment(["k"], [2]) == 42
     assert increment(["k"], [2], client=client.pipeline()).execute() == [44]
+    assert client.pipeline().register_script("return redis.call('GET', KEYS[1])")(["k"]).execute() == [b"44"]
 
 
 @pytest.mark.parametrize("number", [0, 2], ids=["plain", "numbered"])
@@ -724,10 +730,10 @@ def test_dead_previous_owner_is_a_miss_but_fails_a_write(adapter, nodes):
     assert connect(nodes[0]).dbsize() == 0
 
 
-@pytest.mark.parametrize("ignore_exc", [False])
+@pytest.mark.parametrize("ignore_exc", [False, True])
 def test_no_write_succeeds_while_the_previous_owner_stalls(adapter, shared_fleet, nodes, move, monkeypatch, ignore_exc):
     monkeypatch.setattr("slotkeeper._breaker.DELAY_MIN_SECONDS", 3600)
-    client = adapter(move.topology, socket_timeout=1)
+    client = adapter(move.topology, socket_timeout=1, ignore_exc=ignore_exc)
     move.old.mset({"1:replaced": 1, "1:deleted": 1, "1:counter": 1, "1:idle": 1})
     writes = [
         lambda: client.set("replaced", 2),
@@ -751,6 +757,65 @@ def test_no_write_succeeds_while_the_previous_owner_stalls(adapter, shared_fleet
     assert (client.set("replaced", 3), client.delete("deleted")) == (True, 1)
     move.new.flushall()  # An eviction must not uncover an old value.
     assert client.mget("replaced", "deleted") == [None, None]
+
+
+@pytest.mark.parametrize("options", [{}, {"protocol": 2}, {"protocol": 3, "decode_responses": True}], ids=str)
+def test_ignore_exc_makes_a_failed_read_return_what_redis_returns_for_a_missing_key(redis_8, options):
+    reads = {
+        (): """ARCOUNT ARLEN ARNEXT BITCOUNT DIGEST DUMP EXISTS EXPIRETIME GET HGETALL HKEYS HLEN HRANDFIELD HVALS LLEN
+            MGET PEXPIRETIME PFCOUNT PTTL SCARD SDIFF SINTER SMEMBERS SRANDMEMBER STRLEN SUNION TOUCH TTL TYPE XLEN
+            ZCARD ZRANDMEMBER MEMORY_USAGE""",
+        (0,): "ARGET BITPOS GETBIT HEXISTS HGET HSCAN HSTRLEN LINDEX LPOS SISMEMBER SSCAN ZRANK ZREVRANK ZSCAN ZSCORE",
+        (1,): "ARLASTITEMS BITPOS HRANDFIELD SRANDMEMBER ZRANDMEMBER",
+        (0, 1): """ARMGET ARSCAN GEODIST GEOHASH GEOPOS GETRANGE HMGET LRANGE MGET SMISMEMBER SUBSTR XRANGE XREVRANGE
+            ZCOUNT ZMSCORE ZRANGE ZRANGEBYSCORE ZREVRANGE ZREVRANGEBYSCORE ARGETRANGE""",
+        ("-", "+"): "ZLEXCOUNT ZRANGEBYLEX ZREVRANGEBYLEX",
+        ("FIELDS", 2, "a", "b"): "HEXPIRETIME HPEXPIRETIME HPTTL HTTL",
+        ("a", "COUNT", 2): "LPOS",
+        ("GET", "u8", 0): "BITFIELD_RO",
+        (0, 1, "EXACT", "a"): "ARGREP",
+        (0, 1, "SUM"): "AROP",
+        ("{k}other",): "LCS",
+    }
+    commands = [[name.replace("_U", " U"), "k", *rest] for rest, names in reads.items() for name in names.split()]
+    commands += [[name, 1, "k"] for name in "SINTERCARD ZDIFF ZINTER ZINTERCARD ZUNION".split()]
+    server = connect(redis_8, **options)
+    server.flushall()
+    dead = SimpleNamespace(topology=build_topology([Node("127.0.0.1", free_port())]))
+    client = RedisClient(dead, ignore_exc=True, **options)
+    results = {str(command): client.execute_command(*command) for command in commands}
+    assert results == {str(command): server.execute_command(*command) for command in commands}
+    area = {"longitude": 0, "latitude": 0, "radius": 1}
+    assert client.geosearch("k", **area) == server.geosearch("k", **area)
+    # Redis answers the others with an error if the key is missing.
+    untested = _redis_commands.READS - {command[0] for command in commands} - {"GEOSEARCH"}
+    assert {name.split()[0] for name in untested} == {"ARINFO", "XINFO", "XPENDING"}
+
+
+def test_ignore_exc_keeps_the_results_of_the_other_servers(adapter, nodes):
+    client = adapter(build_topology([Node("127.0.0.1", free_port()), nodes[0]]), ignore_exc=True, hot=bool)
+    lost, kept = "b", "a"
+    assert client.mset({lost: 1, kept: 1}) is client.set(lost, 1) is client.incr(lost) is client.ping() is False
+    assert (client.get(lost), client.get(kept), client.mget(lost, kept)) == (None, b"1", [None, b"1"])
+    assert (client.exists(lost, kept), client.keys(), list(client.scan_iter())) == (1, [b"a"], [b"a"])
+    assert client.pipeline().incr(lost).hgetall(lost).incr(kept).execute() == [False, {}, 2]
+    assert client.pipeline(transaction=True).incr(lost).get(lost).execute() == [False, None]
+    assert (client.delete(lost, kept) is False, client.exists(kept)) == (True, 0)
+    assert (client.set(kept, 1), client.flushdb(), client.exists(kept)) == (True, False, 0)
+
+
+def test_ignore_exc_hides_a_rejected_write_but_not_a_missing_script(adapter, nodes):
+    client = adapter(build_topology(nodes), ignore_exc=True, **create_user(nodes, "~* +@all -set"))
+    assert client.set("k", 1) is False
+    with pytest.raises(redis.exceptions.NoScriptError):
+        client.evalsha("0" * 40, 1, "k")
+
+
+def test_ignore_exc_hides_an_unassigned_slot(adapter, nodes):
+    unassigned = Topology(build_topology(nodes).document | {"shards": [], "unassigned": [[0, 16383]]})
+    client = adapter(unassigned, ignore_exc=True)
+    assert (client.get("k"), client.mget("a", "b"), client.set("k", 1)) == (None, [None, None], False)
+    assert client.pipeline().get("k").set("k", 1).execute() == [None, False]
 
 
 def test_returning_slot_has_no_old_values(adapter, nodes):

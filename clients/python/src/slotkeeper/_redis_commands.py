@@ -1,5 +1,6 @@
 """Where Redis commands have their keys. The tests compare these tables with the server's `COMMAND` reply."""
 
+import copy
 import re
 from collections.abc import Sequence
 from typing import Any
@@ -49,6 +50,30 @@ SPLITTABLE = frozenset(["DEL", "EXISTS", "MGET", "MSET", "TOUCH", "UNLINK"])
 FLUSHES = frozenset(["FLUSHALL", "FLUSHDB"])
 BROADCAST = frozenset(["PING", "SCRIPT LOAD"])
 
+# What redis-py returns for a read of missing keys, if that is not `None`.
+_MISSES: dict[str, Any] = {
+    **dict.fromkeys("ARCOUNT ARLEN ARNEXT BITCOUNT EXISTS GETBIT HLEN HSTRLEN LLEN PFCOUNT SCARD".split(), 0),
+    **dict.fromkeys("SINTERCARD SISMEMBER STRLEN TOUCH XLEN ZCARD ZCOUNT ZINTERCARD ZLEXCOUNT".split(), 0),
+    **dict.fromkeys("EXPIRETIME PEXPIRETIME PTTL TTL".split(), -2),
+    **dict.fromkeys("ARGREP ARLASTITEMS ARSCAN GEOSEARCH HKEYS HVALS KEYS LRANGE XRANGE XREVRANGE ZDIFF".split(), []),
+    **dict.fromkeys("ZINTER ZRANGE ZRANGEBYLEX ZRANGEBYSCORE ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE".split(), []),
+    **dict.fromkeys("SDIFF SINTER SMEMBERS SUNION".split(), set()),
+    **dict.fromkeys("GETRANGE LCS SUBSTR".split(), b""),
+    **dict.fromkeys("SCAN SSCAN ZSCAN".split(), (0, [])),
+    "HEXISTS": False,
+    "HGETALL": {},
+    "HSCAN": (0, {}),
+    "TYPE": b"none",
+    "ZUNION": [],
+}
+# For reads with one result per argument: the index of the first such argument, and the result for a missing key.
+_MISSES_PER_ARGUMENT: dict[str, tuple[int, Any]] = {
+    **dict.fromkeys("ARMGET GEOHASH GEOPOS HMGET ZMSCORE".split(), (2, None)),
+    **dict.fromkeys("HEXPIRETIME HPEXPIRETIME HPTTL HTTL".split(), (4, -2)),
+    "MGET": (1, None),
+    "SMISMEMBER": (2, 0),
+}
+
 
 def normalize_word(argument: Any) -> str:
     """Returns a command's name or option in upper case."""
@@ -75,6 +100,25 @@ def replaces_value(name: str, args: Sequence[Any]) -> bool:
     if name == "SET":
         return all(normalize_word(option) in ("EX", "EXAT", "PX", "PXAT") for option in args[3::2])
     return name in ("DEL", "MSET", "PSETEX", "SETEX", "UNLINK")
+
+
+def build_miss(name: str, args: Sequence[Any]) -> Any:
+    """Returns what redis-py returns for a read whose keys are missing, without decoding it."""
+    if name in _MISSES_PER_ARGUMENT:
+        first_index, result = _MISSES_PER_ARGUMENT[name]
+        return [result] * len(args[first_index:])
+    # With a count, these commands return a list in place of one result.
+    if name in ("HRANDFIELD", "SRANDMEMBER", "ZRANDMEMBER") and len(args) > 2:
+        return []
+    if name == "LPOS" and "COUNT" in map(normalize_word, args[3:]):
+        return []
+    if name == "ARGETRANGE":
+        return [None] * (abs(int(args[3]) - int(args[2])) + 1)
+    if name == "BITPOS":
+        return -1 if int(args[2]) else 0
+    if name == "BITFIELD_RO":
+        return [0 for argument in args[2:] if normalize_word(argument) == "GET"]
+    return copy.deepcopy(_MISSES.get(name))
 
 
 def compile_glob(pattern: bytes) -> re.Pattern[bytes]:

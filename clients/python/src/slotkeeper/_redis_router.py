@@ -14,11 +14,14 @@ import redis
 from redis.client import NEVER_DECODE
 
 from ._adapter import LOCK_TTL_SECONDS, LOCK_USABLE_SECONDS, plan_passes
+from ._cache import log
+from ._errors import NoRouteError
 from ._redis_commands import (
     BROADCAST,
     FLUSHES,
     READS,
     SPLITTABLE,
+    build_miss,
     compile_glob,
     find_keys,
     normalize_word,
@@ -81,6 +84,7 @@ class Router:
     encoder: Any
     lock_wait_seconds: float
     read_previous: bool
+    ignore_exc: bool
     hot: Callable[[Any], bool] | None
     hot_ttl_seconds: int
     adopt: Callable[[Any], tuple[str, int]] | None
@@ -89,6 +93,40 @@ class Router:
     _adopted_nodes: set[Node] = field(default_factory=set)
 
     def execute(self, command: Command) -> Operation[Any]:
+        try:
+            return (yield from self._execute(command))
+        except Exception as error:
+            if not self._ignores(error):
+                raise
+            return self._replace_error(command.args, error)
+
+    def execute_pipeline(
+        self, commands: list[Command], transaction: bool | None, raise_on_error: bool
+    ) -> Operation[list[Any]]:
+        """If `transaction` is `None`, the pipeline is a transaction if all keys are in one slot."""
+        try:
+            return (yield from self._execute_batch(self.read_topology(), commands, transaction, raise_on_error))
+        except Exception as error:
+            if not self._ignores(error):
+                raise
+            return [self._replace_error(command.args, error) for command in commands]
+
+    def _ignores(self, reply: object) -> bool:
+        """Returns whether a reply is an error that `ignore_exc` hides."""
+        # The caller of EVALSHA needs NOSCRIPT, which tells it to load the script.
+        if not self.ignore_exc or isinstance(reply, redis.exceptions.NoScriptError):
+            return False
+        return isinstance(reply, (*SERVER_FAILURES, redis.ResponseError, NoRouteError))
+
+    def _replace_error(self, args: Sequence[Any], error: Exception) -> Any:
+        """Returns a miss for a failed read, and `False` for any other failed command."""
+        name = normalize_word(args[0])
+        log.debug("Redis command %s failed: %r", name, error)
+        if name in READS or name in ("KEYS", "SCAN"):
+            return self.encoder.decode(build_miss(name, args))
+        return False
+
+    def _execute(self, command: Command) -> Operation[Any]:
         name = normalize_word(command.args[0])
         if name in FLUSHES:
             return (yield from self._flush(command))
@@ -103,12 +141,6 @@ class Router:
         if name == "GET" and self.hot and self.hot(command.args[1]):
             return (yield from self._get_hot(topology, command.args[1]))
         return (yield from self._execute_batch(topology, [command], transaction=False))[0]
-
-    def execute_pipeline(
-        self, commands: list[Command], transaction: bool | None, raise_on_error: bool
-    ) -> Operation[list[Any]]:
-        """If `transaction` is `None`, the pipeline is a transaction if all keys are in one slot."""
-        return (yield from self._execute_batch(self.read_topology(), commands, transaction, raise_on_error))
 
     def _execute_batch(
         self, topology: Topology, commands: list[Command], transaction: bool | None, raise_on_error: bool = True
@@ -135,8 +167,28 @@ class Router:
             yield from self._read_then_move(parts)
         else:
             yield from self._move_then_send(parts)
-        replies = [_join(*pair) for pair in zip(names, splits, strict=True)]
+        replies = [self._join(*pair) for pair in zip(names, splits, strict=True)]
         return _check(replies) if raise_on_error else replies
+
+    def _join(self, name: str, parts: list[_Part]) -> Any:
+        """Returns the reply to a command from the replies to its parts."""
+        for part in parts:
+            if self._ignores(part.reply) or (name == "MGET" and is_unreachable(part.reply)):
+                part.reply = self._replace_error(part.call.args, part.reply)
+        replies = [part.reply for part in parts]
+        if name not in SPLITTABLE:
+            return replies[0]
+        if error := _first_error(replies):
+            return error
+        if name == "MGET":
+            values: dict[int, Any] = {}
+            for part in parts:
+                values.update(zip(part.indexes, part.reply, strict=True))
+            return [values[index] for index in sorted(values)]
+        # A write has failed if any of its parts has.
+        if any(reply is False for reply in replies):
+            return False
+        return all(replies) if name == "MSET" else sum(replies)
 
     def _list_nodes(self, topology: Topology) -> Operation[set[Node]]:
         """Returns the primaries and the servers that `adopt` has returned so far, except unused ones that are down."""
@@ -324,6 +376,7 @@ class Router:
         cursors = dict.fromkeys((yield from self._list_nodes(topology)), 0)
         while cursors:
             replies = yield [Call(node, ["SCAN", cursor, *words], _RAW) for node, cursor in cursors.items()]
+            replies = [self._replace_error(["SCAN"], reply) if self._ignores(reply) else reply for reply in replies]
             pages = dict(zip(cursors, _check(replies), strict=True))
             cursors = {node: cursor for node, (cursor, _) in pages.items() if cursor}
             for node, (_, stored_keys) in pages.items():
@@ -412,23 +465,6 @@ def _send(parts: list[_Part]) -> Operation[None]:
         replies = yield [part.call for part in parts]
         for part, reply in zip(parts, replies, strict=True):
             part.reply = reply
-
-
-def _join(name: str, parts: list[_Part]) -> Any:
-    """Returns the reply to a command from the replies to its parts."""
-    if name == "MGET":
-        values: dict[int, Any] = {}
-        for part in parts:
-            if is_unreachable(part.reply):
-                part.reply = [None] * len(part.indexes)
-            if isinstance(part.reply, Exception):
-                return part.reply
-            values.update(zip(part.indexes, part.reply, strict=True))
-        return [values[index] for index in sorted(values)]
-    replies = [part.reply for part in parts]
-    if name not in SPLITTABLE:
-        return replies[0]
-    return _first_error(replies) or (all(replies) if name == "MSET" else sum(replies))
 
 
 def _gather(operations: list[Operation[T]]) -> Operation[list[T]]:

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, NoReturn, Protocol, TypeVar
 
 import redis
 import redis.asyncio
@@ -75,18 +75,41 @@ class _Server:
         self.breaker.record_success()
 
 
-class _Client:
+class _Commands:
+    """Replaces the commands of redis-py that bypass `execute_command`, in the adapters and in their pipelines."""
+
+    _event_dispatcher: Any = None  # Only the type annotations of redis-py's commands need this.
+
+    def register_script(self, script: Any) -> Any:
+        """Returns a function of `keys`, `args` and `client` that runs the script with `EVAL`."""
+
+        def run_script(keys: Sequence[Any] = (), args: Sequence[Any] = (), client: Any = None) -> Any:
+            target: Any = self if client is None else client
+            return target.eval(script, len(keys), *keys, *args)
+
+        return run_script
+
+    def watch(self, *names: Any) -> NoReturn:
+        """Raises `redis.DataError`. Use a script to read and write a key atomically."""
+        raise redis.DataError("cannot route WATCH: it needs a connection of its own, and its keys can move")
+
+    def unwatch(self) -> NoReturn:
+        """Raises `redis.DataError`, like `watch`."""
+        raise redis.DataError("cannot route UNWATCH: WATCH is not supported")
+
+
+class _Client(_Commands):
     """The options and servers of both adapters."""
 
     _client_class: Any
     _retry_class: Any
-    _event_dispatcher: Any = None  # Only the type annotations of redis-py's commands need this.
 
     def __init__(
         self,
         cache: _TopologySource,
         *,
         read_previous: bool = True,
+        ignore_exc: bool = False,
         hot: Callable[[Any], bool] | None = None,
         hot_ttl: int = 2,
         adopt: Callable[[Any], tuple[str, int]] | None = None,
@@ -109,7 +132,15 @@ class _Client:
         # redis-py connects lazily, so this only validates the options.
         encoder = self._client_class(**self._options).get_encoder()
         self._router = Router(
-            lambda: cache.topology, encoder, timeout_seconds, read_previous, hot, hot_ttl, adopt, self._is_down
+            lambda: cache.topology,
+            encoder,
+            timeout_seconds,
+            read_previous,
+            ignore_exc,
+            hot,
+            hot_ttl,
+            adopt,
+            self._is_down,
         )
         self._nodes: frozenset[Node] = frozenset()
         self._servers: dict[Node, _Server] = {}
@@ -118,15 +149,6 @@ class _Client:
 
     def get_encoder(self) -> Any:
         return self._router.encoder
-
-    def register_script(self, script: Any) -> Any:
-        """Returns a function of `keys`, `args` and `client` that runs the script with `EVAL`."""
-
-        def run_script(keys: Sequence[Any] = (), args: Sequence[Any] = (), client: Any = None) -> Any:
-            target: Any = self if client is None else client
-            return target.eval(script, len(keys), *keys, *args)
-
-        return run_script
 
     def _server(self, node: Node) -> _Server:
         if server := self._servers.get(node):
@@ -162,6 +184,7 @@ class RedisClient(_Client, CoreCommands):
     Args:
         cache: A `TopologyCache`, or another object with a `topology` property.
         read_previous: Whether a read that misses moves the value from its previous owner. Writes always do.
+        ignore_exc: Whether a failed read is a miss and a failed write returns `False`, also in a pipeline.
         hot: Returns whether a key is hot. `get` then spreads over copies on several servers.
         hot_ttl: The TTL of those copies in seconds, which bounds their staleness.
         adopt: Returns the host and port on which the application's former client stores a key.
@@ -292,10 +315,8 @@ class AsyncRedisClient(_Client, AsyncCoreCommands):  # type: ignore[misc]
         del self._tasks
 
 
-class _Pipeline:
+class _Pipeline(_Commands):
     """The queue of both pipelines."""
-
-    _event_dispatcher: Any = None
 
     def __init__(self, client: RedisClient | AsyncRedisClient, transaction: bool | None) -> None:
         self._client = client
