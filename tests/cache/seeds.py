@@ -8,8 +8,8 @@ flushes the cache during a third one, and scans it during the fourth if the serv
 
 No cache server dies while it is in the cluster, and each key has one client. The staleness that
 docs/reference/cache-protocol.md allows then comes down to one rule: a reply must follow from the key's last successful
-write or flush, or from a later write that reported an error. A miss also needs a reason: either the servers are full,
-or a request of the client to a server of the key has just failed.
+write or flush, or from a later write that reported an error. Any other miss needs a reason: either the servers are
+full, or the client's last request to a server of the key has failed.
 """
 
 import argparse
@@ -229,7 +229,8 @@ class Application(threading.Thread):
 
     def set(self, key):
         value = self.rng.randrange(10**9)
-        self.possible[key].add(value)
+        # A write that fails on the owner may still have deleted the key on the previous owner.
+        self.possible[key] |= {value, None}
         self.client.set(key, b"%d" % value)
         self.possible[key] = {value}
 
