@@ -143,7 +143,7 @@ def connect(node, **options):
 
 def start(client, *args):
     """Starts a command of a synchronous adapter. The result yields the next call to a server, and then sends it."""
-    operation, replies = client._router.execute(client._cache.topology, Command(args, {})), None
+    operation, replies = client._router.execute(Command(args, {})), None
     while True:
         try:
             calls = operation.send(replies)
@@ -401,6 +401,91 @@ def test_keys_matches_like_redis_and_lists_only_current_values(adapter, nodes, m
         assert sorted(client.keys(pattern)) == sorted(reference.keys(pattern)), pattern
 
 
+def build_exchange(first, second):
+    """Returns an overlap in which two servers have exchanged their halves of the slots."""
+    document = build_topology([first, second]).document
+    moving = []
+    for shard, other in itertools.permutations(document["shards"]):
+        move = {"range": shard["ranges"][0], "from": other["id"], "to": shard["id"]}
+        moving.append(move | {"serving": "to", "ownership": 1})
+    return Topology(document | {"moving": moving})
+
+
+def list_changes(name, a, b):
+    """Returns the topology in which values are written, and those in which another client then moves them."""
+    at_rest = build_topology([a], number=1)
+    return {
+        "overlap": [at_rest, build_topology([b], a)],
+        "exchange": [build_topology([b, a], number=1), build_exchange(a, b)],
+        "new server": [at_rest, at_rest, build_topology([b], a)],
+        "rollback": [at_rest, build_topology([b], a), build_topology([a], b, number=3)],
+        "two moves": [at_rest, at_rest, build_topology([b], a), build_topology([a], b, number=3)],
+    }[name]
+
+
+@pytest.mark.parametrize("command", ["FLUSHDB", "FLUSHALL", "KEYS", "SCAN"])
+@pytest.mark.parametrize("change", ["overlap", "exchange", "new server", "rollback", "two moves", "adoption"])
+def test_flush_and_scan_reach_values_that_move_between_any_two_requests(nodes, command, change):
+    keys, cache = [b"a", b"b"], SimpleNamespace()  # The keys are in different halves of the slots.
+    options = {"adopt": lambda key: nodes[0]} if change == "adoption" else {}
+    first, *topologies = [None, build_topology(nodes[1:2])] if options else list_changes(change, *nodes[:2])
+    client, other = (RedisClient(cache, socket_timeout=TIMEOUT, **options) for _ in range(2))
+    arguments = {"KEYS": ["*"], "SCAN": [0]}.get(command, [])
+    schedules = itertools.combinations_with_replacement(range(6), len(topologies))
+    for positions, is_reversed in itertools.product(schedules, [False, True]):
+        for node in nodes[:2]:
+            client._server(node).client.flushall()
+        if options:
+            connect(nodes[0]).mset(dict.fromkeys(keys, 1))
+        else:
+            cache.topology = first
+            other.mset(dict.fromkeys(keys, 1))
+        cache.topology = topologies[0]
+        client.exists("absent")  # The client learns of the adopted server.
+        pending = list(zip(positions, topologies, strict=True))
+        operation, replies, requests = client._router.execute(Command([command, *arguments], {})), None, 0
+        with pytest.raises(StopIteration) as stop:
+            while calls := operation.send(replies):
+                results = {}
+                for call in sorted(calls, key=lambda call: call.node, reverse=is_reversed):
+                    while pending and pending[0][0] == requests:
+                        cache.topology = pending.pop(0)[1]
+                        other.mget(keys)
+                    results[call.node] = client._send(call.node, [call])
+                    requests += 1
+                replies = [results[call.node] for call in calls]
+        if arguments:
+            assert sorted(stop.value.value if command == "KEYS" else stop.value.value[1]) == keys, positions
+        else:
+            assert other.mget(keys) == [None, None], positions
+
+
+@pytest.mark.parametrize("pause_before", [["MULTI", "DUMP", "PTTL", "EXEC"], ["RESTORE"], ["DEL"]], ids=str)
+def test_stalled_mover_does_not_undo_a_flush(adapter, move, pause_before):
+    move.old.set("1:k", 41)
+    steps = start(RedisClient(SimpleNamespace(topology=move.topology), socket_timeout=TIMEOUT), "GET", "k")
+    assert pause_before in steps
+    assert adapter(move.topology).flushdb()
+    finish(steps)
+    assert (move.old.dbsize(), move.new.dbsize()) == (0, 0)
+
+
+def test_scan_ends_while_further_slots_keep_moving(nodes, round_trips):
+    class Rollout:
+        @property
+        def topology(self):
+            last = len(round_trips)
+            return Topology(build_topology(nodes[:1]).document | {"ownership": [[0, last, 3], [last + 1, 16383, 2]]})
+
+    assert RedisClient(Rollout(), socket_timeout=TIMEOUT).keys() == []
+    assert len(round_trips) == 2
+
+
+def test_scan_at_rest_has_one_pass(adapter, nodes, round_trips):
+    assert adapter(build_topology(nodes)).keys() == []
+    assert sorted(round_trips) == sorted(nodes)
+
+
 def test_command_tables_agree_with_the_server(redis_8):
     server = connect(redis_8, protocol=2, decode_responses=True)
     server.response_callbacks.clear()
@@ -416,8 +501,9 @@ def test_command_tables_agree_with_the_server(redis_8):
         assert keys == server.execute_command("COMMAND", "GETKEYS", *name.split(), *args[1:]), name
 
 
-def test_unroutable_commands_send_nothing(adapter, nodes, round_trips):
-    client = adapter(build_topology(nodes))
+@pytest.mark.parametrize("ignore_exc", [False, True])
+def test_unroutable_commands_send_nothing(adapter, nodes, round_trips, ignore_exc):
+    client = adapter(build_topology(nodes), ignore_exc=ignore_exc)
     for message, command in [
         ("RENAME: its keys are in different slots", lambda: client.rename("a", "b")),
         ("MSETNX: its keys are in different slots", lambda: client.msetnx({"a": 1, "b": 2})),
@@ -426,6 +512,10 @@ def test_unroutable_commands_send_nothing(adapter, nodes, round_trips):
         ("cannot route SORT", lambda: client.sort("a", by="weight:*")),
         ("cannot route DBSIZE", client.dbsize),
         ("cannot route WATCH", client.pipeline().execute_command("WATCH", "a").execute),
+        ("cannot route WATCH", lambda: client.pipeline().watch("a")),
+        ("cannot route WATCH", lambda: client.watch("a")),
+        ("cannot route UNWATCH", client.pipeline().unwatch),
+        ("cannot route UNWATCH", client.unwatch),
         ("transaction: its keys are in different slots", client.pipeline(True).incr("a").incr("b").execute),
         ("NoneType", lambda: client.mset({"a": 1, "b": None})),
     ]:
@@ -486,6 +576,7 @@ def test_registered_script_runs_on_the_owner(move):
     move.old.set("1:k", 40)
     assert increment(["k"], [2]) == 42
     assert increment(["k"], [2], client=client.pipeline()).execute() == [44]
+    assert client.pipeline().register_script("return redis.call('GET', KEYS[1])")(["k"]).execute() == [b"44"]
 
 
 @pytest.mark.parametrize("number", [0, 2], ids=["plain", "numbered"])
@@ -637,6 +728,94 @@ def test_dead_previous_owner_is_a_miss_but_fails_a_write(adapter, nodes):
     with pytest.raises(redis.ConnectionError):
         client.delete("k")
     assert connect(nodes[0]).dbsize() == 0
+
+
+@pytest.mark.parametrize("ignore_exc", [False, True])
+def test_no_write_succeeds_while_the_previous_owner_stalls(adapter, shared_fleet, nodes, move, monkeypatch, ignore_exc):
+    monkeypatch.setattr("slotkeeper._breaker.DELAY_MIN_SECONDS", 3600)
+    client = adapter(move.topology, socket_timeout=1, ignore_exc=ignore_exc)
+    move.old.mset({"1:replaced": 1, "1:deleted": 1, "1:counter": 1, "1:idle": 1})
+    writes = [
+        lambda: client.set("replaced", 2),
+        lambda: client.mset({"replaced": 2}),
+        lambda: client.pipeline().set("replaced", 2).execute()[0],
+        lambda: client.delete("deleted"),
+        lambda: client.unlink("deleted"),
+        lambda: client.incr("counter"),
+        lambda: client.expire("counter", 0),
+    ]
+    with shared_fleet.servers[nodes[0]].stopped():
+        assert client.get("idle") is None
+        for write in writes:
+            if ignore_exc:
+                assert write() is False
+            else:
+                with pytest.raises(redis.ConnectionError):
+                    write()
+    monkeypatch.setattr("slotkeeper._breaker.Breaker.allow", lambda _: True)
+    assert client.mget("idle", "counter") == [b"1", b"1"]
+    assert (client.set("replaced", 3), client.delete("deleted")) == (True, 1)
+    move.new.flushall()  # An eviction must not uncover an old value.
+    assert client.mget("replaced", "deleted") == [None, None]
+
+
+@pytest.mark.parametrize("options", [{}, {"protocol": 2}, {"protocol": 3, "decode_responses": True}], ids=str)
+def test_ignore_exc_makes_a_failed_read_return_what_redis_returns_for_a_missing_key(redis_8, options):
+    reads = {
+        (): """ARCOUNT ARLEN ARNEXT BITCOUNT DIGEST DUMP EXISTS EXPIRETIME GET HGETALL HKEYS HLEN HRANDFIELD HVALS LLEN
+            MGET PEXPIRETIME PFCOUNT PTTL SCARD SDIFF SINTER SMEMBERS SRANDMEMBER STRLEN SUNION TOUCH TTL TYPE XLEN
+            ZCARD ZRANDMEMBER MEMORY_USAGE""",
+        (0,): "ARGET BITPOS GETBIT HEXISTS HGET HSCAN HSTRLEN LINDEX LPOS SISMEMBER SSCAN ZRANK ZREVRANK ZSCAN ZSCORE",
+        (1,): "ARLASTITEMS BITPOS HRANDFIELD SRANDMEMBER ZRANDMEMBER",
+        (0, 1): """ARMGET ARSCAN GEODIST GEOHASH GEOPOS GETRANGE HMGET LRANGE MGET SMISMEMBER SUBSTR XRANGE XREVRANGE
+            ZCOUNT ZMSCORE ZRANGE ZRANGEBYSCORE ZREVRANGE ZREVRANGEBYSCORE ARGETRANGE""",
+        ("-", "+"): "ZLEXCOUNT ZRANGEBYLEX ZREVRANGEBYLEX",
+        ("FIELDS", 2, "a", "b"): "HEXPIRETIME HPEXPIRETIME HPTTL HTTL",
+        ("a", "COUNT", 2): "LPOS",
+        ("GET", "u8", 0): "BITFIELD_RO",
+        (0, 1, "EXACT", "a"): "ARGREP",
+        (0, 1, "SUM"): "AROP",
+        ("{k}other",): "LCS",
+    }
+    commands = [[name.replace("_U", " U"), "k", *rest] for rest, names in reads.items() for name in names.split()]
+    commands += [[name, 1, "k"] for name in "SINTERCARD ZDIFF ZINTER ZINTERCARD ZUNION".split()]
+    server = connect(redis_8, **options)
+    server.flushall()
+    dead = SimpleNamespace(topology=build_topology([Node("127.0.0.1", free_port())]))
+    client = RedisClient(dead, ignore_exc=True, **options)
+    results = {str(command): client.execute_command(*command) for command in commands}
+    assert results == {str(command): server.execute_command(*command) for command in commands}
+    area = {"longitude": 0, "latitude": 0, "radius": 1}
+    assert client.geosearch("k", **area) == server.geosearch("k", **area)
+    # Redis answers the others with an error if the key is missing.
+    untested = _redis_commands.READS - {command[0] for command in commands} - {"GEOSEARCH"}
+    assert {name.split()[0] for name in untested} == {"ARINFO", "XINFO", "XPENDING"}
+
+
+def test_ignore_exc_keeps_the_results_of_the_other_servers(adapter, nodes):
+    client = adapter(build_topology([Node("127.0.0.1", free_port()), nodes[0]]), ignore_exc=True, hot=bool)
+    lost, kept = "b", "a"
+    assert client.mset({lost: 1, kept: 1}) is client.set(lost, 1) is client.incr(lost) is client.ping() is False
+    assert (client.get(lost), client.get(kept), client.mget(lost, kept)) == (None, b"1", [None, b"1"])
+    assert (client.exists(lost, kept), client.keys(), list(client.scan_iter())) == (1, [b"a"], [b"a"])
+    assert client.pipeline().incr(lost).hgetall(lost).incr(kept).execute() == [False, {}, 2]
+    assert client.pipeline(transaction=True).incr(lost).get(lost).execute() == [False, None]
+    assert (client.delete(lost, kept) is False, client.exists(kept)) == (True, 0)
+    assert (client.set(kept, 1), client.flushdb(), client.exists(kept)) == (True, False, 0)
+
+
+def test_ignore_exc_hides_a_rejected_write_but_not_a_missing_script(adapter, nodes):
+    client = adapter(build_topology(nodes), ignore_exc=True, **create_user(nodes, "~* +@all -set"))
+    assert client.set("k", 1) is False
+    with pytest.raises(redis.exceptions.NoScriptError):
+        client.evalsha("0" * 40, 1, "k")
+
+
+def test_ignore_exc_hides_an_unassigned_slot(adapter, nodes):
+    unassigned = Topology(build_topology(nodes).document | {"shards": [], "unassigned": [[0, 16383]]})
+    client = adapter(unassigned, ignore_exc=True)
+    assert (client.get("k"), client.mget("a", "b"), client.set("k", 1)) == (None, [None, None], False)
+    assert client.pipeline().get("k").set("k", 1).execute() == [None, False]
 
 
 def test_returning_slot_has_no_old_values(adapter, nodes):
