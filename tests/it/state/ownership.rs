@@ -82,6 +82,7 @@ impl Controller {
             (1, _) => format!("change main drain {node} lost"),
             (2 | 3, _) => format!("change main undrain {node}"),
             (4, _) => format!("health main {node} {}", ["healthy", "unhealthy", "recovering"].choose(rng).unwrap()),
+            (5, _) if rng.random() => format!("end-overlaps main {shard}"),
             (5, _) => "expire".to_owned(),
             (6, _) if rng.random_ratio(1, 4) => format!("configure main hash_tags={}", rng.random::<bool>()),
             (7..10, Some(members)) if !members.replicas.is_empty() => {
@@ -196,6 +197,23 @@ fn failover_ends_only_the_overlaps_of_the_lost_node() {
     controller.seconds += 60;
     controller.run(&["expire"]);
     assert_eq!(controller.overlaps(), [""; 0]);
+}
+
+#[test]
+fn overlap_outlasts_failed_probes_and_does_not_resume_once_it_has_ended() {
+    let mut controller = Controller::new(&[
+        "create main approvals=0 overlap=60000 probe=tcp",
+        "change main import a=0-15 b=16-16383 c=",
+        "plan main p-1 a>c:0-7 b>c:16-23",
+        "start main p-1",
+        "begin main p-1 1,2",
+        "health main node-a unhealthy",
+    ]);
+    assert_eq!(controller.overlaps(), ["0-7 a>c", "16-23 b>c"]);
+    controller.run(&["end-overlaps main a"]);
+    assert_eq!(controller.overlaps(), ["16-23 b>c"]);
+    controller.run(&["health main node-a healthy"]);
+    assert_eq!(controller.overlaps(), ["16-23 b>c"]);
 }
 
 #[test]

@@ -76,7 +76,7 @@ pub fn command(state: &State, line: &str, at: Instant) -> Command {
     let words = Words::of(line);
     let system = matches!(
         words.word(0),
-        "block" | "complete" | "observe" | "migrations" | "expire" | "health" | "eject" | "readmit"
+        "block" | "complete" | "observe" | "migrations" | "expire" | "health" | "eject" | "readmit" | "end-overlaps"
     );
     let by = words.get::<String>("by").map_or_else(
         || if system { Actor::system("executor") } else { actor("root", Role::Admin) },
@@ -191,6 +191,7 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         "migrations" => Op::ObserveMigrations { cluster: name(), migrations: parse_migrations(&words.bare[2..]) },
         "addresses" => Op::ObserveAddresses { cluster: name(), addresses: observed_addresses(&words.bare[2..]) },
         "expire" => Op::Expire,
+        "end-overlaps" => Op::EndOverlaps { cluster: name(), shard: id(words.word(2)) },
         "token" => Op::CreateToken {
             id: id(words.word(1)),
             name: id(words.word(2)),
