@@ -207,7 +207,7 @@ fn gated() -> (Scripted, Arc<Semaphore>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cache_completes_in_batches() {
+async fn cache_begins_all_moves_in_one_entry() {
     let fixture = Fixture::start(Arc::new(TableOnly), 16, |_| {}).await;
     fixture.until_rollout(PlanState::Done).await;
     let cluster = fixture.cluster();
@@ -215,8 +215,8 @@ async fn cache_completes_in_batches() {
     assert_eq!(cluster.plans[&id::<PlanId>("p-1")].state, PlanState::Done);
     assert_eq!((cluster.active.clone(), cluster.moving.len()), (None, 0));
     let begun = fixture.committed(true);
-    // A Raft entry holds at most 64 of the 160 slots, which is four actions.
-    assert_eq!(begun.iter().map(|(_, actions)| actions.len()).collect::<Vec<_>>(), [4, 4, 2]);
+    // Each entry publishes a topology.
+    assert_eq!(begun.iter().map(|(_, actions)| actions.len()).collect::<Vec<_>>(), [10]);
     assert_eq!(fixture.committed(false), []);
 }
 
