@@ -82,7 +82,7 @@ def test_first_plan_assigns_all_slots_in_one_epoch(fleet):
     cluster = fleet.cli("cluster", "show")
     assert (cluster["unassigned"], cluster["epoch"]) == (0, epoch + 1)
     eventually(lambda: fleet.has_succeeded(plan))
-    assert fleet.cli("rollout", "show", plan)["progress"]["actions_total"] == 18
+    assert fleet.cli("rollout", "show", plan)["progress"]["actions_total"] == 3
 
 
 def test_plan_with_a_lost_node_still_paces_its_moves(fleet):

@@ -220,17 +220,23 @@ def test_rollout_does_not_wait_for_the_overlap_of_a_dead_source(fleet):
     assert not has_overlap(fleet, cache)
 
 
-def test_snapshot_of_a_source_that_restarts_between_two_probes_is_not_moved(fleet):
+@pytest.mark.parametrize("is_controller_down", [False, True])
+def test_snapshot_of_a_source_that_restarts_between_two_probes_is_not_moved(fleet, is_controller_down):
     source, plan, cache, client = begin_replacement(fleet, "redis")
-    fleet.configure("--probe-failures=100")
+    # The source cannot fail three probes in a row during its restart.
+    fleet.configure("--probe-interval=2s")
     key = next(key for key in VALUES if cache.topology.previous_node(cache.topology.slot_of(key)) == source)
     with connect(source, "redis") as server:
         server.save()
     client.delete(key)
     # A server reports its uptime in whole seconds.
     time.sleep(3)
+    if is_controller_down:
+        fleet.members[0].kill()
     fleet.servers[source].kill()
     restart(fleet, source)
+    if is_controller_down:
+        fleet.members[0].start()
     eventually(lambda: fleet.has_succeeded(plan))
     assert not has_overlap(fleet, cache)
     assert client.get(key) is None
@@ -240,8 +246,9 @@ def test_snapshot_of_a_source_that_restarts_between_two_probes_is_not_moved(flee
 @pytest.mark.parametrize("probe", ["memcached", "tcp"])
 @pytest.mark.parametrize("plain_keys", ["false", "true"])
 def test_plan_says_which_values_are_kept(fleet, plain_keys, probe, overlap):
-    options = [f"--plain-keys={plain_keys}", f"--probe={probe}", f"--overlap={overlap}", *FAST_MOVES]
-    _, cache = start(fleet, *options)
+    _, cache = start(fleet, f"--plain-keys={plain_keys}", f"--overlap={overlap}", *FAST_MOVES)
+    fleet.configure(f"--probe={probe}")
+    fleet.catch_up(cache)
     client = fleet.enter_context(closing(MemcachedClient(cache, timeout=TIMEOUT, default_noreply=False)))
     client.set_many(VALUES)
     added = fleet.start_server("memcached")

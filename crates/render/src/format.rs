@@ -113,7 +113,7 @@ pub const fn describe_keys(driver: DriverKind, migrates_keys: bool) -> &'static 
         DriverKind::Redis => "keys are migrated with their slots",
         DriverKind::Manual => "keys are migrated by an external mover",
         DriverKind::None => "only the slot table changes",
-        DriverKind::Cache if migrates_keys => "the controller moves and copies the values",
+        DriverKind::Cache if migrates_keys => "the controller moves the values, and a full target evicts others",
         DriverKind::Cache => "the controller does not move or copy all values",
     }
 }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use slotkeeper_core::domain::{Address, ClusterName, Node, NodeId, ShardId};
+use slotkeeper_core::domain::{Address, ClusterName, Instant as WallTime, Node, NodeId, ShardId};
 use slotkeeper_driver::health::{ProbeError, Prober};
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -46,8 +46,10 @@ pub struct HealthChecker {
     /// Unhealthy nodes for which this leader has proposed a failover. If that plan needs a person's approval, it is
     /// proposed only once per outage.
     proposed_failovers: BTreeSet<NodeId>,
-    /// When this leader first saw each of the present overlaps, by their previous owner.
-    previous_owners: BTreeMap<ShardId, Instant>,
+    /// The previous owners of the present overlaps, each with a time before the start of its overlap.
+    previous_owners: BTreeMap<ShardId, WallTime>,
+    /// When this leader last updated `previous_owners`, or 0 before its first round.
+    overlaps_listed_at: WallTime,
 }
 
 impl HealthChecker {
@@ -62,6 +64,7 @@ impl HealthChecker {
             tracker: HealthTracker::default(),
             proposed_failovers: BTreeSet::new(),
             previous_owners: BTreeMap::new(),
+            overlaps_listed_at: WallTime(0),
         }
     }
 

@@ -5,10 +5,10 @@
 //! empty, or has loaded a snapshot with values that clients have deleted since.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use slotkeeper_core::domain::{Address, HealthStatus, Node};
-use tokio::time::Instant;
+use slotkeeper_core::domain::{Address, HealthStatus, Instant, Node};
 use tracing::warn;
 
 use super::{BATCH_SIZE, HealthChecker};
@@ -19,13 +19,16 @@ pub const STALL_MS_MAX: u64 = 30_000;
 
 impl HealthChecker {
     pub(super) async fn check_previous_owners(&mut self) -> Result<(), ControlError> {
+        let now = self.controller.now();
         let cluster = self.controller.cluster(&self.cluster)?;
         if !cluster.driver.capabilities().caches_values {
             return Ok(());
         }
+        let began_after = self.overlaps_listed_at.max(find_earliest_overlap(&cluster, now));
+        self.overlaps_listed_at = now;
         let mut owners = BTreeMap::new();
         for moving in cluster.published_moves() {
-            let since = self.previous_owners.get(&moving.from).copied().unwrap_or_else(Instant::now);
+            let since = self.previous_owners.get(&moving.from).copied().unwrap_or(began_after);
             owners.insert(moving.from, since);
         }
         self.previous_owners = owners;
@@ -46,7 +49,7 @@ impl HealthChecker {
         Ok(())
     }
 
-    /// Returns why clients must stop using `node`, whose overlap has begun at `since`.
+    /// Returns why clients must stop using `node`, whose overlap has begun after `since`.
     async fn find_failure(&self, cluster: &Cluster, node: &Node, since: Instant) -> Option<&'static str> {
         let policy = &cluster.policy.health;
         let health = cluster.health.get(&node.id)?;
@@ -62,7 +65,10 @@ impl HealthChecker {
             return None;
         }
         let has_restarted = match self.prober.find_access(policy, node).await {
-            Ok(access) => access.has_restarted(&Address::from(node), since.elapsed()).await.ok(),
+            Ok(access) => {
+                let period = Duration::from_millis(self.controller.now().since_ms(since));
+                access.has_restarted(&Address::from(node), period).await.ok()
+            }
             Err(_) => None,
         };
         match has_restarted {
@@ -71,4 +77,18 @@ impl HealthChecker {
             Some(false) | None => None,
         }
     }
+}
+
+/// Returns the earliest time at which one of the present overlaps can have begun. A new leader must also notice the
+/// restarts before its election.
+fn find_earliest_overlap(cluster: &Cluster, now: Instant) -> Instant {
+    let mut earliest = now;
+    for record in cluster.plans.values() {
+        let Some(rollout) = &record.rollout else { continue };
+        let is_over = rollout.ended_at.is_some_and(|end| now.since_ms(end) > record.plan.limits.overlap_ms);
+        if !is_over {
+            earliest = earliest.min(rollout.started_at);
+        }
+    }
+    earliest
 }

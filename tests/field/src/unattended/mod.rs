@@ -160,10 +160,9 @@ impl Seed {
         });
         // A member that has exited explains any other failure.
         let result = self.members.check_running().and(result).and_then(|()| {
-            // Only the leader knew which keys a crashed target had not yet replicated.
-            if fault.leader_death.is_some() && incident.crashed_shard.is_some() {
-                self.rollout.accept_possible_loss()?;
-            }
+            // The rollout can report the previous incident late.
+            self.rollout.may_suspect_loss =
+                incident.may_hide_loss() || self.incidents.last().is_some_and(Incident::may_hide_loss);
             self.rollout.wait_until_unblocked()
         });
         incident.is_healed = result.is_ok();
@@ -195,6 +194,12 @@ impl Incident {
             healing_time: None,
             is_healed: false,
         }
+    }
+
+    /// Whether the rollout may be unable to tell if a crashed target has lost keys. Only the leader knew which keys the
+    /// target had not yet replicated. A target that restarts as the primary replaces the keys of its replicas.
+    const fn may_hide_loss(&self) -> bool {
+        self.crashed_shard.is_some() && (self.fault.leader_death.is_some() || !self.has_failover)
     }
 
     /// Causes the outage in one of `shards`, and waits until the cluster is whole.

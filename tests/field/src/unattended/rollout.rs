@@ -26,6 +26,8 @@ pub struct Rollout {
     href: String,
     /// How long the rollout takes without faults.
     duration: Duration,
+    /// Whether the rollout may stop because it cannot exclude a loss of keys. A person then resumes it.
+    pub may_suspect_loss: bool,
 }
 
 impl Rollout {
@@ -41,7 +43,8 @@ impl Rollout {
         let mut call = build_call(deployment, request, RestStyle::default());
         call.body.get_or_insert_default()["limits"] = json!({"slots_per_second": slots_per_second});
         let plan = &author.send(&call)?.into_success()?["plan"];
-        Ok(Self { request: read_text(plan, "id")?, href: read_text(plan, "href")?, author, duration })
+        let request = read_text(plan, "id")?;
+        Ok(Self { request, href: read_text(plan, "href")?, author, duration, may_suspect_loss: false })
     }
 
     /// Waits until slots have moved. Redis would not fail over a new primary that has none.
@@ -60,6 +63,9 @@ impl Rollout {
     pub fn wait_until_unblocked(&self) -> Result<Value> {
         retry_every(POLL_INTERVAL, BLOCK_TIMEOUT, || {
             let outcome = self.read_outcome()?;
+            if self.may_suspect_loss && is_stuck(&outcome) {
+                self.accept_possible_loss()?;
+            }
             let cause = &outcome["waiting_for"];
             ensure!(!is_stuck(&outcome), "the rollout stays blocked for a person: {cause}");
             Ok(outcome)
@@ -67,7 +73,7 @@ impl Rollout {
     }
 
     /// Resumes the rollout if it is blocked because a loss of keys cannot be excluded.
-    pub fn accept_possible_loss(&self) -> Result<()> {
+    fn accept_possible_loss(&self) -> Result<()> {
         let path = read_text(&self.read_outcome()?["plan"], "href")? + "/rollout";
         let rollout = wait(TIMEOUT, || self.author.get(&path))?;
         if rollout["state_reason"] == "blocked" && rollout["cause"]["code"] == "possible-data-loss" {
