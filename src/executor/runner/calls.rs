@@ -106,7 +106,10 @@ impl RolloutRunner {
         let cause = |code| error.reason().to_cause(code).for_action(id);
         let message = match error {
             // A node that has just come back at a new address needs time to rejoin, so these attempts do not count.
-            DriverError::Retry(_) | DriverError::Failed(_) | DriverError::Incomplete(_) if self.is_rejoining() => {
+            // The end of an outage does not wait for them.
+            DriverError::Retry(_) | DriverError::Failed(_) | DriverError::Incomplete(_)
+                if self.is_rejoining() && !local.yields_to_outage =>
+            {
                 local.retry_at(id, self.now_ms() + REJOIN_RETRY_MS);
                 "action failed after an address change; retrying"
             }
@@ -127,7 +130,8 @@ impl RolloutRunner {
             }
             // The servers are as they were before the action, so the other actions can continue.
             DriverError::Failed(_) => {
-                let may_pass = local.must_yield && local.stop_signals.get(&id).is_some_and(StopSignal::is_requested);
+                let was_stopped = local.must_yield && local.stop_signals.get(&id).is_some_and(StopSignal::is_requested);
+                let may_pass = was_stopped || self.is_rejoining();
                 local.failed.insert(id, Cause { may_pass, ..cause(CauseCode::ActionFailed) });
                 "action failed"
             }
