@@ -47,6 +47,7 @@ fn list_separates_copies_and_primaries_that_share_a_host() {
 #[test]
 fn new_cluster_that_cannot_survive_a_zone_gets_a_warning() {
     let user = User::with_empty_servers(6, &options(Flavor::Redis7));
+    user.cluster.skip_final_check("dry runs create no cluster");
     let names: Vec<String> = (0..6).map(|index| user.address(index)).collect();
     let mut file = String::new();
     for shard in names.chunks(2) {
