@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionId, ActionKind, ActionState, Activity, Actor, Address, Cause, ClusterId, ClusterName, Digest,
+    Ack, ActionId, ActionKind, ActionState, Activity, Actor, Address, Cause, CauseCode, ClusterId, ClusterName, Digest,
     DriverKind, Epoch, Generation, Grants, HealthStatus, Instant, Maintenance, Moving, Node, NodeId, NodeState, Plan,
     PlanId, PlanNode, PlanState, PlanVerb, Policy, Principal, PrincipalId, Rollout, Shard, ShardId, SharedMap,
     Shortfall, SlotTable, TokenId, Version, Window,
@@ -637,6 +637,13 @@ impl PlanRecord {
     #[must_use]
     pub const fn is_open(&self) -> bool {
         self.state.is_open()
+    }
+
+    /// Whether the rollout is blocked because its remaining actions would do more than was approved.
+    #[must_use]
+    pub fn is_blocked_by_new_risk(&self) -> bool {
+        let cause = self.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref());
+        self.state_without_interruption().is_blocked() && cause.is_some_and(|cause| cause.code == CauseCode::NewRisk)
     }
 
     /// Whether the rollout has succeeded, and the leader has yet to verify the result.

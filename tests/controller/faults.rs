@@ -629,6 +629,17 @@ pub const FIXED_FAULTS: &[Fault] = &[
             01:02:54 stop for_s=60 power=refusing returns=moved server=4
         "#,
     },
+    // A running rollout erases a replica although the shard's other one has left meanwhile.
+    Fault {
+        violation: "last-replica-erased-without-acknowledgement",
+        timeline: r#"
+            approvals=0 driver=redis healing=propose replicas=1 review_s=2 shards=3
+            00:01:01 request by=ann name=r5 body={"drain":["10.0.0.1:6379"],"keep":true,"start":true}
+            00:01:02 copies speed=failing
+            00:01:40 request by=bob name=r19 body={"add":[{"address":"10.0.0.14:6379","replica_of":"10.0.0.4:6379"}],"drain":["10.0.0.4:6379"],"start":true}
+            00:01:54 remove-replica server=1
+        "#,
+    },
     // An outage waits for an action that waits for its retry.
     Fault {
         violation: "outage-waits:request",

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::{Attempt, ChangeResult, Commit, immediate, relate, replace};
 use crate::controller::planning::task::Task;
-use crate::controller::{Cluster, ControlError, Op, PlanRecord};
+use crate::controller::{Cluster, ControlError, Op, PlanRecord, Previous};
 
 impl Attempt<'_> {
     /// Plans the request for `snapshot`, the state of the cluster that this attempt has read.
@@ -17,7 +17,9 @@ impl Attempt<'_> {
         let request = &self.submission.request;
         let mut cluster = Arc::clone(snapshot);
         self.caller.check_precondition(&cluster)?;
-        if let Some(running) = snapshot.list_rollouts().find(|running| *running.request == *request) {
+        // An interrupted rollout waits for the verdict that asks for a follow-up, so it cannot stand in for that.
+        let is_follow_up = matches!(self.submission.previous, Some(Previous::Finished(_)));
+        if !is_follow_up && let Some(running) = snapshot.list_rollouts().find(|running| *running.request == *request) {
             return self.repeat_running(snapshot, running).await;
         }
         // The controller of `apply --seed` may have no record of an earlier run that was killed, so it looks for that

@@ -355,7 +355,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::ReportElection { failover, .. } => election::record(cluster, context, failover),
         Op::ReportRunIds { run_ids, .. } => Ok(restarts::report_run_ids(cluster, context, run_ids)),
         Op::ReportHealth { reports, .. } => health::report_health(cluster, context, reports),
-        Op::ReportProblems { found, ended, .. } => Ok(problems::report_problems(cluster, context, found, ended)),
+        Op::ReportProblems { found, ended, .. } => problems::report_problems(cluster, context, found, ended),
         Op::Eject { nodes, proposal, .. } => failover::eject(cluster, context, nodes, proposal.as_ref()),
         Op::Readmit { nodes, proposal, .. } => failover::readmit(cluster, context, nodes, proposal),
         Op::ReturnReplicas { .. } => Ok(restarts::return_replicas(cluster)),

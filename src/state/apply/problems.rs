@@ -3,9 +3,9 @@
 //! The leader can propose a plan to end a problem. If a person rejects or stops that plan, the problem is marked as
 //! *declined*, and the leader does not propose the plan again.
 
-use slotkeeper_core::domain::{Check, HealthStatus, NodeState, PlanId};
+use slotkeeper_core::domain::{Check, HealthStatus, NodeState, PlanId, Rejection};
 
-use super::{Context, Outcome};
+use super::{Context, Outcome, rollout};
 use crate::state::{AuditEvent, Cluster, Edit, LastingProblem, PROBLEMS_MAX, ProblemSubject};
 
 const OBSTACLE_CHARS_MAX: usize = 500;
@@ -17,7 +17,7 @@ pub(super) fn report_problems(
     context: &Context<'_>,
     found: &[(ProblemSubject, Check)],
     ended: &[ProblemSubject],
-) -> Outcome {
+) -> Result<Outcome, Rejection> {
     let mut audit = Vec::new();
     for problem in cluster.problems.extract_if(.., |problem| ended.contains(&problem.subject)) {
         audit.push(AuditEvent::ProblemEnded { finding: problem.first_text });
@@ -50,7 +50,16 @@ pub(super) fn report_problems(
         }
     }
     raise_urgency(cluster);
-    Outcome { audit, ..Outcome::default() }
+    let mut outcome = Outcome { audit, ..Outcome::default() };
+    // The absence of a node can make another the last replica of its shard.
+    if let Some(active) = cluster.active.clone() {
+        if cluster.plans[&active].is_blocked_by_new_risk() {
+            outcome.append(rollout::retry(cluster, context, &active)?);
+        } else {
+            outcome.audit.extend(rollout::stop_for_new_risk(cluster, &active)?);
+        }
+    }
+    Ok(outcome)
 }
 
 /// A waiting switchover ends an outage once the primary that it replaces is down.

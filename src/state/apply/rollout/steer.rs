@@ -169,9 +169,7 @@ pub(in crate::state::apply) fn retry(
     }
     // An urgent plan can have given the shard another replica.
     let record = &cluster.plans[id];
-    let is_risk_gone = state.is_blocked()
-        && rollout.cause.as_ref().is_some_and(|cause| cause.code == CauseCode::NewRisk)
-        && cluster.list_new_exposures(record, &record.acks).is_empty();
+    let is_risk_gone = record.is_blocked_by_new_risk() && cluster.list_new_exposures(record, &record.acks).is_empty();
     if is_risk_gone || resumes_by_itself(state, rollout) {
         return steer(cluster, context, id, SteerVerb::Resume, &BTreeSet::new());
     }
