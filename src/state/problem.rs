@@ -63,7 +63,8 @@ impl Cluster {
     #[must_use]
     pub fn is_absent(&self, node: &NodeId) -> bool {
         let subject = ProblemSubject::Node(node.clone());
-        self.problems.iter().any(|problem| problem.subject == subject && problem.is_absence())
+        let Some(problem) = self.problems.iter().find(|problem| problem.subject == subject) else { return false };
+        problem.is_absence() || problem.finding.name == FindingCode::MissingNode
     }
 
     /// Returns whether `problem` is that a node which serves slots is gone.

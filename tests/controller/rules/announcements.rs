@@ -185,7 +185,7 @@ impl Announcements {
             trouble = match link {
                 _ if has_maintenance => return None,
                 // A person has taken the node out of service.
-                _ if replica.state != "active" && !is_running => continue,
+                None | Some(Link::Copying { .. }) if replica.state != "active" => continue,
                 Some(link) if link == Link::Up || world.setup.driver != DriverName::Redis => {
                     self.replicated.insert(shard.id.clone());
                     return None;
