@@ -30,7 +30,7 @@ help:
 	@scripts/list-targets 'Long tests with random changes and faults' simulate test-field test-repair proof soak \
 	  soak-members soak-simulation
 	@scripts/list-targets 'Benchmarks' bench bench-migration bench-cache bench-fanout bench-maintenance bench-large \
-	  bench-polling bench-console bench-python bench-hung-node
+	  bench-polling bench-console bench-python bench-hung-node bench-lost-shard
 	@scripts/list-targets 'Regenerate files' bless recording screenshots
 
 .PHONY: build
@@ -294,6 +294,13 @@ bench-fanout: python-client ## Compare serving topologies with Nchan, and put 45
 	SLOTKEEPER="$(abspath $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/slotkeeper))" \
 	  PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python benches/fanout $(ARGS)
 
+.PHONY: bench-lost-shard
+bench-lost-shard: redis-server ## Compare the outage of a dead shard with that of `redis-cli --cluster fix` (as root)
+	@scripts/install-deps network
+	$(if $(BINARY),,cargo build $(CARGO_FLAGS) --release)
+	SLOTKEEPER="$(abspath $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/slotkeeper))" \
+	  unshare --net benches/lost_shard.py
+
 .PHONY: bench-maintenance
 bench-maintenance: redis-server ## Compare the write pauses of `maintenance roll` with those of plain restarts
 	cargo bench $(CARGO_FLAGS) --bench maintenance
@@ -310,7 +317,7 @@ fmt-check:
 
 .PHONY: lint-python
 lint-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo deploy benches/python_*.py \
-  benches/cache_values.py benches/migration benches/fanout examples tests/cache tests/service
+  benches/cache_values.py benches/lost_shard.py benches/migration benches/fanout examples tests/cache tests/service
 lint-python: python-client
 	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)

@@ -640,6 +640,16 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:01:54 remove-replica server=1
         "#,
     },
+    // The leader leaves an outage to an unrelated urgent plan, which cannot start because of that outage.
+    Fault {
+        violation: "problem-gets-no-plan:other-node",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=0 review_s=20 shards=3
+            00:01:01 request by=bob name=r1 body={"add":[{"address":"10.0.0.5:6379","replica_of":"10.0.0.2:6379"}],"start":true}
+            00:01:10 stop for_s=2 power=refusing returns=empty server=3
+            00:12:00 wait
+        "#,
+    },
     // An outage waits for an action that waits for its retry.
     Fault {
         violation: "outage-waits:request",

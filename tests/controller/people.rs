@@ -219,8 +219,12 @@ impl World {
             journal().requests.iter().find(|request| request.name == name).map(|sent| sent.nodes.clone());
         let text = body.to_string();
         let mut named = nodes_at_first.iter().flatten().filter(|node| text.contains(&node.address));
-        let has_new_meaning =
-            named.any(|old| nodes_before.iter().any(|new| new.address == old.address && new.id != old.id));
+        let mut newcomers =
+            nodes_before.iter().filter(|new| nodes_at_first.iter().flatten().all(|old| old.id != new.id));
+        let drained = body["drain"].to_string();
+        let has_new_meaning = named
+            .any(|old| nodes_before.iter().any(|new| new.address == old.address && new.id != old.id))
+            || newcomers.any(|new| drained.contains(&new.address));
         let running: Vec<String> = self
             .records()
             .list_unfinished()

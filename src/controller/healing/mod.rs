@@ -308,9 +308,11 @@ fn awaits_other_node(cluster: &Cluster, problem: &LastingProblem) -> bool {
     is_replaced(problem) && cluster.problems.iter().any(|other| other.is_absence() && !is_replaced(other))
 }
 
-/// Returns whether the remedy of `problem` goes before the plan of `record`, which could wait long for a full copy.
+/// Returns whether the remedy of `problem` goes before the plan of `record`. That plan could wait long for a full copy,
+/// or be unable to start because of the outage.
 fn is_passed_for(cluster: &Cluster, record: &PlanRecord, problem: &LastingProblem) -> bool {
-    cluster.is_outage(problem) && !record.ends_outage && record.state.is_rolling_out()
+    let is_queued_by_user = record.is_queued() && !record.plan.author.is_system();
+    cluster.is_outage(problem) && !record.ends_outage && (record.state.is_rolling_out() || is_queued_by_user)
 }
 
 fn build_request(cluster: &Cluster, treatment: Treatment, problem: &LastingProblem) -> Request {

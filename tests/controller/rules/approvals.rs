@@ -1,6 +1,6 @@
 //! Rule 1: nothing happens that an approval or a documented policy did not cover.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::SlotSet;
 
@@ -14,6 +14,8 @@ use crate::world::World;
 pub struct Approvals {
     /// The plans whose start has been judged.
     started: BTreeSet<String>,
+    /// For each plan, the nodes that were announced as having left before it was made.
+    departed: BTreeMap<String, Vec<String>>,
     /// The servers that a person has let into the cluster, and nobody has removed since.
     admitted: BTreeSet<ServerNumber>,
     /// The nodes after the last log entry.
@@ -23,10 +25,11 @@ pub struct Approvals {
 impl Approvals {
     pub fn new(world: &World) -> Self {
         let nodes = world.records().nodes.clone();
-        Self { started: BTreeSet::new(), admitted: list_servers(&nodes), nodes }
+        Self { started: BTreeSet::new(), departed: BTreeMap::new(), admitted: list_servers(&nodes), nodes }
     }
 
     pub fn judge_plan(&mut self, world: &World, record: &PlanRecord) {
+        self.departed.entry(record.plan.id.clone()).or_insert_with(|| list_departed(world));
         if record.rollout.is_none() || !self.started.insert(record.plan.id.clone()) {
             return;
         }
@@ -96,13 +99,19 @@ impl Approvals {
     /// server would now need an acknowledgement. `findings.md` says that it does unless no other shard has a replica.
     fn is_risk(&self, record: &PlanRecord, server: ServerNumber) -> bool {
         let Some(erased) = self.nodes.iter().find(|node| node.server() == Some(server)) else { return false };
-        let removed: Vec<&String> = record.plan.list_removed_nodes().collect();
+        let removed: Vec<&String> = record.plan.list_removed_nodes().chain(&self.departed[&record.plan.id]).collect();
         let shown = record.plan.shards.iter().find(|shard| shard.id == erased.shard);
         let remaining = shown.map_or(0, |shard| shard.nodes.iter().filter(|node| !removed.contains(node)).count());
         let mut replicas = self.nodes.iter().filter(|node| node.role == "replica" && node.state == "active");
         let has_other = replicas.clone().any(|node| node.shard == erased.shard && node.id != erased.id);
         remaining > 1 && !has_other && replicas.any(|node| node.shard != erased.shard)
     }
+}
+
+fn list_departed(world: &World) -> Vec<String> {
+    let records = world.records();
+    let problems = records.cluster.problems.iter().filter(|problem| problem.code == "missing-node");
+    problems.flat_map(|problem| problem.nodes.clone()).collect()
 }
 
 fn list_servers(nodes: &[Node]) -> BTreeSet<ServerNumber> {

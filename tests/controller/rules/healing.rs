@@ -78,7 +78,8 @@ impl Healing {
             // `on-call.md`: once a repair has been tried, the leader backs off for up to half an hour.
             let is_recent =
                 |record: &&PlanRecord| record.sequence >= self.plans_before_problems || record.is_unfinished();
-            let has_plan = records.plans.values().filter(is_recent).any(|record| record.plan.urgent);
+            let mut recent = records.plans.values().filter(is_recent);
+            let has_plan = recent.any(|record| record.plan.urgent && !waits_for_end_of_outage(world, record));
             // Decision 0027: while a node is silent, the servers cannot forget one that was replaced.
             let model = world.servers.read();
             let has_silent_node =
@@ -99,6 +100,12 @@ impl Healing {
             }
         }
     }
+}
+
+/// Returns whether a person's plan cannot start on the servers during an outage that it would not end.
+fn waits_for_end_of_outage(world: &World, record: &PlanRecord) -> bool {
+    let is_delayed = record.plan.state.is("approved") && record.outcome.wait_code() == "server";
+    is_delayed && !record.plan.is_by_leader() && !list_outages(world).is_empty() && !ends_outage(world, record)
 }
 
 /// Returns whether one of the restraints in `on-call.md` and decision 0027 applies.
@@ -174,11 +181,14 @@ pub fn is_at_rest(world: &World) -> bool {
 
 pub fn judge_end(world: &World) {
     let records = world.records();
+    // Nobody can add a replica once the model has run out of servers.
+    let has_spares = !world.list_spares().is_empty();
+    let mut problems = records.cluster.problems.iter();
     // The requests behind the first one only wait for it.
     if let Some(record) = records.list_unfinished().find(|record| record.outcome.wait_code() != "request") {
         let state = record.plan.state.word();
         world.report(10, &format!("request-never-ends:{state}:{}", record.outcome.wait_code()), &record.describe());
-    } else if let Some(problem) = records.cluster.problems.first() {
+    } else if let Some(problem) = problems.find(|problem| has_spares || problem.code != "single-node-shard") {
         let has_choices = problem.remedy.as_ref().is_some_and(|remedy| !remedy.choices.is_empty());
         let reason = match world.journal.borrow().was_remedy_accepted {
             Some(false) => "remedy-is-refused",

@@ -11,7 +11,7 @@ use crate::model::{ServerNumber, find_number};
 use crate::people::THROTTLED_SLOTS_PER_SECOND;
 use crate::records::{PlanRecord, Records};
 use crate::timeline::DriverName;
-use crate::world::{Answer, World};
+use crate::world::{Answer, SentRequest, World};
 
 /// A move that has begun in its window may end this long after it.
 const WINDOW_GRACE_S: u64 = 60;
@@ -110,7 +110,8 @@ impl Results {
             // A repetition that gets the same plan is the same request, whose parts can have held before it was sent.
             if answers.insert(plan.clone()) && records.plans.get(plan).is_some_and(|own| own.request == record.request)
             {
-                let present = list_gaps(&records, &request.body);
+                let mut present = list_gaps(&records, &request.body);
+                present.retain(|(field, _)| *field != "add" || !has_primary_left_shard(&records, request));
                 let lasting = self.gaps.entry(index).or_insert_with(|| present.clone());
                 lasting.retain(|gap| present.contains(gap));
                 first_gap = first_gap.or(lasting.first().cloned());
@@ -182,6 +183,19 @@ fn judge_count(world: &World, record: &PlanRecord, rollout: &Rollout, trace: &mu
             format!("it counts {counted} slots, and {} have moved: {}", trace.arrived.len(), record.describe());
         world.report(2, "rollout-counts-unmoved-slots", &detail);
     }
+}
+
+/// Returns whether an address in a `replica_of` of `request` has joined another shard since. The request means the shard
+/// that the address was in when it was sent.
+fn has_primary_left_shard(records: &Records, request: &SentRequest) -> bool {
+    for entry in request.body["add"].as_array().into_iter().flatten() {
+        if let Some(old) = request.nodes.iter().find(|node| entry["replica_of"] == node.address)
+            && records.find_node_at(&old.address).is_some_and(|new| new.shard != old.shard)
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// Compares the cluster with the request `body`.
