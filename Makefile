@@ -299,7 +299,7 @@ bench-lost-shard: redis-server ## Compare the outage of a dead shard with that o
 	@scripts/install-deps network
 	$(if $(BINARY),,cargo build $(CARGO_FLAGS) --release)
 	SLOTKEEPER="$(abspath $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/slotkeeper))" \
-	  unshare --net benches/lost_shard.py
+	  benches/lost_shard.py
 
 .PHONY: bench-maintenance
 bench-maintenance: redis-server ## Compare the write pauses of `maintenance roll` with those of plain restarts

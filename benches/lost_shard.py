@@ -2,7 +2,7 @@
 """Measures how long a cluster stays down after the start of the command that gives up a dead shard.
 
 One of three primaries without replicas is killed, and its address drops packets, as that of a deleted pod does.
-Run this in a network namespace of its own, as `make bench-lost-shard` does. Exits with status 1 if slotkeeper is slower
+The script needs root, because it runs in a network namespace of its own. It exits with status 1 if slotkeeper is slower
 than `redis-cli --cluster fix`.
 """
 
@@ -17,6 +17,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
 
 from processes import BINARY, Processes, eventually
 
+IN_NAMESPACE = "--in-namespace"
 PORT = 6379
 SURVIVORS = ["127.0.0.2", "127.0.0.3"]
 DEAD = "127.0.0.4"
@@ -62,7 +63,11 @@ def measure_outage(command):
 
 
 def main():
+    if sys.argv[1:] != [IN_NAMESPACE]:
+        os.execvp("unshare", ["unshare", "--net", sys.executable, __file__, IN_NAMESPACE])
     run("ip", "link", "set", "lo", "up")
+    # A connection attempt now fails after 3 s. By default, redis-cli 7.0 would wait two minutes for the dead server.
+    Path("/proc/sys/net/ipv4/tcp_syn_retries").write_text("1")
     seconds = {}
     for tool, command in COMMANDS.items():
         seconds[tool] = measure_outage(command)

@@ -12,7 +12,15 @@ from pymemcache.exceptions import MemcacheError
 from fleet import TIMEOUT, CommandError, Fleet, eventually
 from slotkeeper.memcached import MemcachedClient
 from test_failover import connect, health, restart, wait_for_status
-from test_values import VALUES, begin_replacement, has_overlap, list_warnings, read_values, show_rollout, start_with_values
+from test_values import (
+    VALUES,
+    begin_replacement,
+    has_overlap,
+    list_warnings,
+    read_values,
+    show_rollout,
+    start_with_values,
+)
 
 
 @pytest.fixture
