@@ -187,7 +187,7 @@ def count_evictions(server):
 
 
 def begin_replacement(fleet, kind, overlap="1h"):
-    """Begins to replace a server, whose values wait for the controller. Returns it, the plan, the cache and a client."""
+    """Begins to replace a server that has values. Returns it, the plan, the cache and a client."""
     options = ["--healing=report", "--probe-timeout=500ms", f"--overlap={overlap}"]
     (source, *_), cache, client = start_with_values(fleet, kind, *options)
     added = fleet.start_server(kind)
