@@ -650,6 +650,17 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:12:00 wait
         "#,
     },
+    // A request that is repeated during the verification of its plan gets another plan.
+    Fault {
+        violation: "repeated-request-is-another",
+        timeline: r#"
+            approvals=1 driver=cache healing=report replicas=1 review_s=2 shards=3
+            00:01:01 stop for_s=172800 power=refusing returns=empty server=1
+            00:01:02 request by=autoscaler name=r3 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379","10.0.0.6:6379","10.0.0.7:6379","10.0.0.8:6379"],"prune":true,"replicas":1},"start":true}
+            00:01:09 request by=autoscaler name=r9 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.5:6379","10.0.0.6:6379","10.0.0.7:6379","10.0.0.8:6379","10.0.0.9:6379"],"prune":true,"replicas":1},"start":true}
+            00:01:21 steer request=r9 verb=repeat
+        "#,
+    },
     // An outage waits for an action that waits for its retry.
     Fault {
         violation: "outage-waits:request",

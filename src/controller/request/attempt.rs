@@ -22,6 +22,13 @@ impl Attempt<'_> {
         if !is_follow_up && let Some(running) = snapshot.list_rollouts().find(|running| *running.request == *request) {
             return self.repeat_running(snapshot, running).await;
         }
+        if self.submission.previous.is_none()
+            && let Some(verified) = find_last_started(snapshot)
+            && verified.awaits_verdict()
+            && *verified.request == *request
+        {
+            return self.repeat_running(snapshot, verified).await;
+        }
         // The controller of `apply --seed` may have no record of an earlier run that was killed, so it looks for that
         // run's traces on the servers (see `local`).
         if let Some(patch) = request.patch()
@@ -95,4 +102,9 @@ impl Attempt<'_> {
         }
         Ok(result)
     }
+}
+
+/// Returns the newest plan that has a rollout.
+fn find_last_started(cluster: &Cluster) -> Option<&Arc<PlanRecord>> {
+    cluster.plans.values().filter(|record| record.rollout.is_some()).max_by_key(|record| record.sequence)
 }
