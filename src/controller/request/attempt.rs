@@ -22,7 +22,9 @@ impl Attempt<'_> {
         if !is_follow_up && let Some(running) = snapshot.list_rollouts().find(|running| *running.request == *request) {
             return self.repeat_running(snapshot, running).await;
         }
+        // The request would otherwise get a second plan, which waits for the interrupted rollout.
         if self.submission.previous.is_none()
+            && snapshot.has_rollout()
             && let Some(verified) = find_last_started(snapshot)
             && verified.awaits_verdict()
             && *verified.request == *request

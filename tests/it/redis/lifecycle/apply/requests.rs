@@ -164,7 +164,8 @@ async fn script_repeats_one_call_until_the_cluster_is_as_requested() {
         ("plans".to_owned(), json!({"drain_shards": [user.address(3)], "start": true})),
     ] {
         let plan = repeat_until_done(&member, &path, &body).await;
-        assert_eq!(member.get(&plan).await.expect(200)["state"], "done");
+        // The last call has verified the cluster itself, and can be ahead of the plan's own verification.
+        assert_eq!(member.get(&format!("{plan}/outcome?wait=55s")).await.expect(200)["state"], "done");
         member.cli_ok(&["check"]);
     }
     assert_removed(&user.cluster.servers[3]);
