@@ -85,22 +85,22 @@ class Servers(ExitStack):
         target.accept(slots, fence)
 
 
-def move_slots(claim):
-    with Servers(claim.topology, claim.add_progress) as servers:
-        servers.bring(claim.slots, list(claim.fence), servers.connect(claim.source), servers.connect(claim.target))
+def move_slots(lease):
+    with Servers(lease.topology, lease.add_progress) as servers:
+        servers.bring(lease.slots, list(lease.fence), servers.connect(lease.source), servers.connect(lease.target))
 
 
-def assign_slots(claim):
+def assign_slots(lease):
     """Serves slots that have no owner or a lost one. After an abort or a restore, some server may have their rows."""
-    fence = list(claim.fence)
-    missing = set(claim.slots)
-    with Servers(claim.topology, claim.add_progress) as servers:
-        target = servers.connect(claim.target)
-        for shard in claim.topology.document["shards"]:
-            if shard["id"] == claim.action.get("from"):
+    fence = list(lease.fence)
+    missing = set(lease.slots)
+    with Servers(lease.topology, lease.add_progress) as servers:
+        target = servers.connect(lease.target)
+        for shard in lease.topology.document["shards"]:
+            if shard["id"] == lease.action.get("from"):
                 continue
             try:
-                server = servers.connect(claim.topology.primaries[shard["id"]])
+                server = servers.connect(lease.topology.primaries[shard["id"]])
             except psycopg.OperationalError:
                 # One plan can give up several servers.
                 if shard["state"] == "active":
@@ -108,7 +108,7 @@ def assign_slots(claim):
                 continue
             for state, _, sent_to, group in server.group_slots(sorted(missing)):
                 # If the owner is lost, `sent_to` leads to it.
-                if state in CURRENT_STATES or (sent_to and not claim.source):
+                if state in CURRENT_STATES or (sent_to and not lease.source):
                     servers.bring(group, fence, server, target)
                     missing.difference_update(group)
         if missing:
@@ -116,13 +116,13 @@ def assign_slots(claim):
             target.change_state(sorted(missing), fence, ["empty", *LEFTOVER_STATES], "serving")
 
 
-def join(claim):
+def join(lease):
     """PostgreSQL replicates by itself, so this only checks that a new replica is a standby of its shard."""
-    if claim.is_reverting:
+    if lease.is_reverting:
         return
-    with Servers(claim.topology) as servers:
-        primary = servers.connect(claim.topology.primaries[claim.action["replica_of"]])
-        standby = servers.connect(claim.find_node(claim.action["node"]))
+    with Servers(lease.topology) as servers:
+        primary = servers.connect(lease.topology.primaries[lease.action["replica_of"]])
+        standby = servers.connect(lease.find_node(lease.action["node"]))
         identify = "SELECT system_identifier FROM pg_control_system()"
         is_copy = standby.read_value(identify) == primary.read_value(identify)
         if not is_copy or not standby.read_value("SELECT pg_is_in_recovery()"):
@@ -169,7 +169,7 @@ def reconcile_owner(topology, node, unserved, obsolete):
         ticket = owner.take_ticket()
         if ticket is None:
             return
-        # This number is above that of each claim that has ended, and below that of each later claim.
+        # This number is above that of each lease that has ended, and below that of each later lease.
         fence = [*topology.version, ticket]
         for _, _, _, group in owner.group_slots(sorted(unserved)):
             log.info("returning %d slots to service on %s", len(group), node)

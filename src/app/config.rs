@@ -19,7 +19,7 @@ use super::group_options::{JoinConfig, check_member_id, check_peers, group_mode,
 use super::oidc::OidcTable;
 use super::redis::RedisTable;
 use super::validation::{ConfigError, inconsistent};
-use crate::monitor::WebhookConfig;
+use crate::notifications::WebhookConfig;
 use crate::server::DEFAULT_SESSION_LIFETIME;
 use crate::tls::TlsConfig;
 

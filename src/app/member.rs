@@ -33,7 +33,7 @@ use super::reload::{Hangups, Reloader, Source};
 use super::runtimes::Runtimes;
 use crate::controller::{Controller, Drivers};
 use crate::executor;
-use crate::monitor::{self, Webhook};
+use crate::notifications::{self, Webhook};
 use crate::raft::{self, OpenError, Raft, Tuning};
 use crate::server::{self, ServerConfig, listener};
 use crate::tls::ReloadableTls;
@@ -88,7 +88,7 @@ pub(super) async fn run_controller(
 
     let drivers = executor::drivers(list_drivers(Redis::new(pool)));
     let mut tasks = vec![controller.spawn_background(stopping.clone())];
-    tasks.push(monitor::spawn(controller.clone(), webhook, stopping.clone()));
+    tasks.push(notifications::spawn(controller.clone(), webhook, stopping.clone()));
     tasks.extend(spawn_executor(&runtimes.executor, &controller, drivers, prober, observe_every, &config, &stopping));
 
     // The peer listener has its own stop signal, because it must outlive the other tasks.

@@ -11,7 +11,7 @@ use reqwest::Url;
 
 use super::args::ServeArgs;
 use super::validation::{ConfigError, is_world_readable};
-use crate::monitor::{SigningKey, WebhookConfig};
+use crate::notifications::{SigningKey, WebhookConfig};
 
 const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(3600);
 

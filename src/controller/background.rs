@@ -3,11 +3,10 @@
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::members::interrupted;
-use super::nodes::takeover;
+use super::redis::takeover;
 use super::request::queue;
 use super::rollouts::eta;
-use super::{Controller, clock, events, expiry, publishing};
+use super::{Controller, clock, events, expiry, members, publishing};
 
 impl Controller {
     /// Publishes topologies, follows the group time, expires old records and finishes interrupted membership changes,
@@ -27,7 +26,7 @@ impl Controller {
                 () = expiry::expiry_loop(&controller) => {}
                 () = queue::queue_loop(&controller) => {}
                 () = takeover::takeover_loop(&controller) => {}
-                () = interrupted::finish_member_changes(&controller) => {}
+                () = members::finish_member_changes(&controller) => {}
             }
         })
     }

@@ -30,19 +30,20 @@ mod clock;
 mod consensus;
 mod error;
 mod events;
-mod expected;
 mod expiry;
 mod healing;
-mod health;
 mod ids;
 mod maintenance;
 mod members;
 mod nodes;
 mod planning;
+mod probes_and_failover;
 mod publishing;
+mod redis;
 mod request;
 mod rollouts;
 mod storage;
+mod succession;
 mod telemetry;
 #[cfg(feature = "test-util")]
 mod testing;
@@ -59,22 +60,23 @@ pub use self::consensus::Group;
 pub use self::error::ControlError;
 pub use self::events::{ClusterEvent, EventKind, subscribe};
 pub use self::healing::{Healer, Treatment};
-pub use self::health::{HealthChecker, STALL_MS_MAX};
 pub use self::ids::Random;
 pub use self::maintenance::{EndOptions, StopPermit, begin_maintenance, end_maintenance};
 pub use self::members::{Invitation, Joined, Member, MemberAdmin, Membership, Removal};
-pub use self::nodes::hold::{hold_if_busy, keep_holds};
-pub use self::nodes::import::{ImportOptions, ImportResult, import_nodes_text, import_seed};
-pub use self::nodes::observed::Observed;
-pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
-pub use self::nodes::status::ClusterStatus;
-pub use self::nodes::succession::import_topology;
-pub use self::nodes::survey::{DriftReport, Drivers};
-pub use self::nodes::{NodeQueries, Observer};
+pub use self::nodes::NodeQueries;
 pub use self::planning::explain::{Subject, explain_plan, explain_slot};
+pub use self::probes_and_failover::{HealthChecker, STALL_MS_MAX};
+pub use self::redis::Observer;
+pub use self::redis::hold::{hold_if_busy, keep_holds};
+pub use self::redis::import::{ImportOptions, ImportResult, import_nodes_text, import_seed};
+pub use self::redis::poll::Observed;
+pub use self::redis::slot_stats::{LiveSlotStats, SlotStats};
+pub use self::redis::status::ClusterStatus;
+pub use self::redis::survey::{DriftReport, Drivers};
 pub use self::request::{ChangeResult, Requests, StartMode, Submission};
 pub use self::rollouts::Rollouts;
 pub use self::storage::Storage;
+pub use self::succession::import_topology;
 pub use self::telemetry::Counters;
 #[cfg(feature = "test-util")]
 pub use self::testing::InMemoryGroup;
@@ -83,8 +85,8 @@ use crate::publish::Publisher;
 use crate::raft::RaftError;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 pub use crate::state::{
-    Addition, Approval, AuditRecord, BoundsChange, Change, ClaimReport, Cluster, CommandReceipt, Credential, Departure,
-    Derivation, DesiredNodes, Edit, Expectation, Failover, FollowUp, Idempotency, LastingProblem, Layout, Op, Patch,
+    Addition, Approval, AuditRecord, BoundsChange, Change, Cluster, CommandReceipt, Credential, Departure, Derivation,
+    DesiredNodes, Edit, Expectation, Failover, FollowUp, Idempotency, LastingProblem, Layout, LeaseReport, Op, Patch,
     Place, PlanRecord, Precedence, Precondition, Previous, ProblemSubject, Proposal, Repair, ReplicaMigration, Request,
     RequestKind, RequestedShard, Resource, Source, StateChange, SteerVerb, Switchover, Token, Transition,
     UnresolvedRequest, Versioned,
@@ -111,7 +113,7 @@ struct Inner {
     /// What the leader's periodic polls have found on the data nodes.
     observed: Observed,
     /// Expensive queries of the data nodes, such as slot statistics, which concurrent viewers share.
-    readings: nodes::readings::Readings,
+    readings: redis::shared_queries::Readings,
     tokens: tokens::TokenMemory,
 }
 
@@ -177,7 +179,7 @@ impl Controller {
             meters: rollouts::eta::Meters::default(),
             node_access: nodes::NodeAccess::default(),
             observed: Observed::default(),
-            readings: nodes::readings::Readings::default(),
+            readings: redis::shared_queries::Readings::default(),
             tokens: tokens::TokenMemory::default(),
         };
         Self { inner: Arc::new(inner) }

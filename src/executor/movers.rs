@@ -1,9 +1,9 @@
 //! Tells the operator why a rollout of the `manual` driver makes no progress. Performs no I/O.
 //!
-//! With that driver, the leader executes nothing. External programs, called *movers*, claim the actions through the API
-//! and move the data. If no mover is running, or no action can be claimed, the rollout would wait forever without any
+//! With that driver, the leader executes nothing. External programs, called *movers*, lease the actions through the API
+//! and move the data. If no mover is running, or no action can be leased, the rollout would wait forever without any
 //! sign. Whenever the scheduler has nothing to do, the runner therefore asks `IdleTimer`. Once the rollout has not
-//! changed for the claim timeout, the timer returns a step that records a *cause*, which is the explanation that
+//! changed for the lease timeout, the timer returns a step that records a *cause*, which is the explanation that
 //! operators see.
 
 use slotkeeper_core::domain::{ActionState, Activity, Cause, CauseCode, Instant, PlanState, Remedy, Rollout, opens_at};
@@ -11,8 +11,8 @@ use slotkeeper_core::domain::{ActionState, Activity, Cause, CauseCode, Instant, 
 use super::scheduler::RunnerStep;
 use crate::controller::{Cluster, PlanRecord};
 
-/// The shortest time after which movers count as absent. A mover pauses between two attempts to claim an action, and a
-/// very short claim timeout must not mistake that for its absence.
+/// The shortest time after which movers count as absent. A mover pauses between two attempts to lease an action, and a
+/// very short lease timeout must not mistake that for its absence.
 const IDLE_TIMEOUT_MIN_MS: u64 = 5000;
 
 /// Measures for how long a rollout has not changed.
@@ -33,18 +33,18 @@ impl IdleTimer {
         let Some(rollout) = &record.rollout else { return RunnerStep::Wait(None) };
         let is_running = record.state == PlanState::Running(Activity::Moving);
         let has_work = is_running || record.state == PlanState::Running(Activity::RollingBack);
-        // No mover is expected to claim anything if the rollout is paused or blocked, or awaits an operator after a
+        // No mover is expected to lease anything if the rollout is paused or blocked, or awaits an operator after a
         // restore from a backup. An action in flight shows that a mover is at work.
         if !has_work || rollout.in_flight().next().is_some() {
             return RunnerStep::Wait(None);
         }
-        // Movers cannot claim anything outside the plan's time windows, so that time does not count. `opens_at` returns
+        // Movers cannot lease anything outside the plan's time windows, so that time does not count. `opens_at` returns
         // the next opening if all windows are closed.
         let awaits_window = is_running && opens_at(record.windows(), now).is_some();
         if self.revision != record.revision || awaits_window {
             *self = Self { revision: record.revision, since_ms: now_ms };
         }
-        let due_ms = self.since_ms + cluster.policy.claim_timeout_ms.max(IDLE_TIMEOUT_MIN_MS);
+        let due_ms = self.since_ms + cluster.policy.lease_timeout_ms.max(IDLE_TIMEOUT_MIN_MS);
         if now_ms < due_ms {
             return RunnerStep::Wait(Some(due_ms - now_ms));
         }
@@ -54,21 +54,21 @@ impl IdleTimer {
             return RunnerStep::Wait(None);
         }
         match cause.code {
-            // The rollout stays running, so that a mover can claim an action as soon as it starts.
+            // The rollout stays running, so that a mover can lease an action as soon as it starts.
             CauseCode::NoMover if is_running => RunnerStep::SetCause(Some(cause)),
-            // No action can be claimed, so an operator must decide. In a rollback, this step only records the cause.
+            // No action can be leased, so an operator must decide. In a rollback, this step only records the cause.
             _ => RunnerStep::Block(cause),
         }
     }
 }
 
-/// Tells apart the two reasons for idleness: an action could be claimed but no mover does so, or the roles of the nodes
+/// Tells apart the two reasons for idleness: an action could be leased but no mover does so, or the roles of the nodes
 /// keep every remaining action from beginning.
 fn explain_idleness(cluster: &Cluster, rollout: &Rollout) -> Cause {
-    let Some(obstacle) = cluster.find_claim_obstacle() else {
-        return Cause::new(CauseCode::NoMover, "no mover claims the next action").with_remedy(Remedy::StartMover);
+    let Some(obstacle) = cluster.find_lease_obstacle() else {
+        return Cause::new(CauseCode::NoMover, "no mover leases the next action").with_remedy(Remedy::StartMover);
     };
-    // No action can be claimed. If one has failed, its error is the better explanation.
+    // No action can be leased. If one has failed, its error is the better explanation.
     let failure = rollout.in_state(&[ActionState::Failed]).find_map(|id| rollout.actions[&id].error.clone());
     failure.unwrap_or_else(|| Cause::new(CauseCode::ActionRejected, obstacle).with_remedy(Remedy::AbortAndRepeat))
 }

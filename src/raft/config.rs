@@ -15,7 +15,7 @@ use crate::state::COMMAND_VERSION;
 use crate::tls::ReloadableTls;
 
 /// Maximum size of an `AppendEntries` request.
-pub(crate) const ENTRIES_MAX_BYTES: usize = 64 << 20;
+pub(super) const ENTRIES_MAX_BYTES: usize = 64 << 20;
 /// The lowest bandwidth between members that timeouts allow for.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
@@ -23,12 +23,12 @@ const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 const PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Transfer time at the minimum supported bandwidth.
-pub(crate) const fn transfer_time(bytes: usize) -> Duration {
+pub(super) const fn transfer_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1000 / MIN_BYTES_PER_SECOND)
 }
 
 /// Time limit for a request whose `bytes` a follower must persist: log entries or a snapshot chunk.
-pub(crate) const fn replication_timeout(bytes: usize) -> Duration {
+pub(super) const fn replication_timeout(bytes: usize) -> Duration {
     PERSIST_TIMEOUT.saturating_add(transfer_time(bytes))
 }
 

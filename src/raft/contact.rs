@@ -43,7 +43,7 @@ impl LeaderContact {
     }
 
     /// Time since the last leader contact, if any.
-    pub(crate) fn silence(&self) -> Option<Duration> {
+    pub(super) fn silence(&self) -> Option<Duration> {
         self.0.lock().last_heard.map(|at| at.elapsed())
     }
 

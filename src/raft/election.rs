@@ -26,7 +26,7 @@ impl ElectionBackoff {
     /// Delays the next election by 1.5 to 4 times `elapsed`, the time that this member took to sync its vote to disk.
     /// This lets the current election finish: other voters need about as long to sync, and the winner syncs once more
     /// before its first heartbeat.
-    pub(crate) fn record_sync(&self, elapsed: Duration) {
+    pub(super) fn record_sync(&self, elapsed: Duration) {
         let max = elapsed.saturating_mul(4).min(PAUSE_MAX);
         let min = (elapsed * 3 / 2).min(max);
         let backoff = Runtime::thread_rng().random_range(min..=max);

@@ -97,11 +97,11 @@ impl OpenError {
         }
     }
 
-    pub(crate) fn corrupt(path: &Path, location: &str, reason: &dyn fmt::Display) -> Self {
+    pub(super) fn corrupt(path: &Path, location: &str, reason: &dyn fmt::Display) -> Self {
         Self::Corrupt { path: path.to_owned(), location: location.to_owned(), reason: reason.to_string() }
     }
 
-    pub(crate) fn sqlite(path: &Path, error: rusqlite::Error) -> Self {
+    pub(super) fn sqlite(path: &Path, error: rusqlite::Error) -> Self {
         use rusqlite::ErrorCode as Code;
         match error.sqlite_error_code() {
             Some(Code::DiskFull) => {

@@ -23,7 +23,7 @@ use super::types::Types;
 use crate::state::BASE_VERSION;
 
 /// The header that carries the sender's feature level: the highest command version that it supports.
-pub(crate) const LEVEL_HEADER: &str = "x-slotkeeper-level";
+pub(super) const LEVEL_HEADER: &str = "x-slotkeeper-level";
 
 /// The highest command version (feature level) that this member and each of its peers support.
 pub(crate) struct FeatureLevels {
@@ -51,7 +51,7 @@ impl FeatureLevels {
 
     /// Returns `(level of the member, version in use)` if `member` is known to be too old for the replicated state. The
     /// version in use is the highest among the commands that have been applied.
-    pub(crate) fn find_too_low_level(&self, member: MemberId) -> Option<(u16, u16)> {
+    pub(super) fn find_too_low_level(&self, member: MemberId) -> Option<(u16, u16)> {
         let in_use = self.state.read(|state, _| state.version.0);
         let level = *self.peers.lock().get(&member)?;
         (level < in_use).then_some((level, in_use))
@@ -64,7 +64,7 @@ impl FeatureLevels {
     ///
     /// A member that has not responded yet could run the old release, so it counts as the version in use. In a new
     /// group it counts as this member's level instead, so that the group starts at the level of its own release.
-    pub(crate) fn group_level(&self, core: &Core) -> u16 {
+    pub(super) fn group_level(&self, core: &Core) -> u16 {
         let in_use = self.state.read(|state, _| state.version.0);
         let unknown_level = if self.is_new_group(core) { self.own } else { in_use };
         let metrics = core.metrics();
@@ -93,7 +93,7 @@ impl FeatureLevels {
 
 /// Parses an `AppendEntries` request. If a command's version is above `own`, this member's feature level, the error
 /// asks for an upgrade, even if the command also fails to parse.
-pub(crate) fn read_entries(body: &[u8], own: u16) -> Result<AppendEntriesRequest<Types>, String> {
+pub(super) fn read_entries(body: &[u8], own: u16) -> Result<AppendEntriesRequest<Types>, String> {
     let newer = |found: u16| {
         format!("the leader sent an entry of version {found}, but this member supports up to {own}; upgrade it")
     };
@@ -110,7 +110,7 @@ pub(crate) fn read_entries(body: &[u8], own: u16) -> Result<AppendEntriesRequest
 
 /// Extracts the version of a command that a follower has forwarded to the leader. Does not parse the rest, which this
 /// release may not know. Returns `None` if the body is not JSON with a version.
-pub(crate) fn read_command_version(body: &[u8]) -> Option<u16> {
+pub(super) fn read_command_version(body: &[u8]) -> Option<u16> {
     #[derive(Deserialize)]
     struct RawCommand {
         version: u16,

@@ -13,9 +13,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::config::RETRY_DELAY;
 use super::handle::{Inner, Raft};
 use super::leader::call::LeaderCallResult;
-use super::leader::change::apply_change;
-use super::leader::membership::{
-    ATTEMPT_TIMEOUT, CHANGE_RETRY_DELAY, CHANGE_TIMEOUT, ChangeOutcome, GroupChange, GroupError,
+use super::leader::change::{
+    ATTEMPT_TIMEOUT, CHANGE_RETRY_DELAY, CHANGE_TIMEOUT, ChangeOutcome, GroupChange, GroupError, apply_change,
 };
 use super::leader::requests::{self, ReadIndex, SubmitOutcome};
 use super::peer::client::PeerError;

@@ -18,8 +18,7 @@ use tokio::time::Instant;
 use super::clocks::OwnClock;
 use super::contact::LeaderContact;
 use super::leader::call::LeaderCallHandler;
-use super::leader::change::apply_change;
-use super::leader::membership::{ChangeLock, ChangeOutcome, GroupChange};
+use super::leader::change::{ChangeLock, ChangeOutcome, GroupChange, apply_change};
 use super::leader::read_index::ReadIndexBatcher;
 use super::leader::requests;
 use super::leader::term::{LeaderTerm, start_transfer};
@@ -43,15 +42,15 @@ pub struct Raft {
 /// The parts of a running member. Most of them are shared with the handlers in `rpc`.
 pub(crate) struct Inner {
     /// The handle of the openraft library.
-    pub(crate) core: Core,
+    pub(super) core: Core,
     pub(crate) store: Store,
-    pub(crate) applied_state: Arc<AppliedState>,
+    pub(super) applied_state: Arc<AppliedState>,
     pub(crate) peers: PeerClient,
     pub(super) auth: Arc<PeerAuthenticator>,
     /// When this member last heard from a leader.
     contact: Arc<LeaderContact>,
-    pub(crate) change_lock: ChangeLock,
-    pub(crate) leader_calls: LeaderCallHandler,
+    pub(super) change_lock: ChangeLock,
+    pub(super) leader_calls: LeaderCallHandler,
     pub(crate) clock: OwnClock,
     /// The term in which this member leads. It is cleared as soon as a leadership transfer starts.
     pub(super) leader_term: LeaderTerm,

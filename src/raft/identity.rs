@@ -29,9 +29,9 @@ const BANNED_ID: &str = "barred";
 /// What a peer says about its store in the headers of one message.
 pub(crate) struct PeerClaim<'a> {
     /// See [`StoreIdentity::incarnation`].
-    pub(crate) incarnation: &'a str,
-    pub(crate) boots: Option<BootHistory>,
-    pub(crate) watermark: Option<LogWatermark>,
+    pub(super) incarnation: &'a str,
+    pub(super) boots: Option<BootHistory>,
+    pub(super) watermark: Option<LogWatermark>,
 }
 
 /// Result of comparing a peer's claim with its record.
@@ -48,7 +48,7 @@ pub(crate) enum IdentityMatch {
 }
 
 /// Compares the claim of a peer with its record, if there is one.
-pub(crate) fn compare_identity(known: Option<&PeerRecord>, claim: &PeerClaim<'_>) -> IdentityMatch {
+pub(super) fn compare_identity(known: Option<&PeerRecord>, claim: &PeerClaim<'_>) -> IdentityMatch {
     let Some(known) = known else { return IdentityMatch::Later(claim.to_record(0)) };
     if known.incarnation != claim.incarnation {
         return IdentityMatch::OtherStore;
@@ -96,7 +96,7 @@ pub(crate) struct BootHistory {
 
 impl BootHistory {
     /// Returns this history with `boot` as its newest entry.
-    pub(crate) fn with_boot(&self, boot: String) -> Self {
+    pub(super) fn with_boot(&self, boot: String) -> Self {
         let recent = std::iter::once(boot).chain(self.recent.iter().cloned()).take(RECENT_BOOTS_MAX).collect();
         Self { count: self.count + 1, recent }
     }
@@ -196,7 +196,7 @@ impl PeerRecord {
     }
 
     /// Rejects the peer's store from now on, even after the peer restarts.
-    pub(crate) fn ban(&mut self) {
+    pub(super) fn ban(&mut self) {
         self.standing = Standing::Banned;
     }
 }
@@ -234,7 +234,7 @@ pub(crate) struct StoreIdentity {
     pub(crate) group_id: String,
     /// A random ID generated when the store is created. It lets peers detect a member that lost its disk and restarted
     /// under its old member ID.
-    pub(crate) incarnation: String,
+    pub(super) incarnation: String,
     /// Whether the group was created by disaster recovery. If so, its ID is not derived from `--initial-members`.
     #[serde(default)]
     pub(crate) restored: bool,

@@ -24,9 +24,9 @@ pub(crate) struct Bootstrap {
     /// Initial members of a new group. Empty if this member joined an existing group.
     pub(crate) members: BTreeMap<MemberId, BasicNode>,
     /// The members that the group has listed in its response to this member's request to join.
-    pub(crate) listed_at_join: BTreeMap<MemberId, BasicNode>,
+    pub(super) listed_at_join: BTreeMap<MemberId, BasicNode>,
     /// The configured peer address. `None` if this member joined an existing group.
-    pub(crate) own_address: Option<OwnAddress>,
+    pub(super) own_address: Option<OwnAddress>,
 }
 
 impl Raft {

@@ -42,12 +42,15 @@ use std::fmt;
 use std::io::Write as _;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
+use slotkeeper_core::domain::MemberId;
+
+use crate::state::Applied;
 pub use clocks::{ClockFn, VoterClocks};
 pub use config::{Join, MemberConfig, Tuning};
 pub use error::OpenError;
-use futures::future::BoxFuture;
 pub use handle::Raft;
-pub use leader::membership::{GroupChange, GroupError};
+pub use leader::change::{GroupChange, GroupError};
 pub use peer::transport::{Lane, PEER_IDLE_MAX, PeerTransport, TransportError};
 pub use recovery::backup::Backup;
 pub use recovery::inspect::{SnapshotContents, inspect};
@@ -55,14 +58,11 @@ pub use recovery::restore::{RestoreContext, RestoreReport, force_new_group, rest
 pub use runtime::{off_thread, run_blocking};
 #[cfg(feature = "test-util")]
 pub use seeding::seeded;
-use slotkeeper_core::domain::MemberId;
 pub use status::MemberStatus;
 #[cfg(feature = "test-util")]
 pub use store::Disk;
 pub use store::{BOUNDS_US, CommitLatency, check_format, has_member, make_directory};
 pub use types::Freshness;
-
-use crate::state::Applied;
 
 /// Maximum encoded size of a command. Importing 8192 nodes with 40-character ids takes about 2 MiB.
 pub const COMMAND_MAX_BYTES: usize = 16 << 20;

@@ -17,7 +17,7 @@ use super::feature_level::FeatureLevels;
 use super::handle::Inner;
 use super::identity::{BootHistory, StoreIdentity};
 use super::leader::call::LeaderCallHandler;
-use super::leader::membership::ChangeLock;
+use super::leader::change::ChangeLock;
 use super::peer::auth::PeerAuthenticator;
 use super::peer::client::PeerClient;
 use super::peer::heartbeat_pause::HeartbeatPause;

@@ -43,19 +43,19 @@ impl SharedCommand {
         self.json.get().len()
     }
 
-    pub(crate) fn is_large(&self) -> bool {
+    pub(super) fn is_large(&self) -> bool {
         self.bytes() > LARGE_BYTES
     }
 
     /// Returns `timeout` plus the estimated time to send the part of this command that exceeds `LARGE_BYTES`.
-    pub(crate) fn scale_timeout(&self, timeout: Duration) -> Duration {
+    pub(super) fn scale_timeout(&self, timeout: Duration) -> Duration {
         timeout + transfer_time(self.bytes().saturating_sub(LARGE_BYTES))
     }
 }
 
 /// Parses a peer message that contains commands. Uses `run_blocking` for a large message, so that parsing does not
 /// delay other Raft tasks.
-pub(crate) fn parse_message<'a, T: Deserialize<'a>>(body: &'a [u8]) -> serde_json::Result<T> {
+pub(super) fn parse_message<'a, T: Deserialize<'a>>(body: &'a [u8]) -> serde_json::Result<T> {
     let parse = || serde_json::from_slice(body);
     if body.len() > LARGE_BYTES { run_blocking(parse) } else { parse() }
 }

@@ -17,7 +17,7 @@ use tokio::task::{block_in_place, spawn_blocking};
 #[cfg(feature = "test-util")]
 use super::seeding;
 
-pub(crate) fn random_bits() -> [u8; 16] {
+fn random_bits() -> [u8; 16] {
     let mut bits = [0; 16];
     Runtime::thread_rng().fill_bytes(&mut bits);
     bits
@@ -118,7 +118,7 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-pub(crate) fn random_id() -> String {
+pub(super) fn random_id() -> String {
     hex(&random_bits())
 }
 

@@ -154,7 +154,7 @@ pub(crate) struct SnapshotContent {
 /// A verified snapshot from a peer.
 #[derive(Clone, Debug)]
 pub(crate) struct ReceivedSnapshot {
-    pub(crate) snapshot_file: Arc<SnapshotFile>,
+    pub(super) snapshot_file: Arc<SnapshotFile>,
     /// Path of the received snapshot file, which is already synced to disk.
     pub(crate) path: PathBuf,
 }

@@ -57,7 +57,7 @@ pub(crate) fn list(metrics: &RaftMetrics<Types>) -> Vec<MemberStatus> {
 }
 
 /// Time since member `id` last responded to this leader. Zero for the leader itself, and `None` on a follower.
-pub(crate) fn last_contact(metrics: &RaftMetrics<Types>, id: MemberId) -> Option<Duration> {
+pub(super) fn last_contact(metrics: &RaftMetrics<Types>, id: MemberId) -> Option<Duration> {
     let heartbeats = metrics.heartbeat.as_ref()?;
     if id == metrics.id {
         return Some(Duration::ZERO);
@@ -71,7 +71,7 @@ pub(crate) fn is_leader(metrics: &RaftMetrics<Types>) -> bool {
 
 /// Returns true if `id` is in the committed membership, or if no membership is committed yet. A member whose removal is
 /// not yet committed still counts, because the removal can be rolled back and its vote may then be needed.
-pub(crate) fn is_member(metrics: &RaftMetrics<Types>, id: MemberId) -> bool {
+pub(super) fn is_member(metrics: &RaftMetrics<Types>, id: MemberId) -> bool {
     let members = &metrics.committed_membership_config;
     members.log_id().is_none() || members.get_node(&id).is_some()
 }
@@ -92,7 +92,7 @@ pub(crate) fn members(metrics: &RaftMetrics<Types>) -> impl Iterator<Item = (Mem
     metrics.membership_config.membership().nodes().map(|(id, node)| (*id, node))
 }
 
-pub(crate) fn millis(duration: Duration) -> u64 {
+pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 

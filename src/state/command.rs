@@ -37,7 +37,7 @@ use super::{Credential, Derivation, KeyCount, Precondition, ProblemSubject, Prop
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
-pub const BASE_VERSION: u16 = 16;
+pub const BASE_VERSION: u16 = 17;
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = BASE_VERSION;
@@ -312,21 +312,21 @@ pub enum Op {
         /// The cause of the failure.
         error: Cause,
     },
-    /// Renew or end a mover's *claim*, which is its lease on one action. Unrelated to `SetClaim`.
-    ReportClaim {
+    /// Renew or end a mover's lease on one action.
+    ReportLease {
         /// The cluster name.
         cluster: ClusterName,
         /// The plan id.
         plan: PlanId,
         /// The action id.
         action: ActionId,
-        /// The number that the mover got with its claim, which tells it from an earlier holder. Only an admin may omit
+        /// The number that the mover got with its lease, which tells it from an earlier holder. Only an admin may omit
         /// it.
         fence: Option<Version>,
         /// What the mover has copied since its last report.
         copied: Migrated,
-        /// What becomes of the claim.
-        report: ClaimReport,
+        /// What becomes of the lease.
+        report: LeaseReport,
     },
     /// Record the primary that a service with the `manual` driver has elected.
     ReportElection {
@@ -680,9 +680,9 @@ pub struct HealthReport {
     pub error: Option<String>,
 }
 
-/// What a mover reports about its claim.
+/// What a mover reports about its lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ClaimReport {
+pub enum LeaseReport {
     /// The mover is still working.
     Working,
     /// The action is executed or reverted.
@@ -976,10 +976,10 @@ impl Op {
             },
             Self::Throttle { .. } => "rollout.throttle",
             Self::Begin { .. } | Self::BeginMerged { .. } => "action.begin",
-            Self::Finish { .. } | Self::ReportClaim { report: ClaimReport::Done { .. }, .. } => "action.finish",
-            Self::ReportClaim { report: ClaimReport::Working, .. } => "action.renew",
+            Self::Finish { .. } | Self::ReportLease { report: LeaseReport::Done { .. }, .. } => "action.finish",
+            Self::ReportLease { report: LeaseReport::Working, .. } => "action.renew",
             Self::Stop { .. } => "action.stop",
-            Self::Fail { .. } | Self::ReportClaim { .. } => "action.fail",
+            Self::Fail { .. } | Self::ReportLease { .. } => "action.fail",
             Self::ReportElection { .. } => "shard.elect",
             Self::Block { .. } => "rollout.block",
             Self::SetCause { .. } => "rollout.set_cause",
@@ -1061,7 +1061,7 @@ impl Op {
             | Self::Finish { cluster, .. }
             | Self::Stop { cluster, .. }
             | Self::Fail { cluster, .. }
-            | Self::ReportClaim { cluster, .. }
+            | Self::ReportLease { cluster, .. }
             | Self::ReportElection { cluster, .. }
             | Self::SetCause { cluster, .. }
             | Self::Warn { cluster, .. }
@@ -1149,7 +1149,7 @@ impl Op {
             | Self::Finish { .. }
             | Self::Stop { .. }
             | Self::Fail { .. }
-            | Self::ReportClaim { .. }
+            | Self::ReportLease { .. }
             | Self::ReportElection { .. } => Some(Permission::Move),
             Self::InTerm { what, .. } => what.permission(),
             Self::Block { .. }

@@ -23,13 +23,12 @@ mod members;
 mod ownership;
 mod precondition;
 mod problem;
+mod queue;
 mod request;
 mod restore;
 mod sessions;
 mod transitions;
-mod turns;
 mod undo;
-mod urgency;
 mod view;
 
 pub use audit::{
@@ -40,8 +39,8 @@ pub use cluster::{
     KeyCount, NODES_MAX, NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
 };
 pub use command::{
-    AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, ClaimReport, Command, FailedProbe, Failover, HealthReport,
-    Idempotency, MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, ReplicaMigration,
+    AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, Command, FailedProbe, Failover, HealthReport, Idempotency,
+    LeaseReport, MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, ReplicaMigration,
     StateVersion, SteerVerb,
 };
 pub use effects::{Effects, Excess, Exposures};
@@ -51,6 +50,7 @@ pub use members::{Invited, Members};
 pub use ownership::{Overlap, Ownership};
 pub use precondition::{Precondition, Resource};
 pub use problem::{LastingProblem, PROBLEMS_MAX, ProblemSubject};
+pub use queue::{Interruption, Precedence};
 pub use request::{
     Addition, BoundsChange, Departure, Derivation, DesiredNodes, Expectation, FollowUp, Layout, Patch, Previous,
     Proposal, Repair, Request, RequestKind, RequestedShard, Switchover, UnresolvedRequest,
@@ -58,5 +58,4 @@ pub use request::{
 pub use restore::Restoration;
 pub use sessions::{Account, AccountId, Credential, Source};
 pub use transitions::{StateChange, Transition, Transitions};
-pub use turns::{Interruption, Precedence};
 pub use undo::{Edit, ShardSettings, UndoLog};

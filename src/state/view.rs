@@ -50,9 +50,9 @@ impl Cluster {
     }
 
     /// Sets the epoch after a command. `before` is this cluster before the command. The epoch rises by one if the
-    /// topology has changed, or if `has_new_claim` applies. Returns whether it has risen.
+    /// topology has changed, or if `has_new_lease` applies. Returns whether it has risen.
     pub(super) fn update_epoch(&mut self, before: &Self) -> bool {
-        let changed = self.has_new_claim(before) || !self.has_same_topology(before);
+        let changed = self.has_new_lease(before) || !self.has_same_topology(before);
         self.epoch = Epoch(before.epoch.0 + u64::from(changed));
         let has_same_members = self.nodes.is_same(&before.nodes)
             && self.shards.is_same(&before.shards)
@@ -65,13 +65,13 @@ impl Cluster {
         changed
     }
 
-    /// Whether the command has *claimed* an action for an external program, which then moves the data (driver
+    /// Whether the command has *leased* an action for an external program, which then moves the data (driver
     /// `manual`).
     ///
-    /// Each claim gets the next topology version as its fencing token (`fence`), which must exceed that of any earlier
-    /// claim. If a program claims an action at version 5.8, it gets 5.9. The epoch must then rise to 9 even if clients
-    /// see no difference, or the next claim would get 5.9 too.
-    fn has_new_claim(&self, before: &Self) -> bool {
+    /// Each lease gets the next topology version as its fencing token (`fence`), which must exceed that of any earlier
+    /// lease. If a program leases an action at version 5.8, it gets 5.9. The epoch must then rise to 9 even if clients
+    /// see no difference, or the next lease would get 5.9 too.
+    fn has_new_lease(&self, before: &Self) -> bool {
         if !self.driver.capabilities().external_movers {
             return false;
         }

@@ -149,7 +149,7 @@ class Servers(Processes):
         zones = {host: f"zone-{'abc'[n % 3]}" for n, host in enumerate(hosts[:shards])}
         policy = {"author_may_approve": True, "limits": {"slots_per_move": 1024, "overlap": "0s"}}
         # The tests play the mover, at the pace of a browser.
-        policy["claim_timeout"] = "5m"
+        policy["lease_timeout"] = "5m"
         # With plain keys, a rollback shows its acknowledgement.
         policy["plain_keys"] = driver == "cache"
         policy["health"] = {"probe": "off"}

@@ -11,9 +11,9 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use slotkeeper::controller::{BootstrapConfig, Controller, Group as _, InMemoryGroup};
-use slotkeeper::monitor::{Webhook, WebhookConfig};
+use slotkeeper::notifications::{Webhook, WebhookConfig};
 use slotkeeper::server::ServerConfig;
-use slotkeeper::{executor, monitor, server};
+use slotkeeper::{executor, notifications, server};
 use slotkeeper_core::domain;
 use slotkeeper_driver::health::Prober;
 use slotkeeper_driver::{Driver, TableOnly};
@@ -73,7 +73,7 @@ impl Member {
         controller.nodes().set_drivers(drivers.clone());
         let tasks = vec![
             controller.spawn_background(stopping.clone()),
-            monitor::spawn(controller.clone(), Some(create_webhook(Arc::clone(&inbox))), stopping.clone()),
+            notifications::spawn(controller.clone(), Some(create_webhook(Arc::clone(&inbox))), stopping.clone()),
             executor::observe(controller.clone(), OBSERVE_INTERVAL, stopping.clone()),
             executor::heal(controller.clone(), stopping.clone()),
             executor::move_values(controller.clone(), Arc::clone(&prober), PathBuf::new(), stopping.clone()),

@@ -11,9 +11,9 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("raft", &["state", "tls"]),
     ("controller", &["state", "raft", "publish"]),
     ("executor", &["controller"]),
-    ("monitor", &["controller", "executor"]),
+    ("notifications", &["controller", "executor"]),
     ("server", &["controller", "publish", "tls"]),
-    ("app", &["raft", "controller", "executor", "monitor", "server", "publish", "tls"]),
+    ("app", &["raft", "controller", "executor", "notifications", "server", "publish", "tls"]),
 ];
 
 /// Modules of `src/` and the crates that they must not use.
@@ -46,9 +46,9 @@ const REDIS_LAYERS: &[(&str, &[&str])] = &[
 const RAW_VIEW_READERS: &[&str] = &[
     "crates/driver/src/reading.rs",
     "crates/driver/src/drift",
-    "crates/driver/src/redis/probe",
-    "crates/driver/src/redis/nodes/discover",
-    "src/controller/nodes/import/mod.rs",
+    "crates/driver/src/redis/probe.rs",
+    "crates/driver/src/redis/nodes/discover.rs",
+    "src/controller/redis/import.rs",
 ];
 
 /// The types of the `CLUSTER NODES` parser that every module may name, because readings and discovery return them.
@@ -386,7 +386,7 @@ const API_TEXT_DIRS: &[&str] = &[
     "crates/render/src/html",
     "src/controller",
     "src/executor",
-    "src/monitor",
+    "src/notifications",
     "src/server",
     "src/state",
 ];

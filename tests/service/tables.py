@@ -47,7 +47,7 @@ class Tables(Deployment):
     def start(self, servers, shards, controllers=1, is_fenced=True):
         """Starts two movers and `servers` servers. The first `shards` of them form the cluster and have `KEYS`."""
         os.environ["PGUSER"] = "postgres"
-        policy = {"claim_timeout": "2s", "author_may_approve": True, "limits": {"slots_per_move": 1024}}
+        policy = {"lease_timeout": "2s", "author_may_approve": True, "limits": {"slots_per_move": 1024}}
         self.start_cluster("manual", controllers, **policy)
         self.servers = [Postgres(self, f"postgres-{number}") for number in range(servers)]
         for server in self.servers:

@@ -20,13 +20,13 @@ PAGE_ROWS = 10
 
 class Traps:
     def __init__(self):
-        self.claim = None
+        self.lease = None
 
     def reach(self, step):
-        if self.claim:
+        if self.lease:
             with suppress(FileNotFoundError):
                 file = Path(f"trap-{step}").rename(f"trapped-{os.getpid()}")
-                file.write_text(json.dumps(self.claim.slots))
+                file.write_text(json.dumps(self.lease.slots))
                 signal.raise_signal(signal.SIGSTOP)
 
     def wrap_step(self, step):
@@ -37,13 +37,13 @@ class Traps:
         return run
 
     def wrap_move(self, move):
-        def run(claim):
-            self.claim = claim
+        def run(lease):
+            self.lease = lease
             try:
-                move(claim)
+                move(lease)
                 self.reach("done")
             finally:
-                self.claim = None
+                self.lease = None
 
         return run
 

@@ -1,4 +1,4 @@
-"""Runs `Mover` against real controllers, with handlers that only record their claims."""
+"""Runs `Mover` against real controllers, with handlers that only record their leases."""
 
 import threading
 import time
@@ -9,18 +9,18 @@ import pytest
 from fleet import TIMEOUT, eventually, free_port
 from slotkeeper import Node
 from slotkeeper._http import Endpoint
-from slotkeeper.mover import ClaimLostError, Mover
+from slotkeeper.mover import LeaseLostError, Mover
 
 SOURCE = Node("127.0.0.1", 1)
 TARGET = Node("127.0.0.1", 2)
-CLAIM_TIMEOUT_SECONDS = 3
+LEASE_TIMEOUT_SECONDS = 3
 
 
 @pytest.fixture
 def plan(fleet):
     """A running plan that moves the slots 0 to 3 in two actions."""
     fleet.start_controllers()
-    fleet.configure("--driver=manual", "--slots-per-move=2", f"--claim-timeout={CLAIM_TIMEOUT_SECONDS}s")
+    fleet.configure("--driver=manual", "--slots-per-move=2", f"--lease-timeout={LEASE_TIMEOUT_SECONDS}s")
     fleet.assign(SOURCE, TARGET)
     return fleet.roll_out("plan", "create", "--move-slots=0-3", f"--to={TARGET}")
 
@@ -39,11 +39,11 @@ def wait_for_cause(fleet, plan, code):
     eventually(lambda: (fleet.cli("rollout", "show", plan).get("cause") or {}).get("code") == code)
 
 
-def test_slow_handler_keeps_its_claim_and_reports_progress(fleet, plan):
-    def move(claim):
-        if claim.slots == [0, 1]:
-            time.sleep(CLAIM_TIMEOUT_SECONDS * 2)
-        claim.add_progress(keys=5)
+def test_slow_handler_keeps_its_lease_and_reports_progress(fleet, plan):
+    def move(lease):
+        if lease.slots == [0, 1]:
+            time.sleep(LEASE_TIMEOUT_SECONDS * 2)
+        lease.add_progress(keys=5)
 
     start_mover(fleet, move_slots=move)
     eventually(lambda: fleet.has_succeeded(plan))
@@ -51,36 +51,36 @@ def test_slow_handler_keeps_its_claim_and_reports_progress(fleet, plan):
 
 
 def test_failure_is_retried_and_a_rollback_swaps_the_nodes(fleet, plan):
-    claims = []
+    leases = []
 
-    def move(claim):
-        claims.append(claim)
-        if claim.slots == [2, 3]:
+    def move(lease):
+        leases.append(lease)
+        if lease.slots == [2, 3]:
             raise OSError("a long text\nwith \0 and " + "ü" * 2000)
 
     start_mover(fleet, move_slots=move)
     wait_for_cause(fleet, plan, "action-waiting")
-    eventually(lambda: len(claims) >= 3)
+    eventually(lambda: len(leases) >= 3)
     fleet.cli("rollout", "rollback", plan)
     eventually(lambda: fleet.cli("rollout", "show", plan)["state"] == "rolled_back")
-    ends = [(claim.slots, claim.source, claim.target, claim.is_reverting) for claim in (claims[0], claims[-1])]
+    ends = [(lease.slots, lease.source, lease.target, lease.is_reverting) for lease in (leases[0], leases[-1])]
     assert ends == [([0, 1], SOURCE, TARGET, False), ([0, 1], TARGET, SOURCE, True)]
-    fences = [claim.fence for claim in claims]
+    fences = [lease.fence for lease in leases]
     assert fences == sorted(set(fences))
 
 
-def test_lost_claim_interrupts_the_handler(fleet, plan):
+def test_lost_lease_interrupts_the_handler(fleet, plan):
     errors = []
 
-    def move(claim):
+    def move(lease):
         if errors:
             return
         admin = Endpoint(fleet.urls[0], fleet.token_file.read_text(), None)
-        path = f"/v1/clusters/default/plans/{plan}/rollout/actions/{claim.action['id']}/failed"
+        path = f"/v1/clusters/default/plans/{plan}/rollout/actions/{lease.action['id']}/failed"
         admin.post(path, {"error": "taken away", "retry": True}, TIMEOUT)
         admin.disconnect()
-        with pytest.raises(ClaimLostError) as caught:
-            eventually(claim.add_progress)
+        with pytest.raises(LeaseLostError) as caught:
+            eventually(lease.add_progress)
         errors.append(caught.value)
 
     start_mover(fleet, move_slots=move)

@@ -38,11 +38,9 @@
 
 mod backoff;
 mod cache;
-mod crc16;
 mod error;
 mod hot_copies;
 mod http;
-mod keyslot;
 mod placement;
 mod routes;
 mod stored_key;
@@ -55,7 +53,6 @@ pub use hot_copies::HotPath;
 pub use http::{
     ApiRequest, Client, ClientBuilder, ClusterClient, Download, PlanHandle, PollResponse, RawResponse, Steer, Transport,
 };
-pub use keyslot::slot_of_key;
 pub use placement::{Location, Placement};
 pub use routes::Routes;
 pub use slotkeeper_core::{domain, wire};

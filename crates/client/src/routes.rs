@@ -8,8 +8,6 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{ClusterId, Node, Serving, Slot, Topology, TopologyShard, Version};
 
-use crate::keyslot::{slot_of_key, slot_of_whole_key};
-
 /// An immutable topology, laid out for routing.
 #[derive(Debug)]
 pub struct Routes {
@@ -53,7 +51,7 @@ impl Routes {
     #[inline]
     #[must_use]
     pub fn slot_of(&self, key: &[u8]) -> Slot {
-        if self.topology.keys.hash_tags { slot_of_key(key) } else { slot_of_whole_key(key) }
+        if self.topology.keys.hash_tags { Slot::of_key(key) } else { Slot::of_whole_key(key) }
     }
 
     /// Returns the primary for `key`, or `None` if its slot is unassigned.

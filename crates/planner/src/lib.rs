@@ -24,14 +24,14 @@
 
 use std::collections::BTreeSet;
 
+use slotkeeper_core::domain::{
+    Goal, Limits, PlanBody, Resize, Resizes, Shard, ShardId, Slot, SlotTable, Statistics, Tolerance, plural,
+};
+
 use model::goal::TargetCounts;
 use model::index::IndexedInput;
 use model::scope;
 use model::targets::Bands;
-use select::affinity;
-use slotkeeper_core::domain::{
-    Goal, Limits, PlanBody, Resize, Resizes, Shard, ShardId, Slot, SlotTable, Statistics, Tolerance, plural,
-};
 
 mod assemble;
 mod error;
@@ -43,7 +43,7 @@ mod min_cost_flow;
 mod model;
 mod placement;
 mod ranges;
-mod repair;
+mod redis;
 mod revert;
 mod review;
 mod schedule;
@@ -58,16 +58,16 @@ pub use explain::{SlotHistory, explain_shard, explain_slot};
 pub use extra_waves::{with_leading_waves, with_removals, with_trailing_waves};
 pub use model::resizes::find_resizes;
 pub use placement::{PlacedShard, PlacementInput, Server, ShardRank, order_replica_moves, place};
-pub use repair::{repair, with_repairs};
+pub use redis::facts::{Facts, ReplicaReads};
+pub use redis::full_shards::find_full_shards;
+pub use redis::preflight::{obstacles, unacknowledged};
+pub use redis::repair::{repair, with_repairs};
 pub use revert::revert;
-pub use review::facts::{Facts, ReplicaReads};
-pub use review::full_shards::find_full_shards;
-pub use review::preflight::{obstacles, unacknowledged};
 pub use review::standing::standing_warnings;
 pub use review::{ReviewInput, checks};
 pub use schedule::eta::{EtaInput, eta_seconds, expected_move_ms};
 pub use schedule::step_time::estimate_steps_ms;
-pub use select::history::OwnerHistory;
+pub use select::OwnerHistory;
 pub use switchover::{Refusal, Roles};
 pub use verify::{check, check_repair, check_revert, check_scoped, check_slot_move};
 
@@ -204,9 +204,9 @@ fn select_moves(
     limits: &Limits,
     history: &OwnerHistory,
 ) -> PlanBody {
-    // `affinity::owners` returns `None` if no slot can go back to its previous owner.
+    // `select::owners` returns `None` if no slot can go back to its previous owner.
     let mut adjusted = preferred.clone();
-    if let Some(after) = affinity::owners(indexed, &mut adjusted, history) {
+    if let Some(after) = select::owners(indexed, &mut adjusted, history) {
         return schedule::build_body(indexed, &adjusted, &after, limits);
     }
     let after = select::choose_owners(indexed, preferred);

@@ -13,7 +13,7 @@ use slotkeeper_core::domain::{
 use slotkeeper_driver::nodes::Survey;
 use slotkeeper_planner as planner;
 
-use crate::controller::expected::is_progressing;
+use crate::controller::redis::expected_drift::is_progressing;
 use crate::controller::{Cluster, ProblemSubject};
 
 /// What is wrong with a cluster at one moment.

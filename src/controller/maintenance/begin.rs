@@ -11,8 +11,8 @@ use slotkeeper_driver::nodes::Depth;
 use slotkeeper_planner::{Refusal, Roles};
 
 use super::{MaintenanceCall, STEPS_MAX, cache, has_started, is_cache, is_restoring, keeps_changing, refuse};
-use crate::controller::nodes::hold::take_hold;
 use crate::controller::planning::inputs::Observations;
+use crate::controller::redis::hold::take_hold;
 use crate::controller::request::proposal::is_concurrent_change;
 use crate::controller::{Caller, Cluster, ControlError, Controller, PlanRecord, Switchover};
 use crate::state::MaintenanceStep;

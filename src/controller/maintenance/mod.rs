@@ -16,8 +16,6 @@ mod begin;
 mod cache;
 mod end;
 mod plan;
-mod rejoin;
-mod rollout;
 
 use std::sync::Arc;
 
@@ -35,9 +33,9 @@ use crate::state::MaintenanceStep;
 const STEPS_MAX: usize = 8;
 
 /// One request to begin or end a maintenance.
-struct MaintenanceCall<'a> {
-    controller: &'a Controller,
-    caller: Caller,
+pub(super) struct MaintenanceCall<'a> {
+    pub(super) controller: &'a Controller,
+    pub(super) caller: Caller,
     name: &'a ClusterName,
     /// Identifies the maintenance by its target and by the principal that began it.
     key: MaintenanceKey,
@@ -65,7 +63,7 @@ impl<'a> MaintenanceCall<'a> {
         Ok(cluster)
     }
 
-    async fn submit(&self, step: MaintenanceStep) -> Result<(), ControlError> {
+    pub(super) async fn submit(&self, step: MaintenanceStep) -> Result<(), ControlError> {
         let op = Op::Maintain { cluster: self.name.clone(), key: self.key.clone(), step };
         self.controller.submit(&self.caller, op).await.map(drop)
     }

@@ -1,13 +1,20 @@
 //! Drafts the plans of a maintenance. They are reviewed like any other plan.
 
-use slotkeeper_core::domain::{CheckLevel, MaintenanceTarget};
-use slotkeeper_planner::Refusal;
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::{MaintenanceCall, refuse};
+use slotkeeper_core::domain::{CheckLevel, MaintenanceTarget, PlanId, PlanState, Rejection};
+use slotkeeper_planner::Refusal;
+use tokio::time::{Instant, timeout_at};
+
+use super::{MaintenanceCall, has_started, refuse};
 use crate::controller::planning::draft::draft;
 use crate::controller::planning::inputs::Observations;
 use crate::controller::planning::task::{Strategy, Task};
-use crate::controller::{Change, Cluster, ControlError, Proposal, Request, RequestKind, Switchover};
+use crate::controller::{Change, Cluster, ControlError, PlanRecord, Proposal, Request, RequestKind, Switchover};
+
+/// How long a request waits for its switchovers before it answers that they are pending.
+const ROLLOUT_WAIT: Duration = Duration::from_secs(5);
 
 impl MaintenanceCall<'_> {
     /// Returns the proposal that makes `switchover`, as [`Self::plan`] does.
@@ -26,7 +33,7 @@ impl MaintenanceCall<'_> {
     ///
     /// `cluster` must already have the changes of `task`, such as the new nodes of a rejoin. `verb` is `begin` or
     /// `end`, for the reason that reviewers see.
-    pub(super) fn plan(
+    pub(in crate::controller) fn plan(
         &self,
         cluster: &Cluster,
         kind: RequestKind,
@@ -62,4 +69,91 @@ impl MaintenanceCall<'_> {
         let reason = caller.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         Ok(format!("{verb} maintenance of {subject}{reason}"))
     }
+}
+
+// JOINED rollout:
+// Waits briefly for the plan of a maintenance, which the queue starts.
+
+impl MaintenanceCall<'_> {
+    /// Returns the maintenance's plan if it is running or can still start. The caller replaces one that has
+    /// expired, is stale, or is no longer queued because its start was refused.
+    pub(super) fn find_usable_plan<'c>(&self, cluster: &'c Cluster) -> Option<&'c Arc<PlanRecord>> {
+        let record = cluster.maintenance_plan(&self.key)?;
+        if has_started(record) {
+            return Some(record);
+        }
+        let is_waiting = record.starts_on_approval() && !record.has_expired(self.controller.now());
+        (is_waiting && cluster.stale_reasons(record).is_empty()).then_some(record)
+    }
+
+    /// Returns once the maintenance's plan has succeeded, or another step is due.
+    pub(super) async fn await_plan(&self, cluster: &Cluster, record: &PlanRecord) -> Result<(), ControlError> {
+        let id = &record.plan.id;
+        if record.state == PlanState::Proposed {
+            return Err(pending_on(id, format!("the plan {id} awaits approval")));
+        }
+        if has_started(record) {
+            Box::pin(self.undo_obsolete_rejoin(cluster, record)).await?;
+        }
+        self.wait_for_success(id).await
+    }
+
+    /// Waits until the active rollout has stopped for this maintenance. Fails with [`Rejection::MaintenancePending`]
+    /// after [`ROLLOUT_WAIT`].
+    pub(super) async fn wait_until_rollout_yields(&self) -> Result<(), ControlError> {
+        let deadline = Instant::now() + ROLLOUT_WAIT;
+        let mut applied = self.controller.applied();
+        loop {
+            let cluster = self.controller.cluster(self.name)?;
+            let Some(running) = cluster.active_plan() else { return Ok(()) };
+            if !cluster.must_yield() {
+                return Ok(());
+            }
+            if !matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
+                let mut reason = format!("the rollout of the plan {} has not stopped yet", running.plan.id);
+                if let Some(cause) = running.effective_cause() {
+                    reason = format!("{reason}: {}", cause.message);
+                }
+                return Err(Rejection::MaintenancePending { plan: None, reason }.into());
+            }
+        }
+    }
+
+    /// Waits until the rollout of plan `id` has succeeded. Fails if it ends otherwise, or outlasts [`ROLLOUT_WAIT`].
+    async fn wait_for_success(&self, id: &PlanId) -> Result<(), ControlError> {
+        let deadline = Instant::now() + ROLLOUT_WAIT;
+        let mut applied = self.controller.applied();
+        loop {
+            let cluster = self.controller.cluster(self.name)?;
+            let Some(record) = cluster.plans.get(id) else { return Ok(()) };
+            if !has_started(record) {
+                // The queue has replaced the plan, or has given up on it.
+                if !record.is_queued() {
+                    return Ok(());
+                }
+                if matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
+                    continue;
+                }
+                let wait = cluster.find_wait(record, self.controller.now());
+                let subject = wait.map_or_else(|| "its start".to_owned(), |wait| wait.message);
+                return Err(pending_on(id, format!("the plan {id} waits for {subject}")));
+            }
+            let state = record.state;
+            let status = format!("the plan {id} is {state}");
+            if !state.can_act() {
+                return if state.has_succeeded() { Ok(()) } else { Err(Rejection::conflict(status).into()) };
+            }
+            if !matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
+                let reason = match record.effective_cause() {
+                    Some(cause) => format!("{status}: {}", cause.message),
+                    None => status,
+                };
+                return Err(pending_on(id, reason));
+            }
+        }
+    }
+}
+
+fn pending_on(plan: &PlanId, reason: String) -> ControlError {
+    Rejection::MaintenancePending { plan: Some(plan.to_string()), reason }.into()
 }

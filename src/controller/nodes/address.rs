@@ -19,7 +19,7 @@ use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op};
 ///
 /// # Errors
 /// Fails if the caller may not change the cluster's nodes, or if the group cannot commit the record.
-pub(super) async fn authorize_connection(
+pub(in crate::controller) async fn authorize_connection(
     controller: &Controller,
     caller: &Caller,
     nodes: &dyn NodeAdmin,
@@ -36,7 +36,7 @@ pub(super) async fn authorize_connection(
 ///
 /// # Errors
 /// Fails like [`authorize_connection`].
-pub(super) async fn record_authentication(
+pub(in crate::controller) async fn record_authentication(
     controller: &Controller,
     caller: &Caller,
     cluster: &ClusterName,

@@ -8,7 +8,7 @@ use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{Host, Node, Rejection};
 use slotkeeper_driver::health::lookup_ips;
 
-use super::fitness::CONCURRENT_PROBES_MAX;
+use crate::controller::probes_and_failover::probe::CONCURRENT_PROBES_MAX;
 use crate::controller::{Change, Cluster, ControlError, NodeQueries};
 
 impl NodeQueries<'_> {

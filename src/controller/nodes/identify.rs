@@ -12,9 +12,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use slotkeeper_core::domain::{Address, NodeId, Rejection, ShardId, ShardRef};
 use slotkeeper_driver::NodeAdmin;
 
-use super::identifier::Identifier;
 use crate::controller::planning::desired;
 use crate::controller::planning::task::Difference;
+use crate::controller::redis::node_ids::Identifier;
 use crate::controller::{Caller, Cluster, ControlError, NodeQueries, Patch, ids};
 
 const CONCURRENT_QUERIES: usize = 32;

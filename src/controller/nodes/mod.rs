@@ -1,46 +1,12 @@
-//! Everything in the controller that talks to the data nodes: the Redis servers, cache servers and workers.
+//! Finds the data nodes that a request names, for every kind of cluster.
 //!
-//! [`NodeQueries`] queries them afresh for one request, on any member. [`Observer`] polls them on the Raft leader, and
-//! shows the results on every member. Both only borrow the controller, and the submodules add their methods. A *driver*
-//! knows how to talk to one kind of node, and only the `redis` driver can query (*inspect*) its nodes. Other nodes only
-//! get health probes.
-//!
-//! | Purpose | Modules |
-//! |---|---|
-//! | Read the nodes for a check or a plan | `survey`, `slot_stats` |
-//! | Ask whether the actions of a plan can run | `migration`, `repair_probe`, `replica_reads` |
-//! | Check the servers that a request names | `identify`, `identifier`, `membership`, `returning`, `address` |
-//! | Check cache servers and workers | `probes`, `target_probes`, `fitness`, `duplicates` |
-//! | Poll on the leader, and share results | `monitor`, `observed`, `relocation`, `status`, `readings`, `leader_call` |
-//! | Import an existing cluster | `import`, `succession` |
-//! | Keep other slotkeepers from changing a cluster | `hold` |
-//! | Move the leadership to a member that reaches the nodes | `takeover` |
+//! [`NodeQueries`] has the clients through which this member reaches the nodes. Only the `redis` driver can query
+//! (*inspect*) its nodes, and `redis` adds the methods for that. Other nodes only get the probes of
+//! `probes_and_failover`.
 
 pub(super) mod address;
 mod duplicates;
-pub(super) mod fitness;
-pub(super) mod hold;
-mod identifier;
 mod identify;
-pub(super) mod import;
-mod key_counts;
-mod leader_call;
-pub(super) mod membership;
-pub(super) mod migration;
-pub(super) mod monitor;
-pub(super) mod observed;
-mod probes;
-pub(super) mod readings;
-mod relocation;
-mod repair_probe;
-mod replica_reads;
-mod returning;
-pub(super) mod slot_stats;
-pub(super) mod status;
-pub(super) mod succession;
-pub(super) mod survey;
-pub(super) mod takeover;
-mod target_probes;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -48,10 +14,8 @@ use std::sync::{Arc, OnceLock};
 use slotkeeper_core::domain::{DriverKind, Rejection};
 use slotkeeper_driver::health::Prober;
 
-use self::leader_call::register_leader_handler;
-use self::observed::Observed;
-use self::readings::Readings;
-use self::survey::{Drivers, NodeInspector};
+use super::redis::leader_call::register_leader_handler;
+use super::redis::survey::{Drivers, NodeInspector};
 use super::{Cluster, ControlError, Controller};
 
 /// Queries the data nodes afresh, on this member. It commits nothing.
@@ -65,16 +29,8 @@ pub struct NodeQueries<'a> {
 #[derive(Default)]
 pub(super) struct NodeAccess {
     drivers: OnceLock<Drivers>,
-    prober: OnceLock<Arc<dyn Prober>>,
+    pub(super) prober: OnceLock<Arc<dyn Prober>>,
     is_local: AtomicBool,
-}
-
-/// Polls the nodes on the leader, and shows the leader's observations on every member.
-#[derive(Clone, Copy)]
-pub struct Observer<'a> {
-    pub(super) controller: &'a Controller,
-    pub(super) observed: &'a Observed,
-    pub(super) readings: &'a Readings,
 }
 
 impl NodeQueries<'_> {

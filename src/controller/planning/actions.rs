@@ -12,15 +12,17 @@ use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{ActionKind, FindingCode, Limits, PlanBody, Rejection, SLOT_COUNT, ShardId, Slot};
 use slotkeeper_driver::drift::COVERED_MAX;
-use slotkeeper_planner::{self as planner, AssemblyInput, Facts, Input, Roles};
+use slotkeeper_planner as planner;
+use slotkeeper_planner::{AssemblyInput, Facts, Input, Roles};
 
+use super::history;
 use super::inputs::Observations;
 use super::promotions::{choose_promotions, has_disk_error, promote_placed};
 use super::revert::plan_revert;
 use super::roles::{order_joins, order_removals, order_replica_moves};
 use super::scope::MoveScope;
 use super::task::{NodeActions, Strategy, Task};
-use super::{history, recovery};
+use crate::controller::redis::repair_actions;
 use crate::controller::{Change, Cluster, ControlError, Switchover};
 use crate::raft::run_blocking;
 
@@ -96,10 +98,11 @@ fn plan_slot_moves(
     let body = planner::with_leading_waves(body, joins);
     let mut body = planner::with_leading_waves(body, vec![early_promotions]);
 
-    let needs_repairs = task.strategy.repairs() || recovery::has_lost_primary(cluster);
+    let needs_repairs = task.strategy.repairs() || repair_actions::has_lost_primary(cluster);
     if needs_repairs && let Some(observations) = observations {
-        body = recovery::add_slot_repairs(body, cluster, &observations.repairs, &observations.facts);
-        body = recovery::add_node_repairs(body, cluster, &task.strategy, &observations.nodes, &observations.facts);
+        body = repair_actions::add_slot_repairs(body, cluster, &observations.repairs, &observations.facts);
+        body =
+            repair_actions::add_node_repairs(body, cluster, &task.strategy, &observations.nodes, &observations.facts);
     }
     let mut removals = order_removals(cluster, &body, &removals, &task.strategy)?;
     // Only a Redis server that has joined needs an action to leave, because its peers must forget it. Any other node
@@ -128,7 +131,7 @@ fn list_promotions(cluster: &Cluster, task: &Task, facts: Option<&Facts>) -> Vec
         let replaces_primary = !promotions.is_empty();
         let has_slot_drift = facts.drift.iter().any(|drift| !drift.slots.is_empty());
         if !replaces_primary && !has_slot_drift {
-            recovery::add_key_promotions(&mut promotions, cluster, facts);
+            repair_actions::add_key_promotions(&mut promotions, cluster, facts);
         }
     }
     promotions
@@ -221,7 +224,7 @@ fn plan_repair(
         }
     }
     let body = planner::repair(input, &slots, limits)?;
-    let mut body = recovery::add_node_repairs(body, cluster, strategy, &observations.nodes, &observations.facts);
+    let mut body = repair_actions::add_node_repairs(body, cluster, strategy, &observations.nodes, &observations.facts);
     if body.actions.is_empty()
         && let Some(drift) = observations.facts.drift.iter().find(|drift| !drift.slots.is_empty())
     {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use slotkeeper_core::domain::{NodeId, ShardId, ShardState, Slot};
 use slotkeeper_planner::Facts;
 
-use super::recovery;
 use crate::controller::Cluster;
+use crate::controller::redis::repair_actions;
 
 /// Live node data collected for a plan.
 #[derive(Debug, Default)]
@@ -16,7 +16,7 @@ pub struct Observations {
     /// The slots that need repair, with the shard that should own each.
     pub repairs: BTreeMap<Slot, ShardId>,
     /// The nodes that need repair.
-    pub nodes: recovery::NodeFindings,
+    pub nodes: repair_actions::NodeFindings,
 }
 
 /// Returns the *lost* shards: those that are draining, and of which no node has the data. Their slots cannot be

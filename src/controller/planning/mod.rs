@@ -26,7 +26,6 @@ pub(super) mod inputs;
 mod intent;
 mod promotions;
 mod scope;
-pub(super) mod recovery;
 pub(super) mod revert;
 pub(super) mod roles;
 pub(super) mod task;

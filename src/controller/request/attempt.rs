@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::{Attempt, ChangeResult, Commit, immediate, relate, replace};
+use super::{Attempt, ChangeResult, Commit, immediate, relate, reuse};
 use crate::controller::planning::task::Task;
 use crate::controller::{Cluster, ControlError, Op, PlanRecord, Previous};
 
@@ -51,7 +51,7 @@ impl Attempt<'_> {
             result
         } else {
             // If a rollout is unfinished, decide whether the new plan interrupts it or waits for it.
-            task = Box::pin(self.choose_turn(&cluster, task)).await?;
+            task = Box::pin(self.choose_precedence(&cluster, task)).await?;
             let mut result = Box::pin(self.propose(&cluster, task.clone())).await?;
             // A task without actions may still have changes to record, such as a new zone.
             let needs_no_action = result.plan.is_none() && result.receipt.is_none();
@@ -92,7 +92,7 @@ impl Attempt<'_> {
         running: &Arc<PlanRecord>,
     ) -> Result<ChangeResult, ControlError> {
         let mut result = ChangeResult::uncommitted(Arc::clone(cluster), Some(Arc::clone(running)));
-        let Some(replaced) = replace::find_replaced_list(cluster, self.caller, &self.submission.request) else {
+        let Some(replaced) = reuse::find_replaced_list(cluster, self.caller, &self.submission.request) else {
             return Ok(result);
         };
         let plan = replaced.plan.id.clone();

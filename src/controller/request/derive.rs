@@ -6,7 +6,7 @@
 
 use slotkeeper_core::domain::{Address, Goal, Rejection, ShardId, ShardRef, SlotMove};
 
-use super::{Attempt, follow_up, replace};
+use super::{Attempt, reuse, verification};
 use crate::controller::planning::revert;
 use crate::controller::planning::task::{Difference, Strategy, Task};
 use crate::controller::{
@@ -88,7 +88,7 @@ impl Attempt<'_> {
     }
 
     /// Completes a task with the details of the submission, and finds the earlier plan that the new one replaces.
-    pub(super) fn create_task(
+    pub(in crate::controller) fn create_task(
         self,
         cluster: &Cluster,
         strategy: Strategy,
@@ -100,7 +100,7 @@ impl Attempt<'_> {
         match &submission.previous {
             // The named plan may have been refreshed or replaced since the author saw it.
             Some(Previous::Amended(id)) => {
-                previous = replace::find_amended(cluster, self.caller, id, &submission.request)?.map(Previous::Amended);
+                previous = reuse::find_amended(cluster, self.caller, id, &submission.request)?.map(Previous::Amended);
             }
             // The request's limits, such as its rate of moves, must stay within the cluster's policy, which may have
             // become stricter since the request arrived.
@@ -111,13 +111,13 @@ impl Attempt<'_> {
                 // A request that lists all servers of the cluster replaces the author's open plan for an earlier list.
                 // An autoscaler that asks for 4, 5 and then 6 shards during a rollout would otherwise get each size in
                 // turn.
-                let replaced = replace::find_replaced_list(cluster, self.caller, &submission.request);
+                let replaced = reuse::find_replaced_list(cluster, self.caller, &submission.request);
                 previous = replaced.map(|open| Previous::Amended(open.plan.id.clone()));
             }
         }
         if let Some(Previous::Finished(finished)) = &submission.previous {
             // Fail if the follow-up would bring back a node that was declared dead during the rollout.
-            follow_up::check_nothing_returns(cluster, finished, &difference.changes)?;
+            verification::check_nothing_returns(cluster, finished, &difference.changes)?;
         }
         let statistics = submission.statistics.clone();
         Ok(Task {

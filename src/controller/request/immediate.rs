@@ -13,8 +13,7 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{ClusterName, Goal, NodeId, Rejection};
 
-use super::expectation::derive_expectation;
-use super::shortfalls::DriftScope;
+use super::verification::{DriftScope, derive_expectation};
 use super::workers::omit_ejections;
 use super::{Attempt, ChangeResult, Commit, Requests};
 use crate::controller::nodes::address;

@@ -25,20 +25,14 @@
 
 mod attempt;
 mod derive;
-mod expectation;
-mod follow_up;
 mod immediate;
-pub(super) mod local;
+mod precedence;
 pub(super) mod proposal;
 pub(super) mod queue;
 mod relate;
-mod replace;
 mod resolve;
 mod reuse;
-mod shortfalls;
-mod status;
-mod turn;
-mod verdict;
+mod verification;
 mod wait;
 mod workers;
 
@@ -109,7 +103,7 @@ pub struct ChangeResult {
 
 /// Which results of planning are committed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Commit {
+pub(super) enum Commit {
     /// None: this is a dry run.
     Nothing,
     /// Every result except a plan that fails a check. The leader uses this, and tries again later.
@@ -126,11 +120,11 @@ pub struct Requests<'a> {
 
 /// One attempt to plan a submission.
 #[derive(Clone, Copy)]
-struct Attempt<'a> {
-    controller: &'a Controller,
-    caller: &'a Caller,
-    submission: &'a Submission,
-    commit: Commit,
+pub(super) struct Attempt<'a> {
+    pub(super) controller: &'a Controller,
+    pub(super) caller: &'a Caller,
+    pub(super) submission: &'a Submission,
+    pub(super) commit: Commit,
 }
 
 impl Requests<'_> {
@@ -200,7 +194,7 @@ impl Requests<'_> {
     ) -> Result<Option<Arc<PlanRecord>>, ControlError> {
         let attempt = Attempt { controller: self.controller, caller, submission, commit: Commit::Passing };
         let task = Box::pin(attempt.derive_task(cluster)).await?;
-        let task = Box::pin(attempt.choose_turn(cluster, task)).await?;
+        let task = Box::pin(attempt.choose_precedence(cluster, task)).await?;
         Ok(Box::pin(attempt.propose(cluster, task)).await?.plan)
     }
 
@@ -338,7 +332,7 @@ impl Commit {
 impl Caller {
     /// Returns the caller for a further Raft command of the same request. The idempotency key and the precondition
     /// apply only to the first command.
-    fn for_later_command(&self) -> Self {
+    pub(super) fn for_later_command(&self) -> Self {
         Self { idempotency: None, precondition: None, ..self.clone() }
     }
 

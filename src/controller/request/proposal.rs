@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{PlanState, Rejection, ShortfallCode};
 
-use super::expectation::{derive_expectation, tolerate_drift};
-use super::{Attempt, ChangeResult, Commit, StartMode, replace, reuse};
-use crate::controller::nodes::membership;
+use super::verification::{derive_expectation, tolerate_drift};
+use super::{Attempt, ChangeResult, Commit, StartMode, reuse};
 use crate::controller::planning::draft::{self, Draft};
 use crate::controller::planning::inputs::Observations;
 use crate::controller::planning::task::Task;
+use crate::controller::redis::joins;
 use crate::controller::{Change, Cluster, ControlError, Derivation, Op, PlanRecord, Previous};
 
 /// Maximum number of times that a plan is recomputed because the state changed before the plan was committed.
@@ -22,7 +22,11 @@ const REPLANS_MAX: u32 = 3;
 impl Attempt<'_> {
     /// Proposes the plan for `task`, which was derived from the cluster `initial`. If the task needs no action, commits
     /// nothing and returns the reason.
-    pub(super) async fn propose(self, initial: &Cluster, task: Task) -> Result<ChangeResult, ControlError> {
+    pub(in crate::controller) async fn propose(
+        self,
+        initial: &Cluster,
+        task: Task,
+    ) -> Result<ChangeResult, ControlError> {
         let Self { controller, caller, .. } = self;
         // Authorize first, because the checks can send a password to the servers that the changes name.
         self.authorize_changes(initial, &task.difference.changes)?;
@@ -77,7 +81,7 @@ impl Attempt<'_> {
             self.controller.nodes().probe_new_addresses(self.caller, at_start, changes).await?;
         }
         self.controller.nodes().refuse_lost_nodes_that_pass(cluster, changes).await?;
-        membership::check_request(self.controller, cluster, &task.difference).await?;
+        joins::check_request(self.controller, cluster, &task.difference).await?;
         Ok(())
     }
 
@@ -98,7 +102,7 @@ impl Attempt<'_> {
         if let Some(open) = &open {
             task.previous = Some(Previous::Refreshed(open.plan.id.clone()));
         } else if self.submission.previous.is_none()
-            && let Some(replaced) = replace::find_replaced_list(&cluster, caller, &self.submission.request)
+            && let Some(replaced) = reuse::find_replaced_list(&cluster, caller, &self.submission.request)
         {
             // The author's earlier list may have got its plan while the servers of this one were being checked.
             task.previous = Some(Previous::Amended(replaced.plan.id.clone()));

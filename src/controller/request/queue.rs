@@ -56,7 +56,7 @@ enum Step {
 }
 
 impl Step {
-    const fn is_before_turn(self) -> bool {
+    const fn is_early_refresh(self) -> bool {
         matches!(self, Self::RefreshEarly | Self::RefreshLater)
     }
 }
@@ -109,7 +109,7 @@ fn list_due_steps(cluster: &Cluster, now: domain::Instant) -> Vec<(Step, &Arc<Pl
     let mut steps = Vec::new();
     for record in cluster.plans.values().filter(|record| record.awaits_verdict()) {
         // A follow-up is planned only when no other rollout is changing the cluster.
-        if record.follow_up().is_none() || has_turn(cluster, record) {
+        if record.follow_up().is_none() || may_go_first(cluster, record) {
             steps.push((Step::Conclude, record));
         }
     }
@@ -123,7 +123,7 @@ fn list_due_steps(cluster: &Cluster, now: domain::Instant) -> Vec<(Step, &Arc<Pl
     for open in cluster.list_waiting_plans().into_iter().filter(|open| open.is_kept_fresh()) {
         let Some(step) = choose_start_or_refresh(cluster, open, now) else { continue };
         let is_held = is_behind_next || (is_judging && !open.ends_outage);
-        if has_turn(cluster, open) && !is_held {
+        if may_go_first(cluster, open) && !is_held {
             steps.push((step, open));
             is_behind_next = !cluster.lets_others_pass(open);
         } else if step == Step::Refresh {
@@ -150,8 +150,8 @@ fn is_remedy(record: &PlanRecord) -> bool {
     record.plan.author.is_system() && record.plan.driver.capabilities().observes_nodes
 }
 
-fn has_turn(cluster: &Cluster, record: &PlanRecord) -> bool {
-    cluster.ensure_turn(record).is_ok()
+fn may_go_first(cluster: &Cluster, record: &PlanRecord) -> bool {
+    cluster.ensure_no_earlier_work(record).is_ok()
 }
 
 /// Returns whether a plan that does not have its turn would soon be stale again, because urgent work is under way.
@@ -216,7 +216,7 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
         }
         let reason = failure.error.to_string();
         // A plan has time until its turn, so it outlasts a trouble that people already know of.
-        if step.is_before_turn() && failure.may_pass && has_known_trouble(&cluster) {
+        if step.is_early_refresh() && failure.may_pass && has_known_trouble(&cluster) {
             failing_since = Instant::now();
         }
         match choose_reaction(step, record, &failure, failing_since.elapsed()) {
@@ -271,7 +271,7 @@ fn choose_reaction(step: Step, record: &PlanRecord, failure: &StartFailure, elap
     let timeout = if is_remedy(record) { REMEDY_TIMEOUT } else { RETRY_TIMEOUT };
     if failure.may_pass && elapsed < timeout {
         Reaction::WaitForServers
-    } else if (step.is_before_turn() && elapsed < SETTLE_TIME) || failure.error.is_transient() {
+    } else if (step.is_early_refresh() && elapsed < SETTLE_TIME) || failure.error.is_transient() {
         Reaction::Retry
     } else {
         Reaction::GiveUp

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection};
 use slotkeeper_driver::Lease;
 
-use super::nodes::migration::rollback_error;
+use super::redis::preflight::rollback_error;
 use super::{Caller, Cluster, CommandReceipt, ControlError, Controller, Op, PlanRecord, SteerVerb};
 use crate::state::Transitions;
 

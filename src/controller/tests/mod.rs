@@ -14,7 +14,7 @@ mod scope;
 mod sessions;
 mod succession;
 mod tokens;
-mod turns;
+mod queue;
 mod revert;
 mod rollback;
 

@@ -93,7 +93,7 @@ impl Fixture {
     }
 
     /// Completes the active rollout as the executor would.
-    pub(super) async fn finish_rollout(&self) {
+    async fn finish_rollout(&self) {
         let record = Arc::clone(self.cluster().active_plan().unwrap());
         let plan = || record.plan.id.clone();
         for action in record.plan.body.waves.iter().flatten() {

@@ -11,8 +11,7 @@ use slotkeeper_core::domain::{Action, ActionId, ActionKind, Arrival, Cause, Caus
 use slotkeeper_driver::{Direction, Driver, DriverError, Job, StopSignal};
 use tracing::{Instrument as _, info_span, warn};
 
-use super::record::{is_ending, is_reverting, merged_action, with_merged};
-use super::state::{REJOIN_RETRY_MS, RolloutRunner};
+use super::state::{REJOIN_RETRY_MS, RolloutRunner, is_ending, is_reverting, merged_action, with_merged};
 use crate::controller::{Cluster, PlanRecord};
 use crate::executor::in_flight::{CallResult, InFlightCalls};
 use crate::executor::scheduler::{LocalProgress, route_of};

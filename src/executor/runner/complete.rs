@@ -25,8 +25,9 @@ use slotkeeper_driver::nodes::Depth;
 use slotkeeper_driver::{Driver, DriverError};
 use tracing::warn;
 
-use super::record::{is_aborting, is_ending};
-use super::state::{OUTAGE_CHECK_MS, REJOIN_RETRY_MS, RETRY_MS, RETRY_MS_MAX, RolloutRunner, WaitFor};
+use super::state::{
+    OUTAGE_CHECK_MS, REJOIN_RETRY_MS, RETRY_MS, RETRY_MS_MAX, RolloutRunner, WaitFor, is_aborting, is_ending,
+};
 use crate::controller::{Cluster, PlanRecord};
 use crate::executor::interrupted::check_interrupted;
 use crate::executor::scheduler::{ATTEMPTS_MAX, LocalProgress, RunnerStep};

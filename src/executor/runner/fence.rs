@@ -22,8 +22,7 @@ use slotkeeper_driver::{Driver, DriverError};
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::record::{is_aborting, may_resume_by_itself};
-use super::state::{RolloutRunner, backoff_ms};
+use super::state::{RolloutRunner, backoff_ms, is_aborting, may_resume_by_itself};
 use crate::controller::{Cluster, PlanRecord};
 use crate::executor::scheduler::RunnerStep;
 

@@ -11,13 +11,10 @@
 //!
 //! An urgent plan can interrupt a rollout, so one runner may execute several rollouts in turn.
 
-mod begin;
 mod calls;
-mod commit;
 mod complete;
 mod fence;
 mod prepare;
-mod record;
 mod refresh;
 mod state;
 mod waiting;

@@ -11,39 +11,52 @@
 //! The *driver* sends the commands to the servers. A plan consists of *actions*, such as the move of some slots. The
 //! scheduler can *merge* several moves into one transfer. They then begin and end together.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ActionId, Arrival, ClusterName, PlanId, PlanState};
+use slotkeeper_core::domain::{
+    Action, ActionId, ActionKind, ActionState, Arrival, Cause, CauseCode, ClusterName, PlanId, PlanState, Rejection,
+    Remedy, Rollout,
+};
 use slotkeeper_driver::{Driver, ProgressReporter};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use tracing::{debug, error};
+use tracing::{debug, error, warn};
 
-use super::record::with_merged;
 use crate::controller::{Caller, Cluster, ControlError, Controller, Drivers, Op, PlanRecord, SteerVerb};
 use crate::executor::backoff::LoadLimits;
 use crate::executor::movers::IdleTimer;
 use crate::executor::readers::ReaderWatch;
-use crate::executor::scheduler::RunnerStep;
+use crate::executor::scheduler::{LocalProgress, RunnerStep};
 use crate::executor::shards::RolloutShards;
 
 /// Base and maximum of the exponential backoff after a failed commit or a failed check of the nodes.
 pub(super) const RETRY_MS: u64 = 100;
+
 pub(super) const RETRY_MS_MAX: u64 = 5_000;
+
 /// The backoff stops doubling after this many failures.
 const DOUBLINGS_MAX: u32 = 6;
+
 /// Grace period after a node's address changes, during which failures do not count against the retry limits. It must
 /// outlast the time for which peers keep a restarted primary marked as failed: twice the `cluster-node-timeout`, which
 /// is 30 s by default.
 pub(super) const REJOIN_MS: u64 = 60_000;
+
 /// The time between two attempts during that grace period.
 pub(super) const REJOIN_RETRY_MS: u64 = 1_000;
+
 /// The time between two checks of a shard that is down.
 pub(super) const OUTAGE_CHECK_MS: u64 = 250;
+
 /// The time between two checks of the shards while no action runs.
 pub(super) const IDLE_CHECK_MS: u64 = 2_000;
+
+/// After this many consecutive failed commits, the rollout is blocked if the state machine rejected the last one.
+const COMMIT_FAILURES_MAX: u32 = 8;
 
 /// What to wait for before the next step.
 pub(super) enum WaitFor {
@@ -64,8 +77,8 @@ pub struct RolloutRunner {
     /// The Raft term for which this runner was started.
     pub(super) term: u64,
     /// The term in which this member currently leads, if it is the leader.
-    pub(super) leading: watch::Receiver<Option<u64>>,
-    pub(super) caller: Caller,
+    leading: watch::Receiver<Option<u64>>,
+    caller: Caller,
     pub(super) started: Instant,
     /// The number of consecutive commits that have failed.
     pub(super) commit_failures: u32,
@@ -265,4 +278,190 @@ fn select_arrivals(
 /// Returns how long to wait after this many consecutive failures.
 pub(super) fn backoff_ms(failures: u32, max_ms: u64) -> u64 {
     (RETRY_MS << failures.min(DOUBLINGS_MAX)).min(max_ms)
+}
+
+// JOINED record:
+// Reads the progress of a plan from its `PlanRecord`. Performs no I/O.
+//
+// A plan is a list of *actions*, such as "move slots 0-99 from shard A to shard B". Its execution is a *rollout*,
+// whose progress is replicated through Raft. The *runner*, which calls these functions, is the leader's task that
+// executes the actions. The slots that it works on can differ from those of the action in the plan:
+//
+// - A pause can stop the move of slots 0-99 after slot 39. Its *active part* is then 40-99 if the rollout resumes, and
+//   0-39 if the rollout is rolled back.
+// - Moves between the same two shards, such as 0-99 and 100-199 from A to B, can be *merged* and run as one. The ID of
+//   the first move then stands for all of them.
+
+/// Returns whether the rollout is aborting or rolling back.
+pub(super) fn is_ending(record: &PlanRecord) -> bool {
+    record.rollout.as_ref().is_some_and(Rollout::is_ending)
+}
+
+pub(super) fn is_aborting(record: &PlanRecord) -> bool {
+    record.rollout.as_ref().is_some_and(Rollout::is_aborting)
+}
+
+/// Returns whether the rollout is *blocked*, which means stopped by a fault such as an unreachable node, and the runner
+/// may resume it once the fault is gone. That is not allowed while a report of lost keys waits for an operator to
+/// acknowledge it.
+pub(super) fn may_resume_by_itself(record: &PlanRecord) -> bool {
+    let Some(rollout) = &record.rollout else { return false };
+    record.state.is_blocked() && rollout.data_loss.unacknowledged().is_empty()
+}
+
+/// Returns whether a rollback is undoing action `id` at this moment.
+pub(super) fn is_reverting(record: &PlanRecord, id: ActionId) -> bool {
+    record.rollout.as_ref().and_then(|rollout| rollout.state_of(id)) == Some(ActionState::Reverting)
+}
+
+/// Returns `id`, followed by the IDs of the moves that are merged with it.
+pub(super) fn with_merged(record: &PlanRecord, id: ActionId) -> Vec<ActionId> {
+    record.rollout.as_ref().map_or_else(|| vec![id], |rollout| rollout.with_merged(&[id]))
+}
+
+/// Returns action `id` of the plan, reduced to the slots of its active part. Panics if the plan has not started.
+fn active_part(record: &PlanRecord, id: ActionId) -> Cow<'_, Action> {
+    let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
+    rollout.active_part(record.plan.body.action(id).expect("the action is in the plan"))
+}
+
+/// Returns the active part of action `id`. If other moves are merged with it, the result includes their slots.
+pub(super) fn merged_action(record: &PlanRecord, id: ActionId) -> Action {
+    let mut action = active_part(record, id).into_owned();
+    if let ActionKind::MoveSlots { ranges, .. } = &mut action.kind {
+        // The loop adds these ranges again, because `with_merged` includes `id` itself.
+        ranges.clear();
+        for merged in with_merged(record, id) {
+            ranges.extend(active_part(record, merged).kind.ranges());
+        }
+        ranges.sort_unstable();
+    }
+    action
+}
+
+/// Returns the number of slots that `actions` have yet to move, assign or repair.
+pub(super) fn slot_count(record: &PlanRecord, actions: &[ActionId]) -> usize {
+    actions.iter().map(|id| active_part(record, *id).kind.touched()).sum()
+}
+
+// JOINED commit:
+// Commits the scheduler's next step to the Raft log, and updates `LocalProgress`, the leader's in-memory view of the
+// rollout. A step records progress, for example that actions begin, finish or fail.
+
+impl RolloutRunner {
+    /// Commits `step`, or the step that replaces it after a look at the servers.
+    ///
+    /// Returns what the main loop should wait for. A step that is not committed is not lost: the scheduler chooses it
+    /// again if it still applies.
+    pub(super) async fn commit(
+        &mut self,
+        step: RunnerStep,
+        cluster: &Cluster,
+        record: &PlanRecord,
+        driver: &dyn Driver,
+        local: &mut LocalProgress,
+    ) -> WaitFor {
+        let step = match self.prepare(step, cluster, record, driver, local).await {
+            ControlFlow::Continue(step) => step,
+            ControlFlow::Break(wait_for) => return wait_for,
+        };
+        let step = self.attribute_to_outage(step, cluster, record, driver).await;
+        if matches!(step, RunnerStep::Block(_)) {
+            // Clear this even if the block is skipped below as a repetition, or the scheduler would choose it forever.
+            local.has_new_incomplete_error = false;
+        }
+        if !self.is_leader() || repeats_block(&step, record) {
+            return WaitFor::Nothing;
+        }
+
+        let result = self.submit(record, step.clone(), &local.arrivals).await;
+        // A commit that has timed out may still be applied.
+        let may_be_committed = matches!(result, Ok(()) | Err(ControlError::Timeout));
+        if may_be_committed && let RunnerStep::Begin(actions) | RunnerStep::BeginMerged(actions) = &step {
+            local.rate_limiter.take(slot_count(record, actions));
+            local.undispatched.extend(actions);
+        }
+        match result {
+            Ok(()) => {
+                self.commit_failures = 0;
+                self.after_commit(step, record, local);
+                WaitFor::Nothing
+            }
+            Err(error) => self.handle_commit_error(&step, &error, record, local).await,
+        }
+    }
+
+    /// Updates the local progress after `step` was committed. `record` is the state before the commit.
+    fn after_commit(&self, step: RunnerStep, record: &PlanRecord, local: &mut LocalProgress) {
+        if matches!(step, RunnerStep::Block(_) | RunnerStep::SetCause(_)) {
+            local.cause_committed_at_ms = self.now_ms();
+        }
+        match step {
+            RunnerStep::Fail(id, cause) => {
+                // The slots have not moved, so they do not count against the rate limit.
+                local.rate_limiter.refund(slot_count(record, &with_merged(record, id)));
+                let has_reached_driver = !local.undispatched.remove(&id);
+                // A rollback begins a failed revert again at once. Without a delay, it would call the driver in a loop.
+                if has_reached_driver && is_reverting(record, id) {
+                    local.defer(id, cause, self.now_ms());
+                }
+            }
+            RunnerStep::Block(cause) => {
+                local.block_request = None;
+                local.last_block = Some(cause);
+            }
+            RunnerStep::SetCause(None) | RunnerStep::Retry => {
+                local.block_request = None;
+                local.last_block = None;
+            }
+            RunnerStep::Abort(_) => local.abort_request = None,
+            // The driver's reports stay queued until they are committed, so that a failed commit loses none.
+            RunnerStep::Warn(_) => self.progress.pop_warning(),
+            RunnerStep::ReportDataLoss(_) => self.progress.pop_data_loss(),
+            _ => {}
+        }
+    }
+
+    /// Defers the action that was refused, if there is one, and otherwise backs off. Repeated rejections mean that the
+    /// scheduler and the state machine disagree, so they block the rollout.
+    async fn handle_commit_error(
+        &mut self,
+        step: &RunnerStep,
+        error: &ControlError,
+        record: &PlanRecord,
+        local: &mut LocalProgress,
+    ) -> WaitFor {
+        // The state machine refused one action because the cluster has changed since planning. The others can proceed.
+        if matches!(step, RunnerStep::Begin(_) | RunnerStep::BeginMerged(_))
+            && let ControlError::Rejected(Rejection::ActionRefused { action, reason }) = error
+            && let Ok(id) = action.parse::<ActionId>()
+        {
+            warn!(cluster = %self.cluster, %action, %error, "action cannot begin; deferring it");
+            let cause = Cause::new(CauseCode::ActionRejected, reason).with_remedy(Remedy::AbortAndProposeRest);
+            local.defer(id, cause.for_action(id), self.now_ms());
+            return WaitFor::Nothing;
+        }
+
+        self.commit_failures += 1;
+        warn!(cluster = %self.cluster, %error, failures = self.commit_failures, "could not commit a rollout step");
+        if self.commit_failures.is_multiple_of(COMMIT_FAILURES_MAX) && matches!(error, ControlError::Rejected(_)) {
+            let cause = Cause::new(CauseCode::CommitRejected, format!("the next rollout step was rejected: {error}"));
+            if let Err(error) = self.submit(record, RunnerStep::Block(cause), &BTreeMap::new()).await {
+                warn!(cluster = %self.cluster, %error, "could not block the rollout");
+            }
+        }
+        WaitFor::Delay(backoff_ms(self.commit_failures, RETRY_MS_MAX))
+    }
+}
+
+/// Returns whether `step` would tell the operator of a blocked rollout nothing new: its code is the stored one, and its
+/// remedy has or extends the stored text. The message is not compared, because it varies between attempts.
+fn repeats_block(step: &RunnerStep, record: &PlanRecord) -> bool {
+    let (RunnerStep::Block(cause), Some(rollout)) = (step, &record.rollout) else { return false };
+    let Some(stored) = &rollout.cause else { return false };
+    if !record.state.is_blocked() || stored.code != cause.code {
+        return false;
+    }
+    let describe_remedy = |cause: &Cause| cause.remedy.as_ref().map(Remedy::to_string).unwrap_or_default();
+    describe_remedy(cause).starts_with(&describe_remedy(stored))
 }

@@ -7,19 +7,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::executor::scheduler::HealthWatch;
-use crate::executor::shards::RolloutShards;
 use slotkeeper_core::domain::{ActionState, Cause, NodeState};
 use slotkeeper_driver::Driver;
 use slotkeeper_driver::nodes::Depth;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::record::may_resume_by_itself;
-use super::state::{IDLE_CHECK_MS, RolloutRunner, WaitFor};
+use super::state::{IDLE_CHECK_MS, RolloutRunner, WaitFor, may_resume_by_itself};
 use crate::controller::{Cluster, PlanRecord};
 use crate::executor::interrupted::check_interrupted;
-use crate::executor::scheduler::{LocalProgress, RunnerStep};
+use crate::executor::scheduler::{HealthWatch, LocalProgress, RunnerStep};
+use crate::executor::shards::RolloutShards;
 
 impl RolloutRunner {
     /// Waits for the condition in `wait_for`. `WaitFor::Change` ends when this cluster's state differs from `previous`;

@@ -1,6 +1,8 @@
 //! Chooses the actions that begin next. In a rollback, to begin an action means to begin undoing it.
 
-use slotkeeper_core::domain::{Action, ActionKind, Activity, PlanState};
+use std::collections::BTreeSet;
+
+use slotkeeper_core::domain::{Action, ActionId, ActionKind, ActionState, Activity, NodeId, NodeRepair, PlanState};
 
 use super::limits::ConcurrencyLimits;
 use super::{LocalProgress, NextWakeup, RunnerStep, Scheduler, slots_per_second};
@@ -87,5 +89,127 @@ impl Scheduler<'_> {
             wakeup.at(deferral.not_before_ms);
         }
         true
+    }
+}
+
+// JOINED waves:
+// Orders the actions that may begin by the plan's *waves*, which are groups of actions that can run concurrently.
+//
+// An action need not wait for the earlier waves, except around a wave of joins or removals. With the waves
+// `[join] [move 1] [move 2] [remove]`, the join runs alone, then both moves may begin, and the removal waits for both.
+// A rollback goes through the waves from last to first.
+
+impl Scheduler<'_> {
+    /// Returns the actions of the waves that may begin now, in the order in which they should.
+    fn list_candidates(&self, local: &LocalProgress) -> Vec<ActionId> {
+        // The plan removes replicas before their primary, but a failover can have swapped their roles. The removal of a
+        // node that now has replicas therefore goes to the end.
+        let removes_followed_primary = |id: &ActionId| match &self.action(*id).kind {
+            ActionKind::Remove { node } => local.followed_primaries.contains(node),
+            _ => false,
+        };
+        let (postponed, mut waves): (Vec<_>, Vec<_>) =
+            self.body.waves.iter().partition(|wave| wave.first().is_some_and(removes_followed_primary));
+        waves.extend(postponed);
+        if self.is_rolling_back() {
+            waves.reverse();
+        }
+        waves.truncate(self.count_open_waves(&waves));
+
+        let mut candidates = Vec::new();
+        for wave in waves {
+            if self.is_rolling_back() {
+                candidates.extend(wave.iter().rev());
+            } else {
+                candidates.extend(wave);
+            }
+        }
+        candidates
+    }
+
+    /// Returns how many of `waves` may begin actions. A wave of joins or removals runs alone, because each action
+    /// works with the members that the cluster had when it began.
+    fn count_open_waves(&self, waves: &[&Vec<ActionId>]) -> usize {
+        let mut has_unfinished = false;
+        for (index, wave) in waves.iter().enumerate() {
+            let runs_alone = wave.first().is_some_and(|id| self.action(*id).kind.changes_membership());
+            if runs_alone && has_unfinished {
+                // This wave waits for the earlier ones.
+                return index;
+            }
+            has_unfinished = has_unfinished || !wave.iter().all(|id| self.is_finished(*id));
+            if runs_alone && has_unfinished {
+                // The later waves wait for this one.
+                return index + 1;
+            }
+        }
+        waves.len()
+    }
+
+    /// Returns whether the rollout, in its current direction, has nothing more to do for this action.
+    fn is_finished(&self, id: ActionId) -> bool {
+        let state = self.rollout.state_of(id);
+        if self.state == PlanState::Running(Activity::Moving) {
+            return state == Some(ActionState::Done);
+        }
+        !state.is_some_and(ActionState::is_in_flight) && !self.rollout.is_revertible(id)
+    }
+}
+
+// JOINED stages:
+// Orders the actions of a plan that repairs a damaged Redis Cluster.
+
+/// The stages of a plan that repairs a damaged cluster. A stage begins when all actions of the earlier ones are done.
+///
+/// Owners come first, because the servers migrate no key until every slot has a running owner. Moves come last, because
+/// a slot that is still marked `MIGRATING` or `IMPORTING` cannot move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stage {
+    /// Give each slot a running owner.
+    Owners,
+    /// Close the slots that an earlier migration has left open.
+    Slots,
+    /// Collect or delete stray keys, which are on a node that does not own their slot.
+    Keys,
+    /// Turn the nodes that had stray keys into replicas again.
+    Replicas,
+    /// Send `CLUSTER FORGET` for dead nodes that are not in the recorded topology.
+    Members,
+    /// Move slots.
+    Moves,
+}
+
+impl Stage {
+    /// Returns the stage of an action, or `None` if it may run in any.
+    pub fn of(kind: &ActionKind, stray_key_nodes: &BTreeSet<&NodeId>) -> Option<Self> {
+        match kind {
+            ActionKind::Promote { .. } | ActionKind::AssignSlots { .. } => Some(Self::Owners),
+            ActionKind::RepairSlot { .. } => Some(Self::Slots),
+            ActionKind::RepairNode { node, repair } => match repair {
+                NodeRepair::Meet => None,
+                NodeRepair::CollectKeys | NodeRepair::DiscardKeys => Some(Self::Keys),
+                // `Reattach` makes a node a replica again. That would erase its stray keys, so they are dealt with
+                // first.
+                NodeRepair::Reattach if stray_key_nodes.contains(node) => Some(Self::Replicas),
+                // This replica has no stray keys to lose, and may be needed early: with `min-replicas-to-write`, its
+                // primary refuses the keys that a repair migrates to it until it has a replica.
+                NodeRepair::Reattach => Some(Self::Slots),
+                NodeRepair::Forget => Some(Self::Members),
+            },
+            ActionKind::MoveSlots { .. } => Some(Self::Moves),
+            _ => None,
+        }
+    }
+
+    /// Returns the first stage with an unfinished action, or `None` if the plan needs no such order.
+    pub fn find_current(
+        Scheduler { body, rollout, .. }: &Scheduler<'_>,
+        stray_key_nodes: &BTreeSet<&NodeId>,
+    ) -> Option<Self> {
+        if !body.has_repairs() {
+            return None;
+        }
+        let unfinished = body.actions.iter().filter(|action| rollout.state_of(action.id) != Some(ActionState::Done));
+        unfinished.filter_map(|action| Self::of(&action.kind, stray_key_nodes)).min()
     }
 }

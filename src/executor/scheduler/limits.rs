@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use slotkeeper_core::domain::{Action, ActionKind, ActionState, Limits, NodeId, NodeRepair, ShardId};
 
 use super::Scheduler;
+use super::begin::Stage;
 use super::roles::RoleOrder;
-use super::stages::Stage;
 
 /// Maximum concurrent actions that query every primary.
 pub(super) const SURVEYS_MAX: usize = 64;

@@ -9,33 +9,27 @@
 
 mod begin;
 mod causes;
-mod end;
-mod failures;
-mod in_flight;
 mod limits;
 mod merge;
 mod progress;
 mod roles;
-mod stages;
-mod step;
 mod stops;
-#[cfg(test)]
-mod tests;
-mod waves;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, Activity, DriverKind, Instant, Limits, PlanBody, PlanState, Rollout, SlotRange, opens_at,
+    Action, ActionId, ActionKind, ActionState, Activity, Cause, CauseCode, Checkpoint, DataLossReport, DriverKind,
+    Instant, Limits, Migrated, PlanBody, PlanState, PlanVerb, Remedy, Rollout, ShardId, SlotRange, SlotSet,
+    TargetMemory, opens_at,
 };
 
 pub use self::limits::surveys_max;
 pub use self::merge::{MergeCandidates, route_of};
 pub use self::progress::{ATTEMPTS_MAX, HealthWatch, LocalProgress, OutageWait};
-pub use self::step::RunnerStep;
 pub use self::stops::request_stops;
 use crate::controller::PlanRecord;
 
 /// Maximum slots per Raft entry for the drivers that move data.
 const BATCH_SLOTS_MAX: usize = 64;
+
 /// The longest sleep while the rollout waits for one of the plan's time windows to open. The scheduler then reads the
 /// wall clock again, in case it was adjusted.
 const WINDOW_POLL_MS: u64 = 30_000;
@@ -197,3 +191,295 @@ impl NextWakeup {
 fn slots_per_second(limits: &Limits, rollout: &Rollout) -> Option<u32> {
     limits.slots_per_second.into_iter().chain(rollout.slots_per_second).min()
 }
+
+// JOINED step:
+// The steps that the scheduler can ask the runner to perform.
+
+/// What the runner should do next.
+///
+/// The scheduler never returns `BeginMerged`, `AddCheckpoints`, `SetTargetMemory` or `SetMigrated`. The runner creates
+/// those itself, from what it reads on the servers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RunnerStep {
+    /// Call the driver for these actions.
+    Execute(Vec<ActionId>),
+    /// Commit the intent to execute these actions.
+    Begin(Vec<ActionId>),
+    /// Commit the intent to execute these moves in one driver call. Later steps identify the whole group by the ID of
+    /// its first move.
+    BeginMerged(Vec<ActionId>),
+    /// Commit that these actions succeeded.
+    Finish(Vec<ActionId>),
+    /// Commit that this move has stopped, and has left these slots with their owner.
+    Stop(ActionId, SlotSet),
+    /// Commit that this action failed.
+    Fail(ActionId, Cause),
+    /// Block the rollout. During an abort or a rollback, this records the cause but does not change the rollout's
+    /// state.
+    Block(Cause),
+    /// Set or clear what the rollout is waiting for.
+    SetCause(Option<Cause>),
+    /// Commit a warning.
+    Warn(Cause),
+    /// Commit evidence of lost keys, which blocks the rollout.
+    ReportDataLoss(DataLossReport),
+    /// Commit how far the primaries of these shards have written, so that any leader can detect lost writes later.
+    AddCheckpoints(Vec<(ShardId, Checkpoint)>),
+    /// Commit what is known about the memory of this target.
+    SetTargetMemory(ShardId, TargetMemory),
+    /// Commit how much data the rollout has sent.
+    SetMigrated(Migrated),
+    /// Retry the failed actions and resume the rollout, because the cause is gone.
+    Retry,
+    /// Abort the rollout.
+    Abort(Cause),
+    /// Verify the nodes, then end the rollout.
+    Complete,
+    /// Wait for a change, with an optional timeout in milliseconds.
+    Wait(Option<u64>),
+}
+
+// JOINED in_flight:
+// Chooses the next step for the actions *in flight*, whose beginning is committed and whose outcome is not.
+
+/// What an action in flight needs next.
+enum Need<'a> {
+    /// A call of the driver, for the first time or as a retry.
+    Execute,
+    /// The commit of its success.
+    Finish,
+    /// The commit that the driver has stopped this move early, and has left these slots on the source.
+    Stop(&'a SlotSet),
+    /// The end of work that is under way: its driver call, or the copying of a cache's values.
+    AwaitWork,
+    /// Nothing before this time, at which its retry is due or its overlap ends.
+    AwaitTime(u64),
+}
+
+impl Scheduler<'_> {
+    /// Returns the step that passes actions in flight to the driver, or that commits those which the driver has
+    /// finished.
+    fn advance_in_flight(&self, local: &LocalProgress, wakeup: &mut NextWakeup) -> Option<RunnerStep> {
+        let mut execute = Vec::new();
+        let mut finish = Vec::new();
+        // A *job* is one driver call: an action in flight, or several merged moves under the ID of the first.
+        for id in self.rollout.jobs() {
+            match self.find_need(id, local) {
+                Need::Execute => execute.push(id),
+                Need::Finish => finish.push(id),
+                Need::Stop(unmoved) => return Some(RunnerStep::Stop(id, unmoved.clone())),
+                Need::AwaitWork => {}
+                Need::AwaitTime(due_ms) => wakeup.at(due_ms),
+            }
+        }
+        if !execute.is_empty() {
+            return Some(RunnerStep::Execute(execute));
+        }
+        if !finish.is_empty() {
+            return Some(RunnerStep::Finish(self.batch(finish)));
+        }
+        None
+    }
+
+    fn find_need<'a>(&self, id: ActionId, local: &'a LocalProgress) -> Need<'a> {
+        if local.executing.contains(&id) {
+            return Need::AwaitWork;
+        }
+        if let Some(unmoved) = local.unmoved.get(&id) {
+            return Need::Stop(unmoved);
+        }
+        if local.executed.contains_key(&id) {
+            return self.find_need_after_success(id, local);
+        }
+        match local.retries.get(&id) {
+            Some(retry) if retry.not_before_ms > self.now_ms => Need::AwaitTime(retry.not_before_ms),
+            _ => Need::Execute,
+        }
+    }
+
+    /// A move in a cache changes the owner at once, but stays in flight until the leader has copied its values, and
+    /// until the *overlap* is over, in which clients can fetch values from the previous owner.
+    fn find_need_after_success(&self, id: ActionId, local: &LocalProgress) -> Need<'static> {
+        let overlap_ms = if self.rollout.finishes_early(id) {
+            // An abort or a rollback does not wait. The state machine keeps the overlap going without the action.
+            0
+        } else if self.rollout.awaits_values(self.action(id)) {
+            return Need::AwaitWork;
+        } else if self.has_lost_overlap(id, local) {
+            0
+        } else {
+            self.overlap_ms
+        };
+        match local.time_after_start(id, overlap_ms) {
+            Some(overlap_end_ms) if overlap_end_ms > self.now_ms => Need::AwaitTime(overlap_end_ms),
+            _ => Need::Finish,
+        }
+    }
+
+    fn has_lost_overlap(&self, id: ActionId, local: &LocalProgress) -> bool {
+        let mut slots = self.action(id).kind.ranges().iter().flat_map(|range| range.slots());
+        slots.all(|slot| local.slots_without_overlap.contains(slot))
+    }
+
+    /// Returns the longest prefix of `ids` that fits in one Raft entry.
+    fn batch(&self, ids: Vec<ActionId>) -> Vec<ActionId> {
+        let mut slots = 0;
+        let fits = |id: &ActionId| {
+            let before = slots;
+            slots += self.action(*id).kind.touched();
+            // The first action with slots always fits, however large it is.
+            before == 0 || slots <= self.batch_slots_max
+        };
+        ids.into_iter().take_while(fits).collect()
+    }
+}
+
+// JOINED failures:
+// Chooses the step that follows the failure of an action: to commit it, to abort the rollout, or to retry.
+
+impl Scheduler<'_> {
+    /// Returns the step that commits or retries a failed action, or the driver's request to abort, if there is one.
+    fn handle_failures(&self, local: &LocalProgress) -> Option<RunnerStep> {
+        if let Some((id, cause)) = local.failed.first_key_value() {
+            return Some(RunnerStep::Fail(*id, cause.clone()));
+        }
+        // After a loss of keys, only an operator may abort or retry.
+        let awaits_operator = !self.rollout.data_loss.unacknowledged().is_empty();
+        if awaits_operator {
+            return self.fail_undispatched(local);
+        }
+        if let Some(cause) = &local.abort_request
+            && self.can_abort()
+        {
+            return Some(RunnerStep::Abort(cause.clone()));
+        }
+        if self.has_resume_missed_failure(local) {
+            return Some(RunnerStep::Retry);
+        }
+        None
+    }
+
+    /// Fails an action whose `Begin` was committed just as a loss of keys was reported, before it reaches the driver.
+    fn fail_undispatched(&self, local: &LocalProgress) -> Option<RunnerStep> {
+        let id = self.rollout.jobs().find(|id| local.undispatched.contains(id))?;
+        let cause = Cause::new(CauseCode::ActionFailed, "not started because another action reported data loss");
+        Some(RunnerStep::Fail(id, cause))
+    }
+
+    fn can_abort(&self) -> bool {
+        self.state.after(PlanVerb::Abort).is_some()
+    }
+
+    /// Returns whether an operator has resumed the rollout just before the failure of an action was committed. The
+    /// resume has then not retried that action.
+    fn has_resume_missed_failure(&self, local: &LocalProgress) -> bool {
+        let has_failed = |id: &ActionId| self.rollout.state_of(*id) == Some(ActionState::Failed);
+        self.state == PlanState::Running(Activity::Moving) && local.failed_before_resume.iter().any(has_failed)
+    }
+}
+
+// JOINED end:
+// Decides whether a rollout in which no action can begin now is complete, is blocked, or must keep waiting.
+
+impl Scheduler<'_> {
+    /// Returns the step that ends or blocks a rollout which has no work left. Returns `None` if it has some.
+    fn end_if_done(&self, local: &LocalProgress, wakeup: &NextWakeup) -> Option<RunnerStep> {
+        let has_action_in_flight = self.rollout.in_flight().next().is_some();
+        let is_moving_cache_values = !self.rollout.unmoved_values.is_empty();
+        if has_action_in_flight || is_moving_cache_values {
+            return None;
+        }
+        match self.state {
+            PlanState::Running(Activity::Moving) => self.complete_or_block(local, wakeup),
+            PlanState::Running(Activity::Aborting) => self.complete_abort_or_rollback(local),
+            PlanState::Running(Activity::RollingBack) if !self.rollout.has_revertible() => {
+                self.complete_abort_or_rollback(local)
+            }
+            _ => None,
+        }
+    }
+
+    /// Decides the end of a running rollout. Returns `None` if it should keep waiting.
+    fn complete_or_block(&self, local: &LocalProgress, wakeup: &NextWakeup) -> Option<RunnerStep> {
+        let is_filling_cache_replicas = !local.filling.is_empty();
+        if is_filling_cache_replicas {
+            return None;
+        }
+        // A deferred action sets a timer until it has used up its attempts.
+        if !wakeup.is_set()
+            && let Some(cause) = local.first_deferral_cause()
+        {
+            return Some(RunnerStep::Block(cause.clone().context("cannot begin")));
+        }
+
+        let mut first_failed = None;
+        let mut has_pending = false;
+        for action in &self.body.actions {
+            match self.rollout.state_of(action.id) {
+                Some(ActionState::Done) => {}
+                Some(ActionState::Failed) => first_failed = first_failed.or(Some(action)),
+                _ => has_pending = true,
+            }
+        }
+        // A pending action that neither a timer nor a mover will begin depends on a failed one, such as a promotion.
+        let can_proceed = has_pending && (wakeup.is_set() || self.has_movers);
+        match first_failed {
+            Some(action) if !can_proceed => Some(RunnerStep::Block(self.explain_failure(action))),
+            None if !has_pending => Some(self.complete_after_overlap(local)),
+            _ => None,
+        }
+    }
+
+    /// An abort or a rollback needs a last step only to verify the servers or to wait for an overlap. Otherwise, the
+    /// state machine ends it together with its last action.
+    fn complete_abort_or_rollback(&self, local: &LocalProgress) -> Option<RunnerStep> {
+        let must_verify_servers = self.is_redis_cluster && !self.has_movers;
+        if must_verify_servers {
+            return Some(RunnerStep::Complete);
+        }
+        // That is so if cache moves have finished before their overlap, to make way for an urgent plan.
+        let has_overlap = self.rollout.overlap_ends_at.is_some();
+        if has_overlap {
+            return Some(self.complete_after_overlap(local));
+        }
+        None
+    }
+
+    /// Waits for the *overlap*, in which cache clients still read from the previous owners, because the end of the
+    /// rollout removes those nodes.
+    fn complete_after_overlap(&self, local: &LocalProgress) -> RunnerStep {
+        let has_overlap = local.slots_without_overlap.len() < SlotRange::ALL.count();
+        match self.rollout.overlap_ends_at {
+            Some(end) if has_overlap && end > self.now => RunnerStep::Wait(Some(end.since_ms(self.now))),
+            _ => RunnerStep::Complete,
+        }
+    }
+
+    /// Explains why failed actions block the rollout, using the error of `first`, the first failed action in the plan.
+    fn explain_failure(&self, first: &Action) -> Cause {
+        let error = self.rollout.actions[&first.id].error.clone();
+        let error = error.unwrap_or_else(|| Cause::new(CauseCode::ActionFailed, "unknown error"));
+        let count = self.rollout.in_state(&[ActionState::Failed]).count();
+        let others = if count > 1 { format!(" (first of {count} failed actions)") } else { String::new() };
+        let cause = error.for_action(first.id).context(format!("{} failed{others}", describe(&first.kind)));
+        if self.is_redis_cluster { cause.or_remedy(Remedy::RetryOrAbort) } else { cause }
+    }
+}
+
+/// Names an action in a failure message.
+fn describe(kind: &ActionKind) -> String {
+    match (kind.source(), kind.target()) {
+        (Some(from), Some(to)) => format!("move {from} -> {to}"),
+        (None, Some(to)) => format!("assignment to {to}"),
+        _ => match kind {
+            ActionKind::Promote { shard, to, .. } => format!("promotion of {to} in {shard}"),
+            ActionKind::SetReplicaOf { node, shard } => format!("making {node} a replica of {shard}"),
+            ActionKind::Join { node, .. } => format!("join of {node}"),
+            ActionKind::Remove { node } => format!("removal of {node}"),
+            _ => "repair".to_owned(),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests;

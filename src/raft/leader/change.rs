@@ -1,38 +1,161 @@
-//! Applies a [`GroupChange`] on the leader.
+//! The changes to a Raft group that an admin can request, and their outcomes. `change` applies them.
 //!
-//! Changes run one at a time. Each first checks that the group can still work afterwards, because a membership without
-//! a reachable quorum could not even commit its own correction.
-//!
-//! In openraft's metrics, `membership_config` is the latest membership in the log, even if it is not committed yet.
+//! `Raft::change_group` repeats an attempt after a timeout or a change of leader, so every change must be safe to
+//! repeat.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError as CoreError};
 use openraft::raft::Precondition;
 use openraft::{BasicNode, ChangeMembers, EntryPayload, Membership, RaftMetrics};
+use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::MemberId;
-use tokio::time::timeout;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::membership::{ChangeLock, ChangeOutcome, GroupChange};
-use super::promotion::check_learner;
-use super::reachability::{count_reachable, is_reachable};
 use super::transfer::{Winner, transfer};
+use crate::raft::RaftError;
 use crate::raft::peer::client::PeerClient;
 use crate::raft::state_machine::Core;
-use crate::raft::status::{is_leader, is_member, last_contact, list, successors};
+use crate::raft::status::{MemberStatus, is_leader, is_member, last_contact, list, successors};
 use crate::raft::types::Types;
+
+/// The time limit for a membership change, including retries on new leaders.
+pub(in crate::raft) const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The time limit for one attempt at a membership change. It must cover the two commits of joint consensus.
+pub(in crate::raft) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(in crate::raft) const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// When a member's address changes, assume that it may still be running at the old address if it responded within this
 /// time.
 const RECENT_CONTACT: Duration = Duration::from_secs(2);
+
 /// A forced removal without a quorum is reported as pending after this time.
 const PENDING_AFTER: Duration = Duration::from_secs(1);
 
 // The values of openraft's argument `retain`, which says what becomes of members that stop being voters.
 const KEEP_AS_LEARNERS: bool = true;
+
 const DROP_FROM_GROUP: bool = false;
+
+/// How long a learner may take to apply what the leader had applied when the check began.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long a reachability check waits for members to acknowledge a heartbeat.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A membership or leadership change. Each is safe to retry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum GroupChange {
+    /// Add a non-voting member.
+    AddLearner {
+        /// A member ID that was never used before.
+        id: MemberId,
+        /// The peer address.
+        address: String,
+    },
+    /// Promote a caught-up learner to voter.
+    Promote {
+        /// The learner.
+        id: MemberId,
+    },
+    /// Remove a member, whether or not it is reachable.
+    Remove {
+        /// The member to remove.
+        id: MemberId,
+        /// Proceed even if too few of the remaining voters are reachable to form a quorum. The removal completes once
+        /// enough of them return.
+        force: bool,
+        /// Validate the change without applying it.
+        dry_run: bool,
+    },
+    /// Change a member's peer address. The member must already be running there.
+    Move {
+        /// The member to update.
+        id: MemberId,
+        /// The new peer address.
+        address: String,
+        /// Validate the change without applying it.
+        dry_run: bool,
+    },
+    /// Transfer leadership.
+    Transfer {
+        /// The target voter.
+        to: MemberId,
+        /// Succeed even if a voter other than `to` becomes leader. Used when the current leader is stopping or being
+        /// removed.
+        #[serde(default)]
+        or_another: bool,
+    },
+}
+
+/// Why the group was not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum GroupError {
+    /// There is no such member.
+    #[error("there is no member {0}")]
+    NotFound(MemberId),
+    /// The change is invalid or currently unsafe.
+    #[error("{0}")]
+    Refused(String),
+    /// A forced change has started and is waiting for a quorum.
+    #[error("{0}")]
+    Pending(String),
+    /// There is no leader or the request timed out. The change may have been applied; retrying is safe.
+    #[error(transparent)]
+    Raft(#[from] RaftError),
+}
+
+/// The result of one attempt at a membership or leadership change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ChangeOutcome {
+    /// The change is committed or was already in effect, or a dry run has passed its checks.
+    Done,
+    /// The caller must repeat the attempt on the current leader.
+    NotLeader,
+    /// The group has no such member.
+    NotFound,
+    /// The change is invalid or unsafe for this reason, and was not started.
+    Refused(String),
+    /// Started, but waiting for a quorum.
+    Pending(String),
+    /// A transient failure or unknown outcome.
+    Retry(String),
+}
+
+/// Serializes membership changes.
+pub(crate) type ChangeLock = Arc<Mutex<()>>;
+
+impl GroupChange {
+    pub(crate) const fn member(&self) -> MemberId {
+        match self {
+            Self::AddLearner { id, .. }
+            | Self::Promote { id }
+            | Self::Remove { id, .. }
+            | Self::Move { id, .. }
+            | Self::Transfer { to: id, .. } => *id,
+        }
+    }
+}
+
+// JOINED change:
+// Applies a [`GroupChange`] on the leader.
+//
+// Changes run one at a time. Each first checks that the group can still work afterwards, because a membership without
+// a reachable quorum could not even commit its own correction.
+//
+// In openraft's metrics, `membership_config` is the latest membership in the log, even if it is not committed yet.
 
 /// Makes one attempt to apply `change` on the leader.
 pub(crate) async fn apply_change(
@@ -246,5 +369,67 @@ fn to_outcome<T>(outcome: Result<T, CoreError<Types, ClientWriteError<Types>>>) 
             error @ (ChangeMembershipError::EmptyMembership(_) | ChangeMembershipError::LearnerNotFound(_)),
         ))) => ChangeOutcome::Refused(error.to_string()),
         Err(error) => ChangeOutcome::Retry(error.to_string()),
+    }
+}
+
+// JOINED promotion:
+// Checks that a learner applies the log, before `change` promotes it to a voter.
+//
+// A member whose state machine is stuck, or whose release is too old for the group's commands, still answers
+// heartbeats. As a voter, it would count towards the quorum and could stop the group. The leader therefore asks the
+// learner for its applied index.
+
+/// Waits until `learner`, which has just answered a heartbeat, has applied all entries that this leader has applied.
+///
+/// # Errors
+/// Returns the reason if it cannot, or does not in time.
+async fn check_learner(core: &Core, peers: &PeerClient, learner: &MemberStatus) -> Result<(), String> {
+    // `level` is the newest version of the log commands that the learner understands. `needed` is the highest version
+    // among the commands that the group has applied.
+    if let Some((level, needed)) = peers.levels.find_too_low_level(learner.id) {
+        return Err(format!("it supports commands up to version {level}, but the group uses {needed}; upgrade it"));
+    }
+    let target = core.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    loop {
+        // `"applied"` names the peer request that returns the last applied log index. It has no arguments.
+        let applied = peers.forward((learner.id, &learner.address), "applied", &(), CATCH_UP_TIMEOUT).await;
+        let applied: u64 = applied.map_err(|error| format!("cannot read its progress: {error}"))?;
+        if applied >= target {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(format!("it has not caught up: it has applied {applied} of {target} log entries"));
+        }
+        sleep(CATCH_UP_POLL_INTERVAL).await;
+    }
+}
+
+// JOINED reachability:
+// Finds out which members answer the leader right now, before a change that depends on them.
+//
+// Only the responses to a new heartbeat count. A member may have died since an earlier one, and a membership change
+// that needs its vote would block the group.
+
+pub(super) async fn is_reachable(core: &Core, id: MemberId) -> bool {
+    count_reachable(core, &BTreeSet::from([id]), 1).await == 1
+}
+
+/// Sends a heartbeat and counts the `members` that acknowledge it. Stops when the count reaches `needed` or after
+/// `PROBE_TIMEOUT`.
+async fn count_reachable(core: &Core, members: &BTreeSet<MemberId>, needed: usize) -> usize {
+    let started = Instant::now();
+    if let Err(error) = core.trigger().heartbeat().await {
+        tracing::warn!("failed to trigger a heartbeat: {error}");
+    }
+    loop {
+        let metrics = core.metrics().borrow_watched().clone();
+        // `last_contact` is the age of the last response, and zero for the leader itself.
+        let is_reachable = |id: &&MemberId| last_contact(&metrics, **id).is_some_and(|ago| ago < started.elapsed());
+        let count = members.iter().filter(is_reachable).count();
+        if count >= needed || started.elapsed() >= PROBE_TIMEOUT {
+            return count;
+        }
+        sleep(PROBE_POLL_INTERVAL).await;
     }
 }

@@ -6,9 +6,6 @@
 
 pub(super) mod call;
 pub(super) mod change;
-pub(super) mod membership;
-mod promotion;
-mod reachability;
 pub(super) mod read_index;
 pub(super) mod reconcile;
 pub(super) mod requests;

@@ -10,8 +10,7 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::sleep;
 
-use super::change::{finish_joint_change, is_in_joint_consensus, set_address};
-use super::membership::ChangeLock;
+use super::change::{ChangeLock, finish_joint_change, is_in_joint_consensus, set_address};
 use crate::raft::state_machine::Core;
 use crate::raft::status::is_leader;
 use crate::raft::types::Types;

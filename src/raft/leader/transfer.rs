@@ -10,8 +10,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use slotkeeper_core::domain::MemberId;
 use tokio::time::timeout;
 
-use super::membership::ChangeOutcome;
-use super::reachability::is_reachable;
+use super::change::{ChangeOutcome, is_reachable};
 use super::term::start_transfer;
 use crate::raft::state_machine::Core;
 use crate::raft::status::{last_contact, list};

@@ -28,16 +28,16 @@ use crate::raft::identity::{
 use crate::raft::store::Store;
 
 /// The sender's group ID.
-pub(crate) const GROUP_HEADER: &str = "x-slotkeeper-group";
+const GROUP_HEADER: &str = "x-slotkeeper-group";
 /// The sender's member ID.
-pub(crate) const MEMBER_HEADER: &str = "x-slotkeeper-member";
+const MEMBER_HEADER: &str = "x-slotkeeper-member";
 /// The random ID of the sender's store; see [`StoreIdentity::incarnation`].
-pub(crate) const INCARNATION_HEADER: &str = "x-slotkeeper-incarnation";
+const INCARNATION_HEADER: &str = "x-slotkeeper-incarnation";
 /// The sender's recent process starts; see [`BootHistory`]. This header is optional.
-pub(crate) const BOOTS_HEADER: &str = "x-slotkeeper-boots";
+const BOOTS_HEADER: &str = "x-slotkeeper-boots";
 
 /// The sender's log progress; see [`LogWatermark`]. This header is optional.
-pub(crate) const WATERMARK_HEADER: &str = "x-slotkeeper-watermark";
+const WATERMARK_HEADER: &str = "x-slotkeeper-watermark";
 
 /// How long a peer's rejection of this member counts towards the majority in `should_ignore_rejection`.
 const REJECTION_WINDOW: Duration = Duration::from_secs(60);
@@ -217,7 +217,7 @@ impl PeerAuthenticator {
 
     /// Flushes the store, then updates this member's identity headers to tell peers that the log is committed and
     /// durable up to index `applied`.
-    pub(crate) async fn advertise_watermark(&self, applied: u64) -> io::Result<()> {
+    pub(super) async fn advertise_watermark(&self, applied: u64) -> io::Result<()> {
         if applied <= self.own.read().watermark.durable {
             return Ok(());
         }
@@ -230,7 +230,7 @@ impl PeerAuthenticator {
     }
 
     /// Saves the peer records, which include each peer's durable log index, if they changed since the last save.
-    pub(crate) async fn persist_watermarks(&self) -> io::Result<()> {
+    pub(super) async fn persist_watermarks(&self) -> io::Result<()> {
         let peers = self.peers.lock().clone();
         if peers == *self.persisted.lock() {
             return Ok(());
@@ -261,7 +261,7 @@ impl PeerAuthenticator {
     /// A group recreated from the same member list has the same ID as the old group. A peer that still runs on a disk
     /// of the old group rejects the new members, and that must not shut them down. Such rejections therefore count only
     /// when they come from a majority. `members` is the current group size, or 0 if unknown.
-    pub(crate) async fn should_ignore_rejection(&self, by: MemberId, headers: &HeaderMap, members: usize) -> bool {
+    pub(super) async fn should_ignore_rejection(&self, by: MemberId, headers: &HeaderMap, members: usize) -> bool {
         let checked = self.check(headers, OnRestart::Accept).await;
         let is_suspect = matches!(checked, Err(PeerRejection::OtherStore(_) | PeerRejection::StaleStore(_)));
         if !is_suspect {
@@ -277,7 +277,7 @@ impl PeerAuthenticator {
     }
 
     /// Records that a peer permanently rejected this store, then stops the process. Restarts will fail.
-    pub(crate) async fn on_rejected(&self, by: MemberId, reason: &str) {
+    pub(super) async fn on_rejected(&self, by: MemberId, reason: &str) {
         let reason = format!("member {by} rejected this member: {reason}");
         self.persist_rejection(&reason).await;
         self.on_fatal.call(&reason);
@@ -304,7 +304,7 @@ impl PeerAuthenticator {
 }
 
 /// Returns the member that a message names as its sender.
-pub(crate) fn sender_of(headers: &HeaderMap) -> Option<MemberId> {
+pub(super) fn sender_of(headers: &HeaderMap) -> Option<MemberId> {
     text(headers, MEMBER_HEADER).parse().ok()
 }
 

@@ -219,7 +219,7 @@ impl PeerClient {
     /// - `FOREIGN` (not a member of the group) and `OTHER_VERSION` (another peer protocol) are only logged.
     /// - `OTHER_STORE` (a replaced or outdated store) and `REMOVED` are recorded on disk, and stop this member for
     ///   good.
-    pub(crate) async fn on_rejected(&self, target: MemberId, status: u16, reason: String) -> PeerError {
+    pub(super) async fn on_rejected(&self, target: MemberId, status: u16, reason: String) -> PeerError {
         match status {
             FOREIGN | OTHER_VERSION => tracing::error!("member {target} rejected this member: {reason}"),
             OTHER_STORE => self.auth.on_rejected(target, &reason).await,

@@ -33,14 +33,14 @@ pub(crate) struct AppendAttempt {
 impl AckTracker {
     /// Captures the log positions that `detect_reversion` needs to check the response. Call it before sending
     /// `request`.
-    pub(crate) fn begin_append(&self, target: MemberId, request: &AppendEntriesRequest<Types>) -> AppendAttempt {
+    pub(super) fn begin_append(&self, target: MemberId, request: &AppendEntriesRequest<Types>) -> AppendAttempt {
         let known = self.0.lock();
         let acknowledged = known.get(&target).filter(|(vote, _)| *vote == request.vote).map(|(_, id)| *id);
         AppendAttempt { vote: request.vote, previous: request.prev_log_id, last: request.last_log_id(), acknowledged }
     }
 
     /// Records a response. Returns true if the follower lacks an entry that it acknowledged in this term.
-    pub(crate) fn detect_reversion(&self, target: MemberId, attempt: &AppendAttempt, response: AppendResponse) -> bool {
+    pub(super) fn detect_reversion(&self, target: MemberId, attempt: &AppendAttempt, response: AppendResponse) -> bool {
         let matching = match response {
             AppendResponse::Success => attempt.last,
             AppendResponse::PartialSuccess { matched } => matched.map(Into::into),

@@ -48,19 +48,19 @@ impl OutgoingSnapshots {
     }
 
     /// Fails if the log entry at index `after + 1` is marked as purged and must not be sent to followers.
-    pub(crate) fn check_not_purged(&self, after: u64) -> Result<(), LogPurged> {
+    pub(super) fn check_not_purged(&self, after: u64) -> Result<(), LogPurged> {
         let upto = self.purged.load(Ordering::Relaxed);
         if after < upto { Err(LogPurged { upto }) } else { Ok(()) }
     }
 
     /// Records that the transfer of a snapshot to `peer` starts.
-    pub(crate) fn record_send(&self, peer: MemberId, meta: &SnapshotMeta) {
+    pub(super) fn record_send(&self, peer: MemberId, meta: &SnapshotMeta) {
         let index = meta.last_log_id.map_or(0, |id| id.index);
         self.upto.lock().insert(peer, index);
     }
 
     /// Returns the file of `snapshot`. Exports it, unless the previous transfer was of the same snapshot.
-    pub(crate) async fn get_or_build(&self, store: &Store, snapshot: Snapshot) -> io::Result<Arc<SnapshotFile>> {
+    pub(super) async fn get_or_build(&self, store: &Store, snapshot: Snapshot) -> io::Result<Arc<SnapshotFile>> {
         let cached = self.last.lock().clone();
         if let Some((_, snapshot_file)) = cached.filter(|(meta, _)| *meta == snapshot.meta) {
             return Ok(snapshot_file);

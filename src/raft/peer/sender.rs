@@ -24,7 +24,7 @@ use crate::raft::types::Types;
 
 /// A client for one peer and one traffic class (`Lane`).
 pub(crate) struct Peer {
-    pub(crate) lane: Lane,
+    pub(super) lane: Lane,
     pub(crate) peers: PeerClient,
     pub(crate) target: MemberId,
     address: String,
@@ -53,7 +53,7 @@ impl Peer {
     /// Notes how much of the log the follower has acknowledged before `batch` is sent, so that `after_append` can tell
     /// whether it has lost entries. Fails if log compaction is purging the batch's entries, or if the batch is a
     /// heartbeat during a `HeartbeatPause`.
-    pub(crate) fn before_append(&self, batch: &AppendEntriesRequest<Types>) -> Result<AppendAttempt, RPCError<Types>> {
+    pub(super) fn before_append(&self, batch: &AppendEntriesRequest<Types>) -> Result<AppendAttempt, RPCError<Types>> {
         if self.lane == Lane::Heartbeats && self.pauses_heartbeats() {
             return Err(NetworkError::from_string("heartbeats are paused, because the leader has no quorum").into());
         }
@@ -70,7 +70,7 @@ impl Peer {
     ///
     /// openraft would treat such a loss as a fatal error of the leader. It gets `Unreachable` instead, and never sees
     /// the response. The ban makes this member reject the follower's store from now on.
-    pub(crate) async fn after_append(
+    pub(super) async fn after_append(
         &self,
         attempt: &AppendAttempt,
         response: AppendResponse,
@@ -110,7 +110,7 @@ impl From<PeerError> for RPCError<Types> {
 
 /// Returns the timeout for an `AppendEntries` request whose body has this many `bytes`. `budget` is the timeout of a
 /// heartbeat. It is extended for requests with entries, or a large batch would time out on every retry.
-pub(crate) fn append_timeout(batch: &AppendEntriesRequest<Types>, bytes: usize, budget: Duration) -> Duration {
+pub(super) fn append_timeout(batch: &AppendEntriesRequest<Types>, bytes: usize, budget: Duration) -> Duration {
     if batch.entries.is_empty() { budget } else { budget.max(replication_timeout(bytes)) }
 }
 

@@ -53,7 +53,7 @@ impl Signer {
     }
 
     /// Whether `headers` were signed for `scope`. The caller must also call [`Self::verify_body`].
-    pub(crate) fn verify_headers(&self, scope: Scope<'_>, headers: &HeaderMap) -> bool {
+    pub(super) fn verify_headers(&self, scope: Scope<'_>, headers: &HeaderMap) -> bool {
         let expected = self.0.as_ref().map(|key| compute_signature(key, scope, headers)).unwrap_or_default();
         expected.as_bytes().ct_eq(signature_of(headers)).into()
     }

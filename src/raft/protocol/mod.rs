@@ -18,7 +18,7 @@ use super::request::SharedCommand;
 use crate::state::BASE_VERSION;
 
 /// HTTP status for a request of another protocol version.
-pub(crate) const OTHER_VERSION: u16 = 406;
+pub(super) const OTHER_VERSION: u16 = 406;
 
 /// Returns the path of `route` on member `target`. It contains the protocol version.
 pub(crate) fn path(target: impl Display, route: &str) -> String {
@@ -26,7 +26,7 @@ pub(crate) fn path(target: impl Display, route: &str) -> String {
 }
 
 /// Returns the reason to reject a request for `path`, if the path names another protocol version.
-pub(crate) fn version_mismatch(path: &str) -> Option<String> {
+pub(super) fn version_mismatch(path: &str) -> Option<String> {
     let (found, _) = path.strip_prefix("/raft/")?.split_once('/')?;
     (found != format!("v{BASE_VERSION}")).then(|| {
         format!(
@@ -137,7 +137,7 @@ pub(crate) enum TransferResponse {
 /// The request of `snapshot` is this JSON line, followed by the bytes of a chunk.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ChunkHeader {
-    pub(crate) vote: Vote,
+    pub(super) vote: Vote,
     /// Checksum of the complete file, which identifies the snapshot.
     pub(crate) sha256: String,
     pub(crate) bytes: u64,

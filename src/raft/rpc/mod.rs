@@ -23,14 +23,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use slotkeeper_core::domain::MemberId;
 
-use super::COMMAND_MAX_BYTES;
 use super::clocks::OwnClock;
 use super::config::ENTRIES_MAX_BYTES;
 use super::contact::LeaderContact;
-use super::feature_level;
 use super::leader::call::LeaderCallHandler;
-use super::leader::change::apply_change;
-use super::leader::membership::{ATTEMPT_TIMEOUT, ChangeLock, GroupChange};
+use super::leader::change::{ATTEMPT_TIMEOUT, ChangeLock, GroupChange, apply_change};
 use super::leader::requests;
 use super::peer::auth::PeerAuthenticator;
 use super::peer::client::PeerClient;
@@ -41,8 +38,8 @@ use super::protocol::{
 };
 use super::request::parse_message;
 use super::state_machine::{AppliedState, Core};
-use super::status;
 use super::types::{Freshness, Vote};
+use super::{COMMAND_MAX_BYTES, feature_level, status};
 
 /// Body size limit for requests that carry no log entries, commands or snapshot chunks.
 const SMALL_MAX_BYTES: usize = 64 << 10;
@@ -53,7 +50,7 @@ const FORWARDED_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct RpcState {
     /// The handle of the openraft library.
-    pub(crate) core: Core,
+    pub(super) core: Core,
     /// Verifies signatures, and remembers the identity of each peer's data directory, its *store*.
     pub(crate) auth: Arc<PeerAuthenticator>,
     /// Called with the extensions of each request whose signature is valid. The listener uses it to mark the connection
@@ -62,11 +59,11 @@ pub(crate) struct RpcState {
     /// When this member last heard from a leader, and how far that leader had committed.
     pub(crate) contact: Arc<LeaderContact>,
     pub(crate) peers: PeerClient,
-    pub(crate) applied_state: Arc<AppliedState>,
+    pub(super) applied_state: Arc<AppliedState>,
     /// Lets one change of the members run at a time.
-    pub(crate) change_lock: ChangeLock,
+    pub(super) change_lock: ChangeLock,
     /// Handles the forwarded requests that must run on the leader, but are not commands for the Raft log.
-    pub(crate) leader_calls: LeaderCallHandler,
+    pub(super) leader_calls: LeaderCallHandler,
     pub(crate) clock: OwnClock,
 }
 

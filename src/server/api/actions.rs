@@ -3,9 +3,9 @@
 //! An action is one step of a plan, such as moving a batch of slots. In a cluster with the `manual` driver, the
 //! controller does not execute actions. The user's own programs, called *movers*, do so:
 //!
-//! 1. A mover *claims* an action with `begin`. It receives a *fencing number*, which is higher for each later claim. A
-//!    data node that remembers the highest number can thus refuse a mover whose claim has expired.
-//! 2. It renews the claim while it works.
+//! 1. A mover *leases* an action with `begin`. It receives a *fencing number*, which is higher for each later lease. A
+//!    data node that remembers the highest number can thus refuse a mover whose lease has expired.
+//! 2. It renews the lease while it works.
 //! 3. It reports the action as done or failed.
 
 use axum::Json;
@@ -13,14 +13,14 @@ use axum::extract::State;
 use serde::{Deserialize, Deserializer};
 use slotkeeper_core::domain::{ActionId, ClusterName, Epoch, Generation, Migrated, PlanId, Rejection, Version};
 use slotkeeper_core::wire::{
-    ActionStatus, ClaimResponse, DoneRequest, FailedRequest, Fence, Page, ReasonRequest, RenewRequest, RolloutAction,
+    ActionStatus, DoneRequest, FailedRequest, Fence, LeaseResponse, Page, ReasonRequest, RenewRequest, RolloutAction,
     schema,
 };
 use utoipa::IntoParams;
 
 use super::rollouts::rollout_view;
 use super::{ConditionalHeaders, PlanPath};
-use crate::controller::{Caller, ClaimReport, Op, Resource};
+use crate::controller::{Caller, LeaseReport, Op, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::body::{Json as Body, MaybeJson};
 use crate::server::extract::pagination::page;
@@ -45,11 +45,11 @@ pub struct ActionPath {
 }
 
 impl ActionPath {
-    /// Builds the Raft command for a mover's `report` on this action. `fence` identifies the mover's claim, and
+    /// Builds the Raft command for a mover's `report` on this action. `fence` identifies the mover's lease, and
     /// `copied` has the keys and bytes to add to the rollout's progress.
-    fn report(&self, fence: Option<Fence>, copied: Migrated, report: ClaimReport) -> Op {
+    fn report(&self, fence: Option<Fence>, copied: Migrated, report: LeaseReport) -> Op {
         let (cluster, plan) = (self.cluster.clone(), self.plan.clone());
-        Op::ReportClaim { cluster, plan, action: self.action, fence: fence.map(|fence| fence.0), copied, report }
+        Op::ReportLease { cluster, plan, action: self.action, fence: fence.map(|fence| fence.0), copied, report }
     }
 }
 
@@ -58,18 +58,18 @@ fn action_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ActionId, D::
 }
 
 impl App {
-    /// Commits `op`, in which an external migration program claims an action or reports its result. Returns the
+    /// Commits `op`, in which an external migration program leases an action or reports its result. Returns the
     /// rollout, with only that action in its action list.
     async fn commit_for_mover(
         &self,
         caller: &Caller,
         path: ActionPath,
         op: Op,
-    ) -> Result<Json<ClaimResponse>, ApiError> {
+    ) -> Result<Json<LeaseResponse>, ApiError> {
         let driver = self.controller.cluster(&path.cluster)?.driver;
         if !driver.capabilities().external_movers {
             let reason = format!(
-                "cannot claim or report an action: cluster {} uses the {} driver, which executes actions itself; \
+                "cannot lease or report an action: cluster {} uses the {} driver, which executes actions itself; \
                  these requests require the manual driver",
                 path.cluster,
                 driver.as_str()
@@ -84,7 +84,7 @@ impl App {
         let (cluster, record) = self.plan(&plan)?;
         let version = views::version_after(Some(&receipt), &cluster);
         let rollout = rollout_view(&cluster, &record, &self.controller, is_requested)?;
-        Ok(Json(ClaimResponse { generation: version.generation.0, epoch: version.epoch.0, rollout }))
+        Ok(Json(LeaseResponse { generation: version.generation.0, epoch: version.epoch.0, rollout }))
     }
 }
 
@@ -134,68 +134,68 @@ pub async fn list_actions(
     page(&ListQuery { limit, cursor, consistency }, entries, |(key, _)| key, |(_, action)| action).map(Json)
 }
 
-/// Claim an action.
+/// Lease an action.
 ///
-/// For clusters with the `manual` driver, where an external program migrates the data. After the claim, the caller
+/// For clusters with the `manual` driver, where an external program migrates the data. After the lease, the caller
 /// executes the action itself or, during a rollback, reverts it.
 ///
-/// The response has the claim's fencing number. A claim that is not renewed within the policy's `claim_timeout`
-/// expires, and any mover can then claim the action. If a failover has left nothing to do, the action ends at once and
+/// The response has the lease's fencing number. A lease that is not renewed within the policy's `lease_timeout`
+/// expires, and any mover can then lease the action. If a failover has left nothing to do, the action ends at once and
 /// has no fencing number.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/begin", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
-    responses((status = 200, description = "The rollout and the claimed action.", body = ClaimResponse)))]
+    responses((status = 200, description = "The rollout and the leased action.", body = LeaseResponse)))]
 pub async fn begin_action(
     State(app): State<Shared>,
     PathParams(path): PathParams<ActionPath>,
     input: ConditionalWrite<MaybeJson<ReasonRequest>>,
-) -> Result<Json<ClaimResponse>, ApiError> {
+) -> Result<Json<LeaseResponse>, ApiError> {
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), input.body.0.reason.as_ref());
     let op = Op::Begin { cluster: path.cluster.clone(), plan: path.plan.clone(), actions: vec![path.action] };
     let response = app.commit_for_mover(&caller, path, op).await?;
-    // The fencing number of a claim is the topology version of its commit, which the response has. But the response
-    // shows the action as it is now. Suppose that this claim has expired meanwhile, and another mover has claimed the
+    // The fencing number of a lease is the topology version of its commit, which the response has. But the response
+    // shows the action as it is now. Suppose that this lease has expired meanwhile, and another mover has leased the
     // action. The action then has that mover's number, which this caller must not receive.
     let own = Fence(Version { generation: Generation(response.generation), epoch: Epoch(response.epoch) });
     if let Some(other) = response.rollout.actions.iter().find(|action| action.fence.is_some_and(|fence| fence != own)) {
-        let reason = format!("the claim {} has ended", own.0);
+        let reason = format!("the lease {} has ended", own.0);
         return Err(Rejection::ActionRefused { action: other.action.id.0.to_string(), reason }.into());
     }
     Ok(response)
 }
 
-/// Renew a claim.
+/// Renew a lease.
 ///
-/// Restarts the claim's timeout, and adds to the rollout's progress.
+/// Restarts the lease's timeout, and adds to the rollout's progress.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/renew", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = RenewRequest,
-    responses((status = 200, description = "The rollout and the claimed action.", body = ClaimResponse)))]
+    responses((status = 200, description = "The rollout and the leased action.", body = LeaseResponse)))]
 pub async fn renew_action(
     State(app): State<Shared>,
     PathParams(path): PathParams<ActionPath>,
     input: ConditionalWrite<Body<RenewRequest>>,
-) -> Result<Json<ClaimResponse>, ApiError> {
+) -> Result<Json<LeaseResponse>, ApiError> {
     let RenewRequest { fence, keys, bytes } = input.body.0;
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), None);
-    let op = path.report(Some(fence), Migrated { keys: keys.into(), bytes }, ClaimReport::Working);
+    let op = path.report(Some(fence), Migrated { keys: keys.into(), bytes }, LeaseReport::Working);
     app.commit_for_mover(&caller, path, op).await
 }
 
 /// Complete an action.
 ///
-/// The topology then shows the result of the action. The request is refused if the claim has ended.
+/// The topology then shows the result of the action. The request is refused if the lease has ended.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/done", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = Option<DoneRequest>,
-    responses((status = 200, description = "The rollout and the completed action.", body = ClaimResponse)))]
+    responses((status = 200, description = "The rollout and the completed action.", body = LeaseResponse)))]
 pub async fn finish_action(
     State(app): State<Shared>,
     PathParams(path): PathParams<ActionPath>,
     input: ConditionalWrite<MaybeJson<DoneRequest>>,
-) -> Result<Json<ClaimResponse>, ApiError> {
+) -> Result<Json<LeaseResponse>, ApiError> {
     let MaybeJson(done) = &input.body;
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), done.reason.as_ref());
     let copied = Migrated { keys: done.keys.into(), bytes: done.bytes };
-    let op = path.report(done.fence, copied, ClaimReport::Done { undone: done.undone });
+    let op = path.report(done.fence, copied, LeaseReport::Done { undone: done.undone });
     app.commit_for_mover(&caller, path, op).await
 }
 
@@ -204,17 +204,17 @@ pub async fn finish_action(
 /// Slot ownership does not change.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/failed", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = FailedRequest,
-    responses((status = 200, description = "The rollout and the failed action.", body = ClaimResponse)))]
+    responses((status = 200, description = "The rollout and the failed action.", body = LeaseResponse)))]
 pub async fn fail_action(
     State(app): State<Shared>,
     PathParams(path): PathParams<ActionPath>,
     input: ConditionalWrite<Body<FailedRequest>>,
-) -> Result<Json<ClaimResponse>, ApiError> {
+) -> Result<Json<LeaseResponse>, ApiError> {
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), None);
     let Body(failure) = &input.body;
     let error = failure.error.as_str().to_owned();
-    // After an interruption, any mover may claim the action again.
-    let report = if failure.retry { ClaimReport::Interrupted(error) } else { ClaimReport::Failed(error) };
+    // After an interruption, any mover may lease the action again.
+    let report = if failure.retry { LeaseReport::Interrupted(error) } else { LeaseReport::Failed(error) };
     let op = path.report(failure.fence, Migrated::default(), report);
     app.commit_for_mover(&caller, path, op).await
 }

@@ -4,6 +4,7 @@
 
 use axum::extract::{RawQuery, State};
 use axum::{Extension, Json};
+use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Deserializer};
 use slotkeeper_core::domain::{ClusterName, Slot, hash_tag};
 use slotkeeper_core::wire::{KeySlotView, SlotView, schema};
@@ -105,19 +106,16 @@ fn read_query(query: &str) -> Result<(Vec<u8>, Consistency), ApiError> {
     Ok((key, consistency.unwrap_or_default()))
 }
 
-/// Decodes an `application/x-www-form-urlencoded` value.
+/// Decodes an `application/x-www-form-urlencoded` value. Returns `None` if a `%` lacks its two hexadecimal digits.
 fn decode(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: Option<u8>| char::from(byte?).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let mut bytes = text.bytes();
-    let mut out = Vec::with_capacity(text.len());
-    while let Some(byte) = bytes.next() {
-        out.push(match byte {
-            b'%' => digit(bytes.next())? << 4 | digit(bytes.next())?,
-            b'+' => b' ',
-            other => other,
-        });
+    // The library keeps such a `%` as it is, so the reply would describe another key than the caller has meant.
+    for after_percent in text.split('%').skip(1) {
+        let digits = after_percent.as_bytes().get(..2)?;
+        if !digits.iter().all(u8::is_ascii_hexdigit) {
+            return None;
+        }
     }
-    Some(out)
+    Some(percent_decode_str(&text.replace('+', " ")).collect())
 }
 
 #[cfg(test)]

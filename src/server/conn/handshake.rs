@@ -13,7 +13,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
-use crate::server::conn::problem;
 use crate::server::error::ApiError;
 use crate::tls::ReloadableTls;
 
@@ -67,7 +66,7 @@ impl Handshaker {
         // could then miss the error response.
         let _length = stream.read(&mut vec![0; 16 << 10]).await?;
         let error = ApiError::malformed("this port requires TLS; use an https:// URL");
-        stream.write_all(&problem::with_problem(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n", error)).await?;
+        stream.write_all(&error.into_closing_response()).await?;
         Err(io::Error::other("the client sent plaintext"))
     }
 }

@@ -29,7 +29,6 @@ use tower::ServiceExt;
 use crate::server::conn::context::{ConnectionContext, Context};
 use crate::server::conn::handshake::Handshaker;
 use crate::server::conn::limiter::ConnectionLimiter;
-use crate::server::conn::problem::{self, ProblemStream};
 use crate::server::error::ApiError;
 use crate::tls::ReloadableTls;
 
@@ -67,7 +66,7 @@ const TCP_USER_TIMEOUT_MS: u32 = 30_000;
 
 /// Size of hyper's buffer for the request line and headers. It is larger than the validation middleware's limits, so
 /// that most oversized requests reach the middleware and get a specific error. Requests that hyper rejects itself get a
-/// generic error body from [`ProblemStream`]. hyper's default limit of 100 headers is kept, because raising it costs
+/// status without a body. hyper's default limit of 100 headers is kept, because raising it costs
 /// an allocation per request.
 const HEAD_READ_MAX_BYTES: usize = 128 * 1024;
 
@@ -177,8 +176,6 @@ impl ConnectionTask {
         should_close: impl Fn() -> bool + Send + 'static,
     ) {
         let Self { remote, router, limits, stopping, watcher, authenticated } = self;
-        // The wrapper adds a JSON body to the errors that hyper answers by itself.
-        let stream = ProblemStream::new(stream);
         let shared = Arc::new(ConnectionContext::new(remote, stopping, authenticated));
         let service = service_fn(move |mut request: Request<Incoming>| {
             let context = Context { connection: Some(Arc::clone(&shared)), ..Context::default() };
@@ -216,8 +213,7 @@ fn set_socket_options(stream: &TcpStream) {
 
 /// Responds with 503 without reading the request.
 async fn reject_connection(mut stream: TcpStream) {
-    const HEAD: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\n";
-    let response = problem::with_problem(HEAD, ApiError::unavailable("too many connections"));
+    let response = ApiError::unavailable("too many connections").into_closing_response();
     let written: io::Result<()> = async {
         stream.write_all(&response).await?;
         stream.shutdown().await

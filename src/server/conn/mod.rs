@@ -8,4 +8,3 @@ pub mod context;
 mod handshake;
 mod limiter;
 pub mod listener;
-mod problem;

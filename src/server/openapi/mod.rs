@@ -19,9 +19,8 @@ use utoipa::openapi::{
 use utoipa::{PartialSchema, ToSchema};
 use utoipa_swagger_ui::{Config, SwaggerUi};
 
-use crate::server::Shared;
-use crate::server::error::codes;
 use crate::server::routes::{ApiRoute, ROUTES, RouteAccess};
+use crate::server::{Shared, error};
 
 const BEARER: &str = "bearer";
 
@@ -62,8 +61,8 @@ pub fn finish(mut document: OpenApi) -> Value {
     simplify::simplify(&mut document);
     document["servers"] = json!([{"url": "/", "description": "The member that serves this document."}]);
     let code = &mut document["components"]["schemas"]["Problem"]["properties"]["code"];
-    code["enum"] = codes::CODES.iter().map(|(code, ..)| *code).collect();
-    code["description"] = format!("Stable, machine-readable error code.\n\n{}", codes::markdown_table()).into();
+    code["enum"] = error::CODES.iter().map(|(code, ..)| *code).collect();
+    code["description"] = format!("Stable, machine-readable error code.\n\n{}", error::markdown_table()).into();
     add_examples(&mut document);
     document
 }

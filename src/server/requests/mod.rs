@@ -4,7 +4,7 @@
 //! optional fields. The controller has an enum with one variant per kind of request instead, so [`read`] finds out
 //! which kind a body means. Several kinds include a `Patch`, which is the change to the cluster's servers.
 
-mod show;
+pub(super) mod show;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

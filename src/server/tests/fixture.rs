@@ -13,7 +13,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 use crate::controller::{BootstrapConfig, Caller, Controller, InMemoryGroup};
-use crate::server::error::codes::CODES;
+use crate::server::error::CODES;
 use crate::server::{ServerConfig, listener, router};
 
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -442,8 +442,8 @@ async fn delayed_done_request_does_not_complete_a_rollback() {
         (response.status, response.json())
     };
     let state = |response: &(u16, Value)| response.1["rollout"]["actions"][0]["state"].clone();
-    let report = |claim: &(u16, Value), undone: Option<bool>| {
-        json!({"fence": claim.1["rollout"]["actions"][0]["fence"], "undone": undone}).to_string()
+    let report = |lease: &(u16, Value), undone: Option<bool>| {
+        json!({"fence": lease.1["rollout"]["actions"][0]["fence"], "undone": undone}).to_string()
     };
     let execution = step("begin", "").await;
     assert_eq!(json!("begun"), state(&execution));

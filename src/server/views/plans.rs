@@ -108,8 +108,8 @@ pub fn rollout(
     let actions = plan.body.actions.iter().map(|action| RolloutAction::new(action, rollout)).filter(filter).collect();
     let waiting_for = wait(cluster, record, now);
     // A rollout that waits for another plan has no estimate, because the duration of that plan is unknown.
-    let waits_for_turn = waiting_for.as_ref().is_some_and(WaitView::is_for_turn);
-    let eta_seconds = if waits_for_turn { None } else { eta_seconds };
+    let waits_in_queue = waiting_for.as_ref().is_some_and(WaitView::is_in_queue);
+    let eta_seconds = if waits_in_queue { None } else { eta_seconds };
     RolloutView {
         plan: plan.id.clone(),
         waiting_for,

@@ -4,13 +4,13 @@
 //! controller cannot know which replica is current.
 //!
 //! A *rollout* executes the actions of a plan, such as moving slots. With this driver, external programs called
-//! *movers* do that work. A mover *claims* an action through the API, which reserves the action for it and makes it *in
-//! flight*. When a claim is released, any mover can claim the action again.
+//! *movers* do that work. A mover *leases* an action through the API, which reserves the action for it and makes it *in
+//! flight*. When a lease is released, any mover can lease the action again.
 
 use slotkeeper_core::domain::{ActionKind, Rejection, Rollout, ShardId};
 
 use super::active::end_when_idle;
-use super::{Context, Outcome, claims, observe, rollout};
+use super::{Context, Outcome, leases, observe, rollout};
 use crate::state::{Cluster, Failover};
 
 /// Makes the elected replica the primary of its shard, also during a rollout.
@@ -22,13 +22,13 @@ pub(super) fn record(cluster: &mut Cluster, context: &Context<'_>, failover: &Fa
     if cluster.shards.get(&failover.shard).is_some_and(|shard| shard.value.primary == failover.to) {
         return Ok(Outcome::default());
     }
-    // The claims end first, because a failover is refused while an action in flight changes one of its nodes.
+    // The leases end first, because a failover is refused while an action in flight changes one of its nodes.
     let mut outcome = restart_actions(cluster, context, &failover.shard)?;
     outcome.append(observe::record_failovers(cluster, context.now, std::slice::from_ref(failover))?);
     Ok(outcome)
 }
 
-/// Releases the claims that involve `shard`, because their movers work on its former primary. Also retries all failed
+/// Releases the leases that involve `shard`, because their movers work on its former primary. Also retries all failed
 /// actions of the rollout, since the loss of that primary may be why they failed.
 fn restart_actions(cluster: &mut Cluster, context: &Context<'_>, shard: &ShardId) -> Result<Outcome, Rejection> {
     let Some(record) = cluster.active_plan().cloned() else { return Ok(Outcome::default()) };
@@ -38,7 +38,7 @@ fn restart_actions(cluster: &mut Cluster, context: &Context<'_>, shard: &ShardId
     let in_flight = record.rollout.iter().flat_map(Rollout::in_flight);
     for action in in_flight.filter_map(|id| record.plan.body.action(id)) {
         if involves(cluster, &action.kind, shard) {
-            audit.push(claims::release(cluster, context, id, action)?);
+            audit.push(leases::release(cluster, context, id, action)?);
         }
     }
     // A pause or an abort may have been waiting only for the released actions. If so, it completes now.

@@ -5,24 +5,24 @@
 //! - A plan that has not started in time.
 //! - An *overlap*. When the slots of a cache get a new owner, clients that miss there also ask the previous owner for a
 //!   while. The overlap is that time.
-//! - A *claim*. With the `manual` driver, external programs execute a plan's actions. A program claims an action for a
+//! - A *lease*. With the `manual` driver, external programs execute a plan's actions. A program leases an action for a
 //!   limited time, so that another can take over if it dies.
 //!
 //! `Op::Expire` does not remove expired tokens. They remain listed until the leader revokes them.
 
-use slotkeeper_core::domain::{Instant, PlanVerb};
+use slotkeeper_core::domain::{Closure, Instant, PlanState, PlanVerb};
 
 use super::review::plan_outcome;
-use super::{Context, Outcome, claims};
-use crate::state::cluster::IDEMPOTENCY_TTL_MS;
+use super::{Context, Outcome, leases};
+use crate::state::cluster::{FINISHED_PLAN_SHARDS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_TTL_MS};
 use crate::state::{AuditEvent, Cluster, Overlap, State};
 
 impl Cluster {
-    /// Whether `Op::Expire` would end an overlap or release a claim.
+    /// Whether `Op::Expire` would end an overlap or release a lease.
     #[must_use]
     pub fn has_expired_moves(&self, now: Instant) -> bool {
         self.ownership.overlaps.iter().any(|overlap| self.has_expired(overlap, now))
-            || !self.find_expired_claims(now).is_empty()
+            || !self.find_expired_leases(now).is_empty()
     }
 
     /// Whether the overlap has ended. The leader copies cached values to the new owner in the background. Until it has
@@ -56,7 +56,7 @@ impl State {
             self.idempotency.remove(&key);
         }
         // An `Outcome` can name only one cluster for the audit log. Each `PlanExpired` event also names its own, so the
-        // plans of all clusters can expire together. Overlaps and claims expire only if no plan has, and only in one
+        // plans of all clusters can expire together. Overlaps and leases expire only if no plan has, and only in one
         // cluster. The others wait for the next `Op::Expire`.
         let outcome = self.expire_plans(context);
         if !outcome.audit.is_empty() {
@@ -65,7 +65,7 @@ impl State {
         let Some(due) = self.clusters.values().find(|cluster| cluster.has_expired_moves(now)) else { return outcome };
         let name = due.name.clone();
         let expired = self.update_cluster(context, &name, |cluster| {
-            let mut outcome = claims::expire_claims(cluster, context)?;
+            let mut outcome = leases::expire_leases(cluster, context)?;
             outcome.audit.extend(expire_overlaps(cluster, now));
             Ok(outcome)
         });
@@ -109,4 +109,36 @@ fn expire_overlaps(cluster: &mut Cluster, now: Instant) -> Option<AuditEvent> {
     let slots = ended.map(|overlap| overlap.moving.range.count()).sum();
     cluster.ownership.overlaps = overlaps;
     (slots > 0).then_some(AuditEvent::OverlapEnded { slots })
+}
+
+// JOINED retention:
+// Bounds the number of finished plans that a cluster keeps.
+
+impl Cluster {
+    /// Deletes the oldest finished plans when there are more than the retention limit. Keeps any plan that the current
+    /// command finished. Superseded plans are deleted first, so that repeated proposals do not evict the plans that
+    /// actually ran.
+    pub(super) fn evict_finished_plans(&mut self, before: &Self) {
+        if self.plans.is_same(&before.plans) {
+            return;
+        }
+        let finished = self.plans.values().filter(|record| record.state.is_final()).count();
+        // Every plan lists all shards, so a large cluster keeps fewer plans to bound the size of the state.
+        let limit = FINISHED_PLANS_MAX.min(FINISHED_PLAN_SHARDS_MAX / self.shards.len().max(1));
+        let surplus = finished.saturating_sub(limit);
+        if surplus == 0 {
+            return;
+        }
+        let mut old: Vec<_> = before.plans.values().filter(|record| record.state.is_final()).collect();
+        old.sort_by_key(|record| {
+            let is_kept_longer = record.state != PlanState::Closed(Closure::Superseded);
+            // A plan that has run ages from its end. Otherwise a long rollout would be the oldest plan when it ends,
+            // and could be deleted before its author has read the outcome.
+            let ended_at = record.rollout.as_ref().and_then(|rollout| rollout.ended_at);
+            (is_kept_longer, ended_at.unwrap_or(record.plan.created_at), record.sequence)
+        });
+        for id in old.iter().take(surplus).map(|record| &record.plan.id) {
+            self.plans.remove(id);
+        }
+    }
 }

@@ -15,50 +15,37 @@
 //!
 //! Handlers work on a copy of the cluster, so a rejected command changes nothing except [`State::now`].
 
+mod action_outcomes;
 mod actions;
 mod active;
 mod approval;
 mod authorization;
+mod cache_values;
 mod change;
-mod claims;
 mod clusters;
-mod conflicts;
 mod discard;
-mod edit;
-mod effect;
 mod election;
 mod expire;
-mod failover;
-mod feasibility;
-mod healing;
-mod health;
 mod idempotency;
 mod import;
-mod inherit;
+mod leases;
 mod maintenance;
 mod members;
 mod nodes;
 mod observe;
-mod policy;
+mod probes_and_failover;
 mod problems;
 mod propose;
+mod queue;
 mod remainder;
-mod restarts;
-mod retention;
 mod review;
-mod role_simulator;
 mod roles;
-mod roll;
 mod rollout;
-mod scope;
 mod sessions;
 mod settings;
 mod staleness;
-mod structure;
 mod succession;
 mod tokens;
-mod turns;
-mod values;
 
 #[cfg(test)]
 mod tests;
@@ -257,13 +244,13 @@ impl State {
         }
 
         // A *maintenance* reserves nodes so that an operator can stop them, and a rollout may have to wait for it.
-        // Finished ones are therefore removed first, before `take_turns` decides which rollout runs.
+        // Finished ones are therefore removed first, before `advance_queue` decides which rollout runs.
         outcome.audit.extend(after.prune_maintenance());
         // No handler starts, interrupts or continues a rollout. The queue does that here.
-        let turns = turns::take_turns(&mut after, context, outcome.checked_plan.as_ref())?;
-        if !turns.audit.is_empty() {
-            outcome.audit.extend(turns.audit);
-            outcome.events.extend(turns.events);
+        let queued = queue::advance_queue(&mut after, context, outcome.checked_plan.as_ref())?;
+        if !queued.audit.is_empty() {
+            outcome.audit.extend(queued.audit);
+            outcome.events.extend(queued.events);
             // The plan of a maintenance may just have ended.
             outcome.audit.extend(after.prune_maintenance());
         }
@@ -315,7 +302,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::Maintain { key, step, .. } => maintenance::advance(cluster, context, key, step),
 
         // The state of a rollout.
-        Op::Start { plan, .. } => turns::enqueue(cluster, context, plan),
+        Op::Start { plan, .. } => queue::enqueue(cluster, context, plan),
         Op::Steer { plan, verb, acks, .. } => rollout::steer(cluster, context, plan, *verb, acks),
         Op::Throttle { plan, slots_per_second, .. } => rollout::throttle(cluster, plan, *slots_per_second),
         Op::Block { plan, cause, .. } => rollout::block(cluster, plan, cause),
@@ -332,8 +319,8 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
             actions::stop(cluster, context, plan, *action, unmoved, arrivals)
         }
         Op::Fail { plan, action, error, .. } => actions::fail(cluster, context, plan, *action, error),
-        Op::ReportClaim { plan, action, fence, copied, report, .. } => {
-            claims::report_claim(cluster, context, plan, *action, *fence, *copied, report)
+        Op::ReportLease { plan, action, fence, copied, report, .. } => {
+            leases::report_lease(cluster, context, plan, *action, *fence, *copied, report)
         }
 
         // What the leader records during a rollout.
@@ -344,7 +331,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::AddCheckpoints { plan, checkpoints, .. } => rollout::add_checkpoints(cluster, context, plan, checkpoints),
         Op::SetTargetMemory { plan, shard, memory, .. } => rollout::set_target_memory(cluster, plan, shard, *memory),
         Op::SetMigrated { plan, total, .. } => rollout::set_migrated(cluster, plan, *total),
-        Op::EndValueMove { plan, moved, left, .. } => values::end_move(cluster, context, plan, moved, left),
+        Op::EndValueMove { plan, moved, left, .. } => cache_values::end_move(cluster, context, plan, moved, left),
 
         // What has happened to the servers without a plan, and the leader's reactions.
         Op::Observe { failovers, .. } => observe::record_redis_failovers(cluster, context.now, failovers),
@@ -353,14 +340,16 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::ObserveMigrations { migrations, .. } => observe::record_migrations(cluster, migrations),
         Op::ObserveAddresses { addresses, .. } => observe::record_addresses(cluster, context, addresses),
         Op::ReportElection { failover, .. } => election::record(cluster, context, failover),
-        Op::ReportRunIds { run_ids, .. } => Ok(restarts::report_run_ids(cluster, context, run_ids)),
-        Op::ReportHealth { reports, .. } => health::report_health(cluster, context, reports),
+        Op::ReportRunIds { run_ids, .. } => Ok(cache_values::report_run_ids(cluster, context, run_ids)),
+        Op::ReportHealth { reports, .. } => probes_and_failover::report_health(cluster, context, reports),
         Op::ReportProblems { found, ended, .. } => problems::report_problems(cluster, context, found, ended),
-        Op::Eject { nodes, proposal, .. } => failover::eject(cluster, context, nodes, proposal.as_ref()),
-        Op::Readmit { nodes, proposal, .. } => failover::readmit(cluster, context, nodes, proposal),
-        Op::ReturnReplicas { .. } => Ok(restarts::return_replicas(cluster)),
-        Op::EndOverlaps { shard, .. } => Ok(values::give_up_previous_owner(cluster, shard)),
-        Op::EndFill { node, number, is_complete, .. } => Ok(values::end_fill(cluster, node, *number, *is_complete)),
+        Op::Eject { nodes, proposal, .. } => probes_and_failover::eject(cluster, context, nodes, proposal.as_ref()),
+        Op::Readmit { nodes, proposal, .. } => probes_and_failover::readmit(cluster, context, nodes, proposal),
+        Op::ReturnReplicas { .. } => Ok(cache_values::return_replicas(cluster)),
+        Op::EndOverlaps { shard, .. } => Ok(cache_values::give_up_previous_owner(cluster, shard)),
+        Op::EndFill { node, number, is_complete, .. } => {
+            Ok(cache_values::end_fill(cluster, node, *number, *is_complete))
+        }
 
         // These are listed one by one, so that a new operation without a handler does not compile.
         Op::CreateCluster { .. }

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{Address, Instant, Node, NodeId, NodeState, Rejection, ShardId, ShardState};
 
-use super::effect::{move_replica, promote};
+use super::action_outcomes::{move_replica, promote};
 use super::nodes::{check_port, set_node_state};
 use super::{Context, Outcome, check_revision, rollout};
 use crate::state::{AuditEvent, Cluster, Failover, KeyCount, ObservedAddress, ReplicaMigration};

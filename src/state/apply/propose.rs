@@ -7,23 +7,26 @@
 //! - `Amended`: its author replaces it with another request.
 //! - `Finished`: it has succeeded, but the request needs a second plan, the *follow-up*.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Actor, Address, Plan, PlanId, PlanState, PlanVerb, Principal, Rejection};
+use slotkeeper_core::domain::{
+    Action, ActionKind, Actor, Address, Instant, Plan, PlanId, PlanState, PlanVerb, Principal, Rejection, SlotSet,
+};
 
-use super::edit::apply_changes;
-use super::inherit::inherit;
-use super::policy::check_policy;
+use super::approval::{self, check_policy};
+use super::change::{self, apply_changes};
 use super::staleness::invalid_plan_state;
-use super::structure::check_actions;
-use super::{Context, Outcome, approval, change, maintenance};
+use super::{Context, Outcome, maintenance};
 use crate::state::{
     AuditEvent, Change, Cluster, CommandReceipt, Derivation, PlanRecord, Previous, Proposal, ProposedPlan, Request,
 };
 
 /// Maximum number of open plans that one principal has in a cluster.
 const OPEN_PLANS_MAX: usize = 16;
+
+/// Maximum length of [`PlanRecord::earlier`]. The first plan stays in the list, because scripts wait on its URL.
+const EARLIER_PLANS_MAX: usize = 64;
 
 /// Validates and stores a plan, and approves it if it has a ground. The nodes, the shards and the epoch stay as they
 /// are.
@@ -258,4 +261,142 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+// JOINED inherit:
+// Decides what a new plan takes over from the previous plan of the same request. `propose` calls [`inherit`] in two
+// cases:
+//
+// - A *refresh* replaces an open plan that has become stale, for example through a failover.
+// - A *follow-up* does what a plan that has succeeded left undone.
+//
+// In both cases the new plan keeps the *scheduled start*: the user's wish that the leader start it once it is
+// approved. A refresh also keeps the approvals, if they cover it.
+
+/// Makes `new` the successor of `old`, which is open or has just succeeded. Returns the event for the audit log if
+/// approvals were carried over, and otherwise `None`.
+pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> Option<AuditEvent> {
+    new.earlier.clone_from(&old.earlier);
+    new.earlier.push(old.plan.id.clone());
+    if new.earlier.len() > EARLIER_PLANS_MAX {
+        // Drop the oldest plan but the first.
+        new.earlier.remove(1);
+    }
+
+    let is_follow_up = !old.is_open();
+    if is_follow_up {
+        inherit_scheduled_start(new, old);
+        return None;
+    }
+    // Nothing that anyone has agreed to outlives the expiry of an open plan.
+    if old.has_expired(now) {
+        return None;
+    }
+    inherit_scheduled_start(new, old);
+    let event = approval::carry_over(new, old);
+
+    // The new plan expires with the old one. Repeated refreshes could otherwise keep an approval or a scheduled start
+    // valid forever. But if a queued plan needs a second review, its reviewers get the full time.
+    let has_inherited = !new.approvals.is_empty() || (new.start_by.is_some() && !old.is_queued());
+    let is_exempt_from_review = old.is_queued() && old.approvals.is_empty();
+    if (has_inherited || is_exempt_from_review) && now < old.plan.expires_at {
+        Arc::make_mut(&mut new.plan).expires_at = new.plan.expires_at.min(old.plan.expires_at);
+    }
+    event
+}
+
+/// `start_by` is the user in whose name the leader starts a plan once it is approved. A plan with a failed check cannot
+/// start, so it records that failure instead.
+fn inherit_scheduled_start(new: &mut PlanRecord, old: &PlanRecord) {
+    if old.start_by.is_none() {
+        return;
+    }
+    match new.plan.list_failures().first() {
+        None => new.start_by.clone_from(&old.start_by),
+        Some(failure) => new.start_failure = Some(failure.clone()),
+    }
+}
+
+// JOINED structure:
+// Checks that the actions of a proposed plan are well formed. The state machine does not trust the planner.
+
+/// Checks the plan's structure: consecutive action ids, action sizes, no repeated slots and one wave per action.
+fn check_actions(plan: &Plan) -> Result<(), Rejection> {
+    let actions = &plan.body.actions;
+    let mut seen_slots = SlotSet::new();
+    let mut seen_keys = BTreeSet::new();
+    for (number, action) in (1..).zip(actions) {
+        if action.id.0 != number {
+            return Err(invalid_actions(&format!("expected a-{number}, found {}", action.id)));
+        }
+        check_action_slots(plan, action, &mut seen_slots)?;
+        // Two actions with the same key would change the same thing twice.
+        let key = match &action.kind {
+            ActionKind::Join { node, .. } | ActionKind::Remove { node } => format!("membership {node}"),
+            ActionKind::Promote { shard, .. } => format!("promote {shard}"),
+            ActionKind::SetReplicaOf { node, .. } => format!("replica {node}"),
+            ActionKind::RepairSlot { slot, .. } => format!("repair {slot}"),
+            ActionKind::RepairNode { node, repair } => format!("{} {node}", repair.as_str()),
+            kind if kind.slots() == 0 => return Err(invalid_actions(&format!("{} moves no slot", action.id))),
+            // Moves and assignments need no key, because their slots were checked above.
+            _ => continue,
+        };
+        if !seen_keys.insert(key) {
+            return Err(invalid_actions(&format!("{} duplicates an earlier action", action.id)));
+        }
+    }
+    check_slot_repairs(actions)?;
+    check_waves(plan)
+}
+
+/// Checks the slots of one action, and adds them to `seen_slots`, which has those of the earlier actions.
+fn check_action_slots(plan: &Plan, action: &Action, seen_slots: &mut SlotSet) -> Result<(), Rejection> {
+    let id = action.id;
+    let slots = action.kind.slots();
+    let limit = plan.limits.slots_per_move;
+    let is_limited = matches!(action.kind, ActionKind::MoveSlots { .. }) || plan.driver.capabilities().external_movers;
+    if is_limited && slots > limit as usize {
+        return Err(invalid_actions(&format!("{id} moves {slots} slots, but slots_per_move is {limit}")));
+    }
+    if action.kind.source().is_some() && action.kind.source() == action.kind.target() {
+        return Err(invalid_actions(&format!("{id} has the same source and target")));
+    }
+    let ranges = action.kind.ranges();
+    let is_sorted = ranges.is_sorted_by(|a, b| a.last() < b.first());
+    // `insert` adds the slot, and returns `false` if it was there already.
+    let has_only_new_slots = ranges.iter().flat_map(|range| range.slots()).all(|slot| seen_slots.insert(slot));
+    if !is_sorted || !has_only_new_slots {
+        return Err(invalid_actions(&format!("{id} repeats a slot or has unsorted ranges")));
+    }
+    Ok(())
+}
+
+/// Checks that no unassigned slot has both an assignment and a repair, which could give it different owners.
+fn check_slot_repairs(actions: &[Action]) -> Result<(), Rejection> {
+    let without_source = actions.iter().filter(|action| action.kind.source().is_none());
+    let assigned: SlotSet =
+        without_source.flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect();
+    for action in actions {
+        if let ActionKind::RepairSlot { slot, .. } = &action.kind
+            && assigned.contains(*slot)
+        {
+            return Err(invalid_actions(&format!("{} repairs a slot that the plan moves", action.id)));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that each action is in exactly one wave. A wave is a group of actions that can run concurrently.
+fn check_waves(plan: &Plan) -> Result<(), Rejection> {
+    let mut listed: Vec<_> = plan.body.waves.iter().flatten().map(|id| id.0).collect();
+    listed.sort_unstable();
+    // The caller has checked that the actions are numbered in ascending order.
+    if listed.into_iter().ne(plan.body.actions.iter().map(|action| action.id.0)) {
+        return Err(Rejection::invalid("plan.waves", &"the waves do not list each action exactly once"));
+    }
+    Ok(())
+}
+
+fn invalid_actions(reason: &str) -> Rejection {
+    Rejection::invalid("plan.actions", &reason)
 }

@@ -6,7 +6,7 @@
 
 use slotkeeper_core::domain::{Action, ActionKind, ActionState, NodeId, NodeState, PlanBody, Rollout, ShardId};
 
-use super::effect::Direction;
+use super::action_outcomes::Direction;
 use crate::state::Cluster;
 
 /// Returns the reason why `action` cannot begin now, or `None` if it can.

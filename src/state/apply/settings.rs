@@ -170,7 +170,7 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
             ("health.flush_on_return", json!(health.flush_on_return)),
             ("hash_tags", json!(policy.hash_tags)),
             ("plain_keys", json!(policy.plain_keys)),
-            ("claim_timeout_ms", json!(policy.claim_timeout_ms)),
+            ("lease_timeout_ms", json!(policy.lease_timeout_ms)),
         ]
     };
     let pairs = fields(before).into_iter().zip(fields(after)).filter(|(old, new)| old != new);

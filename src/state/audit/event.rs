@@ -138,10 +138,8 @@ pub enum AuditEvent {
     ThrottleCleared { slots_per_second: Option<u32> },
 
     ActionsStarted(ActionBatch),
-    // A *mover* is a user's program that executes actions, and its *claim* is a lease on one of them. These two events
-    // are unrelated to `SlotsClaimed`.
-    ClaimsRenewed { actions: Vec<ActionId> },
-    ClaimExpired { action: ActionId, mover: Option<PrincipalId> },
+    LeasesRenewed { actions: Vec<ActionId> },
+    LeaseExpired { action: ActionId, mover: Option<PrincipalId> },
     // Clients of a cache can no longer fetch the values of these moved slots from the previous owner.
     OverlapEnded { slots: usize },
     // The leader has moved the cached values of `slots` slots to their new owner, and has given up on `left_slots`.
@@ -185,7 +183,7 @@ impl AuditEvent {
             Self::ActionsStarted(_)
                 | Self::ActionsFinished(_)
                 | Self::ActionStopped { .. }
-                | Self::ClaimsRenewed { .. }
+                | Self::LeasesRenewed { .. }
                 | Self::SlotsClaimed { .. }
                 | Self::CheckpointAdded { .. }
                 | Self::KeysMigrated { .. }

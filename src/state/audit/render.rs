@@ -150,9 +150,9 @@ impl Display for AuditEvent {
             Self::RolloutRolledBack => f.write_str("rollout rolled back"),
             // These claims are leases: a *mover*, which is a user's program that moves data, holds one on each of its
             // actions.
-            Self::ClaimsRenewed { actions } => write!(f, "renewed the claim on {}", plural(actions.len(), "action")),
-            Self::ClaimExpired { action, mover: Some(mover) } => write!(f, "the claim of {mover} on {action} expired"),
-            Self::ClaimExpired { action, mover: None } => write!(f, "the claim on {action} expired"),
+            Self::LeasesRenewed { actions } => write!(f, "renewed the lease on {}", plural(actions.len(), "action")),
+            Self::LeaseExpired { action, mover: Some(mover) } => write!(f, "the lease of {mover} on {action} expired"),
+            Self::LeaseExpired { action, mover: None } => write!(f, "the lease on {action} expired"),
             Self::OverlapEnded { slots } => write!(f, "the overlap of {} ended", plural(*slots, "slot")),
             Self::ThrottleSet { slots_per_second } => write!(f, "throttled to {slots_per_second} slots/s"),
             Self::ThrottleCleared { slots_per_second: Some(rate) } => {

@@ -21,7 +21,7 @@ use super::{
 use crate::state::{Cluster, PlanRecord};
 
 /// Checks the invariants of `after`, assuming that they hold for `before`.
-pub(in super::super) fn assert_changes(before: &Cluster, after: &Cluster) {
+pub(super) fn assert_changes(before: &Cluster, after: &Cluster) {
     assert_counts(after);
     assert_table_changes(before, after);
     assert_shard_changes(before, after);

@@ -227,12 +227,12 @@ fn assert_record(cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
             state != PlanState::Done || rollout.data_loss.is_empty(),
             "plan {id} of {name} is done, but has lost keys"
         );
-        let fits_turn = match state {
+        let fits_interruption = match state {
             PlanState::Stopped(StopReason::Interrupted) => cluster.is_interrupted(id),
             PlanState::Running(_) => !cluster.is_interrupted(id),
             _ => true,
         };
-        assert!(fits_turn, "plan {id} of {name} is {state}, which contradicts `interrupted`");
+        assert!(fits_interruption, "plan {id} of {name} is {state}, which contradicts `interrupted`");
         let may_act = cluster.active.as_ref() == Some(id);
         assert!(may_act || rollout.in_flight().next().is_none(), "plan {id} of {name} acts out of its turn");
     }

@@ -70,8 +70,8 @@ fn is_queue_held(records: &Records) -> bool {
 }
 
 fn is_queued(record: &PlanRecord) -> bool {
-    let waits_for_turn = matches!(record.outcome.wait_code(), "request" | "window" | "maintenance" | "nothing");
-    record.is_newest() && record.plan.state.is("approved") && record.outcome.is_in_progress() && waits_for_turn
+    let waits_in_queue = matches!(record.outcome.wait_code(), "request" | "window" | "maintenance" | "nothing");
+    record.is_newest() && record.plan.state.is("approved") && record.outcome.is_in_progress() && waits_in_queue
 }
 
 /// Returns what is wrong if the request stays as it is.

@@ -6,7 +6,7 @@ use serde_json::Value;
 use slotkeeper_core::domain::Slot;
 
 #[test]
-fn all_implementations_agree_with_redis() {
+fn key_hashing_agrees_with_redis() {
     let fixture: Value = serde_json::from_str(include_str!("../../fixtures/keyslot.json")).unwrap();
     let vectors = fixture["vectors"].as_array().unwrap();
     assert!(vectors.len() > 300);
@@ -15,7 +15,6 @@ fn all_implementations_agree_with_redis() {
         let key: Vec<u8> = (0..hex.len()).step_by(2).map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap()).collect();
         let slot = Slot::new(u16::try_from(vector["slot"].as_u64().unwrap()).unwrap()).unwrap();
         assert_eq!(Slot::of_key(&key), slot, "crc16: {hex}");
-        assert_eq!(slotkeeper_client::slot_of_key(&key), slot, "client: {hex}");
         assert_eq!(reference_slot(&key), slot, "reference: {hex}");
     }
 }

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use slotkeeper::monitor::SigningKey;
+use slotkeeper::notifications::SigningKey;
 
 use super::*;
 use crate::support::harness::{Group, GroupConfig};

@@ -145,21 +145,18 @@ async fn external_mover_executes_a_manual_plan() {
         let created = member.post("/v1/tokens", json!({"name": name, "role": "mover"})).await.expect(201);
         movers.push(created["secret"].as_str().unwrap().to_owned());
     }
-    let claimed = format!("{path}/rollout/actions/{first}");
+    let leased = format!("{path}/rollout/actions/{first}");
     member.token.clone_from(&movers[0]);
-    let begun = member.post(&format!("{claimed}/begin"), json!({})).await.expect(200);
+    let begun = member.post(&format!("{leased}/begin"), json!({})).await.expect(200);
     member.token.clone_from(&movers[1]);
     for verb in ["begin", "done"] {
-        let rejected = member.post(&format!("{claimed}/{verb}"), json!({})).await.expect(409);
+        let rejected = member.post(&format!("{leased}/{verb}"), json!({})).await.expect(409);
         assert!(rejected["detail"].as_str().unwrap().contains("already started by mover-1"), "{rejected}");
     }
     member.token.clone_from(&movers[0]);
-    assert_eq!(member.post(&format!("{claimed}/done"), json!({})).await.body["field"], "fence");
-    member
-        .post(&format!("{claimed}/done"), json!({"fence": begun["rollout"]["actions"][0]["fence"]}))
-        .await
-        .expect(200);
-    member.post(&format!("{claimed}/begin"), json!({})).await.expect(409);
+    assert_eq!(member.post(&format!("{leased}/done"), json!({})).await.body["field"], "fence");
+    member.post(&format!("{leased}/done"), json!({"fence": begun["rollout"]["actions"][0]["fence"]})).await.expect(200);
+    member.post(&format!("{leased}/begin"), json!({})).await.expect(409);
     member.token.clear();
     for action in plan["waves"].as_array().unwrap().iter().flat_map(|wave| wave.as_array().unwrap()) {
         if action == first {

@@ -233,7 +233,7 @@ fn check_preview(before: &State, after: &State, op: &Op) {
     }
 }
 
-/// Checks that the epoch advances by one, with one event, if and only if the topology changed or a mover has made a claim.
+/// Checks that the epoch advances by one, with one event, if and only if the topology changed or a mover has made a lease.
 fn check_epochs(before: &State, after: &State, applied: &Applied) {
     for (name, now) in &after.clusters {
         let is_topology_event =
@@ -247,11 +247,11 @@ fn check_epochs(before: &State, after: &State, applied: &Applied) {
         let (mut old, new) = (then.topology(), now.topology());
         let epochs = new.version.epoch.0 - old.version.epoch.0;
         old.version = new.version;
-        let count_claims = |cluster: &Cluster| {
+        let count_leases = |cluster: &Cluster| {
             cluster.active_plan().map_or(0, |record| record.rollout.as_ref().unwrap().in_flight().count())
         };
-        let has_new_claim = now.driver.capabilities().external_movers && count_claims(now) > count_claims(then);
-        assert_eq!(epochs, u64::from(old != new || has_new_claim));
+        let has_new_lease = now.driver.capabilities().external_movers && count_leases(now) > count_leases(then);
+        assert_eq!(epochs, u64::from(old != new || has_new_lease));
         assert_eq!(events as u64, epochs);
     }
 }

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use slotkeeper::state::{
-    Change, ClaimReport, Cluster, Command, Derivation, Failover, HealthReport, Idempotency, MaintenanceStep,
+    Change, Cluster, Command, Derivation, Failover, HealthReport, Idempotency, LeaseReport, MaintenanceStep,
     ObservedAddress, Op, Patch, Place, Previous, Proposal, ReplicaMigration, Request, RequestKind, State, SteerVerb,
     Switchover,
 };
@@ -105,8 +105,8 @@ pub fn command(state: &State, line: &str, at: Instant) -> Command {
 
 fn report_op(cluster: ClusterName, plan: PlanId, words: &Words<'_>) -> Op {
     let report =
-        if words.word(0) == "renew" { ClaimReport::Working } else { ClaimReport::Interrupted("no reply".to_owned()) };
-    Op::ReportClaim {
+        if words.word(0) == "renew" { LeaseReport::Working } else { LeaseReport::Interrupted("no reply".to_owned()) };
+    Op::ReportLease {
         cluster,
         plan,
         action: words.actions(3)[0],
@@ -301,7 +301,7 @@ fn policy(words: &Words<'_>, base: &Policy) -> Policy {
         backoff: base.backoff,
         hash_tags: words.get("hash_tags").unwrap_or(base.hash_tags),
         plain_keys: words.get("plain_keys").unwrap_or(base.plain_keys),
-        claim_timeout_ms: words.get("claim_timeout").map_or(base.claim_timeout_ms, |seconds: u64| seconds * 1000),
+        lease_timeout_ms: words.get("lease_timeout").map_or(base.lease_timeout_ms, |seconds: u64| seconds * 1000),
     }
 }
 

@@ -1,4 +1,4 @@
-"""Claims, renews and reports the actions of the `manual` driver. See docs/reference/mover-protocol.md."""
+"""Leases, renews and reports the actions of the `manual` driver. See docs/reference/mover-protocol.md."""
 
 import logging
 import re
@@ -17,7 +17,7 @@ from ._errors import SlotkeeperError
 from ._http import Endpoint, ResponseError
 from ._topology import Node, Topology, Version
 
-__all__ = ["Claim", "ClaimLostError", "Mover"]
+__all__ = ["Lease", "LeaseLostError", "Mover"]
 
 log = logging.getLogger("slotkeeper.mover")
 
@@ -30,11 +30,11 @@ RETRY_DELAY_SECONDS = 0.1
 RENEWALS_PER_TIMEOUT = 3
 ERROR_MAX_BYTES = 1024
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
-_CLAIMABLE_STATES = {"running": "pending", "rolling_back": "done"}
+_LEASEABLE_STATES = {"running": "pending", "rolling_back": "done"}
 
 
-class ClaimLostError(SlotkeeperError):
-    """The claim has ended, and another mover may have its action."""
+class LeaseLostError(SlotkeeperError):
+    """The lease has ended, and another mover may have its action."""
 
 
 class _Controllers:
@@ -72,14 +72,14 @@ class _Controllers:
             self._endpoints[0].disconnect()
 
 
-class Claim:
+class Lease:
     """The right to execute one action. A `Mover` creates it and passes it to a handler.
 
     Attributes:
         action: The action as the API returns it, with `kind` and the fields of that kind.
         fence: The fencing number. The storage must refuse it once it has seen a higher one.
         is_reverting: Whether a rollback undoes the action.
-        topology: A topology that is at least as new as the claim.
+        topology: A topology that is at least as new as the lease.
         slots: The slots of the action in ascending order, if it has any.
         source: The primary that gives up `slots`, or `None`. In a rollback, it is already swapped with `target`.
         target: The primary that receives `slots`, or `None`.
@@ -102,12 +102,12 @@ class Claim:
         self._progress_lock = threading.Lock()
 
     def add_progress(self, keys: int = 0, bytes: int = 0) -> None:
-        """Adds to the rollout's progress. Raises `ClaimLostError` if the claim is known to have ended.
+        """Adds to the rollout's progress. Raises `LeaseLostError` if the lease is known to have ended.
 
-        The error only saves work. The claim can end right after this call, so it does not replace fencing.
+        The error only saves work. The lease can end right after this call, so it does not replace fencing.
         """
         if self._has_ended.is_set():
-            raise ClaimLostError(f"the claim {self.fence} has ended")
+            raise LeaseLostError(f"the lease {self.fence} has ended")
         with self._progress_lock:
             self._progress.update(keys=keys, bytes=bytes)
 
@@ -125,7 +125,7 @@ class Claim:
             if error.status not in (HTTPStatus.CONFLICT, HTTPStatus.NOT_FOUND):
                 raise
             self._has_ended.set()
-            raise ClaimLostError(f"the claim {self.fence} has ended: {error}") from error
+            raise LeaseLostError(f"the lease {self.fence} has ended: {error}") from error
 
     def _report_progress(self, event: str) -> None:
         with self._progress_lock:
@@ -143,7 +143,7 @@ class Claim:
             try:
                 self._report_progress("renew")
             except SlotkeeperError as error:
-                log.warning("cannot renew the claim on %s: %s", self._path, error)
+                log.warning("cannot renew the lease on %s: %s", self._path, error)
 
     @contextmanager
     def _renewing(self, timeout_seconds: float) -> Iterator[None]:
@@ -163,7 +163,7 @@ class Mover:
         endpoints: URLs of the members of one controller group, as a sequence or separated by commas.
         cluster: The cluster name.
         handlers: A function for each supported kind of action, such as `move_slots`. The action is done when the
-            function returns. After an exception, the rollout shows its text, and the action is claimed again. An
+            function returns. After an exception, the rollout shows its text, and the action is leased again. An
             action of another kind fails and waits for an operator.
         reconcile: Called between actions, about once a second, with the current topology. An abort or a restore can
             leave an action half done, and no handler is called for it again.
@@ -179,7 +179,7 @@ class Mover:
         endpoints: str | Sequence[str],
         cluster: str = "default",
         *,
-        handlers: Mapping[str, Callable[[Claim], object]],
+        handlers: Mapping[str, Callable[[Lease], object]],
         reconcile: Callable[[Topology], object] | None = None,
         token: str | None = None,
         ssl_context: ssl.SSLContext | None = None,
@@ -222,20 +222,20 @@ class Mover:
     def _run_actions(self) -> None:
         cluster = self._controllers.call("")
         rollout = cluster.get("rollout")
-        if not rollout or rollout["state"] not in _CLAIMABLE_STATES:
+        if not rollout or rollout["state"] not in _LEASEABLE_STATES:
             return
         plan = f"/plans/{cluster['active_plan']}"
-        timeout_seconds = _parse_seconds(cluster["policy"]["claim_timeout"])
+        timeout_seconds = _parse_seconds(cluster["policy"]["lease_timeout"])
         # What stops one action also stops the others between the same shards, and each attempt is a replicated write.
         blocked_routes = set()
-        for action in self._list_actions(plan, _CLAIMABLE_STATES[rollout["state"]]):
+        for action in self._list_actions(plan, _LEASEABLE_STATES[rollout["state"]]):
             if self._is_stopping.is_set():
                 return
             route = (action["kind"], action.get("from"), action.get("to"), action.get("node"))
             if route in blocked_routes:
                 continue
-            claim = self._claim(f"{plan}/rollout/actions/{action['id']}")
-            if claim is None or not self._execute(claim, timeout_seconds):
+            lease = self._lease(f"{plan}/rollout/actions/{action['id']}")
+            if lease is None or not self._execute(lease, timeout_seconds):
                 blocked_routes.add(route)
             self._reconcile_if_due()
 
@@ -248,7 +248,7 @@ class Mover:
                 return
             query["cursor"] = page["next"]
 
-    def _claim(self, path: str) -> Claim | None:
+    def _lease(self, path: str) -> Lease | None:
         try:
             action = self._controllers.call(f"{path}/begin", {})["rollout"]["actions"][0]
         except ResponseError as error:
@@ -256,22 +256,22 @@ class Mover:
                 return None
             raise
         # An action that has nothing left to do ends at once.
-        return Claim(self._controllers, path, action) if action.get("fence") else None
+        return Lease(self._controllers, path, action) if action.get("fence") else None
 
-    def _execute(self, claim: Claim, timeout_seconds: float) -> bool:
+    def _execute(self, lease: Lease, timeout_seconds: float) -> bool:
         """Returns whether the action is done."""
-        kind = claim.action["kind"]
+        kind = lease.action["kind"]
         if kind not in self._handlers:
-            claim._report_failure(f"the mover does not support actions of the kind {kind}", retry=False)
+            lease._report_failure(f"the mover does not support actions of the kind {kind}", retry=False)
             return False
         try:
-            with claim._renewing(timeout_seconds):
-                self._handlers[kind](claim)
+            with lease._renewing(timeout_seconds):
+                self._handlers[kind](lease)
         except Exception as error:
-            claim._report_failure(f"{type(error).__name__}: {error}", retry=True)
+            lease._report_failure(f"{type(error).__name__}: {error}", retry=True)
             return False
-        claim._report_progress("done")
-        log.info("%s is done", claim._path)
+        lease._report_progress("done")
+        log.info("%s is done", lease._path)
         return True
 
 

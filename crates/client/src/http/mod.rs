@@ -3,37 +3,32 @@
 //! An *endpoint* is the URL of one controller. Any of them can answer a request, so `send` retries on the others. The
 //! typed requests are in `controller`, `cluster`, `topology`, `plans` and `snapshot`.
 
-mod attempt;
 mod cluster;
 mod controller;
-mod failures;
 mod plans;
 mod request;
-mod send;
 mod snapshot;
 mod stream;
 mod tls;
 mod topology;
-mod topology_response;
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-pub(crate) use attempt::Failure;
-pub use attempt::RawResponse;
-pub use cluster::ClusterClient;
 use futures::future::BoxFuture;
-pub use plans::{PlanHandle, Steer};
-pub use request::ApiRequest;
 use slotkeeper_core::domain::ClusterName;
+
+use super::ClientError;
+pub use cluster::ClusterClient;
+pub use plans::{PlanHandle, Steer};
+pub(crate) use request::Failure;
+pub use request::{ApiRequest, RawResponse};
 pub use snapshot::Download;
 pub(crate) use stream::StreamEnd;
 pub(crate) use topology::LongPoll;
-pub use topology_response::PollResponse;
-
-use super::ClientError;
+pub use topology::PollResponse;
 
 /// Default request timeout, including retries.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +44,7 @@ pub type Transport = Arc<dyn Fn(reqwest::Request) -> BoxFuture<'static, reqwest:
 /// A client of one group of controllers. Cheap to clone; clones share connections.
 #[derive(Clone)]
 pub struct Client {
-    pub(super) inner: Arc<Inner>,
+    inner: Arc<Inner>,
 }
 
 /// Configures a [`Client`].
@@ -199,7 +194,7 @@ fn config_error(setting: &'static str, reason: impl fmt::Display) -> ClientError
 }
 
 /// Returns the message of the innermost source. The outer errors of reqwest and hyper are generic.
-pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
+fn root_cause(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 

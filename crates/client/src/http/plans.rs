@@ -2,13 +2,13 @@
 //!
 //! A *plan* lists the *actions* that change a cluster, such as moving a batch of slots. Once it is approved, a
 //! *rollout* executes it. In a cluster with the driver `manual`, the user's own program (a *mover*) executes the
-//! actions. It *claims* one with `begin_action`, renews that claim while it works, and then reports the result.
+//! actions. It *leases* one with `begin_action`, renews that lease while it works, and then reports the result.
 //!
 //! Requests marked `with_nodes_timeout` make the controller query the Redis servers, and so get a longer timeout.
 
 use slotkeeper_core::domain::{ActionId, PlanId, ShardId, Slot};
 use slotkeeper_core::wire::{
-    ApprovalRequest, ClaimResponse, DoneRequest, ExplainView, FailedRequest, OutcomeView, PlanDiff, PlanResponse,
+    ApprovalRequest, DoneRequest, ExplainView, FailedRequest, LeaseResponse, OutcomeView, PlanDiff, PlanResponse,
     PlanView, ReasonRequest, RenewRequest, RolloutView, SteerRequest, ThrottleRequest,
 };
 
@@ -192,15 +192,15 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn begin_action(&self, action: ActionId) -> Result<ClaimResponse, ClientError> {
+    pub async fn begin_action(&self, action: ActionId) -> Result<LeaseResponse, ClientError> {
         self.action(action, "begin", &serde_json::json!({})).await
     }
 
-    /// Renews the claim on an action.
+    /// Renews the lease on an action.
     ///
     /// # Errors
-    /// Returns [`ClientError`] if the request fails, with status 409 if the claim has ended.
-    pub async fn renew_action(&self, action: ActionId, body: &RenewRequest) -> Result<ClaimResponse, ClientError> {
+    /// Returns [`ClientError`] if the request fails, with status 409 if the lease has ended.
+    pub async fn renew_action(&self, action: ActionId, body: &RenewRequest) -> Result<LeaseResponse, ClientError> {
         self.action(action, "renew", body).await
     }
 
@@ -208,7 +208,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn finish_action(&self, action: ActionId, body: &DoneRequest) -> Result<ClaimResponse, ClientError> {
+    pub async fn finish_action(&self, action: ActionId, body: &DoneRequest) -> Result<LeaseResponse, ClientError> {
         self.action(action, "done", body).await
     }
 
@@ -216,7 +216,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn fail_action(&self, action: ActionId, body: &FailedRequest) -> Result<ClaimResponse, ClientError> {
+    pub async fn fail_action(&self, action: ActionId, body: &FailedRequest) -> Result<LeaseResponse, ClientError> {
         self.action(action, "failed", body).await
     }
 
@@ -225,7 +225,7 @@ impl PlanHandle {
         action: ActionId,
         verb: &str,
         body: &impl serde::Serialize,
-    ) -> Result<ClaimResponse, ClientError> {
+    ) -> Result<LeaseResponse, ClientError> {
         self.cluster.client.call(ApiRequest::post(self.path(&format!("/rollout/actions/{action}/{verb}")), body)).await
     }
 }

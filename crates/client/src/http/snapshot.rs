@@ -6,8 +6,7 @@
 use bytes::Bytes;
 use slotkeeper_core::wire::SnapshotTaken;
 
-use super::attempt::{Failure, RawResponse, classify_error_response, connection_failure};
-use super::failures::Failures;
+use super::request::{Failure, Failures, RawResponse, classify_error_response, connection_failure};
 use super::{ApiRequest, Client};
 use crate::ClientError;
 

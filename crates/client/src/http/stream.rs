@@ -13,8 +13,8 @@ use reqwest::header::HeaderMap;
 use slotkeeper_core::domain::{Topology, Version};
 use tokio::time::timeout;
 
-use super::attempt::RESPONSE_MAX_BYTES;
-use super::topology_response::{PollResponse, read_update};
+use super::request::RESPONSE_MAX_BYTES;
+use super::topology::{PollResponse, read_update};
 use super::{ApiRequest, Client, RawResponse};
 use crate::ClientError;
 

@@ -73,7 +73,7 @@ pub use remedy::{RemedyChoice, RemedyRequest, RemedyView};
 pub use review::ApprovalRequest;
 pub use revision::Revision;
 pub use rollout::{
-    ActionStatus, ClaimResponse, DoneRequest, FailedRequest, Fence, ProgressBody, ReasonRequest, RenewRequest,
+    ActionStatus, DoneRequest, FailedRequest, Fence, LeaseResponse, ProgressBody, ReasonRequest, RenewRequest,
     RolloutAction, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
 };
 pub use shard::{BoundsPatch, ElectionReport, ShardView};

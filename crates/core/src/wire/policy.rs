@@ -68,11 +68,11 @@ pub struct PolicyBody {
     /// Plans then warn if slots can return to a node that has old values. Values that were stored under the other
     /// setting cannot be read. Flush the servers before you turn this on for a second time.
     pub plain_keys: bool,
-    /// With the `manual` driver, how long a mover's claim on an action lasts unless the mover renews it, from one
+    /// With the `manual` driver, how long a mover's lease on an action lasts unless the mover renews it, from one
     /// second to one day.
-    #[serde(rename = "claim_timeout", with = "crate::wire::duration")]
+    #[serde(rename = "lease_timeout", with = "crate::wire::duration")]
     #[cfg_attr(feature = "openapi", schema(value_type = schema::DurationText))]
-    pub claim_timeout_ms: u64,
+    pub lease_timeout_ms: u64,
 }
 
 /// Changes to rollout limits. Omitted fields are unchanged.
@@ -182,12 +182,12 @@ pub struct PolicyPatch {
     /// setting cannot be read. Flush the servers before you turn this on for a second time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plain_keys: Option<bool>,
-    /// With the `manual` driver, how long a mover's claim on an action lasts unless the mover renews it, from one
+    /// With the `manual` driver, how long a mover's lease on an action lasts unless the mover renews it, from one
     /// second to one day.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "claim_timeout", with = "crate::wire::duration::option")]
+    #[serde(rename = "lease_timeout", with = "crate::wire::duration::option")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
-    pub claim_timeout_ms: Option<u64>,
+    pub lease_timeout_ms: Option<u64>,
 }
 
 impl From<RequestedLimits> for LimitsPatch {
@@ -261,7 +261,7 @@ impl PolicyPatch {
             health: self.health.clone().unwrap_or_default().apply(base.health.clone()),
             hash_tags: self.hash_tags.unwrap_or(base.hash_tags),
             plain_keys: self.plain_keys.unwrap_or(base.plain_keys),
-            claim_timeout_ms: self.claim_timeout_ms.unwrap_or(base.claim_timeout_ms),
+            lease_timeout_ms: self.lease_timeout_ms.unwrap_or(base.lease_timeout_ms),
         };
         // The default rate depends on other settings. A cache is limited to 64 slots per second to spread its misses
         // over time, but has no limit if the controller copies its values. A patch can switch between the two, for
@@ -293,7 +293,7 @@ impl From<&Policy> for PolicyBody {
             health: policy.health.clone().into(),
             hash_tags: policy.hash_tags,
             plain_keys: policy.plain_keys,
-            claim_timeout_ms: policy.claim_timeout_ms,
+            lease_timeout_ms: policy.lease_timeout_ms,
         }
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! With the `manual` driver, the user's own programs (*movers*) execute the actions:
 //!
-//! 1. A mover calls the action's `begin` endpoint. It gets a *claim*, which is a lease on the action. Each claim has a
-//!    higher [`Fence`] than the previous one, so that a mover whose claim has expired can be refused.
-//! 2. It copies the data, and sends a [`RenewRequest`] regularly so that the claim does not expire.
+//! 1. A mover calls the action's `begin` endpoint. It gets a *lease*, which is a lease on the action. Each lease has a
+//!    higher [`Fence`] than the previous one, so that a mover whose lease has expired can be refused.
+//! 2. It copies the data, and sends a [`RenewRequest`] regularly so that the lease does not expire.
 //! 3. It sends a [`DoneRequest`] or a [`FailedRequest`].
 //!
 //! The doc comments of the JSON types become descriptions in the `OpenAPI` document.
@@ -44,7 +44,7 @@ pub enum ActionStatus {
     Obsolete,
 }
 
-/// The fencing number of a claim, as `GENERATION.EPOCH`. It is the topology version that the claim has created, so it
+/// The fencing number of a lease, as `GENERATION.EPOCH`. It is the topology version that the lease has created, so it
 /// only rises, also across a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -79,11 +79,11 @@ pub struct RolloutAction {
     pub since: Option<Timestamp>,
     /// Number of attempts started.
     pub attempts: u32,
-    /// ID of the principal that started the latest attempt. No other principal can claim the action while it is in flight.
+    /// ID of the principal that started the latest attempt. No other principal can lease the action while it is in flight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub by: Option<PrincipalId>,
-    /// The fencing number of the mover's claim. Present only while the action is in flight.
+    /// The fencing number of the mover's lease. Present only while the action is in flight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Fence>,
     /// For a completed `set_replica_of`, the shard to which a rollback returns the node.
@@ -211,15 +211,15 @@ pub struct RolloutView {
     pub actions: Vec<RolloutAction>,
 }
 
-/// The response to a mover's claim or report.
+/// The response to a mover's lease or report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ClaimResponse {
+pub struct LeaseResponse {
     /// Cluster generation after the request.
     pub generation: u64,
     /// Cluster epoch after the request.
     pub epoch: u64,
-    /// The rollout, with only the action of the claim.
+    /// The rollout, with only the action of the lease.
     pub rollout: RolloutView,
 }
 
@@ -260,12 +260,12 @@ pub struct ThrottleRequest {
     pub reason: Option<Text>,
 }
 
-/// Renews a claim.
+/// Renews a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RenewRequest {
-    /// The fencing number of the claim.
+    /// The fencing number of the lease.
     pub fence: Fence,
     /// The number of keys that the mover has copied since its last report.
     #[serde(default)]
@@ -280,7 +280,7 @@ pub struct RenewRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct DoneRequest {
-    /// The fencing number of the claim. Only an admin may omit it.
+    /// The fencing number of the lease. Only an admin may omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Fence>,
     /// The number of keys that the mover has copied since its last report.
@@ -304,10 +304,10 @@ pub struct DoneRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct FailedRequest {
-    /// The fencing number of the claim. Only an admin may omit it.
+    /// The fencing number of the lease. Only an admin may omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Fence>,
-    /// Whether the failure may be temporary. The claim then ends as if it had expired.
+    /// Whether the failure may be temporary. The lease then ends as if it had expired.
     #[serde(default)]
     pub retry: bool,
     /// Error message.

@@ -229,7 +229,7 @@ pub struct WeightNumber(#[expect(dead_code, reason = "only used to generate the 
 pub enum DriverSchema {
     /// Changes ownership without moving data. Intended for caches.
     Cache,
-    /// An external program (the mover) claims actions through the HTTP API, executes them and reports the results.
+    /// An external program (the mover) leases actions through the HTTP API, executes them and reports the results.
     Manual,
     /// Migrates slots between Redis or Valkey servers.
     Redis,

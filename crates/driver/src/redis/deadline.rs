@@ -39,7 +39,7 @@ macro_rules! deadline_check {
 pub(crate) use deadline_check;
 
 /// Returns whether the reply reports a missed deadline.
-pub(crate) fn is_late(error_reply: &ErrorReply) -> bool {
+pub(super) fn is_late(error_reply: &ErrorReply) -> bool {
     error_reply.code() == "TRYAGAIN"
 }
 
@@ -52,18 +52,18 @@ const UNREPLICATED_SCRIPT: &str =
 
 /// Returns the deadline for a command sent now, in Unix milliseconds on the server's clock. A server that does not
 /// report its clock gets no deadline.
-pub(crate) fn deadline_ms(server: &NodeProbe) -> u64 {
+pub(super) fn deadline_ms(server: &NodeProbe) -> u64 {
     deadline_after_ms(server, MAX_START_DELAY)
 }
 
 /// Like [`deadline_ms`], for a command that may start `delay` late.
-pub(crate) fn deadline_after_ms(server: &NodeProbe, delay: Duration) -> u64 {
+pub(super) fn deadline_after_ms(server: &NodeProbe, delay: Duration) -> u64 {
     let offset_ms = u64::try_from((server.probed_at.elapsed() + delay).as_millis()).unwrap_or(u64::MAX);
     server.clock_ms.map_or(u64::MAX, |probed_ms| probed_ms.saturating_add(offset_ms))
 }
 
 /// Sends cluster commands that must start by `deadline_ms`. Lua limits each to a few thousand arguments.
-pub(crate) async fn pipeline_with_deadline(
+pub(super) async fn pipeline_with_deadline(
     conn: &Connection,
     server: &NodeProbe,
     deadline_ms: u64,
@@ -79,7 +79,7 @@ pub(crate) async fn pipeline_with_deadline(
 
 /// Sends cluster commands with a deadline. First waits for the *lease*, which shows that this controller is still the
 /// Raft leader. An error reply is transient, because the server's view of the cluster can lag.
-pub(crate) async fn send_all(
+pub(super) async fn send_all(
     pool: &ConnectionPool,
     job: &Job,
     server: &NodeProbe,
@@ -97,7 +97,7 @@ pub(crate) async fn send_all(
 }
 
 /// Sends one cluster command with a deadline and fails on an error reply.
-pub(crate) async fn exec_with_deadline(
+pub(super) async fn exec_with_deadline(
     conn: &Connection,
     server: &NodeProbe,
     command: Cmd,
@@ -110,7 +110,7 @@ pub(crate) async fn exec_with_deadline(
 
 /// Like [`exec_with_deadline`], for a command that must run only on this server. Replicas still receive the deletions
 /// that the command causes. This function fails if the server rejects scripts.
-pub(crate) async fn exec_unreplicated(
+pub(super) async fn exec_unreplicated(
     conn: &Connection,
     server: &NodeProbe,
     command: &Cmd,
@@ -121,7 +121,7 @@ pub(crate) async fn exec_unreplicated(
 
 /// Like [`pipeline_with_deadline`], for commands that Valkey also allows in scripts. A server that has paused writes
 /// delays scripts until the pause ends.
-pub(crate) async fn pipeline_in_scripts(
+pub(super) async fn pipeline_in_scripts(
     conn: &Connection,
     deadline_ms: u64,
     commands: Vec<Cmd>,
@@ -130,7 +130,7 @@ pub(crate) async fn pipeline_in_scripts(
 }
 
 /// Like [`pipeline_in_scripts`], with `ASKING` before each command so that it can access an importing slot.
-pub(crate) async fn pipeline_asking(
+pub(super) async fn pipeline_asking(
     conn: &Connection,
     deadline_ms: u64,
     commands: Vec<Cmd>,

@@ -41,7 +41,7 @@ impl Failpoints {
     }
 
     /// Runs the hook, if there is one. The driver stays at this point until the hook's future completes.
-    pub(crate) async fn reach(&self, name: &'static str) {
+    pub(super) async fn reach(&self, name: &'static str) {
         if let Some(hook) = &self.0 {
             hook(name).await;
         }

@@ -24,24 +24,24 @@ use crate::reason::merge_remedies;
 use crate::{DriverError, Job, Reason};
 
 /// How long an action may stall before its wait reason is reported.
-pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(4);
+pub(super) const REPORT_AFTER: Duration = Duration::from_secs(4);
 
-pub(crate) fn unreachable_node() -> Remedy {
+pub(super) fn unreachable_node() -> Remedy {
     Remedy::StartOrFailOver.or(Remedy::AbortIfLost)
 }
 
 /// Returns the remedy for a dead primary that has a running replica and no slots. Redis does not fail over such a
 /// primary, so the operator must restart it or give it up.
-pub(crate) fn no_failover(primary: &Node) -> Remedy {
+pub(super) fn no_failover(primary: &Node) -> Remedy {
     Remedy::RestartPrimaryWithoutSlots.or(Remedy::GiveUpStoppedPrimary(primary.into()))
 }
 
-pub(crate) fn big_key() -> Remedy {
+pub(super) fn big_key() -> Remedy {
     Remedy::ShrinkKey.or(Remedy::AcceptBigKey)
 }
 
 /// Returns the remedy for a failed call. There is none if another leader or slotkeeper has taken over.
-pub(crate) fn for_connection_error(error: &ConnectionError) -> Option<Remedy> {
+pub(super) fn for_connection_error(error: &ConnectionError) -> Option<Remedy> {
     match error {
         ConnectionError::Unreachable { .. } | ConnectionError::Lost { .. } => Some(unreachable_node()),
         ConnectionError::Timeout { .. } => Condition::Busy.remedy(),
@@ -55,7 +55,7 @@ pub(crate) fn for_connection_error(error: &ConnectionError) -> Option<Remedy> {
 
 /// Returns the remedy for a server's error reply. `tables` names the configuration tables that define the controller's
 /// ACL user, if they are known.
-pub(crate) fn for_error_reply(reply: &ErrorReply, tables: Vec<String>) -> Option<Remedy> {
+pub(super) fn for_error_reply(reply: &ErrorReply, tables: Vec<String>) -> Option<Remedy> {
     // `MIGRATE` quotes the target's error inside its own, so search the text and not only the code.
     let mentions = |word: &str| reply.text().contains(word);
     if reply.is_denied() || mentions("NOAUTH") || mentions("WRONGPASS") || mentions("NOPERM") {
@@ -77,7 +77,7 @@ pub(crate) fn for_error_reply(reply: &ErrorReply, tables: Vec<String>) -> Option
 }
 
 /// Returns the remedy for an unexpected slot state.
-pub(crate) fn for_obstacle(obstacle: &Obstacle<NodeId>) -> Remedy {
+pub(super) fn for_obstacle(obstacle: &Obstacle<NodeId>) -> Remedy {
     match obstacle {
         // A third node owns the slot, and may have taken many more, which this action cannot see. `slotkeeper check`
         // can. Recording the cluster as it is (an *import*) may then be much faster than moving the slots back.
@@ -97,13 +97,13 @@ fn for_other_tool() -> Remedy {
 }
 
 /// Returns the remedy for a key that has one value on `owner`, the owner of its slot, and another on `other`.
-pub(crate) fn for_conflict(owner: &Node, other: &Node) -> Remedy {
+pub(super) fn for_conflict(owner: &Node, other: &Node) -> Remedy {
     Remedy::ChooseValues { owner: Box::new(owner.clone()), other: Box::new(other.clone()) }
 }
 
 /// Extends the reason why a half-moved slot cannot move forward with the decision to move its keys back to the source.
 /// That replaces the reason's own decision, unless that one is an acknowledgement, in which case both are offered.
-pub(crate) fn offer_return(reason: &Reason) -> Reason {
+pub(super) fn offer_return(reason: &Reason) -> Reason {
     if reason.offers_ack() {
         Reason::new(&reason.message, merge_remedies([reason.remedy.clone(), Some(Remedy::ReturnKeys)]))
     } else {
@@ -113,7 +113,7 @@ pub(crate) fn offer_return(reason: &Reason) -> Reason {
 
 /// Returns the remedy for a `MIGRATING` or `IMPORTING` slot that blocks `job`. There is none if the slot belongs to
 /// this job, which clears that state itself.
-pub(crate) fn for_open_slot(job: &Job, slot: Slot) -> Option<Remedy> {
+pub(super) fn for_open_slot(job: &Job, slot: Slot) -> Option<Remedy> {
     if job.action.kind.affects_slot(slot) {
         return None;
     }
@@ -125,7 +125,7 @@ pub(crate) fn for_open_slot(job: &Job, slot: Slot) -> Option<Remedy> {
 }
 
 /// Formats slots as `slot 5` or `slots 0-63,70`, truncating long lists.
-pub(crate) fn format_slots(slots: &[Slot]) -> String {
+pub(super) fn format_slots(slots: &[Slot]) -> String {
     const MAX_RANGES: usize = 4;
     let ranges = ranges_of(slots.iter().copied());
     let mut text: Vec<String> = ranges.iter().take(MAX_RANGES).map(ToString::to_string).collect();
@@ -139,7 +139,7 @@ pub(crate) fn format_slots(slots: &[Slot]) -> String {
 ///
 /// If the operator has asked for an abort or a rollback, the limit drops to `REPORT_AFTER`, so that a stalled move does
 /// not hold that up. There is no limit while the action is waiting for the full sync of a replica.
-pub(crate) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
+pub(super) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
     let stall = pool.settings().action_timeouts.stall;
     if job.is_ending() {
         return stall.min(REPORT_AFTER);
@@ -150,7 +150,7 @@ pub(crate) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
 
 /// Shows in the rollout's status why the action is waiting, once it has stalled for [`REPORT_AFTER`]. `since` is the
 /// start of the wait.
-pub(crate) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Reason) {
+pub(super) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Reason) {
     if since.elapsed() >= REPORT_AFTER {
         let continuation =
             if is_rollout_ending(job) { Continuation::RolloutEnds } else { Continuation::ActionContinues };
@@ -167,7 +167,7 @@ pub(crate) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Re
 
 /// Extends the error's remedy with what follows the fix: the operator resumes the rollout, or the rollout continues or
 /// ends by itself.
-pub(crate) fn add_continuation(job: &Job, error: DriverError) -> DriverError {
+pub(super) fn add_continuation(job: &Job, error: DriverError) -> DriverError {
     let rollout_ends = is_rollout_ending(job);
     let complete = |reason: Reason, usual_continuation| {
         let continuation = if rollout_ends { Continuation::RolloutEnds } else { usual_continuation };

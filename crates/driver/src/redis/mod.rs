@@ -56,9 +56,9 @@ use tokio::time::{Instant, timeout};
 use tracing::info;
 
 use self::actions::assign::{AssignmentKind, SlotAssignment};
-use self::actions::atomic::busy_shards::BusyShards;
 use self::actions::atomic::capability::DialectCache;
 use self::actions::atomic::fallback::FailedRoutes;
+use self::actions::atomic::start::BusyShards;
 use self::actions::atomic::{AtomicMigration, AtomicOutcome};
 use self::actions::classic::{ClassicMigration, RetryState, check_returned};
 use self::actions::completion::{Completion, CompletionResult};

@@ -39,7 +39,7 @@ pub(crate) enum UnsafeClaim<N> {
 ///
 /// Each state is the view of one node, `me`: whom it sees as the owner, its own flag and its own key count. `N` is a
 /// node ID, or a stand-in for one in the model tests.
-pub(crate) fn check_claim<N: Clone + Eq>(
+pub(super) fn check_claim<N: Clone + Eq>(
     claimant: &N,
     states: &[SlotState<N>],
     is_exempt: impl Fn(&N) -> bool,
@@ -68,7 +68,7 @@ pub(crate) fn check_claim<N: Clone + Eq>(
 ///
 /// # Errors
 /// Returns a transient error that names the node whose keys are at risk.
-pub(crate) async fn authorize_claim(
+pub(super) async fn authorize_claim(
     pool: &ConnectionPool,
     job: &Job,
     claimant: &NodeProbe,
@@ -107,7 +107,7 @@ pub(crate) async fn authorize_claim(
 /// 2. `SETSLOT NODE`, which records `winner` as the owner.
 /// 3. `SETSLOT STABLE`, which clears any `MIGRATING` or `IMPORTING` flag.
 /// 4. `SETSLOT IMPORTING`, because an importing node ignores the gossip that would make it delete the keys.
-pub(crate) async fn withdraw_claim(
+pub(super) async fn withdraw_claim(
     pool: &ConnectionPool,
     job: &Job,
     loser: &NodeProbe,
@@ -138,7 +138,7 @@ pub(crate) async fn withdraw_claim(
 
 /// Probes each node that is reported as an owner of `slots` in `probes` and has not been probed itself. Omits
 /// unreachable and lost nodes.
-pub(crate) async fn probe_reported_owners(
+pub(super) async fn probe_reported_owners(
     pool: &ConnectionPool,
     job: &Job,
     probes: &[&NodeProbe],
@@ -187,11 +187,11 @@ fn is_declared_lost(job: &Job, node: &NodeId) -> bool {
 }
 
 /// Returns whether the operator has given up `node`, either in the plan or by an acknowledgement during the rollout.
-pub(crate) fn is_loss_acknowledged(job: &Job, node: &NodeId) -> bool {
+pub(super) fn is_loss_acknowledged(job: &Job, node: &NodeId) -> bool {
     is_declared_lost(job, node) || job.has_ack(&Ack::LostNode(node.clone()))
 }
 
-pub(crate) fn find_node<'a>(job: &'a Job, id: &NodeId) -> Option<&'a Node> {
+pub(super) fn find_node<'a>(job: &'a Job, id: &NodeId) -> Option<&'a Node> {
     job.topology.shards.iter().flat_map(members).find(|node| node.id == *id)
 }
 

@@ -35,7 +35,7 @@ use crate::Lease;
 /// How long to wait for the source to learn the new owner through gossip. It redirects clients in the meantime.
 const GOSSIP_TIMEOUT: Duration = Duration::from_millis(100);
 /// How late a claim may start. It is short because the veto keeps the source's shard from failing over meanwhile.
-pub(crate) const CLAIM_DELAY_MAX: Duration = Duration::from_millis(150);
+pub(super) const CLAIM_DELAY_MAX: Duration = Duration::from_millis(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A Lua script that bumps the config epoch, so that the claim wins over the source's, and claims the slots. `STABLE`
@@ -69,7 +69,7 @@ return redis.call('CLUSTER', 'ADDSLOTS', unpack(ARGV, 3))"
 );
 
 /// The estimated server time for one `SETSLOT`.
-pub(crate) const SETSLOT_COST: Duration = Duration::from_micros(3);
+pub(super) const SETSLOT_COST: Duration = Duration::from_micros(3);
 /// The estimated server time for a `SETSLOT NODE` that makes the server the owner, including the broadcast to other
 /// nodes.
 const CLAIM_COST: Duration = Duration::from_micros(25);
@@ -83,7 +83,7 @@ pub(crate) enum SetSlot<'a> {
     Stable,
 }
 
-pub(crate) fn set_slot(slot: Slot, state: SetSlot<'_>) -> Cmd {
+pub(super) fn set_slot(slot: Slot, state: SetSlot<'_>) -> Cmd {
     let mut set = command(&["CLUSTER", "SETSLOT"]);
     set.arg(slot.get());
     match state {
@@ -99,7 +99,7 @@ pub(crate) fn set_slot(slot: Slot, state: SetSlot<'_>) -> Cmd {
 ///
 /// `server` is a *probe*, a recent reading of the server's state and clock. The slots are sent in chunks, each of which
 /// should block the server for at most `max_block_time`.
-pub(crate) async fn claim_slots(
+pub(super) async fn claim_slots(
     conn: &Connection,
     server: &NodeProbe,
     slots: &[Slot],
@@ -181,7 +181,7 @@ async fn claim_each(
 /// does not list the slot. Redis 7.0.13 to 7.0.15 and 7.2.0 to 7.2.3 then set `owner_not_claiming_slot` permanently. If
 /// the slot later moves back, one delayed message makes them delete its keys
 /// (<https://github.com/redis/redis/pull/12564>).
-pub(crate) async fn wait_for_gossip(
+pub(super) async fn wait_for_gossip(
     conn: &Connection,
     lease: &Lease,
     slot: Slot,

@@ -78,7 +78,7 @@ fn list_command(dialect: Dialect) -> (Cmd, &'static str) {
 ///
 /// # Errors
 /// Fails if the server does not reply within `time_limit`, denies a query, or sends a malformed reply.
-pub(crate) async fn list_running_tasks(
+pub(super) async fn list_running_tasks(
     conn: &Connection,
     time_limit: Duration,
 ) -> Result<Vec<MigrationTask>, NodeError> {

@@ -29,9 +29,9 @@ const GROWTH_MAX: u64 = 4;
 /// The limits of a job's batches.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchLimits {
-    pub(crate) pace: Pace,
+    pub(super) pace: Pace,
     /// How long a batch may block a server at that pace.
-    pub(crate) block_time: Duration,
+    pub(super) block_time: Duration,
 }
 
 impl BatchLimits {
@@ -41,13 +41,13 @@ impl BatchLimits {
     }
 
     /// Converts a number of keys at the normal pace to this pace. The fast pace allows ten times as many.
-    pub(crate) fn widen(self, keys: usize) -> usize {
+    pub(super) fn widen(self, keys: usize) -> usize {
         keys * usize::try_from(self.pace.width()).unwrap_or(1)
     }
 }
 
 /// Returns how many commands fit in `max_block_time` if each takes `cost`. The result is at least 1.
-pub(crate) fn pipeline_size(max_block_time: Duration, cost: Duration) -> usize {
+pub(super) fn pipeline_size(max_block_time: Duration, cost: Duration) -> usize {
     usize::try_from(max_block_time.as_nanos() / cost.as_nanos()).unwrap_or(usize::MAX).max(1)
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct BatchSample {
     pub(crate) keys: u64,
     pub(crate) weight: u64,
     /// The time until the reply, less the controller's round trip.
-    pub(crate) blocked: Duration,
+    pub(super) blocked: Duration,
 }
 
 /// Sizes the batches from one source to one target.
@@ -86,11 +86,11 @@ impl BatchSizer {
     }
 
     /// Returns a sizer with the same measurements and another limit.
-    pub(crate) fn with_limit(&self, max_block_time: Duration) -> Self {
+    pub(super) fn with_limit(&self, max_block_time: Duration) -> Self {
         Self { max_block_time, samples: self.samples.clone() }
     }
 
-    pub(crate) fn record(&mut self, sample: BatchSample) {
+    pub(super) fn record(&mut self, sample: BatchSample) {
         self.samples.push_front(sample);
         self.samples.truncate(SAMPLES_MAX);
     }
@@ -101,7 +101,7 @@ impl BatchSizer {
     /// For example, the limit is 500 µs. The fastest batch had weight 1 and took 205 µs, and one of weight 41 took
     /// 405 µs, so more weight costs 5 µs per unit. One command leaves 295 µs over, and gets 1 + 59 = 60. Two commands
     /// leave 90 µs, and get 2 + 18 = 20 together. Three commands exceed the limit, and get 0.
-    pub(crate) fn weight_max(&self, commands: u32) -> u64 {
+    pub(super) fn weight_max(&self, commands: u32) -> u64 {
         // Nothing has been measured yet, so use the assumed cost.
         let Some(fastest) = self.samples.iter().min_by_key(|sample| sample.blocked) else {
             return pipeline_size(self.max_block_time, INITIAL_WEIGHT_COST * commands) as u64;
@@ -175,7 +175,7 @@ impl ByteRateLimiter {
 
     /// Reserves bandwidth for `bytes`, in call order. Returns the time at which they may be sent, or `None` if there is
     /// no limit. `bytes` may exceed `per_second`: a large reservation delays only the reservations after it.
-    pub(crate) fn reserve(&self, bytes: u64, per_second: Option<u64>) -> Option<Instant> {
+    pub(super) fn reserve(&self, bytes: u64, per_second: Option<u64>) -> Option<Instant> {
         let per_second = per_second.filter(|limit| *limit > 0)?;
         let mut free_at = self.free_at.lock();
         let start = (*free_at).max(Instant::now());
@@ -184,7 +184,7 @@ impl ByteRateLimiter {
     }
 
     /// Returns the bandwidth that was reserved for `bytes` which will not be sent.
-    pub(crate) fn refund(&self, bytes: u64, per_second: Option<u64>) {
+    pub(super) fn refund(&self, bytes: u64, per_second: Option<u64>) {
         let Some(per_second @ 1..) = per_second else { return };
         *self.free_at.lock() -= time_to_send(bytes, per_second);
     }

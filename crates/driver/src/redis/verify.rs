@@ -42,7 +42,7 @@ pub(crate) async fn find_outage(pool: &ConnectionPool, topology: &Topology) -> O
 
 /// Checks that none of `slots` is open on a reachable primary. An unreachable primary is skipped. If it returns with an
 /// open slot, the leader's regular comparison of the servers with the topology reports that.
-pub(crate) async fn slots_closed(pool: &ConnectionPool, topology: &Topology, slots: &SlotSet) -> Result<(), NodeError> {
+pub(super) async fn slots_closed(pool: &ConnectionPool, topology: &Topology, slots: &SlotSet) -> Result<(), NodeError> {
     for (_, result) in probe_topology(pool, topology.into(), None, &[]).await {
         let Ok(probe) = result else { continue };
         let open: Vec<_> = probe.open_slots().filter(|open| slots.contains(open.slot)).collect();

@@ -24,13 +24,13 @@ use super::probe::NodeError;
 
 /// Returns how much of the window a batch takes, from 0 to [`Pace::window_keys`]. A batch that is larger than the
 /// window takes all of it, so that it can still be sent alone.
-pub(crate) fn window_share(pace: Pace, keys: u64, bytes: u64) -> u64 {
+pub(super) fn window_share(pace: Pace, keys: u64, bytes: u64) -> u64 {
     count_as_keys(keys, bytes).min(pace.window_keys())
 }
 
 /// Returns `keys`, or the number of keys that take as much of a window as `bytes` do, whichever is larger. A window
 /// limits both keys and bytes, and this expresses both in one unit.
-pub(crate) fn count_as_keys(keys: u64, bytes: u64) -> u64 {
+pub(super) fn count_as_keys(keys: u64, bytes: u64) -> u64 {
     keys.max(bytes.saturating_mul(Pace::Normal.window_keys()).div_ceil(Pace::Normal.window_bytes()))
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn count_as_keys(keys: u64, bytes: u64) -> u64 {
 pub(crate) struct Confirmed {
     pub(crate) checkpoint: Checkpoint,
     /// The checkpoint covers the batches that were answered before this time.
-    pub(crate) began_at: Instant,
+    pub(super) began_at: Instant,
 }
 
 /// Limits the unconfirmed keys of one target, across all actions.
@@ -115,7 +115,7 @@ impl Window {
     ///
     /// # Errors
     /// Fails if the window is full and the replicas do not catch up. The window then stays full.
-    pub(crate) async fn reserve(
+    pub(super) async fn reserve(
         &self,
         replicas: &Replicas<'_>,
         pace: Pace,
@@ -142,7 +142,7 @@ impl Window {
     /// Confirms the answered batches, unless a confirmation for all of them has already begun. The caller runs this
     /// after each reply, so that room is free before the next batch needs it. A failure is left for [`Self::reserve`]
     /// to report.
-    pub(crate) async fn slide(&self, replicas: &Replicas<'_>) {
+    pub(super) async fn slide(&self, replicas: &Replicas<'_>) {
         let has_news = |state: &State| state.answered > state.confirming;
         if has_news(&self.state.borrow()) {
             drop(self.confirm(replicas).await);

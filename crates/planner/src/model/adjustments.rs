@@ -15,7 +15,7 @@ use crate::error::{Adjustment, Setting, SuggestedValue};
 /// If `error` reports conflicting settings on one shard, it offers alternative fixes. This extends each of them until
 /// the settings of all shards can be met, and keeps only those with the fewest changes. Any other error is returned as
 /// it is.
-pub(crate) fn complete_adjustments(mut error: PlanError, shards: &[Shard], pins: &[u32]) -> PlanError {
+pub(super) fn complete_adjustments(mut error: PlanError, shards: &[Shard], pins: &[u32]) -> PlanError {
     if let PlanError::MinAboveMax { adjustments, .. } | PlanError::PinsAboveMax { adjustments, .. } = &mut error {
         let mut candidates: Vec<Adjustment> =
             adjustments.drain(..).filter_map(|adjustment| complete(adjustment, shards, pins)).collect();

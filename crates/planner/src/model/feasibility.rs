@@ -12,7 +12,7 @@ use crate::error::{Adjustment, Setting, SuggestedValue};
 
 /// Returns each shard's minimum and maximum slot count, given its number of pinned slots in `pins`. Fails on the first
 /// setting that cannot be met.
-pub(crate) fn feasible_bounds(shards: &[Shard], pins: &[u32]) -> Result<Vec<Bounds>, PlanError> {
+pub(super) fn feasible_bounds(shards: &[Shard], pins: &[u32]) -> Result<Vec<Bounds>, PlanError> {
     let bounds = shards.iter().zip(pins).map(|(shard, &pins)| bounds_of(shard, pins)).collect::<Result<Vec<_>, _>>()?;
     check_feasible(shards, &bounds, pins, u32::try_from(SLOT_COUNT).expect("SLOT_COUNT fits in u32"))?;
     Ok(bounds)
@@ -85,7 +85,7 @@ fn check_feasible(shards: &[Shard], bounds: &[Bounds], pins: &[u32], total: u32)
 impl Adjustment {
     /// Suggests lowering the shards' `min_slots` by `excess` in total, starting with the shard that allows the largest
     /// reduction. No slot has to be unpinned, because there cannot be more pinned slots than slots in the table.
-    pub(crate) fn lower_min_slots(shards: &[Shard], bounds: &[Bounds], pins: &[u32], excess: u32) -> Self {
+    fn lower_min_slots(shards: &[Shard], bounds: &[Bounds], pins: &[u32], excess: u32) -> Self {
         let reducible = |i: usize| match shards[i].min_slots {
             Some(min) if shards[i].state == ShardState::Active => {
                 u32::from(min).saturating_sub(pins[i]).min(bounds[i].min_count)
@@ -112,7 +112,7 @@ impl Adjustment {
 
     /// Suggests raising `max_slots` of the highest-weight active shard by `missing` slots. `max_count` returns a
     /// shard's current maximum slot count.
-    pub(crate) fn raise_max_slots(shards: &[Shard], max_count: impl Fn(usize) -> u32, missing: u32) -> Self {
+    pub(super) fn raise_max_slots(shards: &[Shard], max_count: impl Fn(usize) -> u32, missing: u32) -> Self {
         let grows = |i: &usize| shards[*i].state == ShardState::Active && shards[*i].weight.get() > 0;
         let heaviest = (0..shards.len()).filter(grows).max_by_key(|&i| (shards[i].weight.get(), std::cmp::Reverse(i)));
         heaviest.map_or_else(Self::default, |i| Self::one(&shards[i].id, Setting::MaxSlots, max_count(i) + missing))
@@ -121,7 +121,7 @@ impl Adjustment {
     /// For a cluster in which every shard has weight 0 or is draining, so that `unplaced` slots have nowhere to go.
     /// Suggests a weight of 1 for the active shard with the highest `max_slots`, and a higher `max_slots` if it could
     /// not take them all. `owned` returns the number of slots that a shard must keep anyway.
-    pub(crate) fn raise_weight(shards: &[Shard], owned: impl Fn(usize) -> u32, unplaced: u32) -> Self {
+    pub(super) fn raise_weight(shards: &[Shard], owned: impl Fn(usize) -> u32, unplaced: u32) -> Self {
         let active = (0..shards.len()).filter(|&i| shards[i].state == ShardState::Active);
         let largest = active.max_by_key(|&i| (shards[i].max_slots.unwrap_or(u16::MAX), std::cmp::Reverse(i)));
         let Some(i) = largest else { return Self::default() };

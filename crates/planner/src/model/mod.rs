@@ -11,10 +11,10 @@
 mod adjustments;
 mod budget;
 mod feasibility;
-pub(super) mod gain;
-pub(super) mod goal;
-pub(super) mod index;
-pub(super) mod quota;
-pub(super) mod resizes;
-pub(super) mod scope;
-pub(super) mod targets;
+pub(crate) mod gain;
+pub(crate) mod goal;
+pub(crate) mod index;
+pub(crate) mod quota;
+pub(crate) mod resizes;
+pub(crate) mod scope;
+pub(crate) mod targets;

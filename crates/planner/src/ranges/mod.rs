@@ -13,7 +13,7 @@ mod cut;
 mod junctions;
 mod layout;
 mod local_search;
-pub(super) mod runs;
+pub(crate) mod runs;
 mod shards_by_count;
 
 /// Try only one variant of the heuristic if the table has more than this many slot ranges: the variants give similar

@@ -15,7 +15,7 @@
 use slotkeeper_core::domain::owner_runs;
 
 /// The value of `prev` or `next` at the ends of the list.
-pub(crate) const NONE: u32 = u32::MAX;
+const NONE: u32 = u32::MAX;
 
 /// Consecutive slots with one owner.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ pub(crate) struct Segment {
 }
 
 /// Splits the slot table wherever the owner or the pin state changes.
-pub(crate) fn segments(owners: &[u16], pinned: impl Fn(usize) -> bool) -> Vec<Segment> {
+pub(super) fn segments(owners: &[u16], pinned: impl Fn(usize) -> bool) -> Vec<Segment> {
     let mut segments = Vec::new();
     for (owner, slots) in owner_runs(owners) {
         let mut first = slots.start;

@@ -8,14 +8,11 @@ mod balance;
 mod cache;
 mod data_loss;
 mod driver;
-pub(super) mod facts;
-pub(super) mod full_shards;
 mod layout;
-pub(super) mod preflight;
 mod result;
 mod shard_risks;
 mod slots;
-pub(super) mod standing;
+pub(crate) mod standing;
 mod statistics;
 
 use std::collections::BTreeMap;
@@ -27,9 +24,9 @@ use slotkeeper_core::domain::{
 
 pub(crate) use self::balance::find_imbalance;
 use self::balance::minimal;
-use self::facts::Facts;
 use super::Input;
-use crate::schedule::crowded_slots::check_crowded_slots;
+use super::redis::facts::Facts;
+use crate::redis::migration_time::check_crowded_slots;
 use crate::schedule::eta::{EtaInput, check_distance};
 
 /// A plan and the context needed to review it.
@@ -127,7 +124,7 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
     findings.extend(check_distance(&eta));
     findings.extend(check_crowded_slots(&eta));
     if let Some(facts) = facts {
-        findings.extend(preflight::findings(body, input.shards, facts));
+        findings.extend(super::redis::preflight::findings(body, input.shards, facts));
     }
     findings.extend(review.notes.iter().cloned().map(Finding::InputNote));
     let mut checks = Check::list(&findings);
@@ -147,7 +144,10 @@ fn check_open_slots(review: &ReviewInput<'_>) -> Option<Finding> {
 }
 
 /// Returns the finding about `subjects`, unless there are none.
-fn if_any<T>(subjects: impl IntoIterator<Item = T>, finding: impl FnOnce(Vec<T>) -> Finding) -> Option<Finding> {
+pub(crate) fn if_any<T>(
+    subjects: impl IntoIterator<Item = T>,
+    finding: impl FnOnce(Vec<T>) -> Finding,
+) -> Option<Finding> {
     let subjects = Vec::from_iter(subjects);
     (!subjects.is_empty()).then(|| finding(subjects))
 }

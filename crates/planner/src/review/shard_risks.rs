@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{Durability, Exposure, Finding, Name, Node, NodeFacts, NodeId, NodeState, TopologyShard};
 
-use super::preflight::{Succession, find_lockout};
+use crate::redis::preflight::{Succession, find_lockout};
 
 /// The nodes of a shard that owns slots, now or after a plan.
 pub(super) struct ShardLayout<'a> {

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{Check, Condition, Finding, NodeFacts, NodeId, Topology, TopologyShard};
 
-use super::full_shards::find_full_shards;
 use super::if_any;
-use super::preflight::{LAG_MAX_BYTES, list_slot_loss_nodes, unknown_facts};
 use super::shard_risks::{RiskRules, ShardLayout, ShardRisk};
+use crate::redis::full_shards::find_full_shards;
+use crate::redis::preflight::{LAG_MAX_BYTES, list_slot_loss_nodes, unknown_facts};
 use crate::{Facts, Roles};
 
 /// Returns a warning for each risk of the shards that own slots. `reserved` has the nodes in maintenance.

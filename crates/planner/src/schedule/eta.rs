@@ -8,10 +8,9 @@ use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{ActionKind, DriverKind, Finding, Limits, Plan, PlanBody, Shard, ShardId};
 
-use super::migration_time;
-use super::move_facts::{ASSUMED_BLOCK_US, Location, REGION_ROUND_TRIP_US, describe_move};
 use super::step_time::estimate_steps_ms;
 use crate::Facts;
+use crate::redis::migration_time::{self, ASSUMED_BLOCK_US, Location, REGION_ROUND_TRIP_US, describe_move};
 
 /// The ends of the range, in percent of the time that the model expects.
 const LOW_PERCENT: u64 = 75;

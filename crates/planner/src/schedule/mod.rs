@@ -25,13 +25,10 @@ use super::model::index::IndexedInput;
 use super::ranges;
 use super::ranges::runs::Transfers;
 
-pub(super) mod actions;
-pub(super) mod crowded_slots;
-pub(super) mod eta;
-mod migration_time;
-mod move_facts;
-pub(super) mod step_time;
-pub(super) mod waves;
+pub(crate) mod actions;
+pub(crate) mod eta;
+pub(crate) mod step_time;
+pub(crate) mod waves;
 
 /// Returns the new owner of every slot, such that each shard reaches its count in `desired` and the table has few
 /// contiguous ranges. Moves only slots for which `may_move` returns true.

@@ -8,7 +8,8 @@ use slotkeeper_core::domain::{
 };
 
 use super::{BALANCE, Cluster, id, limits, range};
-use crate::{OwnerHistory, SlotHistory, explain_shard, explain_slot, repair, with_leading_waves};
+use crate::repair;
+use crate::{OwnerHistory, SlotHistory, explain_shard, explain_slot, with_leading_waves};
 
 fn example() -> Cluster {
     let mut cluster = Cluster::new();

@@ -26,7 +26,7 @@ mod slot_move;
 mod affinity;
 mod brute_force;
 
-pub(super) const BALANCE: Goal = Goal::Balance { tolerance: Tolerance(0) };
+const BALANCE: Goal = Goal::Balance { tolerance: Tolerance(0) };
 
 #[derive(Clone, Debug)]
 pub(super) struct Cluster {

@@ -5,11 +5,10 @@ use slotkeeper_core::domain::{Goal, LoadMetric, NodeId, Shard, Slot, SlotSet, St
 use slotkeeper_test_support::cases;
 
 use super::{BALANCE, Cluster, id, range, weight};
-use crate::OwnerHistory;
 use crate::model::goal::TargetCounts;
 use crate::model::index::IndexedInput;
 use crate::model::quota::{Bounds, water_fill};
-use crate::select::affinity;
+use crate::{OwnerHistory, select};
 
 /// Builds planner input for a small table without slot count limits. In `owners`, `shards.len()` marks an unassigned
 /// slot.
@@ -100,7 +99,7 @@ proptest! {
         let best =
             all.filter(|after| within(after) && moved(after) == fewest as usize).map(|after| returned(&after)).max();
         let bands = desired.bands.clone();
-        match affinity::owners(&indexed, &mut desired, &history) {
+        match select::owners(&indexed, &mut desired, &history) {
             None => prop_assert_eq!(best, Some(0)),
             Some(after) => {
                 prop_assert_eq!(moved(&after), fewest as usize);

@@ -115,7 +115,7 @@ pub(super) fn exact_balance_bound(replay: &Replay, shares: &[Share]) -> u32 {
 
 /// Returns the slot counts within `ppm` parts per million of the shard's ideal count, clamped to its slot count limits.
 /// Rounding the ideal count up or down is always allowed.
-pub(super) fn within(share: &Share, ppm: u32) -> RangeInclusive<u32> {
+fn within(share: &Share, ppm: u32) -> RangeInclusive<u32> {
     let million = 1_000_000;
     let ppm = i128::from(ppm);
     let scaled = share.den * million;

@@ -31,7 +31,7 @@ mod load;
 mod repair;
 mod replay;
 mod scope;
-pub(super) mod share;
+pub(crate) mod share;
 mod waves;
 
 /// Verifies a plan against the input, goal and limits that it was created for.
@@ -152,7 +152,7 @@ pub fn check_revert(
     violations.into_result()
 }
 
-/// Verifies a plan from [`repair`](super::repair). It may contain only promotions, node removals and repairs, at most
+/// Verifies a plan from [`repair`](super::redis::repair). It may contain only promotions, node removals and repairs, at most
 /// one per slot, and must preserve the owner of every assigned slot. The goal-independent rules of [`check`] apply too.
 ///
 /// # Errors

@@ -5,8 +5,6 @@
 
 mod action_text;
 mod cluster;
-mod cluster_shards;
-mod cluster_summary;
 mod flows;
 mod form;
 mod health;
@@ -17,15 +15,13 @@ mod node;
 mod overview;
 mod pages;
 mod review;
-mod review_buttons;
 mod rollout;
 mod shards;
 mod slot_map;
 pub(crate) mod text;
 mod title;
 
-pub use cluster::ClusterPage;
-pub use cluster_summary::ClusterSummary;
+pub use cluster::{ClusterPage, ClusterSummary};
 pub use form::Form;
 pub use health::ClusterCheck;
 pub use layout::{PageLayout, RenderedPage};

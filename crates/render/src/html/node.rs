@@ -10,7 +10,7 @@ use slotkeeper_core::wire::{
     ClusterView, LoadHistoryView, NodeRole, NodeStatusView, NodeView, PlanItem, ShardView, WhoAmI,
 };
 
-use super::cluster_summary::find_urgent_review;
+use super::cluster::find_urgent_review;
 use super::form::{Button, Buttons};
 use super::load::LoadCharts;
 use super::review_path;

@@ -5,7 +5,7 @@
 use askama::Template;
 use slotkeeper_core::wire::{MemberRole, MemberView};
 
-use super::cluster_summary::{ClusterSummary, Item, Priority};
+use super::cluster::{ClusterSummary, Item, Priority};
 use super::text::{Number as _, ToHtml as _, Words as _};
 use crate::short_ids::ShortIds;
 

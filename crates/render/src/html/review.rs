@@ -16,19 +16,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    Activity, CheckLevel, Closure, FindingCode, NodeId, PlanId, PlanState, Rollback, ShardId, ShardState, Slot,
-    SlotTable,
+    Activity, CheckLevel, Closure, FindingCode, Ineligibility, NodeId, Permission, PlanId, PlanState, Rollback,
+    ShardId, ShardState, Slot, SlotTable,
 };
 use slotkeeper_core::wire::plan::{ActionKindView, MoveView, RebalanceView, ShardChangeView};
 use slotkeeper_core::wire::{ClusterView, FindingView, PlanView, WhoAmI};
 
 use super::flows::Flows;
-use super::form::ROWS_SHOWN;
+use super::form::{Button, Buttons, ROWS_SHOWN};
 use super::load::meter;
 use super::slot_map::{Cell, SlotMap};
 use super::text::{Markup, Number, ToHtml, Words, code_spans, escape};
 use super::title::{describe_failover, plan_title};
-use super::{Form, ShardIndex};
+use super::{Form, ShardIndex, review_path};
 use crate::format::{describe_keys, duration, span};
 
 /// The signed-in user who views a stored plan.
@@ -297,7 +297,7 @@ impl<'a> Review<'a> {
     }
 
     /// Returns the plan that has superseded this one.
-    pub(super) fn successor(&self) -> Option<&PlanId> {
+    fn successor(&self) -> Option<&PlanId> {
         if self.plan.state == PlanState::Closed(Closure::Superseded) { self.plan.next.as_ref() } else { None }
     }
 
@@ -312,7 +312,7 @@ impl<'a> Review<'a> {
         matches!(self.plan.state, PlanState::Running(Activity::Verifying))
     }
 
-    pub(super) const fn is_open(&self) -> bool {
+    const fn is_open(&self) -> bool {
         self.plan.state.is_open()
     }
 
@@ -334,4 +334,93 @@ fn quota(shard: &ShardChangeView) -> u32 {
         numerator.parse::<u32>().ok()?.checked_add(denominator / 2)?.checked_div(denominator)
     };
     rounded().unwrap_or(shard.target)
+}
+
+// JOINED review_buttons:
+// The part of a plan's review page that lets the user act on the plan: a sentence on what happens next, and the
+// buttons to approve, reject, refresh or start it. The execution of a plan is its *rollout*.
+
+impl Review<'_> {
+    /// Tells the reader what happens next.
+    const fn guidance(&self) -> &'static str {
+        match self.plan.state {
+            PlanState::Proposed if self.plan.starts_on_approval && self.plan.urgent => {
+                "The rollout starts as soon as this plan is approved. It goes before other rollouts and time windows."
+            }
+            PlanState::Proposed if self.plan.starts_on_approval => {
+                "The rollout starts as soon as this plan is approved and no other rollout runs."
+            }
+            PlanState::Approved if self.plan.starts_on_approval => {
+                "The plan is approved and waits for its turn. The rollout starts automatically."
+            }
+            PlanState::Proposed => "Nothing changes until the plan is approved and an operator starts it.",
+            PlanState::Approved => "The plan is approved. An operator can start the rollout.",
+            state if state.is_rolling_out() => "The rollout has started.",
+            PlanState::Closed(Closure::Superseded) => "A newer plan has replaced this one.",
+            PlanState::Aborted => "The rollout was aborted. A new plan can continue its changes.",
+            _ if self.plan.started_at.is_some() => "The rollout has ended.",
+            _ => "The plan has ended before any slot moved.",
+        }
+    }
+
+    pub(super) fn buttons(&self) -> Buttons {
+        let mut buttons = Vec::new();
+        let Some(Reviewer { user, cluster, .. }) = self.reviewer() else { return Buttons { buttons } };
+        let path = review_path(&cluster.name, &self.plan.id);
+        let operate = |op, label| Button::new(op, label, "primary").require(user, Permission::Operate);
+        match self.plan.state {
+            PlanState::Proposed => buttons.push(self.approve_button(user)),
+            PlanState::Approved if !self.plan.starts_on_approval => {
+                buttons.push(self.require_startable(operate("start", "Start rollout").page_of(&path)));
+            }
+            PlanState::Aborted => buttons.push(operate("continue", "Propose the rest")),
+            _ => {}
+        }
+        if self.is_open() {
+            if !self.plan.freshness.fresh || self.plan.has_failed_checks() {
+                buttons.push(operate("refresh", "Refresh plan"));
+            }
+            // These buttons open a confirmation page, and pass on the reason that the user has typed.
+            let close = |op, label, style| Button::new(op, label, style).page_of(&path).forward_input();
+            buttons.push(close("reject", "Reject", "danger").require(user, Permission::Review));
+            if user.grants.may(Permission::Operate) {
+                buttons.push(close("withdraw", "Withdraw", ""));
+            }
+        } else if self.plan.started_at.is_some() {
+            buttons.push(Button::new("rollout", "View rollout", "").page_of(&path));
+        }
+        Buttons { buttons }
+    }
+
+    fn can_approve(&self) -> bool {
+        self.plan.state == PlanState::Proposed
+            && self.reviewer().is_some_and(|reviewer| self.approve_button(reviewer.user).is_enabled())
+    }
+
+    /// Returns the Approve button, disabled with the reason if `user` cannot approve the plan.
+    fn approve_button(&self, user: &WhoAmI) -> Button {
+        let plan = self.plan;
+        let button =
+            self.require_startable(Button::new("approve", "Approve", "primary")).require(user, Permission::Review);
+        let earlier = plan.approvals.iter().map(|approval| &approval.by);
+        // The plan's rules say whether tokens and its author may approve it. No reviewer may approve it twice.
+        let Err(ineligibility) = plan.approval_rules().check(&user.principal, earlier) else { return button };
+        let reason = match ineligibility {
+            Ineligibility::Token => "A token cannot approve this plan. Sign in with the identity provider.",
+            Ineligibility::Author if user.principal.is(&plan.author) => {
+                "You are an author of this plan, so another user must approve it."
+            }
+            Ineligibility::Author => "A token counts as the person who created it, so you count as the author.",
+            Ineligibility::Repeated(other) if user.principal.is(other) => "You have already approved.",
+            Ineligibility::Repeated(_) => "A token counts as the person who created it, so you have already approved.",
+        };
+        button.disable_if(true, reason)
+    }
+
+    /// Disables `button` if the controller would refuse to start the plan.
+    fn require_startable(&self, button: Button) -> Button {
+        button
+            .disable_if(!self.plan.freshness.fresh, "The plan is stale and must be refreshed.")
+            .disable_if(self.plan.has_failed_checks(), "A check failed. Fix the cause, then refresh the plan.")
+    }
 }

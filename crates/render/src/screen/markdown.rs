@@ -12,7 +12,7 @@ use std::fmt::Write as _;
 use slotkeeper_core::domain::CheckLevel;
 
 use super::labels::Labels;
-use super::load_table::format_load_table;
+use super::load::format_load_table;
 use super::{Screen, ShortIds, title};
 use crate::format::signed;
 use crate::text::escape;

@@ -8,7 +8,6 @@ mod header;
 mod summary;
 mod shards;
 mod load;
-mod load_table;
 mod checks;
 mod moves;
 mod footer;
@@ -76,8 +75,7 @@ impl Screen<'_> {
         }
         if let Some(load) = &self.plan.load {
             text.push('\n');
-            text +=
-                &load_table::format_load_table(load, &self.plan.shards, names, self.is_detailed(), self.full_option());
+            text += &load::format_load_table(load, &self.plan.shards, names, self.is_detailed(), self.full_option());
         }
         if !self.shown_checks().is_empty() {
             text.push('\n');

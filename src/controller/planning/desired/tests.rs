@@ -4,7 +4,7 @@ use slotkeeper_core::domain::{ClusterName, DriverKind, Node, ShardRef, SlotTable
 
 use super::*;
 use crate::controller::planning::task::NodeActions;
-use crate::controller::request::local::check_drained_shards;
+use crate::controller::redis::interrupted_apply::check_drained_shards;
 use crate::state::fixture::{command, create, id};
 use crate::state::{Layout, Op, State};
 

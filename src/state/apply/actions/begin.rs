@@ -1,18 +1,19 @@
 //! Records that actions of a rollout begin, or that a rollback begins to revert them.
 //!
-//! With the `manual` driver, the caller is a *mover*, an external program, and to begin an action is to *claim* it.
-//! Each claim gets a higher *fencing number*, with which the data nodes can refuse an earlier mover.
+//! With the `manual` driver, the caller is a *mover*, an external program, and to begin an action is to *lease* it.
+//! Each lease gets a higher *fencing number*, with which the data nodes can refuse an earlier mover.
+
+use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, ActionState, Activity, CauseCode, Epoch, PlanId, PlanState, Rejection, Rollout,
-    ValueHandling, Version, opens_at, plural,
+    ShardId, ValueHandling, Version, opens_at, plural,
 };
 
-use super::concurrency::InFlightCounts;
 use super::finish::{complete, membership_event};
 use super::{BEGIN_VERB, is_in, reject, resolve, set_progress, unchanged};
+use crate::state::apply::action_outcomes::{Direction, apply_start};
 use crate::state::apply::active::{active_rollout, active_rollout_mut, end_when_idle};
-use crate::state::apply::effect::{Direction, apply_start};
 use crate::state::apply::roles::{find_blocker, is_overtaken};
 use crate::state::apply::{Context, Outcome};
 use crate::state::{ActionBatch, AuditEvent, Cluster};
@@ -44,9 +45,9 @@ pub(in crate::state::apply) fn begin(
     let mut in_flight = InFlightCounts::of(cluster, id);
     let mut fence = None;
     if cluster.driver.capabilities().external_movers {
-        // The fencing number of a claim is the topology version after this command, which always raises the epoch.
+        // The fencing number of a lease is the topology version after this command, which always raises the epoch.
         fence = Some(Version { epoch: Epoch(cluster.epoch.0 + 1), ..cluster.version() });
-        // A claim shows that the rollout goes on. Only the error of an interrupted attempt stays visible.
+        // A lease shows that the rollout goes on. Only the error of an interrupted attempt stays visible.
         active_rollout_mut(cluster, id)?.cause.take_if(|cause| cause.code != CauseCode::ActionWaiting);
     }
     let mut completed = 0;
@@ -114,7 +115,7 @@ pub(in crate::state::apply) fn begin_merged(
 }
 
 /// Returns whether `action` has already begun in the rollout's present direction. The executor may repeat any start
-/// after a leader change. For a mover, each start is a new claim.
+/// after a leader change. For a mover, each start is a new lease.
 fn is_repeated_start(cluster: &Cluster, rollout: &Rollout, action: ActionId) -> bool {
     if cluster.driver.capabilities().external_movers {
         return false;
@@ -164,7 +165,7 @@ fn check_action_state(rollout: &Rollout, action: ActionId, direction: Direction)
     let reason = match (direction, rollout.state_of(action)) {
         (Direction::Forward, None | Some(S::Failed | S::Stopped)) => return Ok(()),
         (Direction::Reverse, _) if rollout.is_revertible(action) => return Ok(()),
-        (Direction::Forward, Some(S::Begun)) | (Direction::Reverse, Some(S::Reverting)) => "already claimed",
+        (Direction::Forward, Some(S::Begun)) | (Direction::Reverse, Some(S::Reverting)) => "already leased",
         (Direction::Reverse, Some(S::Begun)) => "still in flight; finish it before reverting it",
         (Direction::Reverse, Some(S::Reverted)) => "already reverted",
         (Direction::Reverse, _) => "never completed, so there is nothing to revert",
@@ -214,4 +215,76 @@ fn mark_values_unmoved(cluster: &mut Cluster, id: &PlanId, action: &Action) -> R
         }
     }
     Ok(())
+}
+
+// JOINED concurrency:
+// Enforces a plan's limits on the number of concurrent actions per source and per target shard.
+
+/// Number of in-flight actions per source and target shard.
+pub(super) struct InFlightCounts {
+    leaving: BTreeMap<ShardId, u32>,
+    entering: BTreeMap<ShardId, u32>,
+    per_source: u32,
+    per_target: u32,
+}
+
+impl InFlightCounts {
+    pub fn of(cluster: &Cluster, id: &PlanId) -> Self {
+        let record = &cluster.plans[id];
+        let limits = &record.plan.limits;
+        let mut in_flight = Self {
+            leaving: BTreeMap::new(),
+            entering: BTreeMap::new(),
+            per_source: limits.moves_per_source,
+            per_target: limits.moves_per_target,
+        };
+        let rollout = record.rollout.as_ref().expect("`resolve` checked that the plan has a rollout");
+        for direction in [Direction::Forward, Direction::Reverse] {
+            let states = [direction.in_flight_state()];
+            // Merged actions count once, under the ID of their job.
+            let jobs = rollout.in_state(&states).filter(|id| rollout.job_of(*id) == *id);
+            for action in jobs.filter_map(|id| record.plan.body.action(id)) {
+                in_flight.count(action, direction, 1);
+            }
+        }
+        in_flight
+    }
+
+    /// Counts an action as in flight. Fails if that exceeds the plan's concurrency limits.
+    pub fn admit(&mut self, action: &Action, direction: Direction) -> Result<(), Rejection> {
+        self.count(action, direction, 1);
+        let (source, target) = direction.endpoints(&action.kind);
+        if let Some(shard) = source
+            && self.leaving[shard] > self.per_source
+        {
+            return Err(reject(
+                action.id,
+                format!("source shard {shard} already has {} in flight", plural(self.per_source as usize, "action")),
+            ));
+        }
+        if let Some(shard) = target
+            && self.entering[shard] > self.per_target
+        {
+            return Err(reject(
+                action.id,
+                format!("target shard {shard} already has {} in flight", plural(self.per_target as usize, "action")),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Takes back `admit` for an action that has finished at once.
+    pub fn release(&mut self, action: &Action, direction: Direction) {
+        self.count(action, direction, -1);
+    }
+
+    fn count(&mut self, action: &Action, direction: Direction, by: i32) {
+        let (source, target) = direction.endpoints(&action.kind);
+        for (counts, shard) in [(&mut self.leaving, source), (&mut self.entering, target)] {
+            if let Some(shard) = shard {
+                let count = counts.entry(shard.clone()).or_default();
+                *count = count.saturating_add_signed(by);
+            }
+        }
+    }
 }

@@ -7,14 +7,15 @@
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionState, Address, Arrival, NodeId, NodeState, PlanId, Rejection, Rollout, SlotSet,
+    Action, ActionId, ActionKind, ActionState, Address, Arrival, Cause, CauseCode, NodeId, NodeState, PlanId,
+    Rejection, Rollout, SlotSet,
 };
 
 use super::begin::check_roles;
 use super::{direction_in_flight, is_in, reject, resolve, set_progress, unchanged, with_merged};
+use crate::state::apply::action_outcomes::{Direction, apply_failure, apply_stop, apply_success};
 use crate::state::apply::active::{active_rollout, active_rollout_mut, end_when_idle};
-use crate::state::apply::effect::{Direction, apply_success};
-use crate::state::apply::{Context, Outcome, nodes};
+use crate::state::apply::{Context, Outcome, TEXT_MAX_BYTES, nodes};
 use crate::state::{ActionBatch, AuditEvent, Cluster, Overlap};
 
 /// Marks actions in flight, and those that were merged into them, as done or reverted. `arrivals` says how many keys
@@ -132,7 +133,7 @@ pub(super) fn complete(
 }
 
 /// Records the keys that have arrived in the slots of `part`, which have just changed their owner.
-pub(super) fn record_arrival(rollout: &mut Rollout, part: &Action, arrivals: &[(ActionId, Arrival)]) {
+fn record_arrival(rollout: &mut Rollout, part: &Action, arrivals: &[(ActionId, Arrival)]) {
     let arrival = arrivals.iter().find(|(id, _)| *id == part.id).map(|(_, arrival)| arrival);
     if let (Some(arrival), ActionKind::MoveSlots { .. }) = (arrival, &part.kind) {
         let counts = arrival.keys.iter().map(|(_, keys)| *keys);
@@ -220,5 +221,129 @@ fn finish_at_once(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, act
         progress.attempts = 1;
         progress.by = Some(context.by.principal.id());
         progress.came_from = came_from;
+    })
+}
+
+// JOINED fail:
+// Records that an action of a rollout has failed, or that a rollback has failed to revert it.
+
+/// Records the failure of an action in flight, and of those that were merged into it.
+pub(in crate::state::apply) fn fail(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    action: ActionId,
+    error: &Cause,
+) -> Result<Outcome, Rejection> {
+    let (actions, _) = resolve(cluster, context, id, &with_merged(cluster, id, &[action]), "fail")?;
+    let mut events = Vec::new();
+    for action in &actions {
+        events.push(fail_one(cluster, context, id, action, error)?);
+    }
+    Ok(end_when_idle(cluster, context, id, events))
+}
+
+fn fail_one(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    action: &Action,
+    error: &Cause,
+) -> Result<AuditEvent, Rejection> {
+    let rollout = active_rollout(cluster, id, "fail")?;
+    let direction = direction_in_flight(rollout, action.id)?;
+    let state = match direction {
+        Direction::Forward => ActionState::Failed,
+        // After a failed revert, the action is as it was before: done, or stopped with some of its slots moved.
+        Direction::Reverse if rollout.actions[&action.id].moved.is_empty() => ActionState::Done,
+        Direction::Reverse => ActionState::Stopped,
+    };
+    let is_left_to_repair = error.code == CauseCode::ActionIncomplete && !rollout.is_aborting();
+    if is_left_to_repair {
+        // This entry says which keys the Redis target has taken. The repair returns those keys to the source, and the
+        // leader's next check for lost keys would then miss them on the target.
+        active_rollout_mut(cluster, id)?.evidence.claims.remove(&action.id);
+    }
+    apply_failure(cluster, action, direction);
+    let error = error.truncated(TEXT_MAX_BYTES).for_action(action.id);
+    set_progress(cluster, context, id, action.id, state, |progress| progress.error = Some(error.clone()))?;
+    Ok(AuditEvent::ActionFailed {
+        action: action.id,
+        slots: action.kind.touched(),
+        reverting: direction == Direction::Reverse,
+        error,
+    })
+}
+
+// JOINED stop:
+// Records that a move in a Redis Cluster has stopped early, for example for a pause.
+//
+// If a move of the slots 0-99 stops after slot 39, the slots 0-39 get their new owner and the action is `Stopped`. A
+// resume then moves 40-99, and a rollback returns 0-39.
+
+/// Ends the move `job`, and those that were merged into it, before all slots have moved. All their slots except
+/// `unmoved` change their owner. `arrivals` is as in `finish`.
+pub(in crate::state::apply) fn stop(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    job: ActionId,
+    unmoved: &SlotSet,
+    arrivals: &[(ActionId, Arrival)],
+) -> Result<Outcome, Rejection> {
+    let (parts, _) = resolve(cluster, context, id, &with_merged(cluster, id, &[job]), "stop")?;
+    for part in &parts {
+        let is_redis_cluster = cluster.driver.capabilities().observes_nodes;
+        if is_redis_cluster && let ActionKind::Join { replica_of: Some(_), .. } = &part.kind {
+            stop_join(cluster, context, id, part)?;
+            continue;
+        }
+        if !is_redis_cluster || !matches!(part.kind, ActionKind::MoveSlots { .. }) {
+            return Err(reject(part.id, "only a move between two servers can stop part of the way".to_owned()));
+        }
+        let direction = direction_in_flight(active_rollout(cluster, id, "stop")?, part.id)?;
+        let arrived = part.filter_slots(|slot| !unmoved.contains(slot));
+        apply_stop(cluster, part, &arrived, direction);
+        record_arrival(active_rollout_mut(cluster, id)?, &arrived, arrivals);
+        set_state_from_owners(cluster, context, id, part.id, direction)?;
+    }
+    let event = AuditEvent::ActionStopped { action: job, unmoved_slots: unmoved.len() };
+    Ok(end_when_idle(cluster, context, id, vec![event]))
+}
+
+/// Records that a replica is a member, and has yet to finish its first copy. The action runs again to wait for that.
+fn stop_join(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, join: &Action) -> Result<(), Rejection> {
+    if direction_in_flight(active_rollout(cluster, id, "stop")?, join.id)? == Direction::Reverse {
+        return Err(reject(join.id, "the rollback of a join cannot stop part of the way".to_owned()));
+    }
+    apply_success(cluster, join, Direction::Forward, None);
+    set_progress(cluster, context, id, join.id, ActionState::Stopped, |progress| progress.error = None)
+}
+
+/// Gives a move that has stopped the state that matches the owners of its slots.
+fn set_state_from_owners(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    action: ActionId,
+    direction: Direction,
+) -> Result<(), Rejection> {
+    let planned = &cluster.plans[id].plan.body.action(action).expect("`resolve` has found the action").kind;
+    let slots = planned.ranges().iter().flat_map(|range| range.slots());
+    let on_target: SlotSet = slots.filter(|slot| cluster.table.owner(*slot) == planned.target()).collect();
+    let (state, moved) = if on_target.len() == planned.slots() {
+        (ActionState::Done, SlotSet::new())
+    } else if !on_target.is_empty() {
+        (ActionState::Stopped, on_target)
+    } else if direction == Direction::Reverse {
+        (ActionState::Reverted, SlotSet::new())
+    } else {
+        // Nothing has moved, so the action is pending again.
+        active_rollout_mut(cluster, id)?.actions.remove(action);
+        return Ok(());
+    };
+    set_progress(cluster, context, id, action, state, |progress| {
+        progress.moved = moved;
+        progress.error = None;
     })
 }

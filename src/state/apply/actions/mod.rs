@@ -13,10 +13,7 @@
 //! Each submodule handles one of these commands. This file has what they share.
 
 mod begin;
-mod concurrency;
-mod fail;
 mod finish;
-mod stop;
 
 use std::collections::BTreeSet;
 
@@ -25,11 +22,9 @@ use slotkeeper_core::domain::{
 };
 
 pub(super) use self::begin::{begin, begin_merged};
-pub(super) use self::fail::fail;
-pub(super) use self::finish::{finish, finish_early, finish_pending, restore_service};
-pub(super) use self::stop::stop;
+pub(super) use self::finish::{fail, finish, finish_early, finish_pending, restore_service, stop};
+use super::action_outcomes::Direction;
 use super::active::active_rollout_mut;
-use super::effect::Direction;
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome};
 use crate::state::Cluster;

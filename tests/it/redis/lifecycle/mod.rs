@@ -25,7 +25,7 @@ mod stats;
 mod stops;
 mod tls;
 mod transport;
-mod turns;
+mod queue;
 mod unassigned_slots;
 mod warnings;
 

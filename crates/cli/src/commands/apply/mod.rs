@@ -14,37 +14,27 @@
 //! 5. Run further plans until the controller confirms that the cluster is as requested (`verification`).
 //! 6. Print the problems that remain, and choose the exit code (`summary`).
 
-mod approval;
 mod args;
-mod conflicting_drift;
-mod execution;
-mod import;
-mod interrupts;
-mod leftovers;
-mod local_rollout;
-mod obstacles;
-mod precedence;
-mod proposal;
 mod review;
-mod steering;
-mod summary;
+mod rollout;
 mod unfinished;
-mod urgent;
-mod verification;
 
 use std::cell::RefCell;
 
 use secrecy::ExposeSecret as _;
 use serde::Serialize;
-use slotkeeper_core::domain::{Address, PlanId};
+use slotkeeper_core::domain::{Address, PlanId, Remedy};
 use slotkeeper_core::wire::{
-    ClusterPatch, DataLossView, DesiredState, FailureView, LimitsPatch, PlanRequest, PlanView, PolicyPatch, RolloutView,
+    ClusterPatch, DataLossView, DesiredState, FailureView, FindingView, LimitsPatch, PlanRequest, PlanView,
+    PolicyPatch, RolloutView,
 };
 
 pub use self::args::ApplyArgs;
-use self::interrupts::Interrupts;
-use self::precedence::FirstStep;
+use self::rollout::Interrupts;
+use self::unfinished::FirstStep;
 use crate::api::Api;
+use crate::commands::check::HealthSummary;
+use crate::commands::rollout::{describe_failures, describe_running_servers};
 use crate::error::{CliError, Exit};
 use crate::local::StartLocal;
 use crate::settings::{EndpointSource, Settings};
@@ -222,5 +212,141 @@ impl Apply<'_> {
         });
         let policy = Some(PolicyPatch { limits, ..PolicyPatch::default() });
         api.call(api.cluster.configure(cluster.revision, &ClusterPatch { policy, ..ClusterPatch::default() })).map(drop)
+    }
+}
+
+// JOINED summary:
+// The end of `slotkeeper apply`: prints the result with the problems that remain, and chooses the exit code.
+//
+// A *failure* is the controller's reason why the request is not fulfilled.
+
+impl Apply<'_> {
+    /// Prints what has changed and the problems that remain. Fails if the result is not what the user has asked for.
+    fn summarize(&self, no_plan_reason: Option<&str>) -> Result<(), CliError> {
+        let changed = self.report.borrow().changed;
+        // The preview has printed the plan, and there is no result to describe.
+        if changed && self.args.dry_run {
+            return Ok(());
+        }
+        // A killed run can have left Redis settings changed that it had adjusted for its moves. The end of a rollout
+        // restores them, but this run has had no rollout.
+        if !changed
+            && !self.args.dry_run
+            && let Some(local) = &self.session.local
+        {
+            local.restore_settings();
+        }
+        let health = self.read_final_health(changed)?;
+        // With these settings, messages show addresses instead of node IDs.
+        let settings = &health.add_node_addresses(self.settings);
+        let failure = describe_failures(&self.report.borrow().failures, settings);
+        if !matches!(settings.output.format, OutputFormat::Json | OutputFormat::Jsonl) {
+            let headline = self.choose_headline(no_plan_reason, failure.as_deref(), settings);
+            let problems = health.format_problems(settings);
+            settings.output.text(&format!("{headline} The cluster has {}.\n{problems}", health.size()))?;
+            if let Some(rollout) = &self.report.borrow().rollout {
+                settings.output.text(&describe_running_servers(rollout, settings))?;
+            }
+        }
+        self.require_fulfilled(&health, failure)
+    }
+
+    /// Reads the problems that the cluster has at the end of the command.
+    fn read_final_health(&self, changed: bool) -> Result<HealthSummary, CliError> {
+        let health = HealthSummary::read(self.api)?;
+        let Some(local) = &self.session.local else { return Ok(health) };
+        // The next run begins by reading the topology from the servers, and may then see the problems differently. Do
+        // the same now, so that the printed hints work in that run.
+        if changed && !health.is_ok() && self.read_cluster_again(&local.seed().address).is_ok() {
+            return HealthSummary::read(self.api);
+        }
+        Ok(health)
+    }
+
+    fn choose_headline(&self, no_plan_reason: Option<&str>, failure: Option<&str>, settings: &Settings) -> String {
+        let report = self.report.borrow();
+        let is_full_success = failure.is_none() && report.earlier_data_loss.is_empty();
+        match no_plan_reason {
+            Some(reason) if !report.changed => format!("No changes: {}.", settings.describe(reason)),
+            _ if is_full_success => "Done.".to_owned(),
+            _ => "The plan has run.".to_owned(),
+        }
+    }
+
+    /// Fails unless the cluster is as the user has asked. `failure` is the controller's reason why it is not.
+    fn require_fulfilled(&self, health: &HealthSummary, failure: Option<String>) -> Result<(), CliError> {
+        let report = self.report.borrow();
+        if self.args.repair && !health.is_ok() {
+            return Err(CliError::conflict("problems remain that a repair cannot fix"));
+        }
+        if !report.earlier_data_loss.is_empty() {
+            let message = "the cluster is repaired, but the aborted rollout may have lost keys, as reported above";
+            return Err(CliError::Exit(Exit::RolloutStopped, message.to_owned()));
+        }
+        // A file describes the whole cluster, so any fault counts, unless it passes by itself.
+        let is_lasting = |item: &FindingView| {
+            item.remedy.as_ref().is_none_or(|remedy| !matches!(remedy.data, Some(Remedy::Wait(_))))
+        };
+        let has_fault = health.drift_items().iter().any(is_lasting) || health.has_forgotten_replica;
+        let failure = failure.or_else(|| {
+            let is_unhealthy = self.args.file.is_some() && has_fault;
+            is_unhealthy.then(|| "the cluster has the problems that are shown above".to_owned())
+        });
+        match failure {
+            None => Ok(()),
+            Some(reason) if report.changed => Err(CliError::Exit(Exit::RolloutStopped, reason)),
+            Some(reason) => Err(CliError::Exit(Exit::Conflict, reason)),
+        }
+    }
+}
+
+// JOINED import:
+// Makes the *local* controller of `slotkeeper apply --seed` read the topology from the servers. It begins at the
+// *seed*, the Redis server that the user has named.
+
+impl Apply<'_> {
+    /// Makes a local controller read the topology from the servers. Does nothing for a group.
+    ///
+    /// If the seed knows no node with slots, there is no cluster to read. That is an error, unless the file of `-f`
+    /// lists the seed. The command then creates a new cluster from that file.
+    fn read_cluster(&self, request: &PlanRequest) -> Result<(), CliError> {
+        let seed = match &self.session.local {
+            Some(local) if !local.seed().has_slots => local.seed(),
+            _ => return self.session.read_cluster(),
+        };
+        let listed: Vec<&Address> = request.desired.iter().flat_map(DesiredState::listed).collect();
+        if self.args.file.is_some() && listed.contains(&&seed.address) {
+            // Clear the controller's records, so that the servers take their roles from the file alone.
+            return self.session.forget_cluster();
+        }
+        if request.drains() {
+            return Err(CliError::conflict(format!(
+                "{} belongs to no cluster that has slots. If an earlier run has removed it, run the same command with \
+                 a remaining node as --seed",
+                seed.address
+            )));
+        }
+        // `--add` never creates a cluster: a seed name that resolves to all servers can lead to the new, empty one.
+        Err(CliError::conflict(format!(
+            "{} belongs to no cluster that has slots: use a node of the cluster as the seed, or create a cluster with \
+             -f and a file that lists this server",
+            seed.address
+        )))
+    }
+
+    /// Replaces a local controller's topology with that of the servers, after a rollout that may have removed `seed`.
+    fn read_cluster_again(&self, seed: &Address) -> Result<(), CliError> {
+        self.session.import(&self.choose_seed(seed)?)
+    }
+
+    /// Returns `seed` if it is still a node, and otherwise a primary.
+    fn choose_seed(&self, seed: &Address) -> Result<Address, CliError> {
+        let nodes = self.api.call(self.api.cluster.nodes())?;
+        let topology = self.api.call(self.api.cluster.topology_linearizable())?;
+        if nodes.iter().any(|node| node.address == *seed) {
+            return Ok(seed.clone());
+        }
+        let owner = topology.shards.iter().find(|shard| topology.table.count_of(&shard.id) > 0);
+        Ok(owner.map_or_else(|| seed.clone(), |shard| Address::from(&shard.primary)))
     }
 }

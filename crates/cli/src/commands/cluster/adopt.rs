@@ -2,15 +2,19 @@
 //!
 //! The controller reads the topology from a running server (the *seed*), or from a file. It changes no server.
 
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::ToSocketAddrs as _;
 use std::path::PathBuf;
 
 use clap::Args;
-use slotkeeper_core::domain::{ClusterName, DriverKind, Host, NodeId};
-use slotkeeper_core::wire::{AdoptRequest, AdoptResponse, ClusterCreate, ClusterView, DesiredState, NodeView};
+use slotkeeper_core::domain::{Address, ClusterName, DriverKind, Host, NodeId, Weight, Zone};
+use slotkeeper_core::wire::{
+    AdoptRequest, AdoptResponse, ClusterCreate, ClusterView, DesiredState, NodeRole, NodeView,
+};
 
-use super::adoption_report::{ImportSource, add_withdrawal_hint, report};
-use super::placement::ZonesAndWeights;
 use crate::api::Api;
+use crate::commands::check::format_drift;
 use crate::error::{CliError, Exit};
 use crate::local::{LocalRecord, ReadLocal};
 use crate::settings::Settings;
@@ -20,7 +24,8 @@ use crate::shared::prompt::confirm;
 use crate::shared::seed::SeedArg;
 use crate::shared::session::find_state_root;
 use crate::shared::zones::ZoneArgs;
-use crate::term::input;
+use crate::term::output::plural;
+use crate::term::{input, table};
 
 const ADOPTING: &str = "adopting the cluster";
 
@@ -178,4 +183,182 @@ fn read_apply_state(
         }
         record => Ok(record),
     }
+}
+
+// JOINED placement:
+// Collects the zones of nodes and the weights of shards for `cluster adopt --seed`.
+//
+// Redis stores neither. A user who has worked without a controller group, with `apply --seed`, has them in a cluster
+// file or in the state directory of that command.
+
+/// The zones and weights that an adoption takes over.
+#[derive(Default)]
+pub struct ZonesAndWeights {
+    /// By node ID.
+    pub zones: BTreeMap<String, Zone>,
+    /// By the ID of any node of the shard.
+    pub weights: BTreeMap<String, Weight>,
+    /// Tells the user what was taken over, and what was not.
+    pub notes: Vec<String>,
+}
+
+impl ZonesAndWeights {
+    /// Adds the weights of a cluster file, and its zones for the nodes that have none yet.
+    pub fn add_file(&mut self, file: &DesiredState, nodes: &[NodeView]) {
+        let mut ids_without_zone = BTreeMap::new();
+        for (address, weight) in list_servers(file) {
+            let Some(node) = find_node(nodes, address) else {
+                self.notes.push(format!("{address} is in the file but is no node; its weight and zone are not kept"));
+                continue;
+            };
+            if let Some(weight) = weight {
+                self.weights.insert(node.id.to_string(), weight);
+            }
+            if node.zone.is_none() {
+                ids_without_zone.insert(address, node.id.to_string());
+            }
+        }
+        for (zone, addresses) in &file.zones {
+            for id in addresses.iter().filter_map(|address| ids_without_zone.get(address)) {
+                self.zones.entry(id.clone()).or_insert_with(|| zone.clone());
+            }
+        }
+    }
+
+    /// Adds what the state of `apply` knows about the nodes and shards that have no zone or weight yet.
+    pub fn add_record(&mut self, record: &LocalRecord, nodes: &[NodeView]) {
+        let has_weight = |node: &&NodeView| self.weights.contains_key(node.id.as_str());
+        let weighted_shards: Vec<_> = nodes.iter().filter(has_weight).map(|node| &node.shard).collect();
+        let (mut zones_kept, mut weights_kept) = (0_usize, 0_usize);
+        for node in nodes {
+            let id = node.id.to_string();
+            let lacks_zone = node.zone.is_none() && !self.zones.contains_key(&id);
+            if lacks_zone && let Some(zone) = record.zones.get(&node.id) {
+                self.zones.insert(id.clone(), zone.clone());
+                zones_kept += 1;
+            }
+            // A weight belongs to the shard, so it is given only for the primary.
+            let lacks_weight = node.role == NodeRole::Primary && !weighted_shards.contains(&&node.shard);
+            if lacks_weight && let Some(weight) = record.weights.get(&node.id) {
+                self.weights.insert(id, *weight);
+                weights_kept += 1;
+            }
+        }
+        self.notes.push(format!(
+            "kept the weights of {} and the zones of {} from {}",
+            plural(weights_kept, "shard"),
+            plural(zones_kept, "node"),
+            record.dir.display()
+        ));
+    }
+}
+
+/// Returns the address of each server in `file`, with the weight of its shard. A file lists its servers either by
+/// shard, or in one list without weights.
+fn list_servers(file: &DesiredState) -> impl Iterator<Item = (&Address, Option<Weight>)> {
+    let by_shard = file.shards.iter().flat_map(|shard| shard.nodes.iter().map(|address| (address, shard.weight)));
+    let without_weight = file.nodes.iter().map(|address| (address, None));
+    by_shard.chain(without_weight)
+}
+
+/// Returns the node that has or announces `address`, or that has an IP address to which this machine resolves it.
+fn find_node<'a>(nodes: &'a [NodeView], address: &Address) -> Option<&'a NodeView> {
+    let find = |address: &Address| {
+        nodes.iter().find(|node| node.address == *address || node.announced.as_ref() == Some(address))
+    };
+    if let Some(node) = find(address) {
+        return Some(node);
+    }
+    let mut resolved = (address.host.as_str(), address.port).to_socket_addrs().ok()?;
+    resolved.find_map(|resolved| find(&resolved.to_string().parse().ok()?))
+}
+
+// JOINED adoption_report:
+// The output of `slotkeeper cluster adopt`, the command that imports an existing cluster into a controller group.
+//
+// It says what was imported and what to do next. After an import from a running server, it also lists the *drift*: the
+// problems that the controller finds when it compares the servers with the imported topology.
+
+/// What an import has read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ImportSource {
+    /// A running server, from which the controller has found the others.
+    Seed,
+    /// A file with the output of `CLUSTER NODES`.
+    ClusterNodes,
+    /// A file with the JSON topology of a cluster in another controller group.
+    Topology,
+}
+
+/// Prints the result of an import, and after one from a seed also the problems of the cluster.
+pub fn report(response: &AdoptResponse, source: ImportSource, api: &Api, settings: &Settings) -> Result<(), CliError> {
+    if !settings.output.is_human_readable() {
+        return settings.output.json(response);
+    }
+    // With these settings, messages show nodes by address instead of by ID.
+    let settings = &api.add_node_addresses(settings);
+    let cluster = &response.cluster;
+    let mut text = format!(
+        "Cluster {} adopted: {} in {}, {} unassigned; epoch {}.\n",
+        cluster.name,
+        plural(cluster.nodes, "node"),
+        plural(cluster.shards, "shard"),
+        plural(cluster.unassigned, "slot"),
+        response.epoch
+    );
+    // The input describes a Redis cluster, but the cluster's driver, which executes its plans, would not migrate any
+    // key. The user has probably created the cluster with the wrong driver.
+    if !cluster.driver.capabilities().moves_data && source == ImportSource::ClusterNodes {
+        let _ = writeln!(
+            text,
+            "The cache driver only updates the slot table and sends nothing to the servers. To migrate their \
+             slots, run:\n  slotkeeper{} cluster set {} --driver redis",
+            settings.global_flags(),
+            cluster.name
+        );
+    }
+    text += &table::notes(&response.notes);
+    settings.prose(&text)?;
+    if source != ImportSource::Seed {
+        return Ok(());
+    }
+    show_problems(api, settings).map_err(|error| error.context("the cluster was adopted, but it could not be checked"))
+}
+
+/// Adds a hint to the conflict error of `cluster adopt --replace`. The controller refuses to replace the topology while
+/// a plan waits for approval or for its start, so the hint shows how to withdraw that plan. Returns any other error
+/// unchanged.
+pub fn add_withdrawal_hint(error: CliError, api: &Api, settings: &Settings) -> CliError {
+    let CliError::Exit(Exit::Conflict, message) = &error else { return error };
+    let plans = api.call(api.cluster.plans()).unwrap_or_default();
+    let mut waiting = plans.iter().filter(|plan| plan.state.is_open());
+    let Some(plan) = waiting.next() else { return error };
+    let command = format!("slotkeeper{} plan withdraw {}", settings.global_flags(), plan.id);
+    CliError::conflict(format!(
+        "{message}\n  hint: if the waiting plan is not needed, run `{command}` and repeat this command"
+    ))
+}
+
+/// Prints the drift of the imported cluster and the commands that fix it.
+fn show_problems(api: &Api, settings: &Settings) -> Result<(), CliError> {
+    let topology = api.call(api.cluster.topology_linearizable())?;
+    let create = format!("Next: slotkeeper{} plan create", settings.global_flags());
+    // No slot has an owner, so the servers are new. That is not a degraded cluster.
+    if topology.table.range_count() == 0 {
+        return settings.output.text(&format!(
+            "No server owns a slot yet. To include more servers, append --add HOST:PORT[,replica-of=HOST:PORT].\n\
+             {create}"
+        ));
+    }
+    let drift = api.call_while("checking the nodes", api.cluster.drift())?.drift;
+    let unassigned = topology.table.unassigned_count();
+    if drift.is_empty() && unassigned == 0 {
+        return Ok(());
+    }
+    settings.output.text("The cluster is degraded. The adoption changed nothing on the servers.")?;
+    // The only problem is unassigned slots, and a plan assigns them.
+    if drift.is_empty() {
+        return settings.output.text(&create);
+    }
+    settings.output.text(&format_drift(&topology, &drift, settings).render(settings))
 }

@@ -8,11 +8,9 @@
 //!
 //! Only `--current`, which starts from a real cluster, needs a controller.
 
-mod json;
 mod keys;
+mod output;
 mod scenario;
-mod show;
-mod tables;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,7 +23,7 @@ use crate::error::CliError;
 use crate::settings::Settings;
 
 #[derive(Args, Clone, Debug)]
-#[command(after_long_help = tables::LEGEND)]
+#[command(after_long_help = output::LEGEND)]
 pub struct CompareArgs {
     /// Nodes before the event: a count, or NAME[=WEIGHT][@ZONE],...
     #[arg(long, value_name = "N|LIST", required_unless_present = "current", conflicts_with = "current")]
@@ -112,9 +110,9 @@ pub fn run(args: &CompareArgs, settings: &Settings) -> Result<(), CliError> {
         settings.output.note(&format!("Wrote the chart to {}.", path.display()));
     }
     if settings.output.is_human_readable() {
-        settings.output.text(&show::text(&comparison))
+        settings.output.text(&output::text(&comparison))
     } else {
-        settings.output.json(&json::comparison(&comparison))
+        settings.output.json(&output::comparison(&comparison))
     }
 }
 

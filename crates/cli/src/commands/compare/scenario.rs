@@ -2,13 +2,14 @@
 //! is called the *event*. For example, `--nodes a,b --add c` gives `a,b` before and `a,b,c` after.
 
 use slotkeeper_core::domain::{Invalid, NodeId, ShardState, SlotTable, Weight, Zone};
-use slotkeeper_hashing::{self as hashing, Family, FamilyTuning, Options, PlacedNode, ScaleEvent, Scenario};
+use slotkeeper_hashing as hashing;
+use slotkeeper_hashing::{Family, FamilyTuning, Options, PlacedNode, ScaleEvent, Scenario};
 
 use super::CompareArgs;
 use crate::api::{Api, select_cluster};
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
-use crate::term::prefix::resolve_prefix;
+use crate::term::output::resolve_prefix;
 
 /// The cluster before the event.
 struct StartingPoint {

@@ -18,7 +18,7 @@ use slotkeeper_core::wire::{
 };
 use slotkeeper_render::screen::plan_title;
 
-use super::wait_reporter::WaitReporter;
+use super::WaitReporter;
 use crate::commands::rollout::{RETRY_TIMEOUT, is_transient};
 use crate::error::{CliError, Exit};
 use crate::shared::hints;

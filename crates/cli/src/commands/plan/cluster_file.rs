@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_cluster_nodes::{self as cluster_nodes, ParseError};
+use slotkeeper_cluster_nodes as cluster_nodes;
+use slotkeeper_cluster_nodes::ParseError;
 use slotkeeper_core::domain::{
     ClusterId, Host, Node, NodeId, NodeState, Serving, Shard, ShardId, SlotTable, Topology, Version, normalize_address,
 };
@@ -15,7 +16,7 @@ use slotkeeper_core::wire::TopologyBody;
 use crate::error::{CliError, Exit};
 use crate::shared::zones::ZoneArgs;
 use crate::term::input;
-use crate::term::prefix::resolve_prefix;
+use crate::term::output::resolve_prefix;
 
 /// Placeholder cluster ID for a cluster loaded from `CLUSTER NODES` output, which contains no cluster ID.
 pub const OFFLINE: &str = "offline";

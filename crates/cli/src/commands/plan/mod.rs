@@ -8,7 +8,6 @@
 mod args;
 mod create;
 mod decide;
-mod diff;
 mod inspect;
 mod offline;
 mod cluster_file;
@@ -37,7 +36,7 @@ pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
         },
         PlanCommand::List(args) => inspect::list(&args, settings),
         PlanCommand::Show(args) => inspect::show_one(&args, settings),
-        PlanCommand::Diff(args) => diff::run(&args, settings),
+        PlanCommand::Diff(args) => inspect::run(&args, settings),
         PlanCommand::Approve(args) => decide::approve(&args, settings),
         PlanCommand::Reject(args) => decide::end(&args, Ending::Reject, settings),
         PlanCommand::Withdraw(args) => decide::end(&args, Ending::Withdraw, settings),

@@ -16,9 +16,10 @@ use slotkeeper_client::ClientError;
 use slotkeeper_core::domain::{Activity, PlanState};
 use slotkeeper_core::wire::RolloutView;
 
-use super::action::{action_line, is_failed};
-use super::show::format_warnings;
-use super::status::{ProgressCounts, describe_progress, find_wait_for_turn, has_stopped, status_line};
+use super::show::{
+    ProgressCounts, action_line, describe_progress, find_wait_in_queue, format_warnings, has_stopped, is_failed,
+    status_line,
+};
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::shared::hints::HintedText;
@@ -176,11 +177,11 @@ fn should_announce(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
         last.state != rollout.state
             || last.cause != rollout.cause
             || last.reason != rollout.reason
-            || find_wait_for_turn(last) != find_wait_for_turn(rollout)
+            || find_wait_in_queue(last) != find_wait_in_queue(rollout)
     };
     let is_notable = !matches!(rollout.state, PlanState::Running(Activity::Moving | Activity::Verifying))
         || rollout.cause.is_some()
-        || find_wait_for_turn(rollout).is_some();
+        || find_wait_in_queue(rollout).is_some();
     let is_new = last.is_none_or(differs);
     is_notable && is_new && !has_stopped(rollout.state)
 }
@@ -205,7 +206,7 @@ fn differs_only_in_progress(last: &RolloutView, rollout: &RolloutView) -> bool {
 fn displays_same(a: &RolloutView, b: &RolloutView) -> bool {
     a.state == b.state
         && a.next_window_at == b.next_window_at
-        && find_wait_for_turn(a) == find_wait_for_turn(b)
+        && find_wait_in_queue(a) == find_wait_in_queue(b)
         && a.progress == b.progress
         && a.cause == b.cause
         && a.reason == b.reason

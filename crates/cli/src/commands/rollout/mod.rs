@@ -3,15 +3,10 @@
 //! A *rollout* is the execution of an approved plan by the controller. It consists of *actions*, such as joining a
 //! server or moving a batch of slots. To *steer* it is to pause, resume, abort or roll it back.
 
-mod action;
 mod display;
-mod pause;
-mod retry;
 mod show;
-mod status;
 mod steer;
-mod verdict;
-mod watch;
+pub(super) mod watch;
 
 use clap::{Args, Subcommand};
 use slotkeeper_client::{PlanHandle, Steer};
@@ -20,12 +15,11 @@ use slotkeeper_core::wire::{SteerRequest, ThrottleRequest};
 use slotkeeper_render::addresses::Addresses;
 
 use self::show::{Detail, print_response, print_rollout};
-pub use self::show::{describe_running_servers, render_status};
-pub use self::status::status_line;
-pub use self::verdict::{
-    RETRY_TIMEOUT, describe_failures, describe_obstacle, is_transient, wait_for_start, wait_for_verdict, wait_in_queue,
+pub use self::show::{describe_running_servers, render_status, status_line};
+pub use self::watch::{
+    RETRY_TIMEOUT, describe_failures, describe_obstacle, follow, is_transient, stopped_watching, wait_for_start,
+    wait_for_verdict, wait_in_queue, watch,
 };
-pub use self::watch::{follow, stopped_watching, watch};
 use crate::api::{Api, select_cluster};
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
@@ -114,7 +108,7 @@ pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError>
     match command {
         RolloutCommand::Show(args) => run_show(&api, args, settings),
         RolloutCommand::Watch(args) => run_watch(&api, args, settings),
-        RolloutCommand::Pause(args) if args.all => pause::all(&api, &args.one.body()?, settings),
+        RolloutCommand::Pause(args) if args.all => steer::all(&api, &args.one.body()?, settings),
         RolloutCommand::Pause(args) => run_steer(&api, args.one, Steer::Pause, settings),
         RolloutCommand::Resume(args) => run_steer(&api, args, Steer::Resume, settings),
         RolloutCommand::Abort(args) => run_steer(&api, args, Steer::Abort, settings),

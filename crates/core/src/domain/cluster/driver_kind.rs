@@ -17,7 +17,7 @@ use crate::domain::{ActionKind, Limits, Pace};
 pub enum DriverKind {
     /// Changes slot ownership without moving data. Intended for caches.
     Cache,
-    /// An external program, called a mover, claims actions through the REST API, moves the data and reports the
+    /// An external program, called a mover, leases actions through the REST API, moves the data and reports the
     /// results.
     Manual,
     /// Migrates slots between Redis or Valkey servers.

@@ -41,7 +41,7 @@ pub struct Policy {
     pub plain_keys: bool,
     /// With the `manual` driver, a program of the user reserves an action before it executes it. This is how long the
     /// reservation lasts unless the program renews it, 1 s ..= 1 day.
-    pub claim_timeout_ms: u64,
+    pub lease_timeout_ms: u64,
 }
 
 impl Policy {
@@ -62,7 +62,7 @@ impl Policy {
             health: HealthPolicy::default_for(driver),
             hash_tags: true,
             plain_keys: false,
-            claim_timeout_ms: 10_000,
+            lease_timeout_ms: 10_000,
         };
         policy.limits = policy.default_limits(driver);
         policy
@@ -114,9 +114,9 @@ impl Policy {
         if !(1000..=30 * 24 * 3600 * 1000).contains(&self.ttl_ms) {
             return Err(Invalid::new("ttl", format!("{} is not between 1s and 30d", format_millis(self.ttl_ms))));
         }
-        if !(1000..=24 * 3600 * 1000).contains(&self.claim_timeout_ms) {
-            let timeout = format_millis(self.claim_timeout_ms);
-            return Err(Invalid::new("claim_timeout", format!("{timeout} is not between 1s and 1d")));
+        if !(1000..=24 * 3600 * 1000).contains(&self.lease_timeout_ms) {
+            let timeout = format_millis(self.lease_timeout_ms);
+            return Err(Invalid::new("lease_timeout", format!("{timeout} is not between 1s and 1d")));
         }
         self.backoff.validate()?;
         self.health.validate()?;

@@ -4,8 +4,15 @@
 //! the operator supplies them: by node, by address or by host, or as a pattern for host names.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
 
-use crate::domain::{Address, Host, Node, NodeId, Zone, ZonePattern, normalize_address};
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{Address, Host, Invalid, Node, NodeId, Zone, normalize_address};
+
+/// The placeholder that captures the zone.
+const CAPTURE: &str = "{zone}";
 
 /// Rules that assign zones to imported nodes, since `CLUSTER NODES` does not report zones.
 #[derive(Clone, Debug, Default)]
@@ -72,4 +79,139 @@ fn list_lookup_keys(node: &Node, announced: Option<&Host>) -> Vec<String> {
     }
     keys.extend(hosts.iter().map(ToString::to_string));
     keys
+}
+
+// JOINED zone_pattern:
+// Patterns that extract a zone from a host name.
+//
+// Redis does not know in which zone a node runs, but host names often contain it. An operator can therefore give one
+// pattern instead of listing every node's zone.
+
+/// A host name pattern with one `{zone}` placeholder and optional `*` wildcards, such as `*.{zone}.example.com`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ZonePattern {
+    /// The part of the pattern before `{zone}`, in lowercase.
+    before: String,
+    /// The part after it.
+    after: String,
+}
+
+impl ZonePattern {
+    /// Extracts the zone, or returns `None` if `host` does not match. The capture is greedy but never includes a dot.
+    #[must_use]
+    pub fn zone_of(&self, host: &Host) -> Option<Zone> {
+        let host = host.as_str();
+        // Wildcards before `{zone}` are greedy too, so try the rightmost start of the zone first.
+        for start in host.char_indices().map(|(at, _)| at).rev() {
+            if !matches_glob(&self.before, &host[..start]) {
+                continue;
+            }
+            let label_end = host[start..].find('.').map_or(host.len(), |dot| start + dot);
+            // The zone may end inside a DNS label. Try the longest candidate first.
+            for end in (start + 1..=label_end).rev() {
+                if matches_glob(&self.after, &host[end..]) {
+                    return Zone::new(&host[start..end]).ok();
+                }
+            }
+        }
+        None
+    }
+}
+
+/// Matches `text` against a glob in which `*` matches zero or more characters.
+fn matches_glob(pattern: &str, text: &str) -> bool {
+    let Some((prefix, after_prefix)) = pattern.split_once('*') else { return text == pattern };
+    let (middle, suffix) = after_prefix.rsplit_once('*').unwrap_or(("", after_prefix));
+    let Some(mut rest) = text.strip_prefix(prefix) else { return false };
+    // Each part in between matches at its earliest position, which leaves the most text for the others.
+    for part in middle.split('*') {
+        let Some((_, after_part)) = rest.split_once(part) else { return false };
+        rest = after_part;
+    }
+    rest.ends_with(suffix)
+}
+
+impl FromStr for ZonePattern {
+    type Err = Invalid;
+
+    fn from_str(text: &str) -> Result<Self, Invalid> {
+        let shown: String = text.chars().take(80).collect();
+        let invalid = |reason: &str| Err(Invalid::new("zone pattern", format!("{shown:?} {reason}")));
+        if text.len() > 253 {
+            return invalid("is longer than a host name");
+        }
+        let Some((before, after)) = text.split_once(CAPTURE) else { return invalid("has no {zone}") };
+        if after.contains(CAPTURE) {
+            return invalid("has more than one {zone}");
+        }
+        if before.ends_with('*') || after.starts_with('*') {
+            return invalid("is ambiguous: * must not be adjacent to {zone}");
+        }
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.*:".contains(c);
+        if let Some(bad) = before.chars().chain(after.chars()).find(|c| !is_allowed(*c)) {
+            return invalid(&format!("contains {bad:?}, which is not allowed in a host name"));
+        }
+        Ok(Self { before: before.to_ascii_lowercase(), after: after.to_ascii_lowercase() })
+    }
+}
+
+impl fmt::Display for ZonePattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{CAPTURE}{}", self.before, self.after)
+    }
+}
+
+impl TryFrom<String> for ZonePattern {
+    type Error = Invalid;
+
+    fn try_from(text: String) -> Result<Self, Invalid> {
+        text.parse()
+    }
+}
+
+impl From<ZonePattern> for String {
+    fn from(value: ZonePattern) -> Self {
+        value.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zone_is_extracted_from_matching_hosts() {
+        for (pattern, host, zone) in [
+            ("*.{zone}.example.com", "redis-1.eu-1.example.com", Some("eu-1")),
+            ("*.{zone}.example.com", "a.b.eu-1.example.com", Some("eu-1")),
+            ("*.{zone}.example.com", "eu-1.example.com", None),
+            ("*.{zone}.example.com", "redis-1.eu-1.example.org", None),
+            ("{zone}-*", "eu1-redis-7", Some("eu1-redis")),
+            ("redis-{zone}.*", "redis-b.internal.test", Some("b")),
+            ("{zone}", "eu", Some("eu")),
+            ("{zone}", "eu.example", None),
+            ("*-{zone}", "n-1-west", Some("west")),
+            ("10.{zone}.*", "10.7.0.1", Some("7")),
+        ] {
+            let pattern: ZonePattern = pattern.parse().unwrap();
+            let found = pattern.zone_of(&Host::new(host).unwrap());
+            assert_eq!(found.as_ref().map(Zone::as_str), zone, "{pattern} on {host}");
+            assert_eq!(pattern.to_string().parse::<ZonePattern>().unwrap(), pattern);
+        }
+    }
+
+    #[test]
+    fn invalid_patterns_are_rejected() {
+        for (bad, expected) in [
+            ("*.example", "has no {zone}"),
+            ("{zone}.{zone}", "more than one"),
+            ("*{zone}.a", "adjacent"),
+            ("{zone}*", "adjacent"),
+            ("a b.{zone}", "' '"),
+            (&"x".repeat(300), "longer"),
+        ] {
+            assert!(bad.parse::<ZonePattern>().unwrap_err().reason.contains(expected), "{bad}");
+        }
+    }
 }

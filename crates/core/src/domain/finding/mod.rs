@@ -13,7 +13,6 @@
 mod blocking;
 mod classes;
 mod code;
-mod covered_risks;
 mod details;
 mod drift;
 mod lists;

@@ -23,7 +23,7 @@ pub struct ActionProgress {
     /// For a completed `SetReplicaOf`, the node's previous shard. Needed for rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub came_from: Option<ShardId>,
-    /// The principal that started the action. With the `manual` driver, no other external program can claim the action
+    /// The principal that started the action. With the `manual` driver, no other external program can lease the action
     /// while it is in flight.
     #[serde(default)]
     pub by: Option<PrincipalId>,
@@ -31,9 +31,9 @@ pub struct ActionProgress {
     /// to. Set only while in flight. Combined actions finish or fail together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub merged_into: Option<ActionId>,
-    /// With the `manual` driver, a program of the user claims the action and moves the data. Each claim creates a new
+    /// With the `manual` driver, a program of the user leases the action and moves the data. Each lease creates a new
     /// topology version, which is stored here as a fencing token: a database can refuse the writes of a program whose
-    /// claim has a lower one. Set only while in flight.
+    /// lease has a lower one. Set only while in flight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Version>,
     /// For a move that has stopped part of the way, the slots that were on its target at that time. Empty once the move

@@ -10,14 +10,11 @@ mod action_progress;
 mod actions;
 mod backoff;
 mod cause;
-mod checkpoint_order;
 mod data_loss;
-mod effective_cause;
 mod evidence;
 mod key_size;
 mod migration;
 mod progress;
-mod survival;
 mod window;
 
 pub use action_progress::{ActionProgress, ActionState, RolloutActions};

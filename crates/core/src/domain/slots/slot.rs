@@ -2,9 +2,6 @@
 //!
 //! As in Redis Cluster, every key belongs to one of 16,384 slots, and each slot is assigned to a shard. slotkeeper uses
 //! the same slots for all kinds of cluster, including fleets of memcached servers.
-//!
-//! This module uses the `crc16` crate. The crate `slotkeeper-client` has a faster implementation, which is tested
-//! against this one.
 
 use std::fmt;
 

@@ -9,7 +9,6 @@
 
 mod actions;
 mod diff;
-mod diff_fields;
 mod intent;
 mod limits;
 mod metrics;

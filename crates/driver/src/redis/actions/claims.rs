@@ -46,7 +46,7 @@ pub(crate) async fn record(job: &Job, to: &TopologyShard, target: &NodeProbe, sl
 }
 
 /// Drops `slots` from the record, before the driver itself returns them to the source.
-pub(crate) async fn withdraw(job: &Job, slots: &[Slot]) -> Result<(), NodeError> {
+pub(super) async fn withdraw(job: &Job, slots: &[Slot]) -> Result<(), NodeError> {
     let Some(mut claim) = job.progress.claim(job.action.id) else { return Ok(()) };
     let count_before = claim.keys.len();
     claim.keys.retain(|(slot, _)| !slots.contains(slot));

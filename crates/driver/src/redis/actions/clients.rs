@@ -25,7 +25,7 @@ use crate::reading::Reading;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::ConnectionError;
 use crate::redis::conn::fence::parse_cluster_id;
-use crate::redis::conn::hold::name::Entry;
+use crate::redis::conn::hold::Entry;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{bytes, client_field, command, text};
 use crate::redis::nodes::marks;

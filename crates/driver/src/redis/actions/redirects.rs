@@ -73,7 +73,7 @@ impl Redirects {
     }
 
     /// Waits until the watch has handled a failover. A move uses this to retry at once with the new primary.
-    pub(crate) async fn wait_for_failover(&self) {
+    pub(super) async fn wait_for_failover(&self) {
         self.restored.notified().await;
     }
 

@@ -33,7 +33,7 @@ pub(super) async fn read_refusal(address: SocketAddr) -> Option<ErrorReply> {
 }
 
 /// Returns a message if the server's use of TLS differs from `tls`. `table` names the configuration table to change.
-pub(crate) async fn detect_tls_mismatch(address: SocketAddr, tls: bool, origin: Origin, table: &str) -> Option<String> {
+pub(super) async fn detect_tls_mismatch(address: SocketAddr, tls: bool, origin: Origin, table: &str) -> Option<String> {
     // Test for the protocol that is not configured. A server without TLS replies to a plaintext `PING`, and a TLS
     // server replies to a malformed handshake with an alert. The bytes are a TLS record with an empty `ClientHello`.
     let request: &[u8] = if tls { b"PING\r\n" } else { &[0x16, 3, 1, 0, 4, 1, 0, 0, 0] };

@@ -96,7 +96,7 @@ async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<(TcpStream, So
 }
 
 /// Formats `host:port`, with brackets around an IPv6 host.
-pub(crate) fn format_address(host: &Host, port: u16) -> String {
+pub(super) fn format_address(host: &Host, port: u16) -> String {
     Address { host: host.clone(), port }.to_string()
 }
 

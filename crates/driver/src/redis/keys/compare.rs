@@ -27,7 +27,7 @@ const QUERIES: [&[&str]; 3] = [&["DUMP"], &["PTTL"], &["DEBUG", "DIGEST-VALUE"]]
 /// The names of the keys that exist on both servers.
 #[derive(Default)]
 pub(crate) struct Duplicates {
-    pub(crate) equal: BTreeSet<Vec<u8>>,
+    pub(super) equal: BTreeSet<Vec<u8>>,
     /// The keys whose copies differ, or are too large to compare.
     pub(crate) different: BTreeSet<Vec<u8>>,
 }

@@ -79,7 +79,7 @@ fn count_per_slot(slots: &[Slot]) -> usize {
 ///
 /// The server always lists from the start of a slot, so it repeats the keys of `moving` that have not left yet. This
 /// function asks for that many more, and removes them from the result.
-pub(crate) async fn list_next_keys(
+pub(super) async fn list_next_keys(
     conn: &Connection,
     moving: &[KeyBatch],
     limits: BatchLimits,
@@ -102,7 +102,7 @@ pub(crate) async fn list_next_keys(
 }
 
 /// Like [`list_keys`], for at most `per_slot` keys of each slot.
-pub(crate) async fn list_first_keys(
+pub(super) async fn list_first_keys(
     conn: &Connection,
     slots: &[Slot],
     per_slot: usize,
@@ -224,7 +224,7 @@ pub(crate) struct KeyBatch {
     pub(crate) keys: Vec<Key>,
     /// How many times `MIGRATE` of this batch has ended with an unknown outcome, so that both nodes may have its keys.
     /// Such a batch is resent whole, and the target then reveals the duplicates with `BUSYKEY`.
-    pub(crate) tries: u32,
+    pub(super) tries: u32,
 }
 
 impl KeyBatch {
@@ -244,7 +244,7 @@ impl KeyBatch {
     ///
     /// The keys are split evenly, and a `MIGRATE` may exceed `weight_max` by a quarter, to save the fixed cost of
     /// another command. With a `weight_max` of 40, 50 small keys thus go in one `MIGRATE`, and 60 go in two of 30.
-    pub(crate) fn next_size(&self, weight_max: u64, keys_max: usize, bytes_max: u64) -> (usize, u64) {
+    pub(super) fn next_size(&self, weight_max: u64, keys_max: usize, bytes_max: u64) -> (usize, u64) {
         let total = self.weight();
         if self.tries > 0 {
             return (self.keys.len(), total);

@@ -42,11 +42,11 @@ impl NewerCopies {
     }
 
     /// Returns whether the copies of an owner that now reports `owner_history` are known to be the newer ones.
-    pub(crate) fn is_owner_newer(&self, slot: Slot, owner_history: &str) -> bool {
+    pub(super) fn is_owner_newer(&self, slot: Slot, owner_history: &str) -> bool {
         matches!(self.0.get(&slot), Some(Evidence::OwnerIsNewer { history }) if history == owner_history)
     }
 
-    pub(crate) fn was_flag_missing(&self, slot: Slot) -> bool {
+    pub(super) fn was_flag_missing(&self, slot: Slot) -> bool {
         matches!(self.0.get(&slot), Some(Evidence::FlagWasMissing))
     }
 }

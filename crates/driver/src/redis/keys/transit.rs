@@ -145,7 +145,7 @@ impl Transit {
 
     /// Records that the pipeline which was just sent to `primary` is answered, with or without errors. `keys` has the
     /// expiry times of those keys that have one.
-    pub(crate) fn record_answer(&self, job: &Job, primary: &NodeProbe, keys: &[(&[u8], Instant)]) {
+    pub(super) fn record_answer(&self, job: &Job, primary: &NodeProbe, keys: &[(&[u8], Instant)]) {
         let now = tokio::time::Instant::now();
         self.update(job, primary, &primary.checkpoint, |sent| {
             for key in &mut sent.unconfirmed {

@@ -12,10 +12,8 @@
 //! - `check_repair`, for a plan that sends misplaced keys to the owner of their slot.
 //! - `check_join`, for a server that is to be added.
 
-mod login;
 mod probe;
 mod select;
-mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +50,7 @@ impl ProbedServer {
     async fn connect(pool: &ConnectionPool, address: &Address) -> Result<Self, ConnectionError> {
         let conn = pool.dial_unfenced(&address.host, address.port).await?;
         let mut server = Self::read(pool, &conn, address.clone()).await?;
-        writes::probe_writes(&conn, &mut server.capabilities, &[]).await?;
+        probe::probe_writes(&conn, &mut server.capabilities, &[]).await?;
         Ok(server)
     }
 
@@ -61,7 +59,7 @@ impl ProbedServer {
     async fn connect_to_primary(pool: &ConnectionPool, shard: &TopologyShard) -> Result<Self, ConnectionError> {
         let conn = pool.dial_unfenced(&shard.primary.host, shard.primary.port).await?;
         let mut server = Self::read(pool, &conn, Address::from(&shard.primary)).await?;
-        writes::probe_writes(&conn, &mut server.capabilities, &shard.replicas).await?;
+        probe::probe_writes(&conn, &mut server.capabilities, &shard.replicas).await?;
         Ok(server)
     }
 
@@ -188,7 +186,7 @@ pub(super) async fn check_join(
     // that login. If it cannot be tested, no data is at risk, because plan checks later report a replica that has no
     // link to its primary.
     let conn = pool.dial_unfenced(&candidate.address.host, candidate.address.port).await?;
-    if let Some(reason) = login::find_login_error(&pool.settings(), &conn, &candidate.address, primary).await {
+    if let Some(reason) = probe::find_login_error(&pool.settings(), &conn, &candidate.address, primary).await {
         return Ok(Err(reason));
     }
     let primary = ProbedServer::connect(pool, primary).await?;

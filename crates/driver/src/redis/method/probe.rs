@@ -12,10 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use redis::Value;
-use slotkeeper_core::domain::RdbVersion;
+use slotkeeper_core::domain::{Address, Node, RdbVersion, ServerVersion};
+use tokio::sync::watch;
 
 use super::select::{CLASSIC_SOURCE_COMMANDS, CLASSIC_TARGET_COMMANDS, GENERATED_COMMANDS};
 use crate::redis::capabilities::{Capabilities, CapabilityCache};
+use crate::redis::config::{Credentials, RedisSettings, Secret};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, Reply};
 use crate::redis::conn::reply::{bytes, command, field, list, text};
@@ -28,7 +30,7 @@ const NEVER_IMPORTED: [&str; 6] = ["flushall", "flushdb", "swapdb", "migrate", "
 
 /// Sends one command. The outer error means that the connection failed. An error reply, such as `NOPERM`, is inside the
 /// `Reply`, so `query(..).await?.ok()` turns it into `None`. In contrast, `conn.call` fails on both.
-pub(super) async fn query(conn: &Connection, words: &[&str]) -> Result<Reply, ConnectionError> {
+async fn query(conn: &Connection, words: &[&str]) -> Result<Reply, ConnectionError> {
     conn.request(&command(words), conn.timeout()).await
 }
 
@@ -153,7 +155,7 @@ pub(crate) async fn count_databases(conn: &Connection) -> Result<Option<u32>, Co
 }
 
 /// Reads a setting with `CONFIG GET`. Returns `None` if it is empty or the server's version does not have it.
-pub(super) async fn optional_setting(conn: &Connection, name: &str) -> Result<Option<String>, ConnectionError> {
+async fn optional_setting(conn: &Connection, name: &str) -> Result<Option<String>, ConnectionError> {
     let reply = conn.call(&command(&["CONFIG", "GET", name])).await?;
     let value = match list(&reply) {
         Some([] | [_, Value::Nil]) => Some(""),
@@ -162,4 +164,111 @@ pub(super) async fn optional_setting(conn: &Connection, name: &str) -> Result<Op
     };
     let value = value.ok_or_else(|| conn.unexpected(name))?;
     Ok((!value.is_empty()).then(|| value.to_owned()))
+}
+
+// JOINED login:
+// Checks that a new replica could log in to its primary and replicate from it. Changes nothing on the servers.
+
+/// Returns why `primary` would not let `replica` replicate, or `None` if no reason is known.
+///
+/// This reads `masteruser` and `masterauth` through `conn`, which is a connection to `replica`, and tries them on
+/// `primary`. If a step cannot run, the result is `None`.
+pub(super) async fn find_login_error(
+    settings: &RedisSettings,
+    conn: &Connection,
+    replica: &Address,
+    primary: &Address,
+) -> Option<String> {
+    let credentials = replication_credentials(conn).await.ok()?;
+    let (controller_on_primary, _) = settings.access(&primary.host, primary.port);
+    let (controller_on_replica, _) = settings.access(&replica.host, replica.port);
+    // This check sends the replication password of `replica` to `primary`. That leaks nothing only if the controller
+    // uses the same credentials for both, because `primary` could then already use them to read that password.
+    if credentials.is_some() && controller_on_primary != controller_on_replica {
+        return None;
+    }
+    // A connection closes once this sender is dropped.
+    let (_keep_open, closed) = watch::channel(false);
+    let endpoint = (&primary.host, primary.port);
+    let accepted = match Connection::dial(settings, credentials.as_ref(), endpoint, closed.clone()).await {
+        Ok(session) => !query(&session, &["PING"]).await.ok()?.is_err_and(|error| error.code() == "NOAUTH"),
+        Err(ConnectionError::Denied { .. }) => false,
+        Err(_) => return None,
+    };
+    if !accepted {
+        return Some(format!(
+            "{primary} rejects the replication credentials of {replica}: check primaryauth (masterauth on Redis)"
+        ));
+    }
+    // The login works. Now ask the primary whether that user may also run `PSYNC`.
+    let user = credentials.as_ref().and_then(|credentials| credentials.username.as_deref()).unwrap_or("default");
+    let admin = Connection::dial(settings, controller_on_primary, endpoint, closed).await.ok()?;
+    let info = admin.call(&command(&["INFO", "server"])).await.ok()?;
+    if ServerVersion::parse("redis", field(text(&info)?, "redis_version")?)?.lacks_acl_dry_run() {
+        return None;
+    }
+    let verdict = query(&admin, &["ACL", "DRYRUN", user, "PSYNC", "?", "-1"]).await.ok()?.ok()?;
+    let denial = text(&verdict).filter(|verdict| *verdict != "OK")?;
+    Some(format!("{primary} denies a command to the replication user: {denial:?}"))
+}
+
+/// Returns the user and password with which the server would log in to its primary, if it has a password for that.
+async fn replication_credentials(conn: &Connection) -> Result<Option<Credentials>, ConnectionError> {
+    let Some(password) = optional_setting(conn, "masterauth").await? else { return Ok(None) };
+    Ok(Some(Credentials { username: optional_setting(conn, "masteruser").await?, password: Secret::new(&password) }))
+}
+
+// JOINED writes:
+// Tests whether a server accepts writes, without writing anything.
+
+/// Tests whether the server accepts writes, and sets `server.write_error` if not. `MIGRATE` without keys passes the
+/// same checks as any write and then does nothing. It blocks while writes are paused, so `conn` must not be shared.
+///
+/// `replicas` are those that the server will have when slots move. A new primary with `min-replicas-to-write` rejects
+/// writes until they have joined. That is no error if the plan adds enough of them.
+pub(super) async fn probe_writes(
+    conn: &Connection,
+    server: &mut Capabilities,
+    replicas: &[Node],
+) -> Result<(), ConnectionError> {
+    let mut reply = query(conn, &["MIGRATE", "127.0.0.1", "0", "", "0", "1", "KEYS"]).await?;
+    if reply.as_ref().is_err_and(|error| error.is_denied() || error.text().contains("unknown command")) {
+        server.disabled_commands.insert("migrate");
+    }
+    let rejects_writes = |code: &str| matches!(code, "NOREPLICAS" | "MISCONF");
+    if reply.as_ref().is_err_and(|error| !rejects_writes(error.code())) {
+        // The `MIGRATE` probe was inconclusive, for example because Redis 8 redirects it to the owner of slot 0. Try a
+        // script instead: without the `no-writes` flag, the server treats it as a write.
+        reply = query(conn, &["EVAL", "#!lua flags=allow-oom\nreturn 0", "0"]).await?;
+    }
+    // The server tests its disk (`MISCONF`) before it counts its replicas (`NOREPLICAS`). So unless the error is
+    // `MISCONF`, missing replicas may be the only obstacle.
+    let may_lack_replicas =
+        server.requires_replicas == Some(true) && reply.as_ref().is_err_and(|error| error.code() != "MISCONF");
+    if may_lack_replicas && will_have_enough_replicas(conn, replicas).await? {
+        return Ok(());
+    }
+    server.write_error = match reply {
+        Err(error) if rejects_writes(error.code()) => Some(error.to_string()),
+        // Neither probe could run, and `min-replicas-to-write` may be in effect, so assume the worst. `READONLY` only
+        // shows that the server is a replica at present.
+        Err(error) if server.requires_replicas != Some(false) && error.code() != "READONLY" => {
+            Some(format!("assumed, because the EVAL probe failed with {}", error.code()))
+        }
+        _ => None,
+    };
+    Ok(())
+}
+
+/// Returns whether a primary will meet `min-replicas-to-write` once the new ones among `replicas` have joined. A
+/// replica is new if `CLUSTER NODES` does not list it. Returns `false` if the setting cannot be read.
+async fn will_have_enough_replicas(conn: &Connection, replicas: &[Node]) -> Result<bool, ConnectionError> {
+    let required = optional_setting(conn, "min-slaves-to-write").await.ok().flatten();
+    let Some(required) = required.and_then(|count| count.parse::<usize>().ok()) else { return Ok(false) };
+    let info = conn.call(&command(&["INFO", "replication"])).await?;
+    let good = text(&info).and_then(|info| field(info, "min_slaves_good_slaves")?.parse::<usize>().ok()).unwrap_or(0);
+    let nodes = conn.call(&command(&["CLUSTER", "NODES"])).await?;
+    let nodes = text(&nodes).ok_or_else(|| conn.unexpected("CLUSTER NODES"))?;
+    let joining = replicas.iter().filter(|replica| !nodes.contains(replica.id.as_str())).count();
+    Ok(good.saturating_add(joining) >= required)
 }

@@ -44,17 +44,17 @@ pub struct SlotState<N> {
 
 impl<N: PartialEq> SlotState<N> {
     /// Returns whether the node lists itself as the owner of the slot.
-    pub(crate) fn is_owner(&self) -> bool {
+    pub(super) fn is_owner(&self) -> bool {
         self.owner.as_ref() == Some(&self.me)
     }
 
     /// Returns whether the node owns the slot and has no `MIGRATING` or `IMPORTING` flag for it.
-    pub(crate) fn is_stable_owner(&self) -> bool {
+    pub(super) fn is_stable_owner(&self) -> bool {
         self.is_owner() && self.flag.is_none()
     }
 
     /// Returns whether the node does not own the slot, is not migrating or importing it, and holds no keys in it.
-    pub(crate) fn is_untouched(&self) -> bool {
+    pub(super) fn is_untouched(&self) -> bool {
         !self.is_owner() && self.flag.is_none() && self.keys == 0
     }
 }

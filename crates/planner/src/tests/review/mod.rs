@@ -8,7 +8,8 @@ use slotkeeper_core::domain::{
 };
 
 use super::{BALANCE, Cluster, id, limits, range};
-use crate::{Facts, ReviewInput, check_repair, checks, obstacles, repair};
+use crate::repair;
+use crate::{Facts, ReviewInput, check_repair, checks, obstacles};
 
 /// Returns three equal shards and an empty one, all with healthy nodes.
 fn healthy_cluster() -> (Cluster, Facts) {

@@ -3,7 +3,7 @@
 use slotkeeper_core::domain::{Check, Goal, Limits, LoadMetric, Sample, Shard, Statistics, Tolerance};
 
 use super::*;
-use crate::review::preflight;
+use crate::redis::preflight;
 use crate::{unacknowledged, with_leading_waves};
 
 fn preflight_checks(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Check> {

@@ -11,12 +11,7 @@
 
 mod propagation;
 mod repair;
-mod repair_claim;
-mod repair_keys;
-mod repair_survey;
-mod returned_node;
 mod slot_survey;
-mod uncounted_keys;
 mod unserved;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -12,17 +12,19 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Node, Slot};
+use futures::future::join_all;
+use slotkeeper_core::domain::{Node, Slot, SlotSet, TopologyShard};
 
-use crate::Job;
+use super::capability::DialectCache;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, number};
 use crate::redis::deadline::{deadline_check, deadline_ms};
-use crate::redis::probe::{NodeError, NodeProbe};
-use crate::redis::protocol::atomic::{Dialect, MigrationTask};
+use crate::redis::probe::{NodeError, NodeProbe, members, probe_primary};
+use crate::redis::protocol::atomic::{self, Dialect, MigrationTask};
 use crate::redis::tasks::{self, POLL_INTERVAL};
 use crate::redis::wait::{Interval, PollTimer};
+use crate::{Job, Loss};
 
 /// How long to wait for a Redis source to mark its slot export as failed after the target has cancelled the import.
 const EXPORT_FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -101,7 +103,7 @@ pub(super) async fn cancel_failed_exports(
 }
 
 /// Cancels the exports of a Valkey source if one has any of `slots`. The error says why the slots may still move.
-pub(super) async fn cancel_export(
+async fn cancel_export(
     pool: &Arc<ConnectionPool>,
     job: &Job,
     source: &NodeProbe,
@@ -123,7 +125,7 @@ pub(super) async fn cancel_export(
 }
 
 /// Cancels the imports of `slots` on the target `node`. The error says why the slots may still move.
-pub(super) async fn cancel_import(
+async fn cancel_import(
     pool: &ConnectionPool,
     job: &Job,
     dialect: Dialect,
@@ -154,6 +156,161 @@ pub(super) fn is_active(dialect: Dialect, task: &MigrationTask, slots: &[Slot]) 
     !dialect.has_ended(task) && slots.iter().any(|slot| task.slots.contains(*slot))
 }
 
-pub(super) fn unknown_status(node: &Node, reason: &str) -> String {
+fn unknown_status(node: &Node, reason: &str) -> String {
     format!("cannot determine whether {node} is still migrating the slots: {reason}")
+}
+
+// JOINED clean_up:
+// Cancels the leftover *tasks*, the servers' own transfer jobs, when a move ends without all its slots. A Redis target
+// would otherwise retry indefinitely and could move the slots much later.
+
+impl DialectCache {
+    /// Cancels all tasks for `slots`.
+    ///
+    /// # Errors
+    /// Returns the reason why the slots may still move.
+    pub(in crate::redis) async fn cancel_tasks(
+        &self,
+        pool: &Arc<ConnectionPool>,
+        job: &Job,
+        (from, to): (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+    ) -> Result<(), String> {
+        let (source, target) = futures::join!(
+            probe_primary(pool, job.into(), from, &from.primary.id, &[]),
+            probe_primary(pool, job.into(), to, &to.primary.id, &[])
+        );
+        if let Ok(source) = &source
+            && !source.knows_shard(to)
+        {
+            // A target that was removed from the cluster cannot receive slots.
+            return Ok(());
+        }
+        let node = target.as_ref().map_or(&to.primary, |probe| &probe.node).clone();
+        let dialect = match self.query_or_cached(pool, job, to, target).await {
+            Ok(dialect) => dialect,
+            // The target's protocol is unknown, but an earlier leader may have started a task there. Assume that the
+            // target uses the same protocol as the source.
+            Err(_) => self
+                .query_or_cached(pool, job, from, source.clone())
+                .await
+                .map_err(|error| unknown_status(&node, &error.reason().message))?,
+        };
+        // A server without atomic migration has no tasks.
+        let Some(dialect) = dialect else { return Ok(()) };
+        match (dialect, source) {
+            (Dialect::Valkey, Ok(source)) => cancel_export(pool, job, &source, slots).await,
+            (Dialect::Redis, Ok(source)) => {
+                cancel_import(pool, job, dialect, &node, slots).await?;
+                let result = cancel_failed_exports(pool, job, &source.node, slots).await;
+                result.map_err(|error| unknown_status(&source.node, &error.reason().message))
+            }
+            // Only the source can cancel a Valkey task, so there this merely checks that the target has none.
+            (_, Err(_)) => cancel_import(pool, job, dialect, &node, slots).await,
+        }
+    }
+}
+
+// JOINED late_hand_over:
+// Reports slots that the target of an atomic migration took although the source had already given up.
+//
+// In an *atomic* migration, the servers copy whole slots automatically, as a *task*. There are two `Dialect`s: Valkey
+// starts a task with `CLUSTER MIGRATESLOTS` on the source, and Redis with `CLUSTER MIGRATION IMPORT` on the target.
+// Both servers list the task, the source as an *export* and the target as an *import*.
+//
+// A task ends with the *hand-over*: the source pauses writes, and the target takes the slots. This can lose writes:
+//
+// 1. The source pauses writes, but the target stalls.
+// 2. The source's task fails with a timeout, and the source accepts writes again.
+// 3. The target continues and takes the slots.
+// 4. The source learns of the new owner and deletes its keys, including the writes since step 2.
+//
+// After each atomic move, the driver therefore looks for a failed export whose slots have moved nevertheless, and
+// reports a possible data loss. It reports through the `Job`, which stands for the action that it is executing.
+
+/// Reports a possible data loss for those of `slots` whose export from `source` has failed. `target` must own all of
+/// `slots`.
+pub(super) async fn report(
+    dialect: Dialect,
+    pool: &ConnectionPool,
+    job: &Job,
+    (source, target): (&Node, &Node),
+    slots: &SlotSet,
+) -> Result<(), NodeError> {
+    let list = tasks::list_tasks(dialect, pool, job, source).await?;
+    // `list.tasks` has the tasks that were started on this server, and `list.others` those started on its peer.
+    let exports = if dialect == Dialect::Valkey { list.tasks } else { list.others };
+    // The target owns all these slots, so the source's newest task for each should have succeeded.
+    for (task, slots) in dialect.failed_hand_overs(&exports, slots) {
+        let message = format!(
+            "{target} took the slots after {source} had given up its task ({}); writes to the source in between are lost",
+            atomic::describe(task)
+        );
+        job.report_data_loss(Loss::Possible, &slots, &message);
+    }
+    Ok(())
+}
+
+/// Like [`report`], for a caller that knows only the source shard `from`. The target's successful imports show which
+/// slots have moved atomically, and from which node.
+///
+/// A server that cannot be queried causes only a warning. A source that has left the shard is skipped: it has taken its
+/// last writes with it, as in any failover.
+pub(super) async fn report_for_shard(
+    dialect: Dialect,
+    pool: &ConnectionPool,
+    job: &Job,
+    (from, target): (&TopologyShard, &Node),
+    slots: &SlotSet,
+) {
+    let list = match tasks::list_tasks(dialect, pool, job, target).await {
+        Ok(list) => list,
+        Err(error) => return warn_unchecked(job, slots, &error),
+    };
+    let imports = if dialect == Dialect::Valkey { list.others } else { list.tasks };
+    // The tasks are listed newest first, and only the newest task of each slot counts. Each task therefore removes its
+    // slots from `unmatched`.
+    let mut unmatched = slots.clone();
+    let mut checks = Vec::new();
+    for task in &imports {
+        let taken: SlotSet = task.slots.iter().filter(|slot| unmatched.remove(*slot)).collect();
+        let source = members(from).find(|node| node.id.as_str() == task.source);
+        if let Some(source) = source
+            && dialect.has_succeeded(task)
+            && !taken.is_empty()
+        {
+            checks.push(async move {
+                if let Err(error) = report(dialect, pool, job, (source, target), &taken).await {
+                    warn_unchecked(job, &taken, &error);
+                }
+            });
+        }
+    }
+    join_all(checks).await;
+}
+
+fn warn_unchecked(job: &Job, slots: &SlotSet, error: &NodeError) {
+    let reason = &error.reason().message;
+    job.warn(&format!("slots {slots}: cannot check whether the source took writes after the hand-over: {reason}"));
+}
+
+impl DialectCache {
+    /// Runs the check after a key-by-key migration has finished `slots`. An earlier attempt at the same move, for
+    /// example by a former leader, may have migrated some of them atomically and stopped before its check.
+    pub(in crate::redis) async fn check_earlier_hand_over(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        (from, to): (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+    ) {
+        // Find the current primary of the target shard. The empty list asks for the state of no slot. Only that node's
+        // task list shows an atomic hand-over, so the check is skipped if it cannot be reached.
+        let Ok(target) = probe_primary(pool, job.into(), to, &to.primary.id, &[]).await else { return };
+        let node = target.node.clone();
+        // A server without a dialect has no atomic migration, and so nothing to check.
+        if let Ok(Some(dialect)) = self.query_or_cached(pool, job, to, Ok(target)).await {
+            report_for_shard(dialect, pool, job, (from, &node), &slots.iter().copied().collect()).await;
+        }
+    }
 }

@@ -117,7 +117,7 @@ impl DialectCache {
 
     /// Returns the atomic migration protocol that the shard's primary supports, or the cached answer if it is
     /// unreachable.
-    pub(crate) async fn query_or_cached(
+    pub(super) async fn query_or_cached(
         &self,
         pool: &ConnectionPool,
         job: &Job,

@@ -11,8 +11,7 @@ use slotkeeper_core::domain::{MethodChoice, Route, Slot, SlotSet};
 
 use super::cancel::{cancel_failed_exports, is_active};
 use super::observe::Observation;
-use super::state::PollState;
-use super::{AtomicMigration, AtomicOutcome, Interrupt, NextPoll, abandon};
+use super::{AtomicMigration, AtomicOutcome, Interrupt, NextPoll, PollState, abandon};
 use crate::redis::config::MethodSetting;
 use crate::redis::method;
 use crate::redis::probe::NodeError;

@@ -3,8 +3,7 @@
 
 use slotkeeper_core::domain::{Node, Slot, SlotSet};
 
-use super::state::PollState;
-use super::{AtomicMigration, late_hand_over};
+use super::{AtomicMigration, PollState, cancel};
 use crate::redis::actions::claims;
 use crate::redis::ownership::authorize_claim;
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
@@ -50,7 +49,7 @@ impl AtomicMigration<'_> {
             // The source shard has no primary, because its nodes have become replicas after losing their last slot.
             (Err(_), Ok(target)) if has_absorbed(&target, self.from, slots.iter()) => {
                 self.loss_check.transit.follow(self.job, &target, slots.iter());
-                late_hand_over::report_for_shard(self.dialect, pool, self.job, (self.from, &target.node), slots).await;
+                cancel::report_for_shard(self.dialect, pool, self.job, (self.from, &target.node), slots).await;
                 return Ok(None);
             }
             (source, target) => (source?, target?),

@@ -4,20 +4,27 @@
 //! [`Observation`] of the servers, so the function then asks for another poll, and begins again after it.
 //! `Err(Interrupt::Finished(..))` is no failure: it ends the loop with a result.
 
-use slotkeeper_core::domain::{MigrationMethod, Remedy, SlotSet};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use slotkeeper_core::domain::{ClusterName, MigrationMethod, Remedy, ShardId, Slot, SlotSet};
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::observe::Observation;
-use super::state::PollState;
-use super::{AtomicMigration, AtomicOutcome, Interrupt, NextPoll, abandon, is_about_open_slots};
+use super::{AtomicMigration, AtomicOutcome, Interrupt, NextPoll, PollState, abandon, is_about_open_slots};
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::deadline::{self, deadline_ms};
 use crate::redis::hints::{self, REPORT_AFTER};
+use crate::redis::keys::listing::list_keys;
 use crate::redis::nodes;
-use crate::redis::probe::NodeError;
+use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::protocol::atomic::{self, Dialect, FAILURES_MAX};
-use crate::redis::wait::delay;
+use crate::redis::setslot::{SetSlot, set_slot};
+use crate::redis::throttle::BatchLimits;
+use crate::redis::wait::{delay, delay_until};
 use crate::{DriverError, Reason};
 
 const OTHER_TASK_RUNNING: &str = "the source or target has another task, and runs only one at a time";
@@ -289,5 +296,169 @@ impl AtomicMigration<'_> {
             Err(error_reply) if error_reply.is_denied() => Err(conn.reply_error(error_reply).into()),
             Err(error_reply) => Ok(Err(format!("{} rejected the migration: {error_reply}", server.node))),
         }
+    }
+}
+
+// JOINED target_keys:
+// Checks that an atomic migration would delete no keys that the target already has in its slots.
+//
+// If both nodes fail over during a classic migration, the `MIGRATING` and `IMPORTING` flags are lost and the target
+// may hold the only copy of some keys. Redis deletes those before an import starts (`asmStartImportTask` in 8.4), and
+// Valkey deletes them if the import fails.
+
+impl AtomicMigration<'_> {
+    /// Returns whether the target already holds keys in the slots that have not moved yet. A Redis target must set the
+    /// slots to `IMPORTING` to count their keys, and they stay in that state if it finds any.
+    async fn target_has_keys(&self, observed: &Observation) -> Result<bool, NodeError> {
+        // Redis counts keys only in slots that it owns or imports.
+        let must_open = self.dialect == Dialect::Redis;
+        // Without a failover, any keys there are obsolete, and a Redis import may delete them. A Valkey target is still
+        // checked on the first attempt. On a later one (`resumed`), it deletes the earlier attempt's keys itself.
+        if self.job.failed_over.is_empty() && (must_open || self.job.resumed) {
+            return Ok(false);
+        }
+        if must_open {
+            self.set_remaining(observed, SetSlot::Importing(&observed.source.id)).await?;
+        }
+        let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
+        let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
+        let target = NodeProbe::fetch(&conn, &observed.target.node, &slots).await?;
+        let has_keys = slots.iter().any(|slot| target.slot_state(*slot).keys > 0);
+        if must_open && !has_keys {
+            self.set_remaining(observed, SetSlot::Stable).await?;
+        }
+        Ok(has_keys)
+    }
+
+    /// Sends `CLUSTER SETSLOT` with `state` to the target, for each remaining slot.
+    ///
+    /// The target rejects that for a slot that it is importing atomically, or whose leftover keys it is deleting
+    /// (trimming). Those two errors are ignored, because such keys need not be preserved. Any other refusal is an
+    /// error, because the target would then count 0 keys in a slot that may have some. For example, it refuses until it
+    /// has heard that the source was promoted.
+    async fn set_remaining(&self, observed: &Observation, state: SetSlot<'_>) -> Result<(), NodeError> {
+        let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
+        let commands = observed.pending.remaining.iter().map(|slot| set_slot(slot, state)).collect();
+        self.job.lease.held().await;
+        for reply in
+            deadline::pipeline_with_deadline(&conn, &observed.target, deadline_ms(&observed.target), commands).await?
+        {
+            let Err(error_reply) = reply else { continue };
+            if error_reply.is_denied() {
+                return Err(conn.reply_error(error_reply).into());
+            }
+            if !["pending trim job", "active atomic slot migration"]
+                .iter()
+                .any(|words| error_reply.text().contains(words))
+            {
+                return Err(NodeError::Transient(conn.reply_error(error_reply).to_string().into()));
+            }
+        }
+        Ok(())
+    }
+}
+
+// JOINED busy_shards:
+// Lets the concurrent moves of a rollout take turns on the shards that they share.
+//
+// A Redis server runs one atomic migration *task* at a time. A Valkey target can import several at once, but would
+// lose them all in a failover. Before an action starts a task, it therefore reserves the shards here, and it keeps the
+// [`ShardPermit`] while the task runs.
+
+/// The shards on which this controller is running a task. Redis rejects or fails a second task.
+#[derive(Debug, Default)]
+pub(crate) struct BusyShards {
+    shards: Mutex<BTreeSet<(ClusterName, ShardId)>>,
+    /// Signals that a permit was dropped.
+    freed: Notify,
+}
+
+/// Reserves two shards until it is dropped.
+#[derive(Debug)]
+pub(super) struct ShardPermit {
+    busy: Arc<BusyShards>,
+    pair: [(ClusterName, ShardId); 2],
+}
+
+impl BusyShards {
+    /// Reserves both shards, unless one of them is reserved already. To reserve a single shard, name it twice.
+    fn try_acquire(self: &Arc<Self>, pair: [(ClusterName, ShardId); 2]) -> Option<ShardPermit> {
+        let mut shards = self.shards.lock();
+        if pair.iter().any(|shard| shards.contains(shard)) {
+            return None;
+        }
+        shards.extend(pair.iter().cloned());
+        Some(ShardPermit { busy: Arc::clone(self), pair })
+    }
+}
+
+impl Drop for ShardPermit {
+    fn drop(&mut self) {
+        let mut shards = self.busy.shards.lock();
+        shards.retain(|shard| !self.pair.contains(shard));
+        drop(shards);
+        self.busy.freed.notify_waiters();
+    }
+}
+
+// JOINED rate_limit:
+// Keeps atomic migrations within the plan's byte rate.
+//
+// The servers cannot slow down a *task*, their own job of transferring slots. The driver therefore charges each task's
+// bytes to the rate limiter, and delays the next task instead.
+
+impl AtomicMigration<'_> {
+    /// Returns `true` if the rate limit allows the task now. Otherwise waits and returns `false`, so that the caller
+    /// polls again.
+    async fn wait_for_rate_limit(&self, observed: &Observation, state: &mut PollState) -> Result<bool, Interrupt> {
+        let Some(per_second) = self.job.limits.bytes_per_second else { return Ok(true) };
+        if state.rate.start_at.is_none() {
+            let bytes = self.remaining_bytes(observed).await?;
+            state.rate.start_at = self.limiter.reserve(bytes, Some(per_second));
+            state.rate.reserved_bytes = bytes;
+            state.rate.is_charged = true;
+        }
+        let now = Instant::now();
+        let Some(start_at) = state.rate.start_at.filter(|start_at| *start_at > now) else { return Ok(true) };
+        if start_at - now >= REPORT_AFTER {
+            let seconds = (start_at - now).as_secs();
+            let reason =
+                format!("the migration starts in about {seconds} s: the plan allows {per_second} bytes per second");
+            self.job.progress.set_waiting(self.job.action.id, Some(reason.into()));
+        }
+        tokio::select! {
+            () = delay_until(start_at) => {}
+            () = self.job.stop.wait() => {}
+        }
+        self.job.progress.set_waiting(self.job.action.id, None);
+        state.last_progress = Instant::now();
+        Ok(false)
+    }
+
+    /// Counts the bytes of a running task against the rate limit if an earlier leader started that task.
+    pub(super) async fn charge_inherited_task(&self, observed: &Observation, state: &mut PollState) {
+        let limit = self.job.limits.bytes_per_second;
+        if state.rate.is_charged || limit.is_none() {
+            return;
+        }
+        // The task is already running, so a failed estimate is not retried.
+        state.rate.is_charged = true;
+        if let Ok(bytes) = self.remaining_bytes(observed).await {
+            self.limiter.reserve(bytes, limit);
+        }
+    }
+
+    /// Estimates the size of the keys in the remaining slots. Small slots are listed in full. For larger ones, the
+    /// listed keys are only a lower limit, which is used if no better estimate is available.
+    async fn remaining_bytes(&self, observed: &Observation) -> Result<u64, NodeError> {
+        let conn = self.pool.exclusive(&self.job.cluster, &observed.source.node).await?;
+        let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
+        let listings = list_keys(&conn, &slots, BatchLimits::of(self.pool, self.job), false).await?;
+        let listed_bytes = listings.values().flat_map(|listing| &listing.keys).map(|key| key.bytes).sum();
+        if listings.values().all(|listing| listing.complete) {
+            return Ok(listed_bytes);
+        }
+        let estimate = self.estimate_bytes(&observed.source.node, &observed.pending.remaining).await;
+        Ok(estimate.unwrap_or(listed_bytes))
     }
 }

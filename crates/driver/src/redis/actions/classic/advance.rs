@@ -6,19 +6,35 @@
 //! A step that is skipped or refused needs no retry here. It leaves a reason in `problems`, and the next iteration
 //! selects it again from a new *probe*, a fresh reading of both nodes.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use slotkeeper_cluster_nodes::Open;
 use slotkeeper_core::domain::Slot;
 use tokio::time::Instant;
 
-use super::ClassicMigration;
-use super::claim_checks::ClaimChecks;
-use super::decide::StepGroups;
+use super::drive::StepGroups;
+use super::hand_over::ClaimChecks;
 use super::observe::ProbePair;
+use super::problems::{Problems, Rejections};
 use super::rollback::close_for_return;
-use super::send::{SetSlotStep, set_slots};
 use super::turns::LISTING_AGE_MAX;
+use super::{ClassicMigration, Context};
+use crate::redis::keys::listing::{Listings, key_size_limit};
+use crate::redis::keys::migrate::{KeyMigrator, SlotOutcome};
+use crate::redis::keys::newer_copies::NewerCopies;
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::protocol::{Mode, SlotStep};
-use crate::redis::setslot::SetSlot;
+use crate::redis::setslot::{self, SETSLOT_COST, SetSlot, set_slot};
+use crate::redis::throttle::{BatchLimits, ByteRateLimiter, pipeline_size};
+
+/// A node may take ownership of slots only if its last probe is at most this old. A failover takes far longer than
+/// this, so it cannot have invalidated such a recent probe.
+pub(super) const MAX_PROBE_AGE: Duration = Duration::from_secs(1);
+
+/// The estimated time for which a server blocks to write `nodes.conf` after a `SETSLOT` pipeline.
+const CONFIG_SAVE_COST: Duration = Duration::from_micros(80);
 
 /// The slots that move in the same direction, or [`Mode`]. Only a rollback has other modes than `Forward`.
 #[derive(Clone, Copy)]
@@ -214,5 +230,210 @@ impl ClassicMigration<'_> {
         step: SetSlotStep,
     ) -> Result<Vec<Slot>, NodeError> {
         set_slots(self.context, &mut self.problems.rejections, server, slots, state, step).await
+    }
+}
+
+// JOINED send:
+// Sends `CLUSTER SETSLOT` for the steps of a classic (key-by-key) migration.
+//
+// Each function takes a *probe* of the receiving server: its `CLUSTER NODES` output and its clock, as read shortly
+// before. The commands are sent in two ways:
+//
+// - `SETSLOT <slot> NODE <its own ID>` makes the server the owner, and raises its config epoch. If a stalled server
+//   ran this after its replica had been promoted, it could win the slots back and lose the replica's writes. The probe
+//   must therefore be recent, and the command carries a deadline after which the server rejects it.
+// - All other commands go in ordinary pipelines.
+//
+// A *failpoint* is a named place at which tests can pause the driver.
+
+/// A step that sends `SETSLOT`. It only selects the names of the two failpoints around the command.
+#[derive(Clone, Copy)]
+pub(super) enum SetSlotStep {
+    /// `IMPORTING <source>` on the target, or the `NODE <source>` that first corrects its view of the owner.
+    Import,
+    /// `MIGRATING <target>` on the source.
+    Migrate,
+    /// `NODE <target>` on the source, after the target has become the owner.
+    Release,
+    /// `STABLE` on the source.
+    CloseSource,
+    /// `STABLE` on the target.
+    CloseTarget,
+}
+
+impl SetSlotStep {
+    /// Returns the names of the failpoints before and after the step.
+    const fn failpoints(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Import => ("before-import", "after-import"),
+            Self::Migrate => ("before-migrate", "after-migrate"),
+            Self::Release => ("before-release", "after-release"),
+            Self::CloseSource => ("before-close-source", "after-close-source"),
+            Self::CloseTarget => ("before-close-target", "after-close-target"),
+        }
+    }
+}
+
+/// Fails if `probe` is too old for its node to take ownership of slots.
+pub(super) fn require_recent(probe: &NodeProbe) -> Result<(), NodeError> {
+    if probe.probed_at.elapsed() > MAX_PROBE_AGE {
+        return Err(NodeError::Transient("the node's state was read too long ago to assign slots safely".into()));
+    }
+    Ok(())
+}
+
+/// Sends `SETSLOT` for `slots`, returns those that the server accepted, and records why it rejected the others.
+/// `step` selects the failpoints.
+pub(super) async fn set_slots(
+    context: Context<'_>,
+    rejections: &mut Rejections,
+    server: &NodeProbe,
+    slots: Vec<Slot>,
+    state: SetSlot<'_>,
+    step: SetSlotStep,
+) -> Result<Vec<Slot>, NodeError> {
+    if slots.is_empty() {
+        return Ok(slots);
+    }
+    let errors = send_step(context, server, &slots, state, step).await?;
+    Ok(rejections.record(&slots, errors))
+}
+
+/// Like [`send_setslot`], between the failpoints of `step`.
+pub(super) async fn send_step(
+    context: Context<'_>,
+    server: &NodeProbe,
+    slots: &[Slot],
+    state: SetSlot<'_>,
+    step: SetSlotStep,
+) -> Result<Vec<Option<String>>, NodeError> {
+    let failpoints = &context.pool.settings().failpoints;
+    let (before, after) = step.failpoints();
+    failpoints.reach(before).await;
+    let errors = send_setslot(context, server, slots, state).await?;
+    failpoints.reach(after).await;
+    Ok(errors)
+}
+
+/// Sends `SETSLOT` for `slots`. Returns one entry per slot, in order: `None` if the server accepted the command, or
+/// else the error message.
+pub(super) async fn send_setslot(
+    context: Context<'_>,
+    server: &NodeProbe,
+    slots: &[Slot],
+    state: SetSlot<'_>,
+) -> Result<Vec<Option<String>>, NodeError> {
+    let Context { pool, job, .. } = context;
+    let conn = pool.shared(&job.cluster, &server.node).await?;
+    // This waits until the controller is sure to be the leader. If it is deposed, the future is dropped instead.
+    job.lease.held().await;
+    let mut replies = Vec::with_capacity(slots.len());
+    let max_block_time = BatchLimits::of(pool, job).block_time.saturating_sub(CONFIG_SAVE_COST);
+    if let SetSlot::Node(owner) = state
+        && *owner == server.id
+    {
+        require_recent(server)?;
+        replies = setslot::claim_slots(&conn, server, slots, max_block_time).await?;
+    } else {
+        // `SETSLOT NODE` here makes the server give up the slots. Normally, first wait until it has learned the new
+        // owner through gossip. Otherwise an older gossip message can arrive after the command, and make some Redis 7
+        // versions delete the keys when the slot later moves back (redis#12564).
+        //
+        // Skip the wait if the server also imports slots for another action. Finishing that import raises its config
+        // epoch. If it still listed these slots as its own then, it would win them back from their new owner.
+        let is_in_action = |open: &Open| job.action.kind.affects_slot(open.slot);
+        let imports_other_slots = server.imports() && !server.open_slots().all(is_in_action);
+        if !imports_other_slots && let (SetSlot::Node(owner), Some(last)) = (state, slots.last()) {
+            setslot::wait_for_gossip(&conn, &job.lease, *last, owner).await?;
+        }
+        // These `SETSLOT` commands do not assign a slot to the server itself, so they trigger no cluster bus
+        // broadcast. They are cheap enough to send in ordinary pipelines.
+        for chunk in slots.chunks(pipeline_size(max_block_time, SETSLOT_COST)) {
+            let commands = chunk.iter().map(|slot| set_slot(*slot, state)).collect();
+            replies.extend(conn.pipeline(commands, conn.timeout()).await?);
+        }
+    }
+    let mut errors = Vec::with_capacity(slots.len());
+    for reply in replies {
+        match reply {
+            Ok(_) => errors.push(None),
+            // A missing permission affects every slot, and no retry helps.
+            Err(error_reply) if error_reply.is_denied() => return Err(conn.reply_error(error_reply).into()),
+            Err(error_reply) => errors.push(Some(format!("SETSLOT failed on {}: {error_reply}", server.node))),
+        }
+    }
+    Ok(errors)
+}
+
+// JOINED move_keys:
+// Moves the keys of the slots that a classic migration has set to `MIGRATING` and `IMPORTING`.
+//
+// Slots move in *turns* of a few at a time, and `advance` calls [`KeyMover::run`] for each. The `MIGRATE` commands
+// themselves are sent by [`KeyMigrator`]. This file gives it the state that outlasts a turn, such as the batch size
+// that was learned for the two nodes, and records which slots still have keys.
+
+/// Runs a [`KeyMigrator`] for each turn.
+pub(super) struct KeyMover<'a> {
+    context: Context<'a>,
+    limiter: Arc<ByteRateLimiter>,
+    /// The number of batches migrated so far.
+    sent: AtomicU64,
+}
+
+impl<'a> KeyMover<'a> {
+    pub(super) const fn new(context: Context<'a>, limiter: Arc<ByteRateLimiter>) -> Self {
+        Self { context, limiter, sent: AtomicU64::new(0) }
+    }
+
+    /// Returns the number of key batches migrated so far. An increase counts as progress.
+    pub(super) fn batches_sent(&self) -> u64 {
+        self.sent.load(Ordering::Relaxed)
+    }
+
+    /// Moves the keys of `slots` from `source` to `target`, and records in `problems` why keys remain. `listings` has
+    /// the keys that were listed in advance.
+    pub(super) async fn run(
+        &self,
+        (source, target): (&NodeProbe, &NodeProbe),
+        slots: &[Slot],
+        mode: Mode,
+        mut listings: Listings,
+        newer_copies: &NewerCopies,
+        problems: &mut Problems,
+    ) -> Result<(), NodeError> {
+        let Context { pool, migrations, job, loss_check, .. } = self.context;
+        let failpoints = pool.settings().failpoints.clone();
+        failpoints.reach("before-drain").await;
+        let route = [source.id.clone(), target.id.clone()];
+        let mut sizer = migrations.batch_sizes.get(&route, BatchLimits::of(pool, job).block_time);
+        // The window limits how many keys the target may have that its replicas lack. `transit` remembers their names,
+        // so that they can be looked up after a failover.
+        let window = migrations.window(&target.id);
+        let migrator = KeyMigrator {
+            pool,
+            migrations,
+            window: &window,
+            transit: &loss_check.transit,
+            job,
+            source,
+            target,
+            limiter: &self.limiter,
+            newer_copies,
+            returns_keys: mode == Mode::ReturnKeys,
+            // A rollback has no size limit, because it must not leave a slot split between two nodes.
+            max_key_bytes: key_size_limit(pool, job, mode != Mode::Forward),
+            sent: &self.sent,
+        };
+        let outcomes = Box::pin(migrator.run(slots, &mut listings, &mut sizer)).await;
+        migrations.batch_sizes.insert(route, sizer);
+        for (slot, outcome) in outcomes? {
+            match outcome {
+                SlotOutcome::Emptied => {}
+                SlotOutcome::Retry(reason) => problems.rejections.insert(slot, reason),
+                SlotOutcome::Blocked(reason) => problems.block(&[slot], &reason),
+            }
+        }
+        failpoints.reach("after-drain").await;
+        Ok(())
     }
 }

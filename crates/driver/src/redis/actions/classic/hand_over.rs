@@ -20,18 +20,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
+use slotkeeper_cluster_nodes::{Flag, Open};
 use slotkeeper_core::domain::{NodeId, Slot};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
-use super::context::Context;
-use super::early_lock::{ClaimGuard, EarlyLock};
+use super::advance::{MAX_PROBE_AGE, SetSlotStep, require_recent, send_setslot, send_step};
+use super::losses::Changes;
+use super::observe::ProbePair;
 use super::problems::Rejections;
-use super::send::{MAX_PROBE_AGE, SetSlotStep, require_recent, send_setslot, send_step};
+use super::{ClassicMigration, Context};
+use crate::Reason;
 use crate::redis::actions::veto::{Unready, Veto};
-use crate::redis::actions::{epoch, former_primary};
+use crate::redis::actions::{claims, epoch, former_primary};
 use crate::redis::conn::error::{ConnectionError, Reply};
-use crate::redis::ownership::authorize_claim;
+use crate::redis::hints;
+use crate::redis::migration_state::{ClaimLock, EpochWait};
+use crate::redis::ownership::{authorize_claim, withdraw_claim};
 use crate::redis::probe::{NodeError, NodeProbe};
+use crate::redis::protocol::Mode;
 use crate::redis::setslot::{SetSlot, set_slot};
 
 /// The timeout for notifying other primaries of a new owner. Those that miss the notification learn the owner through
@@ -63,12 +70,12 @@ impl<'a> HandOver<'a> {
 
     /// Releases the claim lock if it was taken before the probe and no claim has used it, so that other actions can
     /// claim.
-    pub(super) fn release_early_lock(&mut self) {
+    fn release_early_lock(&mut self) {
         self.early_lock.release();
     }
 
     /// Returns the early lock, and why slots were not handed over.
-    pub(super) fn finish(self) -> (EarlyLock, Rejections) {
+    fn finish(self) -> (EarlyLock, Rejections) {
         (self.early_lock, self.rejections)
     }
 
@@ -216,5 +223,281 @@ impl<'a> HandOver<'a> {
         }
         drop(timeout(ANNOUNCE_TIMEOUT, join_all(announcements)).await);
         failpoints.reach("after-announce").await;
+    }
+}
+
+// JOINED hand_over_turn:
+// Hands the emptied slots of a classic (key-by-key) migration over to the target, and uses that time for the next
+// *turn*, the few slots that move next.
+//
+// Two things must be safe before the target *claims* slots, that is, makes itself their owner. Its replicas must have
+// the keys. And the Raft log must have the claim, so that any later leader can notice if the target loses the slots
+// again. [`HandOver`] then sends the commands.
+
+impl ClassicMigration<'_> {
+    /// Hands `emptied` over while the keys of the next turn, which is chosen from `next`, are listed. The source also
+    /// gives up `unreleased`, which the target has claimed earlier. Returns how many slots the target has claimed now.
+    pub(super) async fn hand_over_and_list_next(
+        &mut self,
+        (source, target): (&NodeProbe, &NodeProbe),
+        emptied: &[Slot],
+        unreleased: Vec<Slot>,
+        next: Vec<Slot>,
+    ) -> Result<usize, NodeError> {
+        let candidates = if emptied.is_empty() { Vec::new() } else { next };
+        let listing = self.turns.list_next_turn(source, candidates);
+        let handing_over = self.hand_over((source, target), emptied, unreleased);
+        let (claimed_count, listings) = futures::try_join!(handing_over, async { Ok::<_, NodeError>(listing.await) })?;
+        self.turns.add_listings(listings.unwrap_or_default());
+        Ok(claimed_count)
+    }
+
+    async fn hand_over(
+        &mut self,
+        (source, target): (&NodeProbe, &NodeProbe),
+        emptied: &[Slot],
+        unreleased: Vec<Slot>,
+    ) -> Result<usize, NodeError> {
+        if emptied.is_empty() && unreleased.is_empty() {
+            return Ok(0);
+        }
+        if !emptied.is_empty() {
+            let committing = claims::record(self.context.job, self.context.to, target, self.slots_to_commit(emptied));
+            let (confirmed, committed) = futures::join!(self.context.confirm_keys(target), committing);
+            confirmed.and(committed)?;
+        }
+        let mut hand_over = HandOver::new(self.context, (source, target), std::mem::take(&mut self.early_lock));
+        let claimed_count = hand_over.run(emptied, unreleased).await;
+        let has_claimed_all = claimed_count == Ok(emptied.len());
+        self.end_hand_over(hand_over, has_claimed_all);
+        claimed_count
+    }
+
+    /// Hands `emptied` over while the keys of the next turn, which is chosen from `next`, move.
+    pub(super) async fn hand_over_and_move_next(
+        &mut self,
+        pair: &ProbePair,
+        emptied: &[Slot],
+        next: Vec<Slot>,
+    ) -> Result<(), NodeError> {
+        let ProbePair { source, target, .. } = pair;
+        // This marks all keys that the action has sent as replicated. It must end before the next turn sends any, or it
+        // would also mark keys that the replicas do not have yet.
+        self.context.confirm_keys(target).await?;
+        // Both halves run at once and the turn borrows `self`, so the hand-over takes the lock with it.
+        let mut hand_over = HandOver::new(self.context, (source, target), std::mem::take(&mut self.early_lock));
+        let committing = claims::record(self.context.job, self.context.to, target, self.slots_to_commit(emptied));
+        let handing_over = async {
+            let result = match committing.await {
+                Ok(()) => hand_over.run(emptied, Vec::new()).await,
+                Err(error) => Err(error),
+            };
+            hand_over.release_early_lock();
+            result
+        };
+        let migrating = self.turns.choose_migrating(source, next, self.may_begin_turn());
+        // An error must not cancel the other half, which may have a claim or a batch in flight.
+        let (claimed_count, moved) =
+            futures::join!(handing_over, self.take_turn((source, target), migrating, Vec::new(), Mode::Forward));
+        let has_claimed_all = claimed_count == Ok(emptied.len());
+        self.end_hand_over(hand_over, has_claimed_all);
+        claimed_count.and(moved)
+    }
+
+    /// Returns the slots whose claim must be committed to the Raft log. A rollback commits none, because the record
+    /// lists only the slots that the action's target shard has taken.
+    const fn slots_to_commit<'s>(&self, emptied: &'s [Slot]) -> &'s [Slot] {
+        if self.is_rolling_back() { &[] } else { emptied }
+    }
+
+    /// Takes back the state that `hand_over` has borrowed.
+    fn end_hand_over(&mut self, hand_over: HandOver<'_>, has_claimed_all: bool) {
+        let (early_lock, rejections) = hand_over.finish();
+        self.turns.record_hand_over(has_claimed_all);
+        self.early_lock = early_lock;
+        self.problems.rejections.extend(rejections);
+    }
+}
+
+// JOINED claim_checks:
+// Decides which emptied slots the target of a classic (key-by-key) migration may *claim*, that is, assign to itself
+// with `SETSLOT NODE`.
+//
+// If two nodes claim one slot, the higher config epoch wins, and the loser deletes its keys. A slot that must wait
+// gets a reason in [`Rejections`], and is considered again after the next reading (*probe*) of both nodes.
+
+/// The checks for one probe. The keys move from `source` to `target`.
+///
+/// [`Mode::Reverse`] is the rollback of slots that have already changed their owner. If the action was to move them
+/// from A to B, `source` is then B and `target` is A.
+pub(super) struct ClaimChecks<'a> {
+    pub(super) context: Context<'a>,
+    pub(super) source: &'a NodeProbe,
+    pub(super) target: &'a NodeProbe,
+    pub(super) mode: Mode,
+}
+
+impl ClaimChecks<'_> {
+    /// Returns those of `slots` that the target may claim now.
+    pub(super) fn select(&self, mut slots: Vec<Slot>, rejections: &mut Rejections) -> Vec<Slot> {
+        if let Some(reason) = self.find_epoch_risk() {
+            return rejections.postpone(&slots, &reason);
+        }
+        if self.mode == Mode::Reverse
+            && let Some(reason) = self.find_opposite_move()
+        {
+            return rejections.postpone(&slots, &reason);
+        }
+        if let Some(reason) = self.find_demotion_risk(slots.len())
+            && let Some(last) = slots.pop()
+        {
+            rejections.insert(last, reason);
+        }
+        // A primary that loses all its slots at once to an empty node becomes that node's replica, regardless of
+        // `cluster-allow-replica-migration`. An empty target therefore claims one slot first, and the others after the
+        // next probe.
+        if !self.target.has_slots() {
+            slots.truncate(1);
+        }
+        slots
+    }
+
+    /// Returns why the target's claim might not have a higher config epoch than the source's.
+    ///
+    /// A claim raises the target's epoch above those that it knows. If the source is at 9 and the target knows only of
+    /// 7, it claims with 8, and delayed gossip from the source makes it delete the keys. The target must not be
+    /// partitioned either, because its replica could be promoted with an equal epoch.
+    fn find_epoch_risk(&self) -> Option<Reason> {
+        let Self { source, target, .. } = *self;
+        if let Some(reason) = target.partition_reason() {
+            return Some(reason.into());
+        }
+        if !target.would_win_against(source) {
+            return Some(format!("{} has not learned the config epoch of {} yet", target.node, source.node).into());
+        }
+        None
+    }
+
+    /// Returns a reason if another action moves slots into the source or out of the target. A rollback must then wait.
+    ///
+    /// Claiming a slot raises the node's config epoch, which applies to every slot that the node thinks it owns.
+    /// Suppose that A takes slot 1 back, while another action has just given its slot 2 to C. If A has not heard of
+    /// that yet, it wins slot 2 back too, and C deletes the keys. Plans never make a node import and export at the same
+    /// time, but a rollback can.
+    fn find_opposite_move(&self) -> Option<Reason> {
+        let Self { source, target, .. } = *self;
+        let Context { migrations, job, from, .. } = self.context;
+        let describe = |probe: &NodeProbe, slot: Slot| {
+            let message = format!("{} has slot {slot} open in the opposite direction", probe.node);
+            Reason::new(message, hints::for_open_slot(job, slot))
+        };
+        let is_of_other_action = |open: &Open| !job.action.kind.affects_slot(open.slot);
+        // In a rollback, `from` is the shard of `target`. An action that moves slots away from it counts even while it
+        // has none open.
+        let is_target_exporting = migrations.is_exporting(job, &from.id);
+        if let Some(open) = source.open_slots().find(|open| is_import(open) && is_of_other_action(open)) {
+            return Some(describe(source, open.slot));
+        }
+        if let Some(open) = target.open_slots().find(|open| !is_import(open) && is_of_other_action(open)) {
+            return Some(describe(target, open.slot));
+        }
+        is_target_exporting.then(|| format!("another action is moving slots away from {}", target.node).into())
+    }
+
+    /// Returns a reason if the source imports a slot, and could have none of its own after it gives up `leaving_count`.
+    ///
+    /// A primary without slots becomes a replica (`cluster-allow-replica-migration`) and discards imported keys.
+    /// Waiting whenever the source imports would deadlock two nodes that import from each other.
+    fn find_demotion_risk(&self, leaving_count: usize) -> Option<Reason> {
+        let Self { context, source, .. } = *self;
+        let imported = source.open_slots().find(|open| is_import(open))?.slot;
+        if source.slot_count() > leaving_count + self.max_slots_taken_by_others() {
+            return None;
+        }
+        let message =
+            format!("{} has slot {imported} open and would become a replica if it lost its last slot", source.node);
+        Some(Reason::new(message, hints::for_open_slot(context.job, imported)))
+    }
+
+    /// Returns the most slots that the rollbacks of other actions can take from the source at the same time.
+    fn max_slots_taken_by_others(&self) -> usize {
+        if self.mode != Mode::Reverse {
+            return 0;
+        }
+        let limits = &self.context.job.limits;
+        let actions_per_node = limits.moves_per_source.saturating_add(limits.moves_per_target);
+        actions_per_node.saturating_mul(limits.slots_per_move) as usize
+    }
+
+    /// Resolves the slots that both nodes claim, as can happen after a failover. Returns whether it has changed
+    /// anything, in which case the probe is outdated.
+    ///
+    /// Unless the target's config epoch is higher, the source's claim would win through gossip, and the target would
+    /// delete the migrated keys. The target therefore gives the slots up with `CLUSTER DELSLOTS`, which keeps their
+    /// keys, and imports them again.
+    pub(super) async fn withdraw_losing_claims(
+        &self,
+        slots: &[Slot],
+        changes: &mut Changes,
+    ) -> Result<bool, NodeError> {
+        let Self { context, source, target, .. } = *self;
+        let contested: Vec<Slot> =
+            slots.iter().copied().filter(|slot| source.owns(*slot) && target.owns(*slot)).collect();
+        if contested.is_empty() || target.config_epoch() > source.config_epoch() {
+            return Ok(false);
+        }
+        // Note first that the slots may be left `IMPORTING`, even if the next call fails halfway.
+        changes.mark_opened(&contested);
+        withdraw_claim(context.pool, context.job, target, source, &contested).await?;
+        Ok(true)
+    }
+}
+
+const fn is_import(open: &Open) -> bool {
+    matches!(open.flag, Flag::Importing(_))
+}
+
+// JOINED early_lock:
+// Takes the target's claim lock before a probe, if the last claim waited too long for it.
+//
+// A target *claims* slots by making itself their owner. Several actions can move slots to one target, and its *claim
+// lock* lets only one of them claim at a time. A claim also needs a *probe*, a reading of both nodes, that is less
+// than a second old. An action that always probed first and then waited for the lock might never claim. After such a
+// wait, `hand_over` therefore requests the lock, and the migration loop takes it before its next probe.
+
+pub(super) type ClaimGuard = OwnedMutexGuard<Option<EpochWait>>;
+
+/// A claim lock that is taken before the probe instead of just before the claim.
+#[derive(Default)]
+pub(super) struct EarlyLock {
+    /// The lock for which the last claim waited until its probe was too old. The next probe is made under that lock.
+    requested: Option<Arc<ClaimLock>>,
+    /// That lock, from the probe until the claim.
+    guard: Option<ClaimGuard>,
+}
+
+impl EarlyLock {
+    /// Asks for the next probe to be made under `lock`.
+    fn request(&mut self, lock: Arc<ClaimLock>) {
+        self.requested = Some(lock);
+    }
+
+    pub(super) async fn lock_if_requested(&mut self) -> Option<ClaimGuard> {
+        let lock = self.requested.take()?;
+        Some(lock.lock_owned().await)
+    }
+
+    /// Keeps the guard under which the probe was made for the claim.
+    pub(super) fn hold(&mut self, guard: Option<ClaimGuard>) {
+        self.guard = guard;
+    }
+
+    /// Returns the guard if it belongs to `lock`. Releases the guard of any other lock.
+    fn take_guard(&mut self, lock: &Arc<ClaimLock>) -> Option<ClaimGuard> {
+        self.guard.take().filter(|guard| Arc::ptr_eq(OwnedMutexGuard::mutex(guard), lock))
+    }
+
+    pub(super) fn release(&mut self) {
+        self.guard = None;
     }
 }

@@ -11,24 +11,13 @@
 //! stall: the action fails, waits for another attempt, or is *rolled back*, which returns its slots to the source.
 
 mod advance;
-mod changes;
-mod claim_checks;
-mod context;
-mod decide;
 mod drive;
-mod early_lock;
 mod hand_over;
-mod hand_over_turn;
 mod import;
 mod losses;
-mod move_keys;
 mod observe;
 mod problems;
 mod rollback;
-mod send;
-mod step_history;
-mod stop;
-mod stray_keys;
 mod turns;
 
 use std::sync::Arc;
@@ -36,20 +25,22 @@ use std::sync::Arc;
 use slotkeeper_core::domain::{Ack, Remedy, Slot, SlotSet, TopologyShard};
 use tracing::debug;
 
-use self::changes::Changes;
-use self::context::Context;
-use self::early_lock::EarlyLock;
+use self::advance::KeyMover;
+use self::hand_over::EarlyLock;
 use self::import::Importer;
-use self::move_keys::KeyMover;
+use self::losses::Changes;
 use self::observe::{KeyCopies, Observer};
 use self::problems::Problems;
 pub(in crate::redis) use self::rollback::check_returned;
 use self::turns::Turns;
 use super::loss_check::LossCheck;
 use super::replica_migration::Suspensions;
+use crate::redis::confirm::Replicas;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
+use crate::redis::keys::in_doubt;
 use crate::redis::migration_state::MigrationState;
+use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::throttle::ByteRateLimiter;
 use crate::{DriverError, Job, Reason};
 
@@ -262,5 +253,47 @@ impl<'a> ClassicMigration<'a> {
             ));
         }
         DriverError::Failed(reason)
+    }
+}
+
+// JOINED context:
+// What all steps of a classic (key-by-key) migration share: the connections, the action and its two shards.
+//
+// The migration loop in the parent module creates one [`Context`] for each attempt, and each step keeps a copy. A
+// `NodeProbe` is a fresh reading of one node.
+
+/// The action, its two shards, and the driver's state.
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    pool: &'a Arc<ConnectionPool>,
+    /// The state that this action shares with the others that run at the same time.
+    migrations: &'a MigrationState,
+    job: &'a Job,
+    from: &'a TopologyShard,
+    to: &'a TopologyShard,
+    /// What is known about the action's keys, to detect their loss.
+    loss_check: &'a LossCheck,
+}
+
+impl Context<'_> {
+    /// Waits until the replicas of `primary` have everything that it has received.
+    ///
+    /// The keys that this action has sent to `primary` then no longer count as at risk in a failover, and the *window*,
+    /// which limits the unreplicated keys of all actions on that node, has room again.
+    async fn confirm_keys(&self, primary: &NodeProbe) -> Result<(), NodeError> {
+        let replicas = Replicas::of(self.pool, self.job, primary);
+        if !replicas.is_empty() {
+            let confirmed = self.migrations.window(&primary.id).confirm(&replicas).await?;
+            self.loss_check.transit.confirm(self.job, primary, &confirmed);
+        }
+        Ok(())
+    }
+
+    /// Removes the stale copies that a `MIGRATE` with an unknown outcome may have left in `slots` on the target.
+    ///
+    /// It recognizes such a slot by a `MIGRATING` flag that names a third node. Call it before the source's flag is set
+    /// or cleared.
+    async fn resolve_in_doubt(&self, source: &NodeProbe, target: &NodeProbe, slots: &[Slot]) -> Result<(), NodeError> {
+        in_doubt::resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, source, target, slots).await
     }
 }

@@ -9,11 +9,10 @@ use std::collections::BTreeSet;
 use slotkeeper_cluster_nodes::Flag;
 use slotkeeper_core::domain::{NodeId, Slot};
 
-use super::changes::Changes;
-use super::context::Context;
+use super::import::find_stray_keys;
+use super::losses::{self, Changes};
 use super::problems::Problems;
-use super::stray_keys::find_stray_keys;
-use super::{Destination, losses};
+use super::{Context, Destination};
 use crate::redis::keys::in_doubt;
 use crate::redis::keys::newer_copies::NewerCopies;
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};

@@ -15,9 +15,9 @@
 use slotkeeper_cluster_nodes::Flag;
 use slotkeeper_core::domain::{Slot, TopologyShard};
 
-use super::context::Context;
+use super::Context;
+use super::advance::{SetSlotStep, set_slots};
 use super::problems::Rejections;
-use super::send::{SetSlotStep, set_slots};
 use crate::Job;
 use crate::redis::actions::loss_check::LossCheck;
 use crate::redis::actions::{redirects, veto};

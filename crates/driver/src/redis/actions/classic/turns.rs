@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use slotkeeper_core::domain::Slot;
 
-use super::context::Context;
-use super::decide::StepGroups;
+use super::Context;
+use super::drive::StepGroups;
 use super::observe::ProbePair;
 use crate::Reason;
 use crate::redis::keys::listing::{BYTES_MAX, Listings, find_big_key, key_size_limit, list_keys};

@@ -118,7 +118,7 @@ impl Move {
     }
 
     /// Migrates one key. Overwrites a different value on the receiver only if the sender's copy is known to be newer.
-    pub(super) fn migrate(state: &mut State, node: Id, peer: Id, dies: bool) {
+    fn migrate(state: &mut State, node: Id, peer: Id, dies: bool) {
         let can_send = state.servers[node].flag.is_some() || state.servers[node].owns(node);
         let Some(key) = (0..KEYS).find(|&key| state.servers[node].values[key].is_some()) else { return };
         let receives = state.servers[peer].accepts_asking(peer)

@@ -5,8 +5,8 @@
 
 use std::ops::RangeInclusive;
 
+use super::Random;
 use super::candidate::{Candidate, Change};
-use super::random::Random;
 
 /// How many random slots [`find_moved_partner`] examines.
 const PARTNERS_TRIED: usize = 4;

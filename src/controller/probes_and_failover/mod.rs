@@ -1,0 +1,163 @@
+//! Checks the health of cache servers and workers, and takes the dead ones out of service.
+//!
+//! Unlike Redis Cluster, such servers have no failover of their own, so the Raft leader performs it. The executor runs
+//! one [`HealthChecker`] per cluster while this member leads. Each round has these steps:
+//!
+//! 1. Complete the promotions of Redis caches (`promotion`).
+//! 2. Send one small request to every node (`probe`).
+//! 3. Commit the changes of health that consecutive probes show (`tracker`).
+//! 4. Propose a plan that takes dead primaries out of service, or that brings recovered ones back (`failover`).
+//! 5. Record which memcached servers have restarted.
+//! 6. End the overlaps of previous owners that have failed (`previous_owners`).
+
+mod failover;
+mod new_servers;
+mod previous_owners;
+pub(super) mod probe;
+mod promotion;
+mod tracker;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use slotkeeper_core::domain::{Address, ClusterName, Instant as WallTime, Node, NodeId, ShardId};
+use slotkeeper_driver::health::{ProbeError, Prober};
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+pub use self::previous_owners::STALL_MS_MAX;
+use self::tracker::HealthTracker;
+use super::{Caller, ControlError, Controller, Op};
+
+/// Maximum number of concurrent probes per cluster. Also the maximum number of status changes in one log entry.
+const BATCH_SIZE: usize = 256;
+
+/// A node with the result of its probe.
+type ProbedNode = (Node, Result<(), ProbeError>);
+
+/// Probes the nodes of one cluster and fails over the unhealthy ones. Runs on the leader for one Raft term.
+pub struct HealthChecker {
+    controller: Controller,
+    prober: Arc<dyn Prober>,
+    cluster: ClusterName,
+    term: u64,
+    tracker: HealthTracker,
+    /// Unhealthy nodes for which this leader has proposed a failover. If that plan needs a person's approval, it is
+    /// proposed only once per outage.
+    proposed_failovers: BTreeSet<NodeId>,
+    /// The previous owners of the present overlaps, each with a time before the start of its overlap.
+    previous_owners: BTreeMap<ShardId, WallTime>,
+    /// When this leader last updated `previous_owners`, or 0 before its first round.
+    overlaps_listed_at: WallTime,
+}
+
+impl HealthChecker {
+    /// Creates a checker that commits only in `term`.
+    #[must_use]
+    pub fn new(controller: Controller, prober: Arc<dyn Prober>, cluster: ClusterName, term: u64) -> Self {
+        Self {
+            controller,
+            prober,
+            cluster,
+            term,
+            tracker: HealthTracker::default(),
+            proposed_failovers: BTreeSet::new(),
+            previous_owners: BTreeMap::new(),
+            overlaps_listed_at: WallTime(0),
+        }
+    }
+
+    /// Probes the nodes until the cluster is deleted or the future is dropped.
+    pub async fn run(mut self) {
+        let started = Instant::now();
+        let mut last_error = None;
+        while let Ok(cluster) = self.controller.cluster(&self.cluster) {
+            let next_round = Instant::now() + Duration::from_millis(cluster.policy.health.interval_ms);
+            // Complete promotions first, or the probes would report their new primaries as read-only.
+            // An error means that the cluster is gone or that the leadership could not be confirmed. The next round
+            // tries again.
+            let replication_errors = Box::pin(self.redirect_replicas()).await.unwrap_or_default();
+            let results = Box::pin(self.probe_nodes(&cluster, replication_errors)).await;
+            let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let passed = list_passed(&results).cloned().collect();
+            let round_outcome = Box::pin(self.handle_round(results, now_ms)).await;
+            let restarts_outcome = Box::pin(self.notice_restarts(passed)).await;
+            let overlaps_outcome = Box::pin(self.check_previous_owners()).await;
+
+            // An error that repeats in every round is logged only once.
+            let error = round_outcome.and(restarts_outcome).and(overlaps_outcome).err().map(|error| error.to_string());
+            if let Some(message) = &error
+                && error != last_error
+            {
+                warn!(cluster = %self.cluster, error = message, "could not apply health check results; retrying");
+            }
+            last_error = error;
+            Box::pin(self.complete_promotions_until(next_round, cluster.version())).await;
+        }
+    }
+
+    /// Commits the changes of health that one round of probes shows, and then proposes a failover or a return if one is
+    /// due. `now_ms` is the time since this checker started.
+    pub(super) async fn handle_round(&mut self, results: Vec<ProbedNode>, now_ms: u64) -> Result<(), ControlError> {
+        let before = self.controller.cluster(&self.cluster)?;
+        let reports = self.tracker.record(&before, results, now_ms);
+        for reports in reports.chunks(BATCH_SIZE) {
+            let op = Op::ReportHealth { cluster: self.cluster.clone(), reports: reports.to_vec() };
+            self.submit(&Caller::system("health-check"), op).await?;
+            for report in reports {
+                let cluster = &self.cluster;
+                let node = &report.node;
+                let address = &report.address;
+                if let Some(error) = &report.error {
+                    warn!(%cluster, %node, %address, status = report.status.as_str(), error, "health check failed");
+                } else {
+                    info!(%cluster, %node, %address, "node is {}", report.status.as_str());
+                }
+            }
+        }
+        self.eject_or_readmit().await
+    }
+
+    /// Records the run ID, which identifies the process, of the memcached servers of shards with replicas. A restart
+    /// empties a server, and can be too quick for a probe to fail. `nodes` have just passed their probes.
+    async fn notice_restarts(&self, mut nodes: Vec<Node>) -> Result<(), ControlError> {
+        let cluster = self.controller.cluster(&self.cluster)?;
+        // memcached has no replication, so the leader itself copies a shard's values to a replica that has restarted
+        // (`fills_replicas`). Other clusters need no run IDs.
+        if !cluster.fills_replicas() {
+            return Ok(());
+        }
+        nodes.retain(|node| cluster.shard_of(&node.id).is_some_and(|shard| !shard.value.replicas.is_empty()));
+        let mut reads = Vec::new();
+        for node in nodes {
+            let policy = &cluster.policy.health;
+            reads.push(async move { (self.prober.read_run_id(policy, &node).await, node) });
+        }
+        let results: Vec<_> = stream::iter(reads).buffer_unordered(BATCH_SIZE).collect().await;
+        let mut run_ids = Vec::new();
+        for (run_id, node) in results {
+            let known = cluster.run_id(&node.id);
+            let Some(run_id) = run_id.filter(|run_id| known != Some(run_id)) else { continue };
+            if known.is_some() {
+                info!(cluster = %self.cluster, address = %node, "node has restarted");
+            }
+            run_ids.push((Address::from(&node), run_id));
+        }
+        if run_ids.is_empty() {
+            return Ok(());
+        }
+        self.submit(&Caller::system("health-check"), Op::ReportRunIds { cluster: self.cluster.clone(), run_ids }).await
+    }
+
+    /// Commits `op`, unless this checker's term has ended.
+    async fn submit(&self, caller: &Caller, op: Op) -> Result<(), ControlError> {
+        let op = Op::InTerm { term: self.term, what: Box::new(op) };
+        self.controller.submit_in(self.term, caller, op).await.map(drop)
+    }
+}
+
+fn list_passed(results: &[ProbedNode]) -> impl Iterator<Item = &Node> {
+    results.iter().filter(|(_, result)| result.is_ok()).map(|(node, _)| node)
+}

@@ -1,0 +1,237 @@
+//! Updates the Raft state when the leader has finished copying values between the servers of a cache.
+//!
+//! In a cache, a slot changes its owner at once, without its values. For a limited time, the *overlap*, a client that
+//! misses on the new owner also tries the previous one. The leader copies values in two cases:
+//!
+//! - A *value move* brings over the values of moved slots that clients have not fetched. Until it ends, the slots are
+//!   in `unmoved_values` of the *rollout*, the running plan, and their overlap goes on. The leader then submits
+//!   `Op::EndValueMove`, which calls `end_move`.
+//! - A *fill* copies the values of a memcached primary to a replica that lacks them. The leader then submits
+//!   `Op::EndFill`, which calls `end_fill`.
+//!
+//! An overlap is stored in one of two places. Normally, the plan's `MoveSlots` action stays unfinished (*in flight*)
+//! for as long as its overlap lasts. If the action must finish earlier, for example to let an urgent plan begin, the
+//! rest of its overlap is recorded in `cluster.ownership.overlaps`.
+
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{
+    ActionId, ActionKind, Address, FillState, HealthStatus, Moving, NodeId, NodeState, PlanId, Rejection, Shard,
+    ShardId, SlotRange, SlotSet, ranges_of,
+};
+
+use super::action_outcomes::promote;
+use super::active::{active_rollout, active_rollout_mut, end_when_idle};
+use super::nodes::set_node_state;
+use super::{Context, Outcome, actions};
+use crate::state::{AuditEvent, Cluster, Overlap};
+
+impl Cluster {
+    /// Whether the leader has yet to move the values of a slot in `range`.
+    #[must_use]
+    pub fn awaits_values(&self, range: SlotRange) -> bool {
+        let mut rollouts = self.list_rollouts().filter_map(|record| record.rollout.as_ref());
+        rollouts.any(|rollout| rollout.unmoved_values.overlaps(range))
+    }
+}
+
+/// Ends the value move for some slots of the plan `id`. The leader has copied all values of the `moved` slots, so their
+/// overlap ends now. It has given up on the `left` slots, so their overlap lasts for its full time, in which clients
+/// can still fetch the values. Slots that are not in `unmoved_values` are ignored.
+pub(super) fn end_move(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    moved: &SlotSet,
+    left: &SlotSet,
+) -> Result<Outcome, Rejection> {
+    let unmoved = &active_rollout(cluster, id, "record moved values")?.unmoved_values;
+    let moved: SlotSet = moved.iter().filter(|slot| unmoved.contains(*slot)).collect();
+    let left: SlotSet = left.iter().filter(|slot| unmoved.contains(*slot)).collect();
+    if moved.is_empty() && left.is_empty() {
+        return Ok(Outcome::default());
+    }
+    let mut audit = vec![AuditEvent::ValuesMoved { slots: moved.len(), left_slots: left.len() }];
+
+    // Finish the actions whose values have all arrived. Do that before their slots leave `unmoved_values`: `finish`
+    // ends an aborted rollout that has no work left, and the steps below need the rollout to be running.
+    let finished = list_actions_within(cluster, id, &moved);
+    if !finished.is_empty() {
+        audit.extend(actions::finish(cluster, context, id, &finished, None, &[])?.audit);
+    }
+    end_overlaps(cluster, &moved);
+
+    let last_overlap_end = cluster.ownership.overlaps.iter().map(|overlap| overlap.until).max();
+    let rollout = active_rollout_mut(cluster, id)?;
+    for slot in moved.iter().chain(left.iter()) {
+        rollout.unmoved_values.remove(slot);
+    }
+    // The rollout does not complete before `overlap_ends_at`. Some overlaps have just ended, so bring that forward to
+    // the end of the last remaining one. If none is left, `min` clears it, because `None` is less than any `Some`.
+    rollout.overlap_ends_at = rollout.overlap_ends_at.min(last_overlap_end);
+    // Complete a pause, an abort or a rollback that was waiting only for these slots.
+    Ok(end_when_idle(cluster, context, id, audit))
+}
+
+/// Returns the moves in flight that have no other slots than `slots`.
+fn list_actions_within(cluster: &Cluster, id: &PlanId, slots: &SlotSet) -> Vec<ActionId> {
+    let record = Arc::clone(&cluster.plans[id]);
+    let rollout = record.rollout.as_ref().expect("the caller has found the rollout");
+    let mut within = Vec::new();
+    for action in rollout.in_flight().filter_map(|action| record.plan.body.action(action)) {
+        let ActionKind::MoveSlots { ranges, .. } = &action.kind else { continue };
+        if ranges.iter().flat_map(|range| range.slots()).all(|slot| slots.contains(slot)) {
+            within.push(action.id);
+        }
+    }
+    within
+}
+
+/// Removes `slots` from the recorded overlaps. An overlap is split if only a part of its range is removed.
+fn end_overlaps(cluster: &mut Cluster, slots: &SlotSet) {
+    let mut remaining = Vec::new();
+    for Overlap { moving, until } in &cluster.ownership.overlaps {
+        for range in ranges_of(moving.range.slots().filter(|slot| !slots.contains(*slot))) {
+            remaining.push(Overlap { moving: Moving { range, ..moving.clone() }, until: *until });
+        }
+    }
+    cluster.ownership.overlaps = remaining;
+}
+
+/// Ends the overlaps whose previous owner is `shard`. The values that are still there are lost.
+pub(super) fn give_up_previous_owner(cluster: &mut Cluster, shard: &ShardId) -> Outcome {
+    let slots = cluster.end_overlaps_with(shard);
+    if slots == 0 {
+        return Outcome::default();
+    }
+    Outcome { audit: vec![AuditEvent::OverlapEnded { slots }], ..Outcome::default() }
+}
+
+/// Records whether a fill has copied all values to the replica `node`.
+///
+/// `number` is the replica's *ownership number* during the fill. Clients put that number into their keys, and it
+/// changes when the replica has missed writes or restarted. The values of a fill with an old number are then
+/// unreadable, so its result is ignored.
+pub(super) fn end_fill(cluster: &mut Cluster, node: &NodeId, number: u64, is_complete: bool) -> Outcome {
+    if cluster.find_fill(node) != Some(number) {
+        return Outcome::default();
+    }
+    let state = if is_complete { FillState::Complete } else { FillState::Partial };
+    cluster.ownership.set_fill_state(node, state);
+    Outcome { audit: vec![AuditEvent::ReplicaFilled { node: node.clone(), is_complete }], ..Outcome::default() }
+}
+
+// JOINED restarts:
+// Handles restarts of the memcached servers of a shard with replicas. See decision 0020.
+//
+// memcached does not replicate, so clients write to every node of a shard. A change of roles thus needs no command to
+// a server, and loses nothing. A replica that lacks values is *filled*: the Raft leader copies them from the primary.
+//
+// A server that restarts is healthy again at once, but empty. The leader's health checks therefore read a *run ID*,
+// which identifies the server's process, and report it with `Op::ReportRunIds`. If it has changed:
+//
+// - A replica is filled again.
+// - A primary gives its role to a replica that still has the values.
+//
+// The file also returns replicas to service that were marked as *lost* (dead) and reply again. Such a replica has
+// missed writes. It gets a new *ownership number*, a prefix that clients put on each key, so its old values are never
+// read.
+//
+// A node is *drained* if it is lost or being taken out of service, and *reserved* if it may be stopped for
+// maintenance.
+
+impl Cluster {
+    /// Returns the process that last replied for `node`. Only a memcached server has one on record.
+    #[must_use]
+    pub fn run_id(&self, node: &NodeId) -> Option<&str> {
+        self.health.get(node)?.run_id.as_deref()
+    }
+
+    /// Returns the lost replicas that are healthy again, and can return to service at once. The list is empty if the
+    /// leader fills no replicas in this cluster, as with Redis servers.
+    #[must_use]
+    pub fn list_recovered_replicas(&self) -> Vec<NodeId> {
+        let mut recovered = Vec::new();
+        if !self.fills_replicas() {
+            return recovered;
+        }
+        for (id, health) in &self.health {
+            let shard = &self.shard_of(id).expect("every node is in a shard").value;
+            // `ejected` means that an automatic failover, and not an operator, has marked the node as lost.
+            let has_recovered = health.ejected && health.status == HealthStatus::Healthy && health.run_id.is_some();
+            // The replica needs a primary in service, from which it is filled. It also waits while the running plan has
+            // changed a node of this shard, because a rollback of that plan restores the earlier node states.
+            if has_recovered && !self.is_drained(&shard.primary) && !self.changes_nodes_of(shard) {
+                recovered.push(id.clone());
+            }
+        }
+        recovered
+    }
+
+    /// Returns a replica that has all values of `shard`, and that can serve them now. Prefers one that is not drained.
+    #[must_use]
+    pub fn find_full_replica<'a>(&self, shard: &'a Shard) -> Option<&'a NodeId> {
+        let is_ready = |id: &&NodeId| {
+            self.has_all_values(id) && self.health_status(id) == HealthStatus::Healthy && !self.is_reserved(id)
+        };
+        shard.replicas.iter().filter(is_ready).min_by_key(|id| self.is_drained(id))
+    }
+}
+
+/// Records the run IDs of the servers, and replaces each primary that has restarted. `Cluster::update_ownership` later
+/// sees the changed run ID of a replica, and has it filled again.
+pub(super) fn report_run_ids(cluster: &mut Cluster, context: &Context<'_>, run_ids: &[(Address, String)]) -> Outcome {
+    let mut audit = Vec::new();
+    let mut restarted = Vec::new();
+    for (address, run_id) in run_ids {
+        let Some(node) = cluster.find_at(address).cloned() else { continue };
+        // A node gets its health record with its first reported status. Until then, its run ID is not stored.
+        let Some(health) = cluster.health.get_mut(&node) else { continue };
+        match health.run_id.replace(run_id.clone()) {
+            None => audit.push(AuditEvent::RunIdRecorded { node }),
+            Some(earlier) if earlier != *run_id => {
+                audit.push(AuditEvent::NodeRestarted { node: node.clone() });
+                restarted.push(node);
+            }
+            Some(_) => {}
+        }
+    }
+    // A client does not ask the replicas after a miss on the primary, so an empty primary would hide their values.
+    for node in &restarted {
+        let mut shard = cluster.shard_of(node).expect("every node is in a shard").value.clone();
+        if shard.primary != *node {
+            continue;
+        }
+        // A replica that has restarted too is as empty as the primary.
+        shard.replicas.retain(|replica| !restarted.contains(replica));
+        if let Some(successor) = find_successor(cluster, &shard) {
+            promote(cluster, &shard.id, node, successor, Some(context.now));
+            let (from, to) = (node.clone(), successor.clone());
+            audit.push(AuditEvent::FailoverObserved { shard: shard.id.clone(), from, to });
+        }
+    }
+    Outcome { audit, ..Outcome::default() }
+}
+
+/// Chooses the replica of `shard` that takes over from its empty primary.
+fn find_successor<'a>(cluster: &Cluster, shard: &'a Shard) -> Option<&'a NodeId> {
+    if let Some(full) = cluster.find_full_replica(shard) {
+        return Some(full);
+    }
+    // No replica is known to be complete, but any to which clients write has more values than the empty primary.
+    // `fill_state` is `Some` for exactly those.
+    let is_written = |id: &&NodeId| cluster.fill_state(id).is_some() && !cluster.is_reserved(id);
+    // Prefer a replica whose fill has ended, for which `find_fill` returns `None`, the lowest key. For the others it
+    // returns the ownership number. Those numbers only rise, so the lowest belongs to the fill that began first.
+    shard.replicas.iter().filter(is_written).min_by_key(|id| cluster.find_fill(id))
+}
+
+/// Returns the nodes of [`Cluster::list_recovered_replicas`] to service.
+pub(super) fn return_replicas(cluster: &mut Cluster) -> Outcome {
+    let mut audit = Vec::new();
+    for node in cluster.list_recovered_replicas() {
+        set_node_state(cluster, &node, NodeState::Active);
+        audit.push(AuditEvent::NodeRecovered { node });
+    }
+    Outcome { audit, ..Outcome::default() }
+}
