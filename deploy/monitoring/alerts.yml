@@ -12,6 +12,17 @@ groups:
           summary: "Prometheus cannot scrape {{ $labels.instance }}"
           runbook: docs/troubleshooting.md#a-member-is-down
 
+      # A target that has left service discovery has no `up` series, so the rule remembers each group for a day.
+      - alert: SlotkeeperGroupDown
+        expr: |
+          max without (instance, pod) (max_over_time(up{job=~".*slotkeeper.*"}[1d]))
+          unless max without (instance, pod) (up{job=~".*slotkeeper.*"}) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus cannot scrape any member of {{ $labels.job }}"
+          runbook: docs/troubleshooting.md#the-group-is-down
+
       - alert: SlotkeeperNoLeader
         expr: slotkeeper_raft_has_leader == 0
         for: 1m

@@ -17,6 +17,61 @@ tests:
               summary: Prometheus cannot scrape a
               runbook: docs/troubleshooting.md#a-member-is-down
 
+  # One group stops and later returns with one member. Another keeps one member, and a third has never answered.
+  - interval: 1m
+    input_series:
+      - series: up{job="slotkeeper",instance="a"}
+        values: 1 1 0x7 1x4
+      - series: up{job="slotkeeper",instance="b"}
+        values: 1 1 0x12
+      - series: up{job="slotkeeper-eu",instance="c"}
+        values: 0x14
+      - series: up{job="slotkeeper-eu",instance="d"}
+        values: 1x14
+      - series: up{job="slotkeeper-new",instance="e"}
+        values: _x3 0x11
+      - series: up{job="redis",instance="f"}
+        values: 0x14
+    alert_rule_test:
+      - {alertname: SlotkeeperGroupDown, eval_time: 3m, exp_alerts: []}
+      - alertname: SlotkeeperGroupDown
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: slotkeeper}
+            exp_annotations:
+              summary: Prometheus cannot scrape any member of slotkeeper
+              runbook: docs/troubleshooting.md#the-group-is-down
+      - alertname: SlotkeeperGroupDown
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: slotkeeper-new}
+            exp_annotations:
+              summary: Prometheus cannot scrape any member of slotkeeper-new
+              runbook: docs/troubleshooting.md#the-group-is-down
+
+  # All pods of one namespace leave service discovery. In another, a pod with a new address replaces the old one.
+  - interval: 1m
+    input_series:
+      - series: up{job="slotkeeper",namespace="gone",pod="slotkeeper-0",instance="a"}
+        values: 1 1 stale
+      - series: up{job="slotkeeper",namespace="gone",pod="slotkeeper-1",instance="b"}
+        values: 1 1 stale
+      - series: up{job="slotkeeper",namespace="moved",pod="slotkeeper-0",instance="c"}
+        values: 1 1 stale
+      - series: up{job="slotkeeper",namespace="moved",pod="slotkeeper-0",instance="d"}
+        values: _x3 1x1500
+    alert_rule_test:
+      - {alertname: SlotkeeperGroupDown, eval_time: 3m, exp_alerts: []}
+      - alertname: SlotkeeperGroupDown
+        eval_time: 4m
+        exp_alerts: &gone
+          - exp_labels: {severity: critical, job: slotkeeper, namespace: gone}
+            exp_annotations:
+              summary: Prometheus cannot scrape any member of slotkeeper
+              runbook: docs/troubleshooting.md#the-group-is-down
+      - {alertname: SlotkeeperGroupDown, eval_time: 23h, exp_alerts: *gone}
+      - {alertname: SlotkeeperGroupDown, eval_time: 25h, exp_alerts: []}
+
   - interval: 1m
     input_series:
       - series: slotkeeper_raft_has_leader{job="slotkeeper",instance="a"}
