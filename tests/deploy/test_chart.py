@@ -46,6 +46,10 @@ class Chart(unittest.TestCase):
         path = f"/api/v1/namespaces/{self.kubelet.namespace}/pods/{pod}/eviction?dryRun=All"
         return self.sh(f"echo '{body}' | kubectl create --raw '{path}' -f -")
 
+    def key_description(self, secret):
+        certificate = self.kubelet.secret(secret)["tls.crt"].decode()
+        return run("openssl", "x509", "-noout", "-text", input=certificate)
+
     def test_group_survives_upgrades_and_member_changes(self):
         self.use_namespace("slotkeeper")
         self.sh(guide_commands("kubernetes.md", "Install the chart"))
@@ -54,6 +58,8 @@ class Chart(unittest.TestCase):
         self.env["SLOTKEEPER_TOKEN"] = token
         self.assertEqual(self.voters(), [1, 2, 3])
         self.sh("slotkeeper cluster create kept --driver cache")
+        for secret in ("api-ca", "api-tls", "peer-ca", "peer-tls"):
+            self.assertIn("NIST CURVE: P-256", self.key_description(f"slotkeeper-{secret}"))
 
         # An upgrade renews the certificates without a restart.
         pods, certificate = self.kubelet.pods().keys(), ssl.get_server_certificate(("127.0.1.1", 7373))
@@ -138,6 +144,31 @@ class Chart(unittest.TestCase):
         for kind in ("livenessProbe", "readinessProbe"):
             self.assertTrue(probe(self.kubelet.pods()[first], kind), kind)
         self.assertEqual(self.sh(topology), "200")
+
+    def test_network_policy_opens_the_peer_port_only_to_the_group(self):
+        # No network plugin enforces the policy here, so the API server evaluates its selectors.
+        self.use_namespace("policy")
+        self.sh(f"helm install slotkeeper {CHART} --wait --set image.repository=$IMAGE")
+        self.assertEqual(self.sh("kubectl get networkpolicies -o name"), "")
+        self.upgrade("--set networkPolicy.enabled=true")
+        self.kubelet.stop()
+        self.sh(f"helm install other {CHART} --set image.repository=$IMAGE")
+        eventually(lambda: len(self.kubelet.pods()) == 6)
+
+        def select(selector):
+            labels = ",".join(map("=".join, selector["matchLabels"].items()))
+            return self.sh(f"kubectl get pods -o name -l '{labels}'").split()
+
+        group = [f"pod/slotkeeper-{n}" for n in range(3)]
+        policy = json.loads(self.sh("kubectl get networkpolicy slotkeeper -o json"))["spec"]
+        self.assertEqual(select(policy["podSelector"]), group)
+        self.assertEqual(policy["policyTypes"], ["Ingress"])
+        api, peer = policy["ingress"]
+        self.assertEqual(api, {"ports": [{"port": 7373, "protocol": "TCP"}]})
+        self.assertEqual(peer["ports"], [{"port": 7474, "protocol": "TCP"}])
+        (source,) = peer["from"]
+        self.assertEqual(list(source), ["podSelector"])
+        self.assertEqual(select(source["podSelector"]), group)
 
     def test_values_are_validated(self):
         run("helm", "lint", "--strict", CHART, "--set", "image.repository=a,serviceMonitor.tokenSecret=b")

@@ -48,6 +48,10 @@ service:
   type: ClusterIP
   annotations: {}
 
+networkPolicy:
+  # Opens the peer port only to the group's pods, and the API port to everyone, even if another policy restricts it.
+  enabled: false
+
 persistence:
   size: 8Gi
   # Empty selects the default class. Every write waits for the disk, so use SSDs.

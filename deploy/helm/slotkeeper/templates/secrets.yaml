@@ -24,9 +24,11 @@ data:
 {{- with (lookup "v1" "Secret" $namespace $caName).data }}
 {{- $ca = buildCustomCert (get . "tls.crt") (get . "tls.key") }}
 {{- else }}
-{{- $ca = genCA $caName 3650 }}
+{{- $ca = genCAWithKey $caName 3650 (genPrivateKey "ecdsa") }}
 {{- end }}
-{{- $certificate := genSignedCert $name nil $hosts (int $.Values.tls.validityDays) $ca }}
+{{- /* "ecdsa" means P-256. With Helm's default, RSA, each handshake costs a member much more CPU time. */}}
+{{- $key := genPrivateKey "ecdsa" }}
+{{- $certificate := genSignedCertWithKey $name nil $hosts (int $.Values.tls.validityDays) $ca $key }}
 ---
 apiVersion: v1
 kind: Secret
