@@ -35,13 +35,17 @@ def run(*command, env=ENV, cwd=ROOT, input=""):
     return result.stdout
 
 
-def guide_commands(page, heading):
-    """Returns the shell blocks of the sections whose heading matches a regular expression."""
+def guide_blocks(page, heading, language="sh"):
+    """Returns the code blocks of the sections whose heading matches a regular expression."""
     sections = (ROOT / "docs/how-to" / page).read_text().split("\n## ")
     text = "".join(section for section in sections if re.match(heading, section))
-    blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
-    assert blocks, f"{page} has no commands under {heading}"
-    return "".join(blocks)
+    blocks = re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+    assert blocks, f"{page} has no {language} block under {heading}"
+    return blocks
+
+
+def guide_commands(page, heading):
+    return "".join(guide_blocks(page, heading))
 
 
 class Process(subprocess.Popen):

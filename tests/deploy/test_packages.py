@@ -6,9 +6,18 @@ import json
 import os
 import re
 import shutil
+import time
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 
-from support import BINARY, ROOT, TOOLS, Process, directory, eventually, guide_commands, run
+from support import BINARY, ROOT, TOOLS, Process, directory, eventually, guide_blocks, guide_commands, run
+
+CONFIG = "/etc/slotkeeper/slotkeeper.toml"
+
+
+def on_loopback(text):
+    """Replaces the addresses of the guides with those of the machines."""
+    return text.replace("10.0.0.", "127.0.3.").replace("10.0.4.", "127.0.4.")
 
 
 class Machine:
@@ -69,16 +78,19 @@ class Packages(unittest.TestCase):
         for host in hosts:
             eventually(lambda: "cluster_state:ok" in run("redis-cli", "-h", host, "cluster", "info"))
 
-    def test_installation_guide_creates_a_monitored_group(self):
+    def start_machines(self, count):
+        """Returns a workstation, and `count` servers to which it has SSH access."""
         workstation = Machine(self, "127.0.3.10", (ROOT / "target/dist").iterdir())
-        servers = [Machine(self, f"127.0.3.{n}") for n in (1, 2, 3)]
+        servers = [Machine(self, f"127.0.3.{n + 1}") for n in range(count)]
         key = workstation.sh("ssh-keygen -qN '' -t ed25519 -f ~/.ssh/id_ed25519; cat .ssh/*.pub")
         for server in servers:
             server.sh(f"mkdir .ssh; echo '{key}' > .ssh/authorized_keys")
+        return workstation, servers
 
+    def test_installation_guide_creates_a_monitored_group(self):
+        workstation, servers = self.start_machines(3)
         self.start_redis("127.0.4.12")
-        commands = guide_commands("install.md", r"\d\. ").replace("10.0.0.", "127.0.3.").replace("10.0.4.", "127.0.4.")
-        output = workstation.sh(commands)
+        output = workstation.sh(on_loopback(guide_commands("install.md", r"\d\. ")))
         (ROOT / "target/deploy-logs/install-guide.log").write_text(output)
 
         def cli(arguments):
@@ -124,6 +136,75 @@ class Packages(unittest.TestCase):
         server.sh("sudo dpkg -i slotkeeper.deb; sudo systemctl start slotkeeper; sudo apt-get purge -y slotkeeper")
         server.sh("sudo test -s /var/lib/slotkeeper/slotkeeper.member")
         eventually(lambda: count("ALERTS") > 0)
+
+    def test_backup_guide_restores_the_second_backup(self):
+        workstation, servers = self.start_machines(3)
+        self.start_redis("127.0.4.12")
+        workstation.sh(on_loopback(guide_commands("install.md", r"[1-3]\. ")))
+
+        def admin(script):
+            return workstation.sh(f"export SLOTKEEPER_CLIENT_CONFIG=group/client.toml\n{script}")
+
+        # The production checklist of SECURITY.md replaces the first token.
+        token = admin("slotkeeper token create alice --role admin").strip()
+        admin(f"slotkeeper token revoke first --yes; echo {token} > group/admin.token")
+        backup = guide_commands("back-up.md", "# Back up")
+        admin(backup)
+        admin("slotkeeper cluster create second-day --driver cache")
+        # The name of a backup has a resolution of one second.
+        time.sleep(1)
+        admin(backup)
+        newest = workstation.sh("ls -t *.snapshot").split()[0]
+
+        restore, check = map(on_loopback, guide_blocks("back-up.md", "Restore"))
+        restore = restore.replace("MILLISECONDS", run("date", "+%s000").strip())
+        for server in servers:
+            server.sh("sudo systemctl stop slotkeeper; sudo find /var/lib/slotkeeper -mindepth 1 -delete")
+        for n, server in enumerate(servers, 1):
+            workstation.sh(f"scp {newest} 127.0.3.{n}:backup.snapshot")
+            server.sh(restore.replace("--member-id 1", f"--member-id {n}"))
+            # The machines share one loopback interface, so only the first can listen on 127.0.0.1.
+            server.sh(f"sudo sed -i '/^listen/s/127.0.3/127.0.0/' {CONFIG}; sudo systemctl start slotkeeper")
+        servers[0].sh(f"(umask 077; echo {token} > alice.token)")
+        script = f"sudo bash -e <<'END'\n{check}\nslotkeeper cluster list\nEND"
+        self.assertIn("second-day", eventually(lambda: servers[0].sh(script), seconds=30))
+        with self.assertRaisesRegex(AssertionError, "unauthenticated"):
+            servers[0].sh(script.replace("alice.token", "/etc/slotkeeper/admin.token"))
+
+    def test_member_guide_replaces_all_members(self):
+        workstation, servers = self.start_machines(4)
+        workstation.sh(on_loopback(guide_commands("install.md", r"[12]\. ")))
+        register, start = map(on_loopback, guide_blocks("manage-members.md", "Add a member"))
+        join, endpoints = map(on_loopback, guide_blocks("manage-members.md", "Add a member", "toml"))
+
+        def admin(script):
+            return workstation.sh(f"export SLOTKEEPER_CLIENT_CONFIG=group/client.toml\n{script}")
+
+        def copy(files, target):
+            workstation.sh(f"scp {files} 127.0.3.4:")
+            servers[3].sh(f"sudo mkdir -p {target}; for f in {files}; do sudo cp $(basename $f) {target}; done")
+
+        workstation.sh("scp slotkeeper_*.deb 127.0.3.4:slotkeeper.deb")
+        servers[3].sh("sudo apt-get install -y ./slotkeeper.deb")
+        workstation.sh(on_loopback(guide_commands("tls.md", "Renew").replace("10.0.0.3", "10.0.0.3,10.0.0.4")))
+        copy("group/tls/{ca.pem,{server,peer}.{pem,key}}", "/etc/slotkeeper/tls")
+        config = servers[0].sh(f"sudo grep -vE '^(member_id|initial_)' {CONFIG}").replace("127.0.3.1", "127.0.3.4")
+        servers[3].sh(f"sudo tee {CONFIG} <<'END'\n{join}\n{config}END")
+        with ThreadPoolExecutor() as pool:
+            registration = pool.submit(admin, f"timeout 2m {register.strip()}")
+            eventually(lambda: workstation.sh("cat join.token"))
+            copy("join.token", "/etc/slotkeeper")
+            servers[3].sh(start)
+            registration.result()
+        workstation.sh(f"sed -i '/^endpoints/c {endpoints.strip()}' group/client.toml")
+
+        for member in (1, 2, 3):
+            admin(f"slotkeeper member remove {member} --yes")
+            eventually(lambda: servers[member - 1].service("ActiveState") == "failed")
+        # The member that `join` names is gone.
+        servers[3].sh("sudo systemctl restart slotkeeper")
+        member = json.loads(eventually(lambda: admin("slotkeeper member list -o jsonl")))
+        self.assertEqual((member["id"], member["role"]), (4, "voter"))
 
     def test_tarball_runs_a_single_controller(self):
         machine = Machine(self, "127.0.3.20", (ROOT / "target/dist").glob("*.tar.gz"))
