@@ -49,7 +49,7 @@ impl Capacity {
     ///
     /// # Errors
     /// Fails if `max_clients` does not fit.
-    pub fn claim(max_clients: Option<u32>) -> Result<Self, ConfigError> {
+    pub fn reserve(max_clients: Option<u32>) -> Result<Self, ConfigError> {
         raise_open_file_limit();
         let open_files = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
         let max_clients = max_clients.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn soft_limit_is_raised_to_hard_limit() {
-        Capacity::claim(None).unwrap();
+        Capacity::reserve(None).unwrap();
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
         assert_eq!(current, maximum);
     }

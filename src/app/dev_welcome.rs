@@ -1,8 +1,7 @@
 //! Prints the banner of `slotkeeper dev`, the controller for trying the product out, once its API is ready.
 //!
 //! The banner names the endpoint and the Redis nodes, and suggests the next commands to run. Those depend on what `dev`
-//! has set up for its cluster `default`: Redis servers of its own, a sample with an open plan, or an empty cluster. The
-//! cluster's *driver* says which kind of servers it is for.
+//! has set up for its cluster `default`: Redis servers of its own, a sample with an open plan, or an empty cluster.
 
 use std::io::Write as _;
 use std::net::SocketAddr;

@@ -1,5 +1,4 @@
-//! Reads the *failpoint* of a crash test: a named place in the Redis driver at which the process stops. Only a build
-//! with the feature `test-util` has one.
+//! Reads the failpoint at which a crash test stops the process. Only a build with the feature `test-util` has one.
 
 use slotkeeper_driver::redis::Failpoints;
 

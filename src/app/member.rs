@@ -1,11 +1,10 @@
 //! Starts a controller, runs it until a signal arrives, and shuts it down.
 //!
-//! A controller is one *member* of a Raft group, which may have no other member. It starts in this order:
+//! A controller starts in this order:
 //!
 //! 1. Load the settings and bind the ports, so that a mistake fails before the data directory is touched.
 //! 2. Join an existing group if `--join` asks for that, and open the Raft store.
-//! 3. Spawn the background tasks. They include the *executor*, which changes the managed clusters while this member is
-//!    the leader.
+//! 3. Spawn the background tasks, including the executor.
 //! 4. Serve the peer port, on which the members talk to each other, and the API port.
 //! 5. Let `bootstrap` prepare a new group.
 
@@ -64,7 +63,7 @@ pub(super) async fn run_controller(
     let prober = Arc::new(NetworkProber::new(redis.clone()));
     let pool = Arc::new(ConnectionPool::new(redis));
     // Raise the open file limit, and derive the limits on connections from it.
-    let capacity = Capacity::claim(config.max_clients).map_err(|error| OpenError::Config(error.to_string()))?;
+    let capacity = Capacity::reserve(config.max_clients).map_err(|error| OpenError::Config(error.to_string()))?;
     // Bind first so that a second process on the same ports fails before it opens the store.
     let (api_listener, peer_listener) = Listener::bind_all(&config, capacity, &runtimes.raft).await?;
     let address = api_listener.address;

@@ -1,9 +1,8 @@
 //! The commands for disaster recovery, which work on files while no controller is running.
 //!
-//! Controllers are the *members* of a Raft *group*. If a group has lost its quorum for good, the operator creates a new
-//! one: `snapshot restore` does that from a backup, and `force-new-group` from the data directory of a surviving
-//! member. `snapshot verify` checks a backup. This module defines and validates the arguments, and the `raft` module
-//! does the work.
+//! If a group has lost its quorum for good, the operator creates a new one: `snapshot restore` does that from a backup,
+//! and `force-new-group` from the data directory of a surviving member. `snapshot verify` checks a backup. This module
+//! defines and validates the arguments, and the `raft` module does the work.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -68,8 +67,7 @@ pub struct AuditArgs {
 }
 
 /// Maximum difference between `--at` and the current time. The effects of a wrong time cannot be undone: `--at` decides
-/// token expiry, and each cluster's new *generation*. That number rises with a restore, so that clients accept the
-/// restored slot map as newer than the one that they have.
+/// token expiry, and each cluster's new generation, which must rise so that clients accept the restored topology.
 const MAX_CLOCK_OFFSET_MS: u64 = 24 * 3600 * 1000;
 
 impl AuditArgs {

@@ -1,9 +1,8 @@
 //! The `[redis]` section of the configuration file: how the controller connects to Redis and Valkey servers.
 //!
 //! [`RedisTable`] is the section as written, with paths in place of secrets. [`RedisTable::load`] validates it, reads
-//! those files and returns the [`RedisSettings`] of the Redis driver, which is the code that talks to the servers. That
-//! happens at the start and on every reload. Each `[[redis.access]]` entry gives some of the servers other credentials
-//! and TLS settings.
+//! those files and returns the [`RedisSettings`] of the Redis driver. That happens at the start and on every reload.
+//! Each `[[redis.access]]` entry gives some of the servers other credentials and TLS settings.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

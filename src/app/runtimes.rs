@@ -3,8 +3,8 @@
 //! Raft and its listener for the other members share one dedicated thread, so heartbeats never queue behind client
 //! requests. In measurements, two Raft threads used 20% more CPU per write than one, because of cross-thread wakeups.
 //!
-//! The *executor* runs the approved plans, and its *drivers* send the commands to the managed servers. They run at a
-//! lower priority, so that they yield to the API and to Redis servers on the same host.
+//! The executor and its drivers run at a lower priority, so that they yield to the API and to Redis servers on the same
+//! host.
 
 use std::io;
 use std::num::NonZero;

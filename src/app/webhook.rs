@@ -1,7 +1,7 @@
 //! Validates the `--webhook-*` options of `serve` at the start.
 //!
 //! With a webhook, the controller posts a message to a URL when something happens to a plan or a cluster. Each message
-//! is signed, so a URL also needs a file with signing keys. The `monitor` module sends the messages.
+//! is signed, so a URL also needs a file with signing keys. The `notifications` module sends the messages.
 
 use std::net::SocketAddr;
 use std::path::Path;

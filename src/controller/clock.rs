@@ -1,4 +1,4 @@
-//! Group time: the time on which the wall clocks of a majority of the Raft voters agree.
+//! Keeps the group time on this member.
 //!
 //! Every command carries a time, and the state machine keeps the latest one as its own time. Plans and tokens expire by
 //! it, so a single member with a clock far ahead could end them all. Commands therefore carry the group time.

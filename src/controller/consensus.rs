@@ -1,9 +1,8 @@
 //! The controller's interface to Raft.
 //!
-//! The controller processes that share one replicated state are the *members* of a *group*. [`Group`] lists everything
-//! that the controller needs from its member of that group. In production it is [`Raft`], and the implementation below
-//! only forwards each call. Tests substitute `InMemoryGroup`, which needs no disk and no network. The methods return
-//! boxed futures, so that the controller can hold a `dyn Group`.
+//! [`Group`] lists everything that the controller needs from its member of the group. In production it is [`Raft`], and
+//! the implementation below only forwards each call. Tests substitute `InMemoryGroup`, which needs no disk and no
+//! network. The methods return boxed futures, so that the controller can hold a `dyn Group`.
 
 use std::time::Duration;
 

@@ -32,8 +32,7 @@ pub enum ControlError {
 }
 
 impl ControlError {
-    /// Returns whether the operation can succeed once the Raft group has a leader and the Redis cluster has no
-    /// rollout (a plan that is being executed).
+    /// Returns whether the operation can succeed once the Raft group has a leader and the Redis cluster has no rollout.
     pub(super) const fn is_transient(&self) -> bool {
         matches!(self, Self::Unavailable(_) | Self::Timeout | Self::Rejected(Rejection::RolloutActive { .. }))
     }

@@ -1,6 +1,5 @@
 //! Subscriptions to the changes of clusters, plans, rollouts and drift, which the API streams to its clients.
 //!
-//! A *rollout* is the execution of a plan. *Drift* is a difference between the Redis nodes and the recorded topology.
 //! Only the Raft leader knows the drift, so each member with subscribers polls the leader for it. Everything else comes
 //! from the member's own copy of the replicated state.
 //!
@@ -31,8 +30,8 @@ const DRIFT_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The request that a member sends to the leader to get the [`DriftCounts`] as JSON.
 pub(super) const DRIFT_CALL: &str = "drift";
 
-/// For each cluster, the number of drift items (lasting differences between the nodes and the topology) of each kind.
-/// If a cluster is missing from the map, its drift is unknown.
+/// For each cluster, the number of lasting drift items of each kind. If a cluster is missing from the map, its drift is
+/// unknown.
 pub(super) type DriftCounts = BTreeMap<ClusterName, BTreeMap<FindingCode, u64>>;
 
 /// The new state of one part of a cluster.

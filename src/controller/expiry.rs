@@ -1,8 +1,8 @@
 //! Ends the plans, tokens and other records that have reached the end of their life. The state machine has no clock, so
 //! the leader commits a command for that.
 //!
-//! The expiry uses the *group time*, on which the clocks of most voters agree (see `clock`). A deletion cannot be
-//! undone, so the expiry pauses after that time has jumped.
+//! The expiry uses the group time (see `clock`). A deletion cannot be undone, so the expiry pauses after that time has
+//! jumped.
 
 use std::time::Duration;
 
@@ -59,9 +59,9 @@ pub(super) async fn expiry_loop(controller: &Controller) {
 /// Returns whether `Op::Expire` has one of these to end:
 ///
 /// - A plan that has not started in time.
-/// - The period after a slot of a cache has moved, in which clients may still fetch values from the previous owner.
-/// - The lease that an external data-moving program holds on one step of a plan.
-/// - An *idempotency record*, which remembers a request so that a client's retry does not run it twice.
+/// - An overlap.
+/// - A mover's lease.
+/// - The saved receipt of an idempotency key.
 fn has_expired_records(state: &State, now: Instant) -> bool {
     let mut plans = state.clusters.values().flat_map(|cluster| cluster.plans.values());
     let has_expired_plan = plans.any(|record| record.is_open() && record.has_expired(now));
@@ -83,8 +83,7 @@ fn tokens_to_purge(state: &State, now: Instant, steady: Duration) -> Vec<TokenId
     let mut expired = Vec::new();
     for token in state.tokens.values() {
         let Some(expired_at) = token.expires_at.filter(|end| *end <= now) else { continue };
-        // A *session* is the token that a user gets by signing in. Expired sessions are left to the next sign-in, which
-        // removes them without an audit record for each.
+        // Expired sessions are left to the next sign-in, which removes them without an audit record for each.
         let is_session = token.session_of.is_some();
         let is_join_token = state.members.invited.values().any(|invited| invited.token == token.id);
         if !is_session && !is_join_token {

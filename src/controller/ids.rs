@@ -56,9 +56,8 @@ pub fn secret(bits: &Bits) -> String {
 /// Returns a node ID of the form `node-N` for each address, with the lowest numbers for which neither `node-N` nor
 /// `shard-N` is in use. `taken` has the names that the user has chosen in the same request.
 ///
-/// An *open* plan is one that is proposed or approved, but has not started. The IDs of the nodes that it adds are in
-/// use too. If it adds one of `addresses`, that address gets the same ID again, so that a repeated request gives the
-/// same plan.
+/// The IDs of the nodes that an open plan adds are in use too. If that plan adds one of `addresses`, that address gets
+/// the same ID again, so that a repeated request gives the same plan.
 pub fn names(cluster: &Cluster, addresses: &[Address], taken: &[&str]) -> Vec<NodeId> {
     let nodes = cluster.nodes.keys().map(NodeId::as_str);
     let shards = cluster.shards.keys().map(ShardId::as_str);

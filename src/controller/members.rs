@@ -1,13 +1,14 @@
-//! Lists and changes the members of the Raft group, which are the controller processes. The API calls this.
+//! Lists and changes the members of the Raft group. The API calls this.
 //!
 //! A new member goes through three steps:
 //!
-//! 1. An administrator *invites* it with [`MemberAdmin::add`], and gets a join token.
+//! 1. An administrator invites it with [`MemberAdmin::add`], and gets a join token.
 //! 2. The new process presents that token to [`MemberAdmin::join`], and becomes a learner.
 //! 3. Once it has caught up, [`MemberAdmin::promote`] makes it a voter.
 //!
 //! Membership is stored in two places. Raft's own configuration has the voters and learners, and the state machine has
-//! the invitations and the removed ids. If a crash comes between the two updates, `interrupted` finishes the change.
+//! the invitations and the removed ids. If a crash comes between the two updates, the leader's task
+//! `finish_member_changes` finishes the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -338,14 +339,7 @@ impl std::fmt::Debug for Invitation {
     }
 }
 
-// JOINED interrupted:
-// Finishes the changes of the group's members that a crash has interrupted.
-//
-// Membership is stored in two places. Raft's own configuration has the voters and learners, and the state machine has
-// the invitations and the removed ids. A crash can come between the two updates.
-
-/// The remaining step of an interrupted membership change. A change updates both the state machine and the Raft
-/// configuration, and a crash can occur between the two.
+/// The remaining step of a membership change that a crash has interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PendingChange {
     /// The member is recorded as removed, but is still in the Raft configuration.

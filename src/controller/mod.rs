@@ -1,13 +1,13 @@
-//! The layer between slotkeeper's interfaces and its Raft state machine. The HTTP server and the executor, which runs
-//! plans on the leader, access the replicated state only through this module.
+//! The layer between slotkeeper's interfaces and its Raft state machine. The HTTP server and the executor access the
+//! replicated state only through this module.
 //!
 //! The state machine must be deterministic, so the controller does everything that is not: it reads the clock,
 //! generates ids, queries the data nodes and calls the planner. It puts the results into an operation ([`Op`]), adds
 //! the time and the [`Caller`], and commits that command through Raft. Every member of the Raft group has a controller.
 //!
 //! The state machine remembers the latest time of any command, and plans and tokens expire by it. So that one wrong
-//! clock cannot expire them all, commands carry the *group time*: the time on which the clocks of a majority of the
-//! Raft voters agree. A member that has just started does not know it yet, and waits for it in `wait_until_confirmed`.
+//! clock cannot expire them all, commands carry the group time. A member that has just started does not know it yet,
+//! and waits for it in `wait_until_confirmed`.
 //!
 //! [`Controller`] is the core: it reads the state and commits commands. Each other task has a type that borrows it:
 //!
@@ -22,7 +22,7 @@
 //! | [`Storage`] | Reads the audit log and exports snapshots | Nothing |
 //!
 //! Smaller tasks are functions that take the controller: importing a running cluster ([`import_seed`]), node
-//! maintenance, event subscriptions, and *holds*, which are locks that keep another slotkeeper off a Redis cluster.
+//! maintenance, event subscriptions, and holds.
 
 mod background;
 mod bootstrap;

@@ -1,7 +1,7 @@
-//! Decides when clients get a new *topology*, which is a cluster's slot table with the addresses of its nodes.
+//! Decides when clients get a new topology.
 //!
-//! Every controller (a *member* of the Raft group) runs [`publish_loop`] in the background. It watches the replicated
-//! state, and passes each newer topology to the publisher, which serializes it and wakes all clients that wait for it.
+//! Every member runs [`publish_loop`] in the background. It watches the replicated state, and passes each newer
+//! topology to the publisher, which serializes it and wakes all clients that wait for it.
 //!
 //! While slots move, the topology changes many times per second, and serving each version to thousands of clients would
 //! leave time for nothing else. A cluster therefore *rests* after each publication, and the versions in between are
@@ -160,8 +160,8 @@ fn has_failover(old: &Topology, new: &Topology) -> bool {
         let was_lost = before.primary.state == NodeState::Lost;
         let is_other_server =
             primary.id != before.primary.id || Address::from(primary) != Address::from(&before.primary);
-        // A *lost* primary has been given up as dead. Its slots can reach their new owners over several versions, and
-        // each of them ends an outage.
+        // The slots of a lost primary can reach their new owners over several versions, and each of them ends an
+        // outage.
         let are_slots_reassigned = is_lost && new_counts[index] < slots_before;
         if is_other_server || is_lost != was_lost || are_slots_reassigned || has_lost_copy(before, old, new) {
             return true;

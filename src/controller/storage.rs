@@ -1,8 +1,7 @@
 //! Reads the audit log of this member, and hashes, snapshots and exports its copy of the replicated state.
 //!
 //! The HTTP server calls this for the audit and backup endpoints. The audit log is the numbered list of who has done
-//! what, which the state machine writes while it applies commands. A *scope* is the set of clusters that a token may
-//! see.
+//! what, which the state machine writes while it applies commands.
 
 use slotkeeper_core::domain::ClusterScope;
 

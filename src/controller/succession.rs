@@ -1,5 +1,5 @@
-//! Lets this controller group take over a cluster from another group, by importing the *topology* that the other has
-//! exported: the cluster's nodes, shards and slot table.
+//! Lets this controller group take over a cluster from another group, by importing the topology that the other has
+//! exported.
 //!
 //! This is for caches, workers and the `manual` driver, whose nodes do not know their slots. A Redis cluster is
 //! imported from its servers instead.
@@ -7,9 +7,6 @@
 //! The old group may have changed the cluster after the export. The state machine therefore raises the generation, so
 //! that clients accept the new topology, and the ownership numbers, which hides old values and fences old workers. A
 //! cache with plain keys has no such numbers, so its clients could read outdated values (`can_revive_values`).
-//!
-//! An *ownership number* is a counter that rises when a slot gets a new owner. Cache clients put it in front of their
-//! keys, and workers use it as a fencing token.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,12 @@
-//! Creates and authenticates the bearer tokens of the API, which have the form `sk_<id>_<secret>`.
+//! Creates, authenticates and ends the bearer tokens and sessions of the API, which have the form `sk_<id>_<secret>`.
 //!
-//! The replicated state has each token's id, the SHA-256 of its secret, and its *grants*: its roles, and the clusters
-//! to which they apply. Every member can therefore authenticate a request from its own copy. The HTTP server does that
-//! for each request, and calls [`Tokens::sync`] first if a token may be newer than that copy.
+//! The replicated state has each token's id, the SHA-256 of its secret, and its roles with the clusters to which they
+//! apply. Every member can therefore authenticate a request from its own copy. The HTTP server does that for each
+//! request, and calls [`Tokens::sync`] first if a token may be newer than that copy.
+//!
+//! The API and the web console call [`Tokens::sign_in`] once they have checked a *credential*: a person's identity from
+//! an identity provider, or an existing token. Sessions are stored in the replicated state like other tokens, so they
+//! work on every member. Each sign-in is a Raft command, so an account has a daily limit of them.
 
 use std::time::Duration;
 
@@ -271,13 +275,6 @@ fn new_secret(random: &ids::Bits, id: &TokenId) -> (String, String) {
 pub(super) fn sha256(text: &str) -> String {
     hex(&Sha256::digest(text.as_bytes()))
 }
-
-// JOINED sessions:
-// Creates and ends sessions. A *session* is a token with a limited lifetime that is created by a sign-in.
-//
-// The API and the web console call [`Tokens::sign_in`] once they have checked a *credential*: a person's identity from
-// an identity provider, or an existing token. Sessions are stored in the replicated state like other tokens, so they
-// work on every member. Each sign-in is a Raft command, so an account has a daily limit of them.
 
 impl Tokens<'_> {
     /// Creates a session that lasts at most `lifetime`. Returns it with its secret, `sk_<id>_<secret>`.

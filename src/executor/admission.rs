@@ -1,19 +1,17 @@
 //! Checks the load of the servers before and during slot moves, and decides how much to move at once.
 //!
-//! A *rollout* is the execution of a plan. It *backs off*, which means that it waits, while a source or a target
-//! exceeds a limit, for example on latency. Each exceeded limit is a `Violation`. There are two sets of limits: those
-//! that an operator has set in the cluster's policy, and automatic ones that the `apply` command uses if it runs on its
-//! own.
+//! A rollout backs off while a source or a target exceeds a limit, for example on latency. Each exceeded limit is a
+//! `Violation`. There are two sets of limits: those that an operator has set in the cluster's policy, and automatic
+//! ones that the `apply` command uses if it runs on its own.
 //!
-//! The *runner* is the task that drives one rollout, and `local` is the state that it keeps in memory. It calls:
+//! `local` is the state that the runner keeps in memory. The runner calls:
 //!
 //! - `check_load` before it begins moves, for the automatic limits.
-//! - `admit` after that, for the limits of the policy. `admit` also *merges* several moves between the same two shards
-//!   into one atomic slot migration, called a *transfer*.
+//! - `admit` after that, for the limits of the policy. `admit` also merges moves into one transfer.
 //! - `stop_if_overloaded` while moves run, for both sets of limits.
 //!
-//! A *route* is the source and the target shard of a move. The second argument of `route_of` would swap them for a
-//! rollback, and is `false` here because no limit applies to one.
+//! The second argument of `route_of` would swap the source and the target for a rollback, and is `false` here because
+//! no limit applies to one.
 
 use futures::future::join_all;
 use slotkeeper_core::domain::{ActionId, Activity, BackoffLimits, PlanState, Rollout, Route};

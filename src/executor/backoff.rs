@@ -5,7 +5,7 @@
 //! each node's *vitals* (latency, memory and replication offset), and returns a `Violation` for each exceeded limit.
 //! `RecoveryWait` then says when to check again, and which violation the operator sees.
 //!
-//! `automatic` has a milder back-off for clusters whose limits no operator has chosen.
+//! [`AutomaticBackoff`] is a milder back-off for clusters whose limits no operator has chosen.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -183,16 +183,6 @@ impl RecoveryWait {
     }
 }
 
-// JOINED automatic:
-// Slows a rollout down while its servers seem overloaded, when the `apply` command runs without a controller group.
-//
-// A group has back-off limits in each cluster's policy, which an admin chooses. The `apply` command has only built-in
-// limits on latency and replica lag, and they may be wrong for the cluster at hand. This back-off therefore never
-// stops a rollout for good: each wait ends after `WAIT_MAX`, and the rollout then moves for at least as long as it has
-// waited.
-//
-// The runner calls `check`, if it is due, before moves begin and while they run.
-
 /// The load above which a rollout slows down. There is no limit on memory, because a cache is normally full.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadLimits {
@@ -202,7 +192,15 @@ pub struct LoadLimits {
     pub replica_lag_bytes: u64,
 }
 
-/// The automatic back-off of one rollout.
+/// The automatic back-off of one rollout. It slows the rollout down while its servers seem overloaded, when the `apply`
+/// command runs without a controller group.
+///
+/// A group has back-off limits in each cluster's policy, which an admin chooses. The `apply` command has only built-in
+/// limits on latency and replica lag, and they may be wrong for the cluster at hand. This back-off therefore never
+/// stops a rollout for good: each wait ends after `WAIT_MAX`, and the rollout then moves for at least as long as it has
+/// waited.
+///
+/// The runner calls `check`, if it is due, before moves begin and while they run.
 #[derive(Debug)]
 pub struct AutomaticBackoff {
     limits: LoadLimits,

@@ -7,9 +7,9 @@
 //! 3. The replica is promoted, and announces all of A's former slots with a higher config epoch, including slot 7.
 //! 4. B gives the slot up and deletes its keys. The servers keep no trace of that.
 //!
-//! Before the target takes slots, the driver therefore commits a *claim*, from which this or a later leader can tell
-//! what is missing. A claim has the type `Arrival`: the target shard, its replication position, and the key count of
-//! each slot. Each action has at most one claim, and committing `None` removes it.
+//! Before the target claims slots, the driver therefore commits a record of that claim, from which this or a later
+//! leader can tell what is missing. The record has the type `Arrival`. Each action has at most one, and committing
+//! `None` removes it.
 //!
 //! The driver cannot reach Raft itself, so the executor gives it this implementation of its `ClaimLog` trait.
 
@@ -22,7 +22,7 @@ use slotkeeper_driver::{ClaimLog, Reason};
 
 use crate::controller::{Caller, Controller, Op};
 
-/// Reads and writes the claims of one running plan, on behalf of the leader of the Raft term `term`.
+/// Reads and writes the recorded claims of one running plan, on behalf of the leader of the Raft term `term`.
 pub(super) struct ReplicatedClaims {
     pub controller: Controller,
     pub cluster: ClusterName,

@@ -1,12 +1,11 @@
 //! Detects that the targets of a rollout's moves have evicted keys. See `docs/decisions/0011-memory.md`.
 //!
 //! A Redis server at its `maxmemory` accepts moved keys without an error, and silently drops others. Before a shard
-//! receives its first move, the leader therefore commits a *checkpoint* of it, which includes the server's
-//! `evicted_keys` counter. This file compares the current counter with that one.
+//! receives its first move, the leader therefore commits a checkpoint of it, which includes the server's `evicted_keys`
+//! counter. This file compares the current counter with that one.
 //!
 //! The runner calls `check` before it begins actions and before the rollout ends. An eviction blocks the rollout,
-//! unless an operator has acknowledged that risk or the target is a *full cache*, which evicts keys all the time
-//! anyway.
+//! unless an operator has acknowledged that risk or the target is a full cache.
 //!
 //! What the leader has committed is the rollout's `evidence`. Besides the checkpoints, it says for each target whether
 //! it is a full cache, and how many evictions were found on it earlier.

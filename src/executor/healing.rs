@@ -1,8 +1,7 @@
-//! Runs one `Healer` task for each cluster, while this controller process is the Raft leader.
+//! Runs one `Healer` task for each cluster, while this member is the leader.
 //!
-//! A healer watches its cluster for faults, such as a node that is down. It reports one that lasts as a *problem*, and
-//! can propose a plan that fixes it. This file starts and stops those tasks as clusters are created and deleted. It also
-//! reports the members of the group that have fallen silent.
+//! This file starts and stops those tasks as clusters are created and deleted. It also reports the members of the group
+//! that have fallen silent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! The driver calls of a rollout that have not returned yet.
 //!
-//! Each call executes one action, such as a move of slots. The calls are not spawned as tasks, so dropping the runner
-//! cancels them. In return, they advance only while the runner polls them. `drive_calls_until` keeps them going while
-//! the runner awaits something else, such as a Raft commit.
+//! The calls are not spawned as tasks, so dropping the runner cancels them. In return, they advance only while the
+//! runner polls them. `drive_calls_until` keeps them going while the runner awaits something else, such as a Raft
+//! commit.
 
 use std::pin::pin;
 

@@ -1,9 +1,7 @@
 //! Keeps watching for lost keys on behalf of interrupted rollouts.
 //!
-//! A *rollout* is the execution of a plan. An urgent plan, such as a switchover to a replica, *interrupts* the running
-//! rollout, which is set aside until that plan has ended. The interrupted rollout has committed a *checkpoint* for each
-//! shard that received its keys: the primary's replication ID and offset. The driver compares a later primary with the
-//! checkpoint to tell whether the keys were lost.
+//! An interrupted rollout has committed a checkpoint for each shard that received its keys. The driver compares a later
+//! primary with the checkpoint to tell whether the keys were lost.
 //!
 //! A promoted replica remembers only one earlier replication ID (`master_replid2` in `INFO`). Suppose that the
 //! checkpoint was taken on A, and a rolling restart promotes B and then C. C can prove that it has the writes of B, but

@@ -5,6 +5,9 @@
 //! each move until it has ended. A move that does not fit waits for the others. If it does not fit alone either, it
 //! blocks the rollout.
 //!
+//! The same keys can take more memory on the target, for example because of other encoding settings. The ratio of their
+//! size on the target to their size on the source is the *growth*, which is measured after a move.
+//!
 //! The reservations exist only in this leader's memory. What the checks learn about a target is committed as its
 //! `TargetMemory`, and the scheduler proposes the same moves again afterwards.
 
@@ -188,8 +191,8 @@ impl Reservations {
     }
 }
 
-/// Measures the *growth* of the ended move `id`, if its reservation asks for that. The growth is the size of the keys
-/// on the target, relative to their size on the source. Returns the step that records it, if it is the largest so far.
+/// Measures the growth of the ended move `id`, if its reservation asks for that. Returns the step that records it, if
+/// it is the largest so far.
 async fn measure_growth(id: ActionId, reservation: Reservation, shards: &RolloutShards<'_>) -> Option<RunnerStep> {
     let (to, slots) = reservation.growth_check?;
     let on_source = reservation.measurement?;
@@ -209,18 +212,14 @@ async fn measure_growth(id: ActionId, reservation: Reservation, shards: &Rollout
     None
 }
 
-// JOINED room:
-// Decides whether the target of a move has room for it. This file has the cases that do not depend on the size of the
-// move, and `size` has the others.
-//
-// A *full cache* is a server that has evicted keys and is still close to its `maxmemory`. Clients keep it full, so its
-// free memory means nothing. A move *relieves* a full cache if its source is one, and the plan gives the target at
-// least as much `maxmemory` per slot. Such a move causes no evictions that would not happen anyway, so it needs no
-// room. Any other move must fit, even if its target is a full cache.
-
 impl Reservations {
-    /// Decides whether the target has room for `job`, which is one action or several that are merged into one transfer.
-    /// `running` lists the actions that are in flight or were just admitted.
+    /// Decides whether the target has room for `job`. The cases that depend on the size of the move are left to
+    /// `Candidate`. `running` lists the actions that are in flight or were just admitted.
+    ///
+    /// A full cache has evicted keys and is still close to its `maxmemory`. Clients keep it full, so its free memory
+    /// means nothing. A move *relieves* a full cache if its source is one, and the plan gives the target at least as
+    /// much `maxmemory` per slot. Such a move causes no evictions that would not happen anyway, so it needs no room.
+    /// Any other move must fit, even if its target is a full cache.
     async fn check_room(
         &mut self,
         job: &[ActionId],
@@ -324,8 +323,7 @@ fn count_slots(body: &PlanBody, table: &SlotTable, id: ActionId, is_reverting: b
     })
 }
 
-/// Returns the slots that the actions `ids` have yet to move. The *active part* of a move leaves out the slots that it
-/// has moved before an early stop.
+/// Returns the slots that the actions `ids` have yet to move: those of their active parts.
 fn list_remaining_slots(ids: &[ActionId], shards: &RolloutShards<'_>) -> SlotSet {
     let mut slots = SlotSet::new();
     for action in ids.iter().filter_map(|id| shards.record.plan.body.action(*id)) {
@@ -336,20 +334,17 @@ fn list_remaining_slots(ids: &[ActionId], shards: &RolloutShards<'_>) -> SlotSet
     slots
 }
 
-// JOINED size:
-// Estimates the size of a move, and compares it with the free memory of its target.
-//
-// The same keys can take more memory on the target, for example because of other encoding settings. The ratio is the
-// *growth*, which is measured after a move. Suppose that a move has 100 MB of keys, and that the growth is 120%:
-//
-// - Its *payload* is 120 MB. A move that runs alone needs only that much room, plus some overhead.
-// - Its *cautious* payload assumes three times the growth, which gives 360 MB. While the growth is unknown, it is
-//   1,600 MB. Memory is *ample* if this fits. Only then may moves run concurrently, or be merged into one transfer.
-//
-// Measuring keys loads the source. Three estimates are therefore tried in turn, until one shows ample memory: all data
-// of the source, a quick sample of the moved keys, and a thorough measurement.
-
 /// A move that is about to begin, and whose target could evict keys.
+///
+/// Its size is estimated, and compared with the target's free memory. Suppose that it has 100 MB of keys, and that the
+/// growth is 120%:
+///
+/// - Its *payload* is 120 MB. A move that runs alone needs only that much room, plus some overhead.
+/// - Its *cautious* payload assumes three times the growth, which gives 360 MB. While the growth is unknown, it is
+///   1,600 MB. Memory is *ample* if this fits. Only then may moves run concurrently, or be merged into one transfer.
+///
+/// Measuring keys loads the source. Three estimates are therefore tried one after another, until one shows ample
+/// memory: all data of the source, a quick sample of the moved keys, and a thorough measurement.
 struct Candidate<'a> {
     /// The slots that the move has yet to bring to the shard `to`.
     pub slots: SlotSet,

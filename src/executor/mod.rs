@@ -1,8 +1,10 @@
 //! The background loops that run only on the Raft leader. They execute rollouts and watch the data nodes.
 //!
-//! A *rollout* is the execution of a plan, which is a list of actions such as moving a batch of slots. For each action,
-//! the executor commits the intent, calls the cluster's *driver* to change the servers, and commits the outcome. A new
-//! leader continues from that replicated record.
+//! For each action of a rollout, the executor commits the intent, calls the cluster's driver to change the servers, and
+//! commits the outcome. A new leader continues from that replicated record.
+//!
+//! Atomic moves on the same route can be *merged* into one transfer. They then begin and end together, and the ID of
+//! the first stands for all of them. A *job* is one driver call: an action in flight, or several merged moves.
 //!
 //! The application starts each of these loops once, and they stay idle while this member is a follower:
 //!

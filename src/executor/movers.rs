@@ -1,10 +1,9 @@
 //! Tells the operator why a rollout of the `manual` driver makes no progress. Performs no I/O.
 //!
-//! With that driver, the leader executes nothing. External programs, called *movers*, lease the actions through the API
-//! and move the data. If no mover is running, or no action can be leased, the rollout would wait forever without any
-//! sign. Whenever the scheduler has nothing to do, the runner therefore asks `IdleTimer`. Once the rollout has not
-//! changed for the lease timeout, the timer returns a step that records a *cause*, which is the explanation that
-//! operators see.
+//! With that driver, the leader executes nothing. Movers lease the actions through the API and move the data. If no
+//! mover is running, or no action can be leased, the rollout would wait forever without any sign. Whenever the
+//! scheduler has nothing to do, the runner therefore asks `IdleTimer`. Once the rollout has not changed for the lease
+//! timeout, the timer returns a step that records a cause.
 
 use slotkeeper_core::domain::{ActionState, Activity, Cause, CauseCode, Instant, PlanState, Remedy, Rollout, opens_at};
 

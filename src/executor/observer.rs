@@ -1,9 +1,8 @@
 //! Decides when the leader polls the nodes of each cluster.
 //!
-//! One poll of all nodes of a cluster is a *survey*. The controller's `Observer` performs it, keeps the status of the
-//! nodes in memory, and commits changes such as a failover. This file only schedules the surveys. Each cluster is
-//! surveyed once per interval, and large clusters less often. Surveys run concurrently, up to a limit on their total
-//! number of nodes.
+//! The controller's `Observer` performs each survey, keeps the status of the nodes in memory, and commits changes such
+//! as a failover. This file only schedules the surveys. Each cluster is surveyed once per interval, and large clusters
+//! less often. Surveys run concurrently, up to a limit on their total number of nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -5,10 +5,10 @@
 //! purpose. A *mark* tells it that the shard was growing. The driver stores each mark as a tiny script in the script
 //! cache of the servers, because applications would see a key.
 //!
-//! A mark is the shard's `Resize`, from the plan's *scope*, which lists the shards that the request resizes:
+//! A mark is the shard's `Resize`, from the plan's scope:
 //!
 //! - A `Growing` shard takes slots from any shard until it has its share.
-//! - A `Shrinking` shard *releases* slots: they must leave it, as all slots of a draining shard must.
+//! - A `Shrinking` shard releases slots: they must leave it, as all slots of a draining shard must.
 //! - An `Inheriting` or `Replacing` shard takes only released slots. `needs_release` is true for these two.
 //!
 //! A plan without a scope rebalances the whole cluster. The executor calls `mark` before the first move, and `clear`

@@ -1,9 +1,7 @@
-//! Asks the driver about the shards of a rollout: before a move begins, after one has failed, and while it waits. A
-//! *rollout* executes a plan's actions, and the *driver* talks to the servers.
+//! Asks the driver about the shards of a rollout: before a move begins, after one has failed, and while it waits.
 //!
 //! Suppose that a move has brought 1,000 keys to shard B, and that B's primary later restarts without its data. To
-//! notice that, the leader commits an *arrival* at the end of each move: the key count of each slot, and a
-//! *checkpoint*, which is the primary's process ID and replication offset. These records are in `rollout.evidence`.
+//! notice that, the leader commits an arrival at the end of each move. These records are in `rollout.evidence`.
 //!
 //! `check` answers three questions:
 //!
@@ -81,7 +79,7 @@ impl RolloutShards<'_> {
     /// Returns whether a rollout that is blocked for the reason `cause` can continue without a decision by an operator.
     pub async fn is_resolved(&self, cause: &Cause) -> bool {
         // Actions in flight are still being retried, and only their outcome shows whether the cause is gone. A failure
-        // to *fence*, which means to shut out former leaders, does not depend on any action.
+        // to fence former leaders does not depend on any action.
         if self.rollout.in_flight().next().is_some() && cause.code != CauseCode::FencingFailed {
             return false;
         }

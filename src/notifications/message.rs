@@ -1,11 +1,11 @@
-//! Words the webhook message for a *transition*, which is a state change of a plan, a problem or a primary.
+//! Words the webhook message for a transition of a plan, a problem or a primary.
 //!
 //! The leader's webhook sender calls `Notification::new` for each transition. A payload has a `type`, a `text` that a
 //! chat service can show as it is, and `data` for programs.
 //!
-//! The messages follow a user's *request*, which can take several plans. They say that a plan awaits review, that its
-//! rollout (its execution) is blocked or continues, and how the request has ended. Other messages announce a failover,
-//! or the beginning and the end of a *problem*, which is a fault that has lasted for some time.
+//! The messages follow a user's request, which can take several plans. They say that a plan awaits review, that its
+//! rollout is blocked or continues, and how the request has ended. Other messages announce a failover, or the beginning
+//! and the end of a problem.
 
 use serde_json::{Value, json};
 use slotkeeper_core::domain::{
@@ -326,7 +326,7 @@ fn describe_shard(cluster: &Cluster, id: &NodeId, problem: &LastingProblem) -> O
     }
     if shard.primary == *id {
         let is_down = match problem.finding.remedy.as_deref() {
-            // The server replies, but turns the controller away or is busy.
+            // The server replies, but refuses the controller or is busy.
             Some(Remedy::Treat(condition)) => *condition == Condition::Unreachable,
             _ => problem.is_absence(),
         };

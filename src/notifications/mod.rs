@@ -1,8 +1,8 @@
-//! Reports *transitions*: events that an operator wants to hear of, such as an approved plan or a failover.
+//! Reports transitions to operators, in the log and through the webhook.
 //!
 //! The replicated state keeps the recent transitions, each with a sequence number. The application starts one task that
 //! follows them. On every member, it writes them to the log. On the leader, it also sends them to the webhook:
-//! `notification` words the message, and `webhook` delivers it.
+//! `message` words the message, and `webhook` delivers it.
 
 mod message;
 mod webhook;

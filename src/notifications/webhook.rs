@@ -1,8 +1,8 @@
 //! Delivers notifications in order and at least once, signed as in <https://www.standardwebhooks.com>.
 //!
-//! Only the leader sends them. It follows the *transitions*, which are the numbered state changes in the replicated
-//! state, and posts a message for each one that people should hear of. It then commits that number as the *cursor*, so
-//! that the next leader continues after it. A leader that fails between those two steps causes a duplicate.
+//! Only the leader sends them. It follows the numbered transitions in the replicated state, and posts a message for
+//! each one that people should hear of. It then commits that number as the *cursor*, so that the next leader continues
+//! after it. A leader that fails between those two steps causes a duplicate.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;

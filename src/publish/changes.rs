@@ -3,8 +3,7 @@
 //!
 //! Only slot ranges and shard IDs are stored. A delta takes their values from the newest topology.
 //!
-//! Slots and nodes can have an *ownership number*, which cache clients put in front of their keys. Raising it hides the
-//! values that were stored earlier. A change of such a number counts as a change of that slot, or of the node's shard.
+//! A change of the ownership number of a slot or a node counts as a change of that slot, or of the node's shard.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,8 +25,7 @@ struct Change {
     shards: Vec<ShardId>,
 }
 
-/// Recent changes of one cluster, oldest first. All have the same *generation*, the part of a version that rises when
-/// the cluster is recreated or restored from a backup.
+/// Recent changes of one cluster, oldest first. All have the same generation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Changes {
     history: VecDeque<Arc<Change>>,
@@ -76,8 +74,8 @@ impl Changes {
     /// Returns a copy of the history with the changes from `previous` to `current` appended. Returns an empty history
     /// if they differ in something that a delta cannot express.
     pub fn with_publication(&self, previous: &Topology, current: &Topology) -> Self {
-        // The cluster was recreated or restored from a backup, or its clients must treat keys differently: they
-        // start or stop using hash tags, or putting ownership numbers in front of keys (*plain* keys have none).
+        // The cluster was recreated or restored from a backup, or its clients must treat keys differently: they start
+        // or stop using hash tags, or plain keys.
         if previous.cluster_id != current.cluster_id
             || previous.version.generation != current.version.generation
             || previous.keys.hash_tags != current.keys.hash_tags

@@ -3,7 +3,7 @@
 //! Thousands of clients can ask for the same version. After each change, the controller therefore calls
 //! [`Publisher::publish`], which serializes and compresses the topology once into a [`Snapshot`]. The server answers
 //! requests from that, and its long polls wait in [`Publisher::wait_newer`]. A client that has a recent version can get
-//! a *delta* with only the changes.
+//! a delta.
 //!
 //! Serialization runs outside the Raft state machine, so it does not delay applying entries.
 

@@ -1,5 +1,5 @@
-//! Holds one version of a topology with its responses: the full topology, and the *deltas* for clients that have a
-//! recent version and need only the changes.
+//! Holds one version of a topology with its responses: the full topology, and the deltas for clients that have a recent
+//! version.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -158,7 +158,7 @@ impl Raft {
         self.inner.read_batchers[freshness as usize].next(fetch).await
     }
 
-    /// Asks the current leader for the *read index*: the log index that this member must apply before it reads.
+    /// Asks the current leader for the read index.
     async fn read_index_once(&self, freshness: Freshness) -> Result<ReadIndex, RaftError> {
         match self.find_leader()? {
             Leader::Local => Ok(requests::read_index(&self.inner.core, freshness, READ_INDEX_TIMEOUT).await),

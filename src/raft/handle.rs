@@ -139,8 +139,9 @@ impl Raft {
     }
 
     fn leader_status_from(&self, metrics: &RaftMetrics<Types>) -> LeaderStatus {
-        // During its *lease*, a leader that a quorum has acknowledged knows that no other can be elected, so its state
-        // counts as current. A leadership transfer voids the lease: the new leader may already have committed entries.
+        // During its leader lease, a leader that a quorum has acknowledged knows that no other can be elected, so its
+        // state counts as current. A leadership transfer voids the lease: the new leader may already have committed
+        // entries.
         let is_transferred = self.inner.leader_term.is_transferred(metrics.current_term);
         let lease_ms = if is_transferred { 0 } else { self.inner.core.config().election_timeout_max };
         let is_leader = metrics.state == ServerState::Leader;

@@ -1,8 +1,8 @@
 //! Detects replaced, copied and rolled-back data directories.
 //!
 //! Raft is unsafe if a member forgets its votes or its log, or if it runs twice. Every message between members
-//! therefore describes the sender's *store*, which is the contents of its data directory. `peer::auth` compares that
-//! [`PeerClaim`] with the [`PeerRecord`] of what the peer reported before.
+//! therefore describes the sender's store. `peer::auth` compares that [`PeerReport`] with the [`PeerRecord`] of what
+//! the peer reported before.
 //!
 //! Suppose that the record says: store `s`, last started as boot `b`, with a log that is durable up to index 40.
 //!
@@ -27,14 +27,14 @@ const BANNED_COUNT: u64 = u64::MAX;
 const BANNED_ID: &str = "barred";
 
 /// What a peer says about its store in the headers of one message.
-pub(crate) struct PeerClaim<'a> {
+pub(crate) struct PeerReport<'a> {
     /// See [`StoreIdentity::incarnation`].
     pub(super) incarnation: &'a str,
     pub(super) boots: Option<BootHistory>,
     pub(super) watermark: Option<LogWatermark>,
 }
 
-/// Result of comparing a peer's claim with its record.
+/// Result of comparing a peer's report with its record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum IdentityMatch {
     /// The peer is the same process as in the record.
@@ -47,24 +47,24 @@ pub(crate) enum IdentityMatch {
     StaleStore,
 }
 
-/// Compares the claim of a peer with its record, if there is one.
-pub(super) fn compare_identity(known: Option<&PeerRecord>, claim: &PeerClaim<'_>) -> IdentityMatch {
-    let Some(known) = known else { return IdentityMatch::Later(claim.to_record(0)) };
-    if known.incarnation != claim.incarnation {
+/// Compares the report of a peer with its record, if there is one.
+pub(super) fn compare_identity(known: Option<&PeerRecord>, report: &PeerReport<'_>) -> IdentityMatch {
+    let Some(known) = known else { return IdentityMatch::Later(report.to_record(0)) };
+    if known.incarnation != report.incarnation {
         return IdentityMatch::OtherStore;
     }
-    match (&known.standing, &claim.boots) {
+    match (&known.standing, &report.boots) {
         (Standing::Banned, _) => IdentityMatch::StaleStore,
         // The boot history is optional. Without it, only the incarnation can be compared.
         (_, None) => IdentityMatch::Same,
-        (Standing::NoBootKnown, Some(_)) => IdentityMatch::Later(claim.to_record(0)),
+        (Standing::NoBootKnown, Some(_)) => IdentityMatch::Later(report.to_record(0)),
         (Standing::Booted(known_boot), Some(boots)) => {
             let is_same_process = boots.newest() == Some(known_boot.id.as_str());
-            let has_lost_entries = claim.watermark.is_some_and(|watermark| watermark.at_start < known_boot.durable);
+            let has_lost_entries = report.watermark.is_some_and(|watermark| watermark.at_start < known_boot.durable);
             if is_same_process {
                 IdentityMatch::Same
             } else if boots.continues(known_boot) && !has_lost_entries {
-                IdentityMatch::Later(claim.to_record(known_boot.durable))
+                IdentityMatch::Later(report.to_record(known_boot.durable))
             } else {
                 IdentityMatch::StaleStore
             }
@@ -72,8 +72,8 @@ pub(super) fn compare_identity(known: Option<&PeerRecord>, claim: &PeerClaim<'_>
     }
 }
 
-impl PeerClaim<'_> {
-    /// Returns the record of this claim. `known_durable` is the durable index in the peer's previous record, or 0.
+impl PeerReport<'_> {
+    /// Returns the record of this report. `known_durable` is the durable index in the peer's previous record, or 0.
     fn to_record(&self, known_durable: u64) -> PeerRecord {
         let mut record = PeerRecord { incarnation: self.incarnation.to_owned(), standing: Standing::NoBootKnown };
         if let Some(boots) = &self.boots
@@ -262,7 +262,7 @@ mod tests {
     }
 
     fn compare_identity(known: Option<&PeerRecord>, incarnation: &str, boots: Option<&BootHistory>) -> IdentityMatch {
-        super::compare_identity(known, &PeerClaim { incarnation, boots: boots.cloned(), watermark: None })
+        super::compare_identity(known, &PeerReport { incarnation, boots: boots.cloned(), watermark: None })
     }
 
     /// Checks an identity and updates the record as a peer would.
@@ -329,16 +329,16 @@ mod tests {
     fn restart_below_durable_watermark_is_rejected() {
         let (first, second) = (boots(&["a"]), boots(&["a", "b"]));
         let watermark = |at_start, durable| Some(LogWatermark { at_start, durable });
-        let claim =
-            |boots: &BootHistory, watermark| PeerClaim { incarnation: "s", boots: Some(boots.clone()), watermark };
-        let IdentityMatch::Later(mut known) = super::compare_identity(None, &claim(&first, watermark(0, 0))) else {
+        let report =
+            |boots: &BootHistory, watermark| PeerReport { incarnation: "s", boots: Some(boots.clone()), watermark };
+        let IdentityMatch::Later(mut known) = super::compare_identity(None, &report(&first, watermark(0, 0))) else {
             panic!()
         };
-        assert_eq!(super::compare_identity(Some(&known), &claim(&first, watermark(0, 40))), IdentityMatch::Same);
+        assert_eq!(super::compare_identity(Some(&known), &report(&first, watermark(0, 40))), IdentityMatch::Same);
         known.advance(LogWatermark { at_start: 0, durable: 40 });
         known.advance(LogWatermark { at_start: 0, durable: 39 });
         assert_eq!(known, record("s/1/a/40"), "the durable index never falls");
-        let later = |at_start| super::compare_identity(Some(&known), &claim(&second, watermark(at_start, at_start)));
+        let later = |at_start| super::compare_identity(Some(&known), &report(&second, watermark(at_start, at_start)));
         assert_eq!(later(39), IdentityMatch::StaleStore);
         assert_eq!(later(40), IdentityMatch::Later(record("s/2/b/40")));
         assert_eq!(later(90), IdentityMatch::Later(record("s/2/b/90")));

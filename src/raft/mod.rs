@@ -1,14 +1,16 @@
 //! Raft replication of the controller's state. Only this module uses the openraft library.
 //!
-//! A *group* is a set of slotkeeper processes, its *members*, that replicate one state. The rest of the process uses
-//! [`Raft`] to submit commands and to read that state. This file declares the public types, and the submodules do the
-//! work:
+//! The rest of the process uses [`Raft`] to submit commands and to read that state. This file declares the public
+//! types, and the submodules do the work:
 //!
 //! - `open` starts a member, `handle` and `forwarding` implement [`Raft`], and `lifecycle` has the background tasks.
 //! - `store` keeps the log and the snapshots on disk, `state_machine` applies the log, and `compaction` shortens it.
 //! - `peer` sends requests to other members, `rpc` answers theirs, and `protocol` defines the messages.
 //! - `leader` has the operations that only the leader can perform, such as a change of the members.
 //! - `identity` detects a member whose data directory was replaced, and `recovery` takes and restores backups.
+//!
+//! A *leader lease* is the time after a heartbeat in which a follower votes for no other candidate. An *audit record*
+//! says who submitted a command. A store's *incarnation* is a random ID that it gets when it is created.
 
 mod clocks;
 mod compaction;
@@ -106,7 +108,7 @@ pub enum RaftError {
     /// A member runs a slotkeeper version that does not support the command; nothing was submitted.
     #[error("the command requires feature level {needs}, but the group is at level {group}; upgrade all members")]
     UnsupportedLevel {
-        /// The *feature level* that the command needs. A release that adds or changes commands raises the level.
+        /// The feature level that the command needs. A release that adds or changes commands raises the level.
         needs: u16,
         /// The highest feature level that all members support.
         group: u16,

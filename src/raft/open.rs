@@ -1,6 +1,6 @@
 //! Starts a Raft member. The process calls [`Raft::open`] once, which takes these steps:
 //!
-//! 1. It opens and verifies the *store*, which is the member's data directory.
+//! 1. It opens and verifies the member's store.
 //! 2. It checks that the store belongs to the configured member and group, or gives a new store its identity.
 //! 3. It records this start in the store, so that the peers can tell the store from an older copy.
 //! 4. It starts openraft and the background tasks.
@@ -72,8 +72,8 @@ impl Raft {
 
     /// Starts the member on an open store.
     ///
-    /// `marker_dir` is the directory for the *marker*, a small file that names the store and its last start. With it,
-    /// the next start can tell a deleted database from a new one. A simulated disk has no marker.
+    /// `marker_dir` is the directory for the store's marker. With it, the next start can tell a deleted database from a
+    /// new one. A simulated disk has no marker.
     async fn with_store(
         config: MemberConfig,
         id: MemberId,

@@ -82,8 +82,8 @@ impl MemberConfig {
     }
 
     /// Derives the group ID from the member list, so that members agree on it without communicating. Two groups created
-    /// from the same list get the same ID. Only the *incarnations* of their stores, which are random IDs from each
-    /// store's creation, tell them apart. A standalone member uses a random ID.
+    /// from the same list get the same ID. Only the incarnations of their stores tell them apart. A standalone member
+    /// uses a random ID.
     pub(super) fn new_group_id(&self) -> String {
         if self.initial_members.is_empty() {
             return random_id();

@@ -2,8 +2,8 @@
 //! build or install snapshots.
 //!
 //! The state is only in memory. After a restart, the member rebuilds it from its latest snapshot and its log. The rest
-//! of the process reads it through [`AppliedState`]. Applying a command can also produce an *audit record* of who
-//! submitted it, which goes to the store on disk.
+//! of the process reads it through [`AppliedState`]. Applying a command can also produce an audit record, which goes to
+//! the store on disk.
 //!
 //! `State::apply` panics if a command violates an invariant. The member then stops before it acknowledges that command.
 

@@ -1,4 +1,4 @@
-//! Answers questions about the Raft group from openraft's *metrics*, which are its view of the term, the members and
+//! Answers questions about the Raft group from openraft's metrics, which are its view of the term, the members and
 //! their progress. Only the leader's metrics say how far each member has replicated the log.
 
 use std::collections::BTreeSet;

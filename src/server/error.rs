@@ -1,8 +1,8 @@
-//! Error responses, and the mapping from controller errors to HTTP status codes.
+//! Error responses, their codes, and the mapping from controller errors to HTTP status codes.
 //!
-//! Every handler fails with an `ApiError`. Its body is a `Problem` (RFC 9457) with a stable code from `codes`, on which
-//! clients can branch. The controller's errors convert to it with `?`. The most important of them is `Rejection`, with
-//! which the state machine refuses a command.
+//! Every handler fails with an `ApiError`. Its body is a `Problem` (RFC 9457) with a stable code from [`CODES`], on
+//! which clients can branch. The controller's errors convert to it with `?`. The most important of them is `Rejection`,
+//! with which the state machine refuses a command.
 
 use std::fmt::Write as _;
 
@@ -21,6 +21,8 @@ use crate::server::request_id::{self, REQUEST_ID};
 pub const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 
 /// The code, HTTP status, title and remedy of each error.
+///
+/// The `OpenAPI` document and `docs/reference/errors.md` are generated from this table.
 pub const CODES: &[(&str, u16, &str, &str)] = &[
     (
         "malformed",
@@ -373,9 +375,6 @@ const fn status_of(rejection: &Rejection) -> StatusCode {
         Rejection::UnknownVersion { .. } => StatusCode::SERVICE_UNAVAILABLE,
     }
 }
-
-// JOINED codes:
-// All error codes. The `OpenAPI` document and `docs/reference/errors.md` are generated from this table.
 
 pub fn title(code: &str) -> &'static str {
     CODES.iter().find(|(known, ..)| *known == code).map_or("Request rejected", |(_, _, title, _)| title)

@@ -1,12 +1,10 @@
 //! Converts findings to the JSON form in which the API shows them.
 //!
-//! A *finding* is a fact that slotkeeper reports about a plan or a cluster. It is either a `Check` from the review of a
-//! plan, such as "the target shard has no replica", or `Drift`, a difference between the servers and the recorded
-//! topology, such as a slot that was left `MIGRATING`. A finding can have a `Remedy`, which says what an operator can
-//! do about it, such as running a repair plan.
+//! A finding is either a `Check` from the review of a plan, such as "the target shard has no replica", or `Drift`, such
+//! as a slot that was left `MIGRATING`. It can have a `Remedy`, such as a repair.
 //!
 //! The conversion adds what depends on the cluster's present state: the IDs of the nodes that a finding names by
-//! address or by shard, and whether a *rollout* (a plan that has started) must end before the remedy can be used.
+//! address or by shard, and whether a rollout must end before the remedy can be used.
 
 use slotkeeper_core::domain::{Address, Check, CheckLevel, Drift, Plan, Remedy, Rollout, Shortfall};
 use slotkeeper_core::wire::{FailureView, FindingView, NodeNames, RemedyView};

@@ -2,7 +2,7 @@
 //!
 //! The authorization middleware looks up every request here, and denies a route that is not listed. The `OpenAPI`
 //! document takes its permissions from the same table. A role grants permissions either on all clusters or only on
-//! some, which are its *scope*.
+//! some.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;

@@ -1,21 +1,9 @@
 //! The data types of the replicated state, and queries on them. Only the `apply` module and a restore modify them.
 //!
-//! [`State`] is the root, and has a [`Cluster`] for each managed cluster. A cluster consists of *shards* (a primary
-//! node and its replicas), a *slot table* that gives the shard of each slot, and its plans.
+//! [`State`] is the root, and has a [`Cluster`] for each managed cluster.
 //!
-//! A user's *request*, such as to add a server, becomes a *plan*: an immutable list of actions, such as moves of slots.
-//! Its [`PlanRecord`] has everything that changes:
-//!
-//! 1. The plan is *open* while it is proposed or approved. It has no effect on the cluster yet.
-//! 2. Its start creates a *rollout*, which executes the actions.
-//! 3. After the rollout, the leader verifies whether the request is fulfilled.
-//!
-//! A request can have several plans. A *refresh* replaces an open plan that has become stale, and a *follow-up* does
-//! what a finished plan has left undone.
-//!
-//! The *leader* is the Raft leader among the controllers, and its *executor* is the task that runs rollouts. A
-//! *principal* is a signed-in person or the holder of an API token. A *draining* node is being taken out of its
-//! cluster, and a *lost* one has been declared dead.
+//! A plan is immutable. Its [`PlanRecord`] has everything that changes: its review, its rollout and its verdict. A
+//! request can have several plans, through refreshes and follow-ups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -151,15 +139,14 @@ pub struct Cluster {
     /// The results of the health checks. Empty if the policy configures none.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub health: SharedMap<NodeId, NodeHealth>,
-    /// Each maintenance that has not ended, oldest first. A *maintenance* reserves nodes so that they may be stopped.
-    /// No two have the same identifying key.
+    /// Each maintenance that has not ended, oldest first. No two have the same identifying key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub maintenance: Vec<Maintenance>,
     /// The last nodes that a drain has removed without a plan, each with its former shard, latest first. See
     /// `list_departed` for their use.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub departed: Vec<(ShardId, PlanNode)>,
-    /// The latest approved roll of each principal. A roll restarts every node, one maintenance after another.
+    /// The latest approved roll of each principal.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub rolls: SharedMap<PrincipalId, ApprovedRoll>,
     /// What the leader has found wrong with the cluster for at least 30 s, such as an unreachable node, oldest first.
@@ -207,7 +194,7 @@ impl KeyCount {
     }
 }
 
-/// The approval of a *roll*, which restarts every node in turn.
+/// The approval of a roll.
 ///
 /// A roll takes many plans, but reviewers approve only the first, and the later ones reuse these approvals. They are
 /// copied here because a long roll can outlast the record of that first plan.
@@ -393,7 +380,7 @@ impl Cluster {
 
     /// Returns the plan whose author a new plan inherits. `previous` says how the new plan came about. A refresh
     /// inherits from the open plan that it replaces, and a follow-up from the finished plan that awaits its verdict. An
-    /// *amended* plan has a new request, so it inherits from none.
+    /// amended plan has a new request, so it inherits from none.
     #[must_use]
     pub fn find_predecessor(&self, previous: Option<&Previous>) -> Option<&Arc<PlanRecord>> {
         match previous? {
@@ -475,8 +462,8 @@ impl Cluster {
     /// Returns the nodes that the plan of `record` has removed, each with its former shard.
     fn list_removed_by<'a>(&self, record: &'a PlanRecord) -> Vec<(&'a ShardId, &'a PlanNode)> {
         let mut removed: BTreeSet<_> = record.plan.list_removals().filter(|id| !self.nodes.contains_key(*id)).collect();
-        // A node whose removal never began is gone for another reason: it was dead, and was dropped when the topology
-        // was read from the servers again (an *import*). It was not drained, and its shard can still have slots.
+        // A node whose removal never began is gone for another reason: it was dead, and was dropped by an import. It
+        // was not drained, and its shard can still have slots.
         for action in &record.plan.body.actions {
             if let ActionKind::Remove { node } = &action.kind
                 && record.rollout.as_ref().is_some_and(|rollout| rollout.is_pending(action.id))
@@ -700,8 +687,7 @@ impl PlanRecord {
         self.state == PlanState::Approved && self.start_by.is_some()
     }
 
-    /// Returns when the last overlap of the rollout's cache moves ends. An overlap is the time after a move in which
-    /// clients also read from the previous owner.
+    /// Returns when the last overlap of the rollout's cache moves ends.
     #[must_use]
     pub fn find_overlap_end(&self) -> Option<Instant> {
         if self.plan.driver.capabilities().moves_data {

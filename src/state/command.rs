@@ -3,23 +3,6 @@
 //! A [`Command`] wraps an operation, [`Op`], with its time and its submitter. It also carries any generated IDs, so
 //! applying it is deterministic. The controller builds the commands, and `apply` has their handlers.
 //!
-//! The operations use these terms:
-//!
-//! - A user's *request*, such as "add this server", leads to a *plan*: a reviewed list of *actions*, such as slot
-//!   moves. The plan is *open* until it starts, and its execution is a *rollout*.
-//! - The *executor* runs rollouts on the Raft leader. It changes the servers through the cluster's *driver*. With the
-//!   `manual` driver, external programs called *movers* execute the actions instead.
-//! - A *draining* node is on its way out of the cluster, and a *lost* one has been declared dead.
-//! - A *maintenance* reserves nodes, so that they may be stopped.
-//! - The topology that clients see has the version `GENERATION.EPOCH`. The epoch rises with each change, and the
-//!   *generation* when the cluster is recreated or restored from a backup.
-//!
-//! A *cache* is a cluster of memcached or standalone Redis servers. It has three more terms:
-//!
-//! - The *overlap* is the time after a slot move in which clients also read from the previous owner.
-//! - A *fill* copies the values of a memcached shard to a replica, because memcached does not replicate.
-//! - An *ownership number* is a prefix that clients put on each key. Raising it hides the values stored so far.
-//!
 //! These types are stored in the log. `docs/decisions/0004-versions.md` says how to add to them.
 
 use std::collections::BTreeSet;
@@ -515,7 +498,7 @@ pub enum Op {
         /// The changes.
         reports: Vec<HealthReport>,
     },
-    /// Record the *problems* that have begun, changed or ended. A problem is a fault that has lasted for 30 s.
+    /// Record the problems that have begun, changed or ended.
     ReportProblems {
         /// The cluster name.
         cluster: ClusterName,
@@ -640,7 +623,7 @@ pub enum Op {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "step")]
 pub enum MaintenanceStep {
-    /// Reserve the nodes. Without a plan, also *grant* the maintenance, which allows the caller to stop them.
+    /// Reserve the nodes. Without a plan, also grant the maintenance, which allows the caller to stop them.
     Begin {
         /// The topology version for which the controller has checked the nodes.
         base: Version,

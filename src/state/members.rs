@@ -1,5 +1,5 @@
 //! The history of the Raft group's members, which Raft itself does not keep: allocated IDs, pending invitations and
-//! removed members. A *member* is one controller process of the group.
+//! removed members.
 //!
 //! An admin adds a member by *inviting* it, which allocates its ID and a token with which it joins. `apply::members`
 //! has the handlers.

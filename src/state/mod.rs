@@ -7,6 +7,15 @@
 //! - `apply` has the handler of each operation.
 //! - `invariants` says what must hold after every command.
 //!
+//! The files of this module share these terms:
+//!
+//! - A *change* alters only the record of a node or shard, such as "set the weight to 2", and touches no server. Its
+//!   *edit* is its net effect, such as "from 1 to 2".
+//! - An *unjoined* node is on record, but no plan has brought it into the cluster yet.
+//! - A *queued* plan is approved and asked to start. The *active* plan is the one whose rollout may act now.
+//! - An action is *obsolete*, and is skipped, if urgent work has made it impossible. With the `manual` driver, it is
+//!   *overtaken* if a failover has already done its work, for example by promoting the same replica.
+//!
 //! This module performs no I/O, uses no clock or randomness, and imports only `domain`.
 
 mod apply;

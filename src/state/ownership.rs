@@ -1,10 +1,10 @@
 //! Keeps clients from using outdated data when a slot changes its owner and the servers know nothing of slots.
 //!
-//! Each slot has an *ownership number*, which changes with its owner. Cache clients prefix their keys with it:
+//! Cache clients prefix their keys with the slot's ownership number:
 //!
 //! 1. The slot of `user:7` is on server A and has the number 10, so the key is stored as `10:user:7`.
-//! 2. The slot moves to B and gets the number 11. For a time, called the *overlap*, a client that misses `11:user:7` on
-//!    B also tries `10:user:7` on A.
+//! 2. The slot moves to B and gets the number 11. During the overlap, a client that misses `11:user:7` on B also tries
+//!    `10:user:7` on A.
 //! 3. Later, the slot returns to A with the number 12. A may still have `10:user:7`, but no client reads that any more.
 //!
 //! A worker instead sends the number to its database as a fencing token, so that the database can refuse the writes of
@@ -12,6 +12,19 @@
 //!
 //! No command handler sets these numbers. After each Raft command, `update_ownership` derives them from the difference
 //! between the cluster before and after, so no command can give a server a slot without a new number.
+//!
+//! The nodes of a cache have numbers too, which change when a node may have missed writes. A memcached client prefixes
+//! a key with the greater of its slot's and its node's number. Suppose that a replica has the key `10:user:7`, is
+//! unreachable for a while, and returns with the number 13. Clients now ask it for `13:user:7`, so its outdated value
+//! is hidden. The replica is in effect empty until the leader fills it.
+//!
+//! This file also decides how long an overlap lasts, tells which replicas need a fill, and turns the numbers and
+//! overlaps into what clients see in the topology.
+//!
+//! A `Moving` is a range of slots with its previous owner (`from`) and its new one (`to`). It is in `Cluster::moving`
+//! while its action is in flight, and in `Ownership::overlaps` if the overlap lasts longer. In either case, clients use
+//! it only while its slots have a number in `Ownership::previous`. A parameter `replaced` has the shards whose primary
+//! has changed in the present command.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +37,7 @@ use slotkeeper_core::domain::{
 
 use crate::state::Cluster;
 
-/// The driver `none` publishes `generation * NUMBERS_PER_GENERATION + number`. The *generation* is the Unix time in
+/// The driver `none` publishes `generation * NUMBERS_PER_GENERATION + number`. The generation is the Unix time in
 /// seconds at which the cluster was created or last restored from a backup. A restore thus skips far more numbers than
 /// can have been used since the backup. The sum stays below 2^53, so that JSON parsers read it exactly.
 const NUMBERS_PER_GENERATION: u64 = 1_000_000;
@@ -96,19 +109,13 @@ impl Ownership {
     }
 }
 
-// JOINED update:
-// Gives a slot a new ownership number after each command that changes where its values are, or whether they are valid.
-//
-// A *moved* slot belongs to another shard than before. It keeps its former number as its previous one, so that cache
-// clients can still read its values on the previous owner. An *emptied* slot has values that cannot be trusted, so it
-// gets no previous number.
-//
-// An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
-// to hide values which may be outdated.
-
 impl Cluster {
     /// Renews the numbers that a command requires, and ends the overlaps that it makes unsafe. `before` is the cluster
     /// before the command.
+    ///
+    /// A moved slot belongs to another shard than before. It keeps its former number as its previous one, so that
+    /// cache clients can still read its values on the previous owner. An emptied slot has values that cannot be
+    /// trusted, so it gets no previous number.
     pub(super) fn update_ownership(&mut self, before: &Self) {
         // Keys that migrate with their slots need no numbers.
         if self.driver.capabilities().moves_data {
@@ -183,13 +190,6 @@ impl Cluster {
         previous
     }
 }
-
-// JOINED nodes:
-// Gives each node of a cache a number, which changes when the node may have missed writes.
-//
-// A memcached client prefixes a key with the greater of its slot's and its node's number. Suppose that a replica has
-// the key `10:user:7`, is unreachable for a while, and returns with the number 13. Clients now ask it for `13:user:7`,
-// so its outdated value is hidden. The replica is in effect empty until the leader fills it.
 
 /// How a command changed the primaries of the shards.
 #[derive(Default)]
@@ -324,15 +324,6 @@ impl Cluster {
     }
 }
 
-// JOINED overlaps:
-// Decides for how long cache clients may read a moved slot's values on its previous owner, which is the *overlap*.
-//
-// A `Moving` is a range of slots with its previous owner (`from`) and its new one (`to`). It is in `Cluster::moving`
-// while its action is in flight, and in `Ownership::overlaps` if the overlap lasts longer. In either case, clients use
-// it only while its slots have a number in `Ownership::previous`.
-//
-// In each function, `replaced` has the shards whose primary has changed in the present command.
-
 impl Cluster {
     /// Ends the overlaps whose previous owner is `shard`, and returns the number of their slots.
     pub(super) fn end_overlaps_with(&mut self, shard: &ShardId) -> usize {
@@ -419,15 +410,6 @@ impl Cluster {
     }
 }
 
-// JOINED fill:
-// Tells which replicas of a cache have the values of their shard, and which the leader must *fill*.
-//
-// memcached has no replication, so clients write to a shard's primary and to its replicas. A replica that has missed
-// writes gets a new number, and is then in effect empty. The leader fills it by copying the values of the primary.
-//
-// An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
-// to hide values which may be outdated.
-
 impl Cluster {
     /// Whether the leader copies the values of a shard to a replica that lacks them.
     #[must_use]
@@ -459,12 +441,6 @@ impl Cluster {
         self.ownership.nodes.get(id)?.number
     }
 }
-
-// JOINED publish:
-// Turns the ownership numbers and the overlaps into what clients see in the topology.
-//
-// An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
-// to hide values which may be outdated.
 
 impl Cluster {
     /// Returns how clients hash and store keys.

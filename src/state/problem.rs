@@ -1,8 +1,7 @@
-//! The lasting problems of a cluster. See decision 0027.
+//! The problems of a cluster. See decision 0027.
 //!
-//! The leader observes the nodes, and each observation yields *findings*, such as a node that is down. A finding that
-//! outlasts a grace period of 30 s becomes a *problem*, for which the leader can propose a plan as the *remedy*.
-//! Problems are replicated, so that each is announced once, whichever member leads. `apply::healing` updates them.
+//! The leader can propose a plan as a problem's remedy. Problems are replicated, so that each is announced once,
+//! whichever member leads. `apply::problems` updates them.
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{Check, FindingCode, Instant, NodeId, Remedy, ShardId};

@@ -1,12 +1,12 @@
 //! Decides which work goes first in a cluster, so that a failover does not wait hours for a rebalance to end.
 //!
-//! Only one rollout, the execution of a plan, may act at a time: it is *active*, or *has the turn*. It *yields* its
-//! turn to two kinds of work, and is *interrupted* until they have ended:
+//! Only the active rollout may act. It yields to two kinds of work, and is interrupted until they have ended:
 //!
-//! - An urgent plan, once it is *queued*: approved, and asked to start.
-//! - A maintenance, which reserves servers so that they may be stopped, if the rollout has yet to change their shards.
+//! - A queued plan that is urgent. Replacing a dead node, adding a replica and switching a primary over are urgent, and
+//!   rebalancing is not. The undo log shows which nodes and shards a plan adds or changes.
+//! - A maintenance, if the rollout has yet to change the shards of its nodes.
 //!
-//! This file has only queries. After every command, `apply::turns` asks [`Cluster::find_precedence`] again and acts on
+//! This file has only queries. After every command, `apply::queue` asks [`Cluster::find_precedence`] again and acts on
 //! the answer, so a leader can fail between any two steps.
 
 use std::collections::BTreeSet;
@@ -106,7 +106,7 @@ impl Cluster {
         Rejection::RolloutActive { cluster: self.name.to_string(), plan: running.plan.id.to_string() }
     }
 
-    /// Returns the *open* plans, which have neither started nor ended, in the order in which they would start.
+    /// Returns the open plans in the order in which they would start.
     #[must_use]
     pub fn list_waiting_plans(&self) -> Vec<&Arc<PlanRecord>> {
         let mut waiting: Vec<_> = self.open_plans().collect();
@@ -281,8 +281,6 @@ impl Cluster {
     /// Returns the acknowledgements under which the actions of the active plan `record` run. They include the nodes
     /// that a waiting urgent plan declares lost. Otherwise a move could wait forever for such a node, and the urgent
     /// plan would wait for that move.
-    ///
-    /// An *acknowledgement* is an operator's acceptance of a risk, such as the loss of a node.
     #[must_use]
     pub fn list_acks(&self, record: &PlanRecord) -> BTreeSet<Ack> {
         let mut acks = record.acks.clone();
@@ -320,13 +318,6 @@ impl Cluster {
         self.must_yield() && ready.any(|ready| ready.plan.body.has_repairs() || ready.plan.body.has_assignments())
     }
 }
-
-// JOINED urgency:
-// Decides whether a plan is *urgent*, and so may interrupt a running rollout instead of waiting for its end.
-//
-// Replacing a dead node, adding a replica and switching a primary over are urgent. Rebalancing is not.
-//
-// The queries of `Cluster` here read its *undo log*, which lists the nodes and shards that a plan adds or changes.
 
 impl Cluster {
     /// Returns whether a plan restores service or redundancy, or changes a primary. The cluster must have the changes

@@ -3,20 +3,18 @@
 //! For example, a user asks that `10.0.0.7:6379` be a member:
 //!
 //! 1. The [`Request`] holds only that wish.
-//! 2. The controller compares it with the cluster, and computes a *plan*: join the server, and move slots to it. The
+//! 2. The controller compares it with the cluster, and computes a plan: join the server, and move slots to it. The
 //!    plan's [`Derivation`] has the changes to the recorded nodes and shards, here one more of each.
-//! 3. A *rollout* executes the plan once it is approved. Until then, the plan is *open*.
+//! 3. A rollout executes the plan once it is approved.
 //! 4. The leader queries the servers, and checks the plan's [`Expectation`]: the new node runs in its shard. If work
-//!    remains, it proposes a *follow-up*, which is a further plan for the same request.
+//!    remains, it proposes a follow-up.
 //!
 //! Each plan keeps its request, so that the controller can plan it again if the cluster changes before the rollout.
 //!
-//! To *drain* a node is to move its work to other nodes, and a *lost* node is one that was declared dead. *Drift* is a
-//! difference between the servers and the recorded topology, and a *repair* ends it. A *cluster file* is a user's list
-//! of all servers that the cluster should have.
+//! A cluster file lists all servers that the cluster should have.
 //!
 //! The type parameters `N` and `S` say how a request names existing nodes and shards. It arrives with IDs or addresses,
-//! and the controller resolves them to IDs once. A server that the cluster *should have* keeps its address, because it
+//! and the controller resolves them to IDs once. A server that the cluster should have keeps its address, because it
 //! gets a new ID whenever it is reset.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -185,8 +183,7 @@ pub struct Repair<N = NodeId, S = ShardId> {
     pub lost: Vec<N>,
     /// What becomes of those nodes.
     pub departure: Departure,
-    /// Whether to delete *stray keys*, which a server holds in slots that it does not own, instead of moving them to
-    /// the owner.
+    /// Whether to delete stray keys instead of moving them to the owner of their slot.
     pub discards_stray_keys: bool,
 }
 

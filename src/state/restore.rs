@@ -4,9 +4,9 @@
 //! The old group may have gone on after that state was saved, so [`State::restore`] does not trust what it says about
 //! work in progress:
 //!
-//! 1. It raises each cluster's *generation*. A topology version is a generation and a count of changes, compared in
-//!    that order. Clients would otherwise ignore the restored topology, because they have seen a later one.
-//! 2. It suspends each unfinished *rollout*, the execution of a plan, until an operator resumes it.
+//! 1. It raises each cluster's generation. Clients would otherwise ignore the restored topology, because they have seen
+//!    a later one.
+//! 2. It suspends each unfinished rollout until an operator resumes it.
 //! 3. It cancels the requests to start a plan automatically once it is approved.
 
 use std::collections::BTreeSet;

@@ -1,8 +1,7 @@
 //! The types and limits of signing in. `apply::sessions` has the handlers.
 //!
 //! A user proves a [`Credential`], which is an API token or a person's sign-in at an identity provider, and gets a
-//! *session*: a token that expires. The person or the API token is the [`Account`] of that session, for which the state
-//! counts the sign-ins.
+//! session. The person or the API token is the [`Account`] of that session, for which the state counts the sign-ins.
 
 use std::fmt;
 use std::net::IpAddr;

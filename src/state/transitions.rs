@@ -1,13 +1,9 @@
-//! A queue of the recent state changes in all clusters, called *transitions*: a plan was approved, its execution
-//! (*rollout*) is blocked, a primary has failed over, and so on. The `monitor` module logs them and sends them to the
-//! webhook.
+//! A queue of the recent transitions in all clusters: a plan was approved, its rollout is blocked, a primary has failed
+//! over, and so on. The `notifications` module logs them and sends them to the webhook.
 //!
 //! After each Raft command, `Transitions::record` compares the cluster before and after it, so no command's handler can
 //! forget a transition. The queue and the webhook's position in it are replicated, so a new leader continues where the
 //! old one stopped.
-//!
-//! One *request* of a user, such as to add a shard, can lead to several plans. If the cluster changes before a plan
-//! starts, a *refresh* replaces that plan. If a plan does only a part of the work, a *follow-up* does the rest.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,7 +67,7 @@ pub enum StateChange {
         /// The obstacle.
         cause: Cause,
     },
-    /// A fault, such as a node that is down, has outlasted the grace period, and so counts as a *problem*.
+    /// A finding has outlasted the grace period, and so counts as a problem.
     ProblemBegan(LastingProblem),
     /// Such a problem is gone.
     ProblemEnded(LastingProblem),

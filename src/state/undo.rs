@@ -1,8 +1,6 @@
-//! The undo log of a rollout, which is the execution of a plan.
+//! The undo log of a rollout.
 //!
-//! A plan has *actions*, which run on the servers, and *changes*, which only edit the controller's record of the
-//! cluster. A change can add a node, *drain* one (mark it to be taken out of service), declare one *lost* (dead), or
-//! change the settings of a shard.
+//! A plan's changes can add a node, drain one, declare one lost, or change the settings of a shard.
 //!
 //! The start of the rollout applies the changes, and the undo log keeps the values that they replaced. If a plan raises
 //! a shard's weight from 1 to 2, the log has the weight 1, and a rollback restores it. `apply::discard` does that.
@@ -142,7 +140,7 @@ impl Cluster {
                 edits.push(Edit::SetZone { node: id.clone(), to: new.value.zone.clone() });
             }
             // Two nodes cannot share an address. If a new node takes over this one's address, this one gets a made-up
-            // *placeholder* address. That is bookkeeping, and reviewers need not see it.
+            // placeholder address. That is bookkeeping, and reviewers need not see it.
             let new_address = Address::from(&new.value);
             if new_address != old_address && !new_address.is_placeholder() {
                 edits.push(Edit::SetAddress { node: id.clone(), to: new_address });

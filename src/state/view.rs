@@ -1,9 +1,7 @@
 //! Values that are derived from the state: the topology and the state hash.
 //!
-//! The *topology* is what clients see of a cluster: the slot table, the shards and their addresses. It leaves out the
-//! nodes in `Cluster::unjoined`, which a plan has added but has not put into service yet. Its version is
-//! `GENERATION.EPOCH`. `update_epoch` raises the *epoch* after each command that changes the topology, which wakes the
-//! clients that wait for a newer version.
+//! The topology leaves out the nodes in `Cluster::unjoined`. `update_epoch` raises the epoch after each command that
+//! changes the topology, which wakes the clients that wait for a newer version.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -65,11 +63,10 @@ impl Cluster {
         changed
     }
 
-    /// Whether the command has *leased* an action for an external program, which then moves the data (driver
-    /// `manual`).
+    /// Whether the command has given a mover a lease.
     ///
-    /// Each lease gets the next topology version as its fencing token (`fence`), which must exceed that of any earlier
-    /// lease. If a program leases an action at version 5.8, it gets 5.9. The epoch must then rise to 9 even if clients
+    /// Each lease gets the next topology version as its fencing number (`fence`), which must exceed that of any earlier
+    /// lease. If a mover leases an action at version 5.8, it gets 5.9. The epoch must then rise to 9 even if clients
     /// see no difference, or the next lease would get 5.9 too.
     fn has_new_lease(&self, before: &Self) -> bool {
         if !self.driver.capabilities().external_movers {

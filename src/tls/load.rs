@@ -1,8 +1,8 @@
 //! Validates PEM files and builds rustls configurations from them.
 //!
 //! This runs at startup and whenever the files change. It tries to reject what the other side of a handshake would
-//! reject, so that a bad renewal leaves the previous certificate in use. A *peer* is another member of the Raft group.
-//! Peers use mutual TLS, so one certificate serves a member both as a server and as a client.
+//! reject, so that a bad renewal leaves the previous certificate in use. Peers use mutual TLS, so one certificate
+//! serves a member both as a server and as a client.
 
 use std::fmt::Display;
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,6 +1,6 @@
 //! TLS for the API and peer ports, with certificates that reload while the controller runs.
 //!
-//! The API port serves clients. The *peer* port serves the other members of the Raft group, and uses *mutual* TLS, in
+//! The API port serves clients. The *peer* port serves the other members of the Raft group, and uses mutual TLS, in
 //! which both sides present a certificate. Each port has its own [`ReloadableTls`], and `load` validates its files.
 
 mod load;

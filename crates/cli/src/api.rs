@@ -1,4 +1,4 @@
-//! How commands call the controller's HTTP API.
+//! How commands call the controller's HTTP API, and choose the cluster to work on.
 //!
 //! The SDK is asynchronous, and commands are not. [`Api`] blocks on each request, shows a spinner if it is slow, and
 //! turns an error into a message and an exit code.
@@ -171,10 +171,7 @@ impl Api {
     }
 }
 
-// JOINED errors:
-// Turns an error of the controller's HTTP API into a message and an exit code. A `Problem` is the JSON body of such an
-// error.
-
+/// Turns an error of the API into a message and an exit code. A `Problem` is the JSON body of such an error.
 impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
         let exit = match &error {
@@ -251,9 +248,6 @@ fn describe(problem: &Problem) -> String {
     }
     text
 }
-
-// JOINED cluster_choice:
-// Chooses the cluster that a command works on, because a controller group can manage several.
 
 /// Returns the settings for a command that works on one cluster. Unless the user has named it, this is `default` if
 /// that exists, and otherwise the only cluster that the token may access.

@@ -2,7 +2,7 @@
 //! arguments.
 //!
 //! `-h` fits on one screen and has an example. `--help` adds the rare options. Only the top level lists the global
-//! options. The tables at the end of this file refer to a command by its *path*, such as `plan create`.
+//! options. The tables at the end of this file refer to a command by its full name, such as `plan create`.
 
 use std::fmt::Write as _;
 

@@ -1,9 +1,8 @@
-//! The interface to a *local* controller, which runs inside a CLI command.
+//! The interface to a local controller.
 //!
-//! With `--seed`, commands such as `apply` and `check` work on a Redis cluster without a long-running controller group.
-//! They start a controller with one member in their own process, and use it through the same API client. It keeps its
-//! *state*, such as an unfinished rollout and the weights of the shards, in a directory of the user. The *seed* is the
-//! Redis server from which it finds the rest of the cluster.
+//! With `--seed`, commands such as `apply` and `check` work on a Redis cluster without a group. They start a controller
+//! with one member in their own process, and use it through the same API client. It keeps its state, such as an
+//! unfinished rollout and the weights of the shards, in a directory of the user.
 //!
 //! The binary implements this interface, so that this crate contains no server code.
 

@@ -2,11 +2,8 @@
 //! caller sends the commands. `docs/reference/cache-protocol.md` specifies the rules.
 //!
 //! For a while after a slot has moved, its values can still be on the previous owner. They can also be at an *adopted*
-//! location, where the application's former client library has put them. A client that finds a value at such a *source*
+//! location, where the application's former client library has put them. A client that finds a value at either place
 //! moves it to the owner. Meanwhile it holds the *move lock*, a key with a TTL, so that no other client does the same.
-//!
-//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
-//! to hide values which may be outdated.
 
 use slotkeeper_core::domain::{Address, Node, TopologyShard};
 

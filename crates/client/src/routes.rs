@@ -1,8 +1,7 @@
 //! Looks up the node for a key in constant time.
 //!
-//! A *topology* is a cluster's slot table and its *shards*, each of which is a primary with its replicas. The table
-//! holds the index of the owning shard for each slot. An unassigned slot has an index beyond all shards, so its lookup
-//! finds none.
+//! The table holds the index of the owning shard for each slot. An unassigned slot has an index beyond all shards, so
+//! its lookup finds none.
 
 use std::sync::Arc;
 

@@ -6,8 +6,8 @@
 //! | `lock:1798637743:user:7` | The lock of a client that moves the value |
 //! | `hot:2:1798637743:user:7` | A hot copy with a TTL of 2 s |
 //!
-//! 1798637743 is the *ownership number* of the key's slot, which rises when the slot gets a new owner. If the slot
-//! leaves a server and later returns, the outdated values there have a lower number and are never read.
+//! 1798637743 is the ownership number of the key's slot. If the slot leaves a server and later returns, the outdated
+//! values there have a lower number and are never read.
 
 use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::hex;

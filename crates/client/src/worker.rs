@@ -1,8 +1,7 @@
 //! Tells a process which slots it owns. See `docs/how-to/workers.md`.
 //!
 //! In a cluster with the driver `none`, slotkeeper moves no data and only divides the slots among the user's processes,
-//! the *workers*. Each worker is the primary of one shard, and finds itself in the topology by its address. Each slot
-//! has an *ownership number*, which rises whenever the slot gets a new owner.
+//! the workers. Each worker is the primary of one shard, and finds itself in the topology by its address.
 //!
 //! The controller probes the health of each worker, and gives the slots of one that fails to the others. A topology is
 //! *current* while a controller that is in contact with its leader keeps confirming it, with a heartbeat every few

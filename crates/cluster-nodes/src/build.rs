@@ -1,12 +1,12 @@
 //! Imports a cluster from `CLUSTER NODES` output, which means building its nodes, shards and slot table:
 //!
-//! 1. Parse the output of the *seed*, the node from which the import starts.
+//! 1. Parse the output of the seed.
 //! 2. If the cluster is running, correct that output with what the other nodes report.
 //! 3. Reject output that contradicts itself, or that shows a migration in progress.
-//! 4. Select the *members*, the nodes to import. Skip leftovers, such as a dead primary without slots.
+//! 4. Select the nodes to import. Skip leftovers, such as a dead primary without slots.
 //! 5. Make a shard of each primary and its replicas, and fill the slot table.
 //!
-//! Whatever is skipped or corrected gets a *note* for the operator.
+//! Whatever is skipped or corrected gets a note for the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,7 @@
 //! A strict parser and a printer for `CLUSTER NODES` output. Performs no I/O.
 //!
 //! [`view`] parses one node's view of the cluster. [`adopt`] also converts it into nodes, shards and a slot table, with
-//! which slotkeeper begins to manage an existing cluster. *Adopt* and *import* both mean that step. The *seed* is the
-//! node whose output is imported.
+//! which slotkeeper begins to manage an existing cluster.
 
 mod build;
 mod line;
@@ -72,7 +71,7 @@ pub enum ParseError {
 /// - A node in handshake is skipped.
 /// - A `fail`, `fail?` or `noaddr` primary without slots is skipped, along with its replicas.
 /// - A failing primary with slots is imported with its slot count as its shard's `max_slots`, so that it gains none.
-/// - A failing replica is imported as *lost* (declared dead), so that no plan promotes it.
+/// - A failing replica is imported as lost, so that no plan promotes it.
 /// - A `noaddr` replica is skipped.
 ///
 /// # Errors

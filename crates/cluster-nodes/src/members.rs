@@ -1,5 +1,5 @@
-//! Selects the *members*: the nodes of a `CLUSTER NODES` output that an import records. It skips leftovers, such as a
-//! dead primary without slots. Each skipped or unhealthy node gets a note for the operator.
+//! Selects the nodes of a `CLUSTER NODES` output that an import records. It skips leftovers, such as a dead primary
+//! without slots. Each skipped or unhealthy node gets a note for the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,8 @@
 //! Merges the `CLUSTER NODES` outputs of a running cluster, which may disagree, when slotkeeper imports the cluster.
 //!
-//! Each output is a *view*. The *seed* is the node from which the import started, and a *reporter* is a node that
-//! supplied a view. A reporter is trusted about its own role and slots. For any other node, the views of its peers are
-//! used. The merge corrects the lines of the seed's view in these steps:
+//! Each output is a view, and a *reporter* is a node that supplied a view. A reporter is trusted about its own role and
+//! slots. For any other node, the views of its peers are used. The merge corrects the lines of the seed's view in these
+//! steps:
 //!
 //! 1. Decide which node owns each slot.
 //! 2. Add the nodes that the seed has forgotten.

@@ -1,4 +1,4 @@
-//! Formats a topology, which is a cluster's slot table with its nodes, as `CLUSTER NODES` output.
+//! Formats a topology as `CLUSTER NODES` output.
 //!
 //! This is the reverse of an import, for tools that read the Redis format. Fields that a topology lacks, such as the
 //! times of the last ping and pong, are 0.

@@ -1,6 +1,6 @@
-//! The *hold*: an advisory lock on a Redis cluster, which lets only one instance of this program change it at a time.
-//! Comments and messages call such an instance "a slotkeeper". It is either a whole Raft group of controllers, or one
-//! run of a command such as `slotkeeper apply` that works without a controller.
+//! The hold, which lets only one slotkeeper change a Redis cluster at a time. It is advisory. In comments and messages,
+//! "a slotkeeper" is either a whole group, or one run of a command such as `slotkeeper apply` that works without a
+//! group.
 //!
 //! Raft keeps the members of one group from acting at the same time, but not two groups, or a group and a command on a
 //! laptop. The holder therefore keeps a connection open to each server, and names it with `CLIENT SETNAME`, which it
@@ -34,7 +34,7 @@ pub struct HoldRequest {
     pub cluster: ClusterId,
     /// The servers.
     pub nodes: Vec<Node>,
-    /// The plan that is running, or `None` for a *maintenance*, in which an operator stops and restarts nodes.
+    /// The plan that is running, or `None` for a maintenance.
     pub plan: Option<PlanId>,
 }
 

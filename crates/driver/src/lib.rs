@@ -1,23 +1,13 @@
 //! Drivers execute plan actions on data nodes. There is one driver per kind of cluster.
 //!
-//! A driver knows nothing about Raft or scheduling. Its caller is the *executor*, a task on the leader of the
-//! controllers' Raft group. The executor commits the start of an action to the Raft log before it calls the driver, and
-//! commits the outcome afterwards. If the leader fails in between, the next one calls the driver for that action again.
+//! A driver knows nothing about Raft or scheduling. The executor commits the start of an action to the Raft log before
+//! it calls the driver, and commits the outcome afterwards. If the leader fails in between, the next one calls the
+//! driver for that action again.
 //!
 //! A [`Driver`] gets each action as a [`Job`], and its [`DriverError`] tells the executor how to go on. [`redis`] is
 //! the driver for Redis Cluster. [`Manual`] and [`TableOnly`] send no commands. The other modules serve the controller:
 //! [`nodes`] queries servers, [`drift`] compares them with the recorded topology, [`health`] probes caches and workers,
 //! and [`cache`] moves a cache's values.
-//!
-//! This file uses these terms:
-//!
-//! - A *plan* is a reviewed list of *actions*, such as "move slots 0-15 from shard A to shard B". A *rollout* is its
-//!   execution. A *blocked* rollout has stopped at a problem, and waits.
-//! - The *topology* has a cluster's recorded shards, nodes and slot table. A *shard* is a primary with its replicas.
-//! - A *check* of a plan can find a *risk*, such as a target without a replica. A reviewer accepts that with an
-//!   *acknowledgement* (`Ack`).
-//! - A *checkpoint* is a position in a primary's replication stream. By comparing it with the primary's present
-//!   position, a driver detects that a restart or a failover has lost writes.
 
 pub mod cache;
 pub mod drift;

@@ -1,5 +1,5 @@
-//! The driver for clusters whose data is moved by an external program, called a mover. That program begins and finishes
-//! each action through the API. The executor only completes the rollout.
+//! The driver for clusters whose data is migrated by movers. They begin and finish each action through the API. The
+//! executor only completes the rollout.
 
 use futures::future::{BoxFuture, ready};
 use slotkeeper_core::domain::{DriverKind, Topology};

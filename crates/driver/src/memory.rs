@@ -1,4 +1,4 @@
-//! Estimates how much memory the keys of a *move*, a migration of some slots, will take on their target server.
+//! Estimates how much memory the keys of a move will take on their target server.
 //!
 //! A target with an eviction policy accepts any amount of data, and silently drops other keys to make room. So the size
 //! is checked before a move starts, and again before keys are sent. The estimate has three stages:

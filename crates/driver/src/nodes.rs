@@ -1,13 +1,7 @@
-//! The interface through which the controller (the slotkeeper server) queries Redis servers, outside of running a plan.
+//! The interface through which the controller queries Redis servers, outside of running a plan.
 //!
-//! A *driver* is the code for one kind of data server, and offers [`NodeAdmin`] through [`super::Driver::nodes`]. Only
-//! the Redis driver has one. The controller uses it to discover a cluster, to check plans, and to poll the nodes'
-//! status.
-//!
-//! Most methods take the *topology*, which has the recorded shards, nodes and slot table. A [`Survey`] is the result of
-//! querying all of its nodes, and has a *report* (the parsed `CLUSTER NODES`, `INFO` and settings) or an error for
-//! each. A *rollout* is the execution of a plan, and a *route* is a source and a target shard between which it moves
-//! slots.
+//! A driver offers [`NodeAdmin`] through [`super::Driver::nodes`]. Only the Redis driver has one. The controller uses
+//! it to discover a cluster, to check plans, and to poll the nodes' status.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -66,7 +60,7 @@ pub trait NodeAdmin: Send + Sync {
         shards: &'a [ShardId],
     ) -> BoxFuture<'a, Result<BTreeMap<ShardId, Resize>, NodesError>>;
 
-    /// Stores a *mark* on the servers of each shard, which says how a rollout is resizing it. `None` clears a mark.
+    /// Stores a mark on the servers of each shard, which says how a rollout is resizing it. `None` clears a mark.
     ///
     /// If `slotkeeper apply` is killed after moving 1000 of 4096 slots to a new shard, the mark tells a run on another
     /// machine that the shard was growing and is not small on purpose. A mark is an entry in the script cache, so this
@@ -94,9 +88,9 @@ pub trait NodeAdmin: Send + Sync {
 
     /// Returns another slotkeeper that is changing the cluster, according to the server at `address`.
     ///
-    /// Such a *holder* keeps a named connection open to each server, which shows in `CLIENT LIST`. `own` is the
-    /// cluster's ID in this controller, if it has one, and tells our connections from theirs. The call lasts more than
-    /// a second if there is a holder.
+    /// The holder keeps a named connection open to each server, which shows in `CLIENT LIST`. `own` is the cluster's ID
+    /// in this controller, if it has one, and tells our connections from theirs. The call lasts more than a second if
+    /// there is a holder.
     fn find_holder<'a>(&'a self, own: Option<&'a ClusterId>, address: &'a Address) -> BoxFuture<'a, Option<Holder>>;
 
     /// Queries every node of the cluster. Errors are recorded per node.
@@ -302,8 +296,7 @@ pub enum Depth {
     Views,
     /// Also the other settings and the ACL permissions.
     Full,
-    /// Also the number of *stray* keys, which a server holds in slots that it does not own. Counting them costs each
-    /// server thousands of commands.
+    /// Also the number of stray keys. Counting them costs each server thousands of commands.
     Keys,
     /// Like [`Self::Keys`], but reuses the last count of a server that shows no event that could have changed it.
     ChangedKeys,

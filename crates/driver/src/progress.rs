@@ -1,19 +1,18 @@
-//! Carries reports from the driver, which sends commands to the servers, to the executor, which commits to Raft.
+//! Carries reports from the driver to the executor, which commits them to Raft.
 //!
-//! A *rollout* is the execution of a plan, and consists of *actions* such as one move of slots. All of its running
-//! actions share one [`ProgressReporter`]. Reports reach the executor in three ways:
+//! All running actions of a rollout share one [`ProgressReporter`]. Reports reach the executor in three ways:
 //!
 //! - The executor reads them whenever `changed` wakes it: why an action waits, warnings, and evidence of lost keys.
-//! - The executor takes them when the action ends, with the `take_` methods. One is the *arrival*: how many keys each
-//!   moved slot had on the target, and the target's replication offset at that moment.
+//! - The executor takes them when the action ends, with the `take_` methods. One is the arrival.
 //! - The driver commits them through the [`ClaimLog`] and waits, because they must survive a crash of the leader.
 //!
-//! A *claim* is of the third kind. It has the same fields as an arrival, but is written while the move is still
-//! running. For example, before the target takes slot 7 with `CLUSTER SETSLOT 7 NODE`, the driver commits "slot 7 has
-//! 500 keys on the target". If the target then fails over to a replica that lacks them, any leader can detect the loss.
+//! The record of a target's claim is of the third kind. It has the same fields as an arrival, but is written while the
+//! move is still running. For example, before the target takes slot 7 with `CLUSTER SETSLOT 7 NODE`, the driver commits
+//! "slot 7 has 500 keys on the target". If the target then fails over to a replica that lacks them, any leader can
+//! detect the loss.
 //!
-//! In the other direction, the executor tells the actions which risks an operator has accepted (the *acks*), and that
-//! the rollout is aborting or rolling back.
+//! In the other direction, the executor tells the actions which risks an operator has acknowledged, and that the
+//! rollout is aborting or rolling back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

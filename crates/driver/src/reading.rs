@@ -1,9 +1,8 @@
 //! What one Redis node says about itself and its peers: its parsed `CLUSTER NODES` output, and facts from `INFO` and
 //! `CONFIG GET`.
 //!
-//! The driver gets one [`Reading`] per node, both when it polls the whole cluster (a *survey*) and when it reads a node
-//! before a step of a migration (a *probe*). The rest of the driver asks its questions through these methods instead of
-//! interpreting the output itself. A node *claims* the slots that it lists as its own.
+//! The driver gets one [`Reading`] per node, both in a survey and in a probe. The rest of the driver asks its questions
+//! through these methods instead of interpreting the output itself.
 
 use std::slice;
 

@@ -1,6 +1,6 @@
 //! Says why an action of a plan has failed or is waiting, and what the operator can do about it.
 //!
-//! That advice is a [`Remedy`], which the CLI prints as a hint. It has one or both of these parts:
+//! That advice is a [`Remedy`]. It has one or both of these parts:
 //!
 //! - A *fix* repairs the cause, such as "start node 10.0.0.5:6379". The action can wait for it, and then goes on.
 //! - A *decision* gives something up, such as "abort the rollout" or "accept the loss of the keys". Waiting does not

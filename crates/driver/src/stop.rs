@@ -1,8 +1,7 @@
 //! The signal with which the executor stops a move before all of its slots have moved.
 //!
-//! The executor requests a stop for a pause, an abort or an urgent plan. A *classic* migration, which moves keys with
-//! `MIGRATE`, then begins no further *turn* (a group of slots). An *atomic* migration, in which the servers move whole
-//! slots themselves, begins no further *transfer*.
+//! The executor requests a stop for a pause, an abort or an urgent plan. A classic migration then begins no further
+//! turn, and an atomic one no further transfer.
 
 use tokio::sync::watch;
 

@@ -1,9 +1,8 @@
 //! Renders a comparison as an SVG chart of moved keys, node load and misses over time. Uses the Okabe-Ito palette, with
 //! light and dark themes.
 //!
-//! A comparison simulates one *scaling event*, such as adding a node, and has one outcome per *hash family* (an
-//! algorithm that maps keys to nodes). The two upper panels have a row for each, and `curves` draws the lower panel. A
-//! node's *fair share* is the load that it would have with perfect balance.
+//! The two upper panels have a row for each hash family. The lower panel has a curve for each, with the cache misses
+//! that follow the scaling event.
 //!
 //! The first argument of each drawing call is a CSS class of `CHART_STYLE`. All coordinates are in pixels, with y
 //! growing downwards. Ratios are in millionths, so 1,000,000 stands for 100%.
@@ -257,19 +256,13 @@ fn draw_balance_legend(svg: &mut Svg, uneven: bool) {
     svg.text("dim", Anchor::Start, (share + 42, 115), if uneven { "fair share" } else { "fair share (ideal)" });
 }
 
-// JOINED curves:
-// The lower panel of the chart: cache misses over time.
-//
-// `slotkeeper compare` draws one curve per hash family (an algorithm that maps keys to nodes). It shows the misses
-// that follow a change of the node list.
-
 /// Nearly identical curves, drawn in one color.
 type Group<'a> = Vec<(Family, &'a MissCurve)>;
 
-/// Draws the panel with its axes and legend. `top` is the upper edge of the plot, and the headings go above it.
+/// Draws the lower panel, the cache misses over time, with its axes and legend. `top` is the upper edge of the plot,
+/// and the headings go above it.
 ///
-/// The first argument of each drawing call is a CSS class of the chart's stylesheet. The classes `c0`, `c1` and so on
-/// are the line styles of the groups.
+/// The CSS classes `c0`, `c1` and so on are the line styles of the groups.
 fn draw(svg: &mut Svg, comparison: &Comparison, top: i64) {
     let groups = group_curves(comparison);
     svg.text("head", Anchor::Start, (20, top - 44), "Cache misses sent to the backing store");
@@ -416,9 +409,7 @@ fn log10_thousandths(number: u64) -> u64 {
     (log2 * 30_103 / 100) >> 16
 }
 
-// JOINED svg:
-// A minimal SVG writer with integer coordinates and escaped text.
-
+/// A minimal SVG writer with integer coordinates and escaped text.
 #[derive(Debug)]
 struct Svg {
     out: String,

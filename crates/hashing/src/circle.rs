@@ -1,8 +1,6 @@
 //! The sorted hash ring of consistent hashing, which the ring-based families share.
 //!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. Each node has one or more *points* on the ring, and owns the *arc*
-//! of hashes that ends at each of them.
+//! Each node has one or more *points* on the ring, and owns the *arc* of hashes that ends at each of them.
 
 /// Ring points and their owners. A hash belongs to the first point at or after it, wrapping around.
 ///

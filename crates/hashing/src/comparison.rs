@@ -1,7 +1,6 @@
-//! Results of comparing hash families (algorithms that map keys to nodes) on one scale event, such as adding a node.
+//! Results of comparing hash families on one scaling event.
 //!
-//! `slotkeeper compare` prints these. A node's *fair share* is the part of all keys or requests that corresponds to its
-//! weight.
+//! `slotkeeper compare` prints these.
 //!
 //! Ratios are integer millionths, so the output is identical on every platform.
 
@@ -233,9 +232,8 @@ pub struct Evenness {
 
 /// The simulated effect of serving each hot key from a tree of cache nodes instead of only its owner.
 ///
-/// A key is *hot* if it alone gets more than one node's share of the requests. The root of its tree is its owner. A
-/// request starts at a random leaf and *climbs* to the parent after each miss. Each load figure is the busiest node's
-/// request count divided by the average per node.
+/// The root of a hot key's tree is its owner. A request starts at a random leaf and climbs to the parent after each
+/// miss. Each load figure is the busiest node's request count divided by the average per node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HotKeys {
     /// Fraction of all requests that go to the hottest key.

@@ -1,8 +1,6 @@
 //! The reasons why a hash family cannot handle a list of nodes, or why a comparison fails.
 //!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. An error of one family does not end the comparison. It is reported
-//! as the outcome of that family.
+//! An error of one family does not end the comparison. It is reported as the outcome of that family.
 
 use slotkeeper_core::domain::{Invalid, NodeId};
 use slotkeeper_planner::PlanError;

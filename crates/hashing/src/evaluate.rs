@@ -1,9 +1,8 @@
 //! Runs a comparison: measures each hash family, and combines the results.
 //!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. [`evaluate`] places the sampled keys before and after the event,
-//! and computes all metrics of one family. The families are independent, so callers can evaluate them in parallel.
-//! [`summarize`] then adds what does not depend on the family, and a recommendation.
+//! [`evaluate`] places the sampled keys before and after the event, and computes all metrics of one family. The
+//! families are independent, so callers can evaluate them in parallel. [`summarize`] then adds what does not depend on
+//! the family, and a recommendation.
 
 use slotkeeper_core::domain::SLOT_COUNT;
 

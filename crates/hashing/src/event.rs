@@ -1,7 +1,7 @@
 //! Scaling events: changes to a list of nodes.
 //!
-//! `slotkeeper compare` measures how many keys each placement algorithm moves between a node list before and after an
-//! event. This module builds the two lists from what the user asks for, and describes their difference.
+//! `slotkeeper compare` measures how many keys each hash family moves between a node list before and after an event.
+//! This module builds the two lists from what the user asks for, and describes their difference.
 
 use slotkeeper_core::domain::{Invalid, NodeId, Weight};
 

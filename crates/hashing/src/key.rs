@@ -1,8 +1,6 @@
 //! The hashes of a key, and the hash primitives and random numbers that the whole comparison uses.
 //!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. Each key is hashed once in every way that any family needs, so
-//! that the key itself need not be kept.
+//! Each key is hashed once in every way that any family needs, so that the key itself need not be kept.
 
 use md5::{Digest as _, Md5};
 use slotkeeper_core::domain::Slot;

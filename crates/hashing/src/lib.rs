@@ -1,9 +1,11 @@
-//! Compares hash families (key placement methods, such as a ring or fixed slots) by the cost of a scaling event
-//! (adding, removing or reweighting nodes). The module is deterministic and does no I/O. Only rendezvous hashing and
-//! jump hashing use floating point, as their definitions require.
+//! Compares hash families by the cost of a scaling event, for `slotkeeper compare`. The crate is deterministic and does
+//! no I/O. Only rendezvous hashing and jump hashing use floating point, as their definitions require.
 //!
 //! Build a [`Scenario`] and a [`KeySample`], call [`evaluate()`] for each family, and pass the outcomes to
 //! [`summarize`]. [`chart()`] renders the result as SVG.
+//!
+//! A node's *fair share* is the part of all keys or requests that corresponds to its weight. A *hot key* alone gets
+//! more than one node's share of the requests.
 
 mod comparison;
 mod error;

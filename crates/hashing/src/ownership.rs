@@ -1,9 +1,7 @@
 //! Describes exactly which node owns each part of the key space.
 //!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. The `takeover` metric uses it to find the nodes that receive the
-//! keys of a removed node. A sample is not enough for that: when one of a thousand nodes leaves, it would take a very
-//! large sample to find every such node.
+//! The `takeover` metric uses it to find the nodes that receive the keys of a removed node. A sample is not enough for
+//! that: when one of a thousand nodes leaves, it would take a very large sample to find every such node.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,7 @@
 //! The interface that every hash family implements, and helpers that the families share.
 //!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. A [`KeyMapping`] is one family applied to one list of nodes. The
-//! metrics use only this trait, so they treat all families alike.
+//! A [`KeyMapping`] is one family applied to one list of nodes. The metrics use only this trait, so they treat all
+//! families alike.
 
 use slotkeeper_core::domain::Zone;
 

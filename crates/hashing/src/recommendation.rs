@@ -1,9 +1,7 @@
 //! Turns the measured results into sentences of advice, which end with a recommended hash family.
 //!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. The families are ranked by their *waste*, which adds up needless
-//! moves and uneven load. Families whose waste differs only by sampling noise are ranked by their flexibility, cache
-//! misses and memory.
+//! The families are ranked by their *waste*, which adds up needless moves and uneven load. Families whose waste differs
+//! only by sampling noise are ranked by their flexibility, cache misses and memory.
 
 use std::cmp::Reverse;
 

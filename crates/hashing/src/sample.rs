@@ -1,8 +1,6 @@
 //! The keys that a comparison places, with the number of requests for each.
 //!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. The keys come from a trace of the user's requests, or are
-//! generated.
+//! The keys come from a trace of the user's requests, or are generated.
 
 use slotkeeper_core::domain::Invalid;
 

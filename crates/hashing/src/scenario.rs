@@ -1,7 +1,4 @@
 //! The validated input of a comparison: the nodes before and after the event, and the options.
-//!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*.
 
 use slotkeeper_core::domain::{Invalid, SlotTable, Weight};
 

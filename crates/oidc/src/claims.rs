@@ -1,8 +1,7 @@
-//! Reads a person's name, email address and groups from *claims*.
+//! Reads a person's name, email address and groups from claims.
 //!
-//! Claims are what an OIDC identity provider says about a person who signs in. They arrive in one or two JSON objects,
-//! called *documents* here: the ID token, and possibly the response of the provider's `UserInfo` endpoint. The first
-//! document that has a claim decides its value.
+//! Claims arrive in one or two JSON objects, called *documents* here: the ID token, and possibly the response of the
+//! provider's `UserInfo` endpoint. The first document that has a claim decides its value.
 
 use serde_json::{Map, Value};
 

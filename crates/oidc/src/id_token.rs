@@ -1,4 +1,4 @@
-//! Verifies an *ID token*, the signed statement in which an identity provider says who has signed in.
+//! Verifies an ID token.
 
 use openidconnect::core::{CoreClient, CoreGenderClaim, CoreJweContentEncryptionAlgorithm, CoreJwsSigningAlgorithm};
 use openidconnect::{

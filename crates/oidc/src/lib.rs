@@ -3,6 +3,9 @@
 //! People sign in to slotkeeper through their organization's identity provider. `provider` runs the flow, over the
 //! client in `http`. `claims` reads what the provider says about the person, and `mapping` turns that into roles. The
 //! server then creates the session.
+//!
+//! The *ID token* is the signed statement in which the provider says who has signed in. Its fields, and those of the
+//! provider's `UserInfo` response, are what OIDC calls claims.
 
 mod claims;
 mod http;

@@ -1,8 +1,8 @@
 //! Decides which roles a person gets after signing in through an OIDC identity provider.
 //!
-//! The configuration has [`Rule`]s for groups, email addresses and email domains. They are matched against the
-//! *claims*, which are the provider's statements about the person. Each matching rule yields a *grant*: one role on
-//! some or all clusters. A person without a grant cannot sign in.
+//! The configuration has [`Rule`]s for groups, email addresses and email domains. They are matched against the person's
+//! claims. Each matching rule yields a *grant*: one role on some or all clusters. A person without a grant cannot sign
+//! in.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,10 @@
 //! Signs a person in through an identity provider, with the authorization code flow of `OpenID Connect` (OIDC).
 //!
-//! 1. [`Provider::begin`] returns the provider's sign-in page and a random secret, the *attempt*. The web console keeps
-//!    the attempt in a browser cookie, and `slotkeeper login` keeps it in memory.
+//! 1. [`Provider::begin`] returns the provider's sign-in page and a random secret, the *sign-in attempt*. The web
+//!    console keeps the attempt in a browser cookie, and `slotkeeper login` keeps it in memory.
 //! 2. The person signs in on that page. The provider then sends the browser back with a one-time *code*.
-//! 3. [`Provider::finish`] gets the attempt and that code. It exchanges the code for an *ID token*, verifies the token,
-//!    and maps its *claims* (the provider's statements about the person) to roles.
+//! 3. [`Provider::finish`] gets the attempt and that code. It exchanges the code for an ID token, verifies the token,
+//!    and maps its claims to roles.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ const FAILURE_MAX_AGE: Duration = Duration::from_secs(1);
 const EXCHANGES_MAX: usize = 8;
 /// The scopes to request if the configuration names none and the provider lists them.
 const DEFAULT_SCOPES: [&str; 3] = ["profile", "email", "groups"];
-/// The *subject* is the permanent ID of a person at the provider. Its limit is that of OIDC Core 1.0, section 2.
+/// The claim `sub` is the permanent ID of a person at the provider. Its limit is that of OIDC Core 1.0, section 2.
 const SUBJECT_MAX_BYTES: usize = 255;
 /// The name of a person for whom the provider sends none.
 const UNNAMED: &str = "unnamed";

@@ -1,5 +1,5 @@
-//! The secrets of one sign-in. All are derived from one random value, the *attempt*, which the browser or the CLI
-//! keeps. The controllers therefore store nothing between the steps, and any of them can finish a sign-in.
+//! The secrets of one sign-in. All are derived from the sign-in attempt, which the browser or the CLI keeps. The
+//! controllers therefore store nothing between the steps, and any of them can finish a sign-in.
 
 use openidconnect::{Nonce, PkceCodeVerifier};
 use sha2::{Digest as _, Sha256};

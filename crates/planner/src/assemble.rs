@@ -59,7 +59,7 @@ pub fn assemble(assembly: &AssemblyInput<'_>) -> Result<PlanBody, AssemblyError>
         (None, Some(goal)) => plan_with_history(&input, goal, limits, history)?,
         (None, None) => plan_scoped(&input, scope, limits, history)?,
     };
-    // A plan is a sequence of *waves*: groups of actions that can run concurrently. The promotions become the first.
+    // The promotions become the first wave.
     let body = with_leading_waves(body, vec![promotions.to_vec()]);
     let verdict = match (move_slots, goal) {
         (Some(named), _) => check_slot_move(&input, named, limits, &body),

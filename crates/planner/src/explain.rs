@@ -2,6 +2,9 @@
 //!
 //! `plan show --slot`, `plan show --shard` and the API's `explain` endpoint show these sentences. Nothing is planned
 //! again: they are built from the numbers that the planner has recorded in the plan to prove its lower bound on moves.
+//!
+//! Three kinds of plan ignore balance, and get shorter explanations: a revert of another plan, a repair, and a move of
+//! the slots that the request names.
 
 use slotkeeper_core::domain::{
     Action, ActionKind, Band, Goal, HotSlot, LoadReport, Plan, ShardChange, ShardId, ShardLoad, ShardState, Slot,
@@ -114,12 +117,7 @@ pub(super) fn no_load_message(load: &LoadReport) -> String {
     format!("the statistics report 0 {} for every slot", load.metric.unit())
 }
 
-// JOINED slot:
-// The sentences that explain why a plan moves or keeps one slot.
-//
-// Three kinds of plan ignore balance, and get shorter explanations: a revert of another plan, a repair, and a move of
-// the slots that the request names.
-
+/// The sentences about one slot.
 impl Explainer<'_> {
     fn explain_move(&self, history: &SlotHistory<'_>, slot: Slot, action: &Action) -> Vec<String> {
         let body = &self.plan.body;
@@ -267,12 +265,7 @@ impl Explainer<'_> {
     }
 }
 
-// JOINED shard:
-// The sentences that explain what a plan does with one shard.
-//
-// A shard's *share* is its ideal slot count by weight, and its *band* is the range of slot counts, or of load, that
-// the goal allows it. Its *surplus* or *deficit* is how far it starts above or below that band.
-
+/// The sentences about one shard.
 impl Explainer<'_> {
     /// Describes the shard's weight, its fair share, its allowed range of slots or load, and its `min_slots`,
     /// `max_slots` and pinned slots.
@@ -478,9 +471,7 @@ fn describe_position(value: u64, lo: u64, hi: u64) -> String {
     }
 }
 
-// JOINED bound:
-// The last sentence of an explanation, which compares the plan with the fewest moves that any plan needs.
-
+/// The last sentence of an explanation.
 impl Explainer<'_> {
     /// Returns a sentence that compares the plan's total slot moves with the lower bound for its goal. For a revert or
     /// a repair, the sentence says that the plan ignores balance.

@@ -1,5 +1,5 @@
 //! Adds actions that move no slots, such as joins, promotions and removals, before or after the moves of a plan. They
-//! are added in whole *waves*, which are sets of actions that can run concurrently.
+//! are added in whole waves.
 
 use slotkeeper_core::domain::{Action, ActionId, ActionKind, NodeId, PlanBody};
 

@@ -1,4 +1,4 @@
-//! Failure domains (hosts and zones), and how many primaries one of them may have.
+//! Failure domains, and how many primaries one of them may have. A *domain* is a host or a zone.
 //!
 //! Redis Cluster can elect a replica only while a majority of the primaries is up. A domain with too many primaries,
 //! called a *concentration*, therefore takes its shards down when it fails, even if they have replicas elsewhere. The

@@ -1,16 +1,15 @@
 //! Computes the slot moves that take a cluster to a goal. The planner is deterministic, uses only integer arithmetic
 //! and performs no I/O.
 //!
-//! A shard's *share* is its ideal slot count by weight: 5461.33 for each of three equal shards. Its *band* is the range
-//! of counts that the goal accepts, which is 5461 to 5462 for exact balance. Its *bounds* are the `min_slots` and
+//! Three equal shards each have a share of 5461.33 slots, and for exact balance the band 5461 to 5462. A shard's
+//! *surplus* or *deficit* is how far it starts above or below its band. Its *bounds* are the `min_slots` and
 //! `max_slots` that an operator has set. The *imbalance* is the sum of (count − share)² / weight over all shards.
-//!
-//! *Donors* give slots to *receivers*. A *pinned* slot must stay with its owner. A *draining* shard is being emptied,
-//! and a *lost* one has been declared dead.
+//! *Donors* give slots to *receivers*.
 //!
 //! There are two ways to plan. [`plan`] takes a goal for the whole cluster, such as exact balance. [`plan_scoped`]
 //! serves a request such as "add this server". It moves only the slots that the request needs, because a cluster can be
-//! uneven on purpose.
+//! uneven on purpose. The *scope* of such a request says what it asks of each shard that it changes. *Released* slots
+//! are those that must leave their shard, such as a draining one, and those without an owner.
 //!
 //! A plan is made in these steps:
 //!
@@ -20,7 +19,8 @@
 //! 4. `verify` checks the result independently, and `review` reports operational risks.
 //!
 //! `assemble` runs these steps up to the verification. `placement` groups a list of servers into shards, and
-//! `switchover` changes only which node of a shard is its primary. See `docs/internals/planner.md` for the guarantees.
+//! `switchover` changes only which node of a shard is its primary. `redis` has the parts that concern only Redis
+//! Cluster. See `docs/internals/planner.md` for the guarantees.
 
 use std::collections::BTreeSet;
 
@@ -137,8 +137,7 @@ pub fn plan_with_history(
 /// Plans the fewest moves that resize the shards in `scope`, empty the draining shards and bring every shard within its
 /// bounds. Unassigned slots get an owner. Among such plans, the result is the most even.
 ///
-/// `scope` comes from [`find_resizes`], and says what the request asks of each shard that it changes. *Released* slots
-/// are those that must leave their shard, such as a draining one, and those without an owner.
+/// `scope` comes from [`find_resizes`].
 ///
 /// - `Growing`: the shard must reach its share. Other shards give up slots if too few are released.
 /// - `Shrinking`: the shard releases the slots above its share.

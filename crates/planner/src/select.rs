@@ -1,12 +1,12 @@
 //! Selects which slots move, once the planner has decided how many slots each shard should own.
 //!
 //! If shard A must give 100 slots to shard B, any 100 of its slots take the same number of moves, so other criteria
-//! decide. [`affinity`] returns slots to their previous owners if it can. Otherwise [`choose_owners`] leaves as few
-//! contiguous slot ranges as possible, and then moves as few bytes as possible.
+//! decide. [`owners`] returns slots to their previous owners if it can, so that a drained shard regains its old slots
+//! when it becomes active again. Otherwise [`choose_owners`] leaves as few contiguous slot ranges as possible, and then
+//! moves as few bytes as possible. An [`OwnerHistory`] remembers the previous owners.
 //!
 //! `IndexedInput` numbers the shards from 0. `owners[slot]` is the number of the slot's present owner, or `no_owner`
 //! for an unassigned slot. `counts[shard]` is how many slots a shard has, and `targets[shard]` how many it should have.
-//! A *pinned* slot may not move.
 
 use std::collections::BTreeMap;
 
@@ -63,19 +63,15 @@ fn mark_smallest_slots(indexed: &IndexedInput<'_>, targets: &[u32], bytes: &[u64
     moving
 }
 
-// JOINED affinity:
-// Moves slots back to their previous owners without adding moves, so that a drained shard regains its old slots when
-// it becomes active again.
-//
-// A plan with the fewest moves usually has some freedom in the slot counts. For example, 16,384 slots on three shards
-// leave one of them with 5,462 instead of 5,461, and it can be any of them. A minimum-cost flow uses that freedom to
-// return as many slots as possible.
-
 /// Chooses the new owner of every slot so that as many slots as possible move back to their previous owners.
 ///
 /// `desired` has the slot count that the planner intends for each shard, and is updated to the counts chosen here. The
 /// result has one shard index per slot, where the number of shards stands for "unassigned". A slot in `indexed.pinned`
 /// keeps its owner. Returns `None`, and leaves `desired` unchanged, if no slot can move back.
+///
+/// A plan with the fewest moves usually has some freedom in the slot counts. For example, 16,384 slots on three shards
+/// leave one of them with 5,462 instead of 5,461, and it can be any of them. A minimum-cost flow uses that freedom to
+/// return as many slots as possible.
 pub(crate) fn owners(
     indexed: &IndexedInput<'_>,
     desired: &mut TargetCounts,
@@ -240,11 +236,7 @@ fn move_remaining_slots(indexed: &IndexedInput<'_>, desired: &TargetCounts, owne
     ranges::choose(&owners, |slot| indexed.pinned.contains(Slot::at(slot)), &transfers)
 }
 
-// JOINED history:
-// Remembers which shard had a slot before its present owner, so that a plan can send the slot back there. The
-// controller builds an [`OwnerHistory`] from finished plans.
-
-/// The previous owners of moved slots.
+/// The previous owners of moved slots, so that a plan can send them back. The controller builds it from finished plans.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnerHistory {
     /// For each shard, the slots that it is the previous owner of.

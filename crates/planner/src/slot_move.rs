@@ -1,7 +1,7 @@
 //! Plans the move of named slots to a named shard.
 //!
-//! A shard's `bounds` are its minimum and maximum slot counts. They follow from its `min_slots`,
-//! `max_slots`, weight and *pinned* slots, which may not move. A *lost* shard has been declared dead.
+//! A shard's `bounds` are its minimum and maximum slot counts. They follow from its `min_slots`, `max_slots`, weight
+//! and pinned slots.
 
 use slotkeeper_core::domain::{Limits, PlanBody, SlotMove};
 

@@ -1,8 +1,8 @@
 //! Names servers by their address instead of their 40-digit Redis ID.
 //!
-//! The controller's messages refer to nodes and shards (a primary with its replicas) by ID, but operators know their
-//! servers as `HOST:PORT`. The CLI and the web console build an [`Addresses`] from a plan, a topology or a node list,
-//! and pass each message through it. A shard is shown as the address of its primary.
+//! The controller's messages refer to nodes and shards by ID, but operators know their servers as `HOST:PORT`. The CLI
+//! and the web console build an [`Addresses`] from a plan, a topology or a node list, and pass each message through it.
+//! A shard is shown as the address of its primary.
 
 use std::collections::BTreeMap;
 

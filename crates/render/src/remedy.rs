@@ -1,8 +1,8 @@
-//! Turns a *remedy*, the controller's advice on what to do about a problem, into text for the CLI or the web console.
+//! Turns a remedy into text for the CLI or the web console.
 //!
-//! A remedy is a sentence of `Phrase`s. Some are plain text, and some are *steps*, such as "repair the cluster". The
-//! same step becomes `slotkeeper plan create --repair` for a user of a controller group, `slotkeeper apply --repair`
-//! for one who works with `--seed` and no group, and the name of a button in the web console.
+//! A remedy is a sentence of `Phrase`s. Some are plain text, and some are steps, such as "repair the cluster". The same
+//! step becomes `slotkeeper plan create --repair` for a user of a controller group, `slotkeeper apply --repair` for one
+//! who works with `--seed` and no group, and the name of a button in the web console.
 
 use slotkeeper_core::domain::{Phrase, Remedy, RemedyStep};
 
@@ -25,8 +25,7 @@ pub enum Shell<'a> {
         /// must repeat it.
         request: &'a str,
     },
-    /// Through a *controller group*, the long-running slotkeeper servers. The string selects the cluster, such as `
-    /// --cluster shop`.
+    /// Through a group. The string selects the cluster, such as ` --cluster shop`.
     Group(&'a str),
 }
 

@@ -1,4 +1,4 @@
-//! Sets up the log of the *local* controller, which a command such as `apply --seed` runs in its own process.
+//! Sets up the log of the local controller.
 //!
 //! The terminal belongs to the command's own output, so by default only errors go to stderr. If the command keeps a
 //! state directory, the details go to two files there, which are rotated at a fixed size.

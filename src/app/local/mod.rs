@@ -1,12 +1,12 @@
-//! The *local* controller, which commands such as `apply --seed` and `check` run in their own process.
+//! The local controller of commands such as `apply --seed` and `check`.
 //!
 //! It lets a user change a Redis cluster without deploying a controller group. It is the controller of `serve` with a
 //! single Raft member and no listeners: the CLI's client calls the HTTP router in memory. The CLI crate cannot depend
 //! on this one, so `main` gives it [`HOOKS`].
 //!
-//! The CLI starts the *monitor*, which polls the nodes, and the *executor*, which runs approved plans, only when it
-//! needs them. A dry run thus cannot continue a rollout that the store still holds. The trait `LocalController` in the
-//! CLI crate documents the methods that commands call.
+//! The CLI starts the polling of the nodes and the executor only when it needs them. A dry run thus cannot continue a
+//! rollout that the store still holds. The trait `LocalController` in the CLI crate documents the methods that commands
+//! call.
 
 mod in_memory;
 mod log;
@@ -206,8 +206,8 @@ impl LocalController for Local {
     }
 
     fn require_no_holder(&self) -> Result<(), LocalError> {
-        // Fail if another slotkeeper is changing this cluster. Such a *holder* keeps a named connection to each server,
-        // which shows in `CLIENT LIST`.
+        // Fail if another slotkeeper is changing this cluster. Its hold is a named connection to each server, which
+        // shows in `CLIENT LIST`.
         let servers = self.redis.nodes().expect("the Redis driver queries nodes");
         let holder = self.runtimes.serving.block_on(async {
             let witnesses = list_witnesses(&self.servers, &self.seed.address).await;

@@ -1,10 +1,8 @@
 //! Reads what earlier runs of `apply --seed` have recorded about a cluster, without contacting a server.
 //!
-//! `slotkeeper apply --seed HOST:PORT` changes the Redis cluster at that address from the command line, without
-//! running controllers. It keeps a Raft store with one member in a state directory. The store has facts that the Redis
-//! servers do not: the zones of the nodes, the weights of the shards, and whether the execution of a plan (a *rollout*)
-//! is unfinished. The CLI calls [`read`] so that these are not lost when the user later hands the cluster to a
-//! *controller group*, the permanently running slotkeeper servers.
+//! The local controller keeps its store in a state directory. The store has facts that the Redis servers do not: the
+//! zones of the nodes, the weights of the shards, and whether a rollout is unfinished. The CLI calls [`read`] so that
+//! these are not lost when the user later hands the cluster to a group.
 
 use std::path::Path;
 use std::time::Duration;

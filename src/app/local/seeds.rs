@@ -1,4 +1,4 @@
-//! Finds the Redis cluster on which a command works from its *seeds*, the servers that the user has named.
+//! Finds the Redis cluster on which a command works from its seeds.
 
 use futures::future::join_all;
 use slotkeeper_cli::local::{LocalError, Seed};

@@ -1,9 +1,9 @@
 //! Finds or creates the directory in which `apply --seed` keeps its state for one Redis cluster.
 //!
-//! That command runs a controller in its own process, and the *state* is the Raft store of that controller. All states
-//! of a user are directories under one root. A Redis cluster has no ID, and the user can name any of its nodes as the
-//! seed. Each directory therefore lists the cluster's node IDs in a file, which can be read without locking the store.
-//! A run uses the directory whose list best matches the nodes that the seed reports.
+//! A state is the store of that command's local controller. All states of a user are directories under one root. A
+//! Redis cluster has no ID, and the user can name any of its nodes as the seed. Each directory therefore lists the
+//! cluster's node IDs in a file, which can be read without locking the store. A run uses the directory whose list best
+//! matches the nodes that the seed reports.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};

@@ -1,8 +1,6 @@
 //! Reduces one look at a cluster to a [`Checkup`], which lists what is wrong now. Performs no I/O.
 //!
-//! It has at most one finding per *subject*: a node, the memory or the redundancy of a shard, or the cluster as a
-//! whole. A Redis cluster is judged by a *survey*, in which the leader reads every node's view of the cluster. Caches
-//! and workers are judged by the recorded results of their health probes.
+//! A Redis cluster is judged by a survey. Caches and workers are judged by the recorded results of their probes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

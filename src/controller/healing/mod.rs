@@ -1,8 +1,8 @@
 //! Records the problems of a cluster that last, and proposes plans that end them.
 //!
-//! A finding, such as a slot that was left `MIGRATING`, becomes a problem in the replicated state once it has lasted
-//! for 30 s. The leader can follow three kinds of remedy by itself, which [`Treatment`] lists. Any other needs a
-//! person.
+//! Each finding has a *subject*: a node, the memory or the redundancy of a shard, or the cluster as a whole. A subject
+//! has at most one finding at a time. The leader can follow three kinds of remedy by itself, which [`Treatment`] lists.
+//! Any other needs a person.
 //!
 //! The executor runs one [`Healer`] per cluster while this member is the Raft leader. Once per second, it takes these
 //! steps:
@@ -15,10 +15,10 @@
 //! The healer only decides what to ask for. The queue starts, refreshes and gives up its plans.
 //!
 //! The cluster's setting `healing` decides what follows. With `report` the leader proposes nothing, with `propose` a
-//! person must approve, and with `automatic` the state machine approves harmless plans (`state::apply::healing`).
+//! person must approve, and with `automatic` the state machine approves harmless plans (`state::apply::approval`).
 //!
 //! Steps 3 and 4 apply only to Redis Cluster. The failover of a cache or a worker cannot wait for a grace period, so
-//! the `health` module proposes it.
+//! `probes_and_failover` proposes it.
 
 mod attempts;
 pub(super) mod checkup;

@@ -1,8 +1,7 @@
 //! Tells lasting problems from passing ones. Performs no I/O, and reads no clock.
 //!
-//! Once per second, the leader's healer passes in a *checkup*: the faults (*findings*) that the cluster has now, at
-//! most one per *subject*, such as a node. The tracker compares it with the *problems* that the replicated state has
-//! recorded, and says what to commit:
+//! Once per second, the leader's healer passes in a `Checkup` with the present findings. The tracker compares it with
+//! the problems that the replicated state has recorded, and says what to commit:
 //!
 //! - A subject that has had some finding for [`GRACE_PERIOD`] becomes a problem.
 //! - A problem takes on another finding once that has lasted for [`CHANGE_PERIOD`].

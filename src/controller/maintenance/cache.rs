@@ -1,11 +1,10 @@
 //! Decides whether the nodes of a memcached fleet may be stopped for maintenance, and whether they are back.
 //!
-//! A *maintenance* reserves nodes so that an operator may stop them. memcached has no replication, so clients write
-//! each value to a shard's primary and to its replicas. A server loses its values when it restarts, so each shard must
-//! keep a full copy on another node. Afterwards, the controller's Raft leader *fills* the restarted server: it copies
-//! the shard's values to it. A maintenance calls, in this order:
+//! memcached has no replication, so clients write each value to a shard's primary and to its replicas. A server loses
+//! its values when it restarts, so each shard must keep a full copy on another node. Afterwards, the leader fills the
+//! restarted server. A maintenance calls, in this order:
 //!
-//! 1. [`evacuate`], to find the *switchovers* (planned promotions of replicas) that take the primaries off the nodes,
+//! 1. [`evacuate`], to find the switchovers that take the primaries off the nodes,
 //! 2. [`check_returned`], once the operator says that the servers run again,
 //! 3. [`check_filled`], before the maintenance ends.
 //!
@@ -28,9 +27,8 @@ pub(super) fn evacuate(
     cluster: &Cluster,
     nodes: &BTreeSet<NodeId>,
 ) -> Result<Vec<(ShardId, Option<NodeId>)>, Rejection> {
-    // A fill needs a health probe that recognizes memcached. It also needs clients that prefix each key with a number,
-    // as in `17:user:7`. A replica that may have missed writes gets a new number, which hides its outdated values.
-    // *Plain keys* have no such prefix.
+    // A fill needs a health probe that recognizes memcached. It also needs ownership numbers, which plain keys lack: a
+    // replica that may have missed writes gets a new number, which hides its outdated values.
     if !cluster.fills_replicas() {
         let reason = "a maintenance in a cache needs memcached with the probe `auto` or `memcached`, and no plain keys";
         return Err(Rejection::MaintenanceRefused { shard: None, reason: reason.to_owned() });
@@ -105,8 +103,8 @@ pub(super) fn check_filled(cluster: &Cluster, nodes: &BTreeSet<NodeId>) -> Resul
                 );
                 return Err(Rejection::MaintenanceRefused { shard: None, reason });
             }
-            // A node has no fill state while it is out of service, so that clients do not write to it. A node that has
-            // been declared dead (*lost*) will not return, so the maintenance does not wait for it.
+            // A node has no fill state while it is out of service, so that clients do not write to it. A lost node will
+            // not return, so the maintenance does not wait for it.
             None if cluster.is_lost(id) => {}
             None => return Err(wait_for(cluster, id, "is not healthy")),
         }

@@ -1,4 +1,4 @@
-//! Begins and ends a maintenance: a reservation of nodes, during which an operator may stop them.
+//! Begins and ends a maintenance.
 //!
 //! To replace a disk, an operator runs `slotkeeper maintenance begin --host 10.0.4.13`, which calls
 //! [`begin_maintenance`]. Once that succeeds, they stop the servers, do the work, and start them again. They then run

@@ -1,4 +1,5 @@
-//! Drafts the plans of a maintenance. They are reviewed like any other plan.
+//! Drafts the plans of a maintenance, and waits briefly for them. They are reviewed like any other plan, and the queue
+//! starts them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,9 +71,6 @@ impl MaintenanceCall<'_> {
         Ok(format!("{verb} maintenance of {subject}{reason}"))
     }
 }
-
-// JOINED rollout:
-// Waits briefly for the plan of a maintenance, which the queue starts.
 
 impl MaintenanceCall<'_> {
     /// Returns the maintenance's plan if it is running or can still start. The caller replaces one that has

@@ -91,7 +91,7 @@ pub(in crate::controller) async fn verify_address(
 }
 
 /// Returns whether the node's new address leads to the same server. The node id is no proof, because any server can
-/// claim it. Another node must also know the node at the new address, or both addresses must lead to the same process.
+/// report it. Another node must also know the node at the new address, or both addresses must lead to the same process.
 async fn is_same_server(nodes: &dyn NodeAdmin, before: &Cluster, after: &Cluster, node: &Node) -> bool {
     // A running plan joins only the address that was approved, so its new nodes cannot be verified elsewhere.
     let topology =

@@ -1,10 +1,10 @@
 //! Finds out which nodes the addresses in a request refer to. Users name servers by address, but the topology knows
 //! them by node ID.
 //!
-//! Redis Cluster nodes can be asked for their IDs (see `identifier`). For other kinds of cluster there is no
+//! Redis Cluster nodes can be asked for their IDs (see `redis::node_ids`). For other kinds of cluster there is no
 //! `inspector`, so only the recorded addresses count, and new nodes get generated IDs.
 //!
-//! A *departed* node is one that a plan has removed. It is still recognized, so that a repeated drain succeeds.
+//! A node that a plan has removed is still recognized, so that a repeated drain succeeds.
 
 use std::collections::BTreeMap;
 
@@ -40,9 +40,8 @@ impl NodeQueries<'_> {
         let queries: Vec<_> = listed.iter().map(|address| identifier.identify(address)).collect();
         let found: Vec<NodeId> = stream::iter(queries).buffered(CONCURRENT_QUERIES).try_collect().await?;
         let ids: BTreeMap<Address, NodeId> = listed.iter().cloned().zip(found).collect();
-        // The lookup above does not ask a server whose address is on record. A node that is in maintenance (*reserved*)
-        // or is to be drained may have been replaced, so make sure that its address does not lead to another server by
-        // now.
+        // The lookup above does not ask a server whose address is on record. A node that is reserved or is to be
+        // drained may have been replaced, so make sure that its address does not lead to another server by now.
         for (address, id) in &ids {
             if cluster.is_reserved(id) || patch.drain.contains(id) {
                 Box::pin(identifier.check_announced(address, id)).await?;

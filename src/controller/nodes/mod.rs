@@ -1,8 +1,8 @@
 //! Finds the data nodes that a request names, for every kind of cluster.
 //!
-//! [`NodeQueries`] has the clients through which this member reaches the nodes. Only the `redis` driver can query
-//! (*inspect*) its nodes, and `redis` adds the methods for that. Other nodes only get the probes of
-//! `probes_and_failover`.
+//! [`NodeQueries`] has the clients through which this member reaches the nodes. Only the `redis` driver has an
+//! *inspector*, which reads the state of its nodes, and the module `redis` adds the methods for that. Other nodes only
+//! get the probes of `probes_and_failover`.
 
 pub(super) mod address;
 mod duplicates;

@@ -1,8 +1,8 @@
 //! Lists the actions of a plan, such as joining a server, promoting a replica or moving slots.
 //!
-//! The `draft` module calls [`plan_actions`] with a *task*: what remains to be done for a user's request. The task's
-//! *strategy* selects one of the functions here. Each lets the planner crate compute the actions on slots, adds the
-//! actions on nodes around them, and has the result checked by the planner's independent verifier.
+//! The `draft` module calls [`plan_actions`] with a task. The task's strategy selects one of the functions here. Each
+//! lets the planner crate compute the actions on slots, adds the actions on nodes around them, and has the result
+//! checked by the planner's independent verifier.
 //!
 //! For example, a request replaces shard A with a new server X. The task's `difference.changes` edit the recorded
 //! topology: add X, and mark A as draining. Its `difference.node_actions` say that the nodes of A must leave. The

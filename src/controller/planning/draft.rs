@@ -1,5 +1,5 @@
-//! Builds the complete plan for a task, which says what remains to be done for a request. [`draft`] performs no I/O and
-//! commits nothing.
+//! Builds the complete plan for a task, with the results of its checks and what an approval covers, or explains why the
+//! task needs no plan. [`draft`] performs no I/O and commits nothing.
 //!
 //! If the cluster that it gets has an unfinished rollout, the plan is urgent and interrupts that rollout. A plan that
 //! waits is drafted for the cluster as the rollout will leave it.
@@ -188,7 +188,7 @@ fn list_removals_without_action(cluster: &Cluster, task: &Task, body: &PlanBody)
 }
 
 /// Records the state for which the plan is made. The start compares it with the cluster, and refuses a plan that a
-/// change in between has made *stale*.
+/// change in between has made stale.
 fn describe_base(cluster: &Cluster, body: &PlanBody) -> Base {
     let fingerprint = cluster.fingerprint(&body.moved_slots());
     Base { cluster_id: cluster.id.clone(), version: cluster.version(), fingerprint }
@@ -210,9 +210,6 @@ fn check_size(plan: &Plan, nodes: usize) -> Result<(), Rejection> {
     let what = format!("bytes in one plan (this plan has {bytes}; raise slots_per_move or set a move budget)");
     Err(Rejection::LimitExceeded { what, limit: limit as u64 })
 }
-
-// JOINED review:
-// Determines what the review of a plan involves: the results of its checks, and what an approval covers.
 
 /// Runs the review checks on `body`, and leaves out the results that do not concern this plan.
 fn run_checks(
@@ -288,9 +285,6 @@ fn add_to_roll(plan: &mut Plan, roll: &str) {
         plan.checks.push(finding.into());
     }
 }
-
-// JOINED no_plan:
-// Explains why a request needs no plan.
 
 /// Tells the user why `body` has no actions. Adds a warning if one zone or host has too many of the primaries.
 fn describe_no_plan(

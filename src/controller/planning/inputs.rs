@@ -19,8 +19,8 @@ pub struct Observations {
     pub nodes: repair_actions::NodeFindings,
 }
 
-/// Returns the *lost* shards: those that are draining, and of which no node has the data. Their slots cannot be
-/// migrated, so a plan assigns them to other shards.
+/// Returns the shards that are draining, and of which no node has the data. Their slots cannot be migrated, so a plan
+/// assigns them to other shards.
 pub fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
     let is_lost = |node: &NodeId| !cluster.may_hold_data(node);
     let shards = cluster.shards.values().map(|shard| &shard.value);

@@ -1,8 +1,6 @@
 //! Turns a task into a plan, by connecting the replicated state to the planner crate. Performs no I/O.
 //!
-//! A *request* is what a user asks of a cluster. A *task* is the part of it that the next plan has to do, and a *plan*
-//! is the list of actions that does it. The `request` module derives the task, reads the servers and commits the
-//! result.
+//! The `request` module derives the task, reads the servers and commits the result.
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -11,7 +9,7 @@
 //! | `inputs` | Holds what the servers report, and finds the shards that have lost their data |
 //! | `draft` | Builds the plan for a task, with the help of the modules below |
 //! | `scope` | Limits which shards may gain or lose slots |
-//! | `actions` | Lists the actions, with parts from `roles`, `promotions`, `recovery` and `revert` |
+//! | `actions` | Lists the actions, with parts from `roles`, `promotions`, `revert` and `redis::repair_actions` |
 //! | `estimates`, `intent` | Describe the plan for its reviewers |
 //! | `history` | Finds the previous owners of slots |
 //! | `explain` | Tells a user why a slot has its owner, or why a plan moves it |

@@ -7,9 +7,8 @@
 //! 2. [`plan_revert`] gets a copy of the cluster with those changes, and lists the actions: it restores the former
 //!    primaries, returns the replicas to their former shards, and then moves the slots back.
 //!
-//! Only completed work is undone. An action is also skipped if it is *obsolete*, which means that an urgent plan
-//! interrupted the rollout and made it impossible to run or undo that action. A revert that could not return every slot
-//! is refused with the reason.
+//! Only completed work is undone. An obsolete action is also skipped, because an urgent plan has made it impossible to
+//! run or undo. A revert that could not return every slot is refused with the reason.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Orders the actions of a plan that join, move and remove nodes.
 //!
-//! `cluster` already has the changes of the request. A node is *unjoined* if it is on record, but no action has added
-//! its server to the cluster yet. *Drained* means draining or lost.
+//! `cluster` already has the changes of the request. Its `unjoined` nodes are on record, but still need an action that
+//! joins them. Here, *drained* means draining or lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 

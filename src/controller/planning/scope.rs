@@ -10,6 +10,9 @@
 //! | A new shard replaces one of the same weight | `Replacing`: it gets the slots of the drained shard |
 //! | A new shard replaces two | `Inheriting`: it gets only slots that others give up anyway, up to its share |
 //! | A weight is lowered | `Shrinking`: it gives up the slots above its share |
+//!
+//! The resizes come from comparing the shards before and after the request's changes, and from earlier plans that have
+//! left theirs unfinished.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -158,12 +161,9 @@ fn is_active_node(cluster: &Cluster, node: &NodeId) -> bool {
     cluster.nodes[node].value.state == NodeState::Active
 }
 
-// JOINED former:
-// Reconstructs the shards as they were before a request changed them. The planner compares them with the present
-// shards to find which ones the request resizes.
-
 /// Returns the former state of each shard that the request adds, undrains or gives other settings. `cluster` already
-/// has the request's `changes`.
+/// has the request's `changes`. The planner compares the result with the present shards to find which ones the request
+/// resizes.
 ///
 /// A shard that the request adds or undrains is returned as draining, which the planner takes to mean that it is new.
 fn list_former_shards(cluster: &Cluster, changes: &[Change]) -> Vec<Shard> {
@@ -216,14 +216,11 @@ fn find_half_drained(cluster: &Cluster, changes: &[Change]) -> Vec<ShardId> {
     undrained.filter(|id| aborted.intent.drain.contains(id)).cloned().collect()
 }
 
-// JOINED unfinished:
-// Finds the resizes that earlier plans have left unfinished, and that a request continues.
-//
-// Suppose that a new shard has 1,000 of its 4,096 slots when its rollout is aborted. The user repeats the request,
-// which now changes nothing, and the shard looks small on purpose. Only the record of the old plan shows that it
-// should still grow: `intent.scope` has that plan's resizes, and `intent.drain` the shards that it was draining.
-
 /// Returns the resizes of earlier plans that `task` continues. `requested` has those that follow from its own changes.
+///
+/// Suppose that a new shard has 1,000 of its 4,096 slots when its rollout is aborted. The user repeats the request,
+/// which now changes nothing, and the shard looks small on purpose. Only the record of the old plan shows that it
+/// should still grow: `intent.scope` has that plan's resizes, and `intent.drain` the shards that it was draining.
 fn find_continued_resizes(cluster: &Cluster, task: &Task, requested: &Resizes) -> Resizes {
     let mut continued = find_stopped_growth(cluster);
     // A request does not fill the shards that it does not list.

@@ -1,10 +1,10 @@
 //! Defines the [`Task`]: what one plan has to do.
 //!
-//! A user's *request* says what should hold, such as "the cluster consists of these six nodes", and never changes. It
-//! may need several plans, and the cluster can change between them. For each plan, `request::derive` therefore compares
-//! the request with the present cluster. The result is a task, which has the remaining [`Difference`], such as "two of
-//! the nodes must be added", and the [`Strategy`] for planning it. `draft` turns the task into a plan, and a *rollout*
-//! executes that plan. A maintenance and an automatic failover create their tasks directly.
+//! A request says what should hold, such as "the cluster consists of these six nodes", and never changes. It may need
+//! several plans, and the cluster can change between them. For each plan, `request::derive` therefore compares the
+//! request with the present cluster. The result is a task, which has the remaining [`Difference`], such as "two of the
+//! nodes must be added", and the [`Strategy`] for planning it. `draft` turns the task into a plan. A maintenance and an
+//! automatic failover create their tasks directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub struct Task {
     pub previous: Option<Previous>,
     /// Whether the plan is for the cluster that the unfinished rollouts will leave, instead of the present one.
     pub follows_rollout: bool,
-    /// Whether the task gets a plan even if it needs no action, because it must be reviewed or wait for its turn.
+    /// Whether the task gets a plan even if it needs no action, because it must be reviewed or wait in the queue.
     pub needs_plan: bool,
     /// The name of the roll that the plan belongs to.
     pub roll: Option<String>,
@@ -78,9 +78,9 @@ pub struct Difference {
     /// The existing shards that the request asks for. If an aborted rollout has left one of them half filled, the plan
     /// continues to fill it.
     pub listed_shards: BTreeSet<ShardId>,
-    /// The shards that an interrupted `slotkeeper apply` may have been resizing for this request. That command runs a
-    /// temporary controller, whose state can be lost when it is killed. It therefore leaves a *mark* on the servers of
-    /// each shard that it resizes. The controller reads the marks of these shards, so that the plan finishes the moves.
+    /// The shards that an interrupted `slotkeeper apply` may have been resizing for this request. The state of its
+    /// local controller can be lost when it is killed. The command therefore leaves a mark on the servers of each shard
+    /// that it resizes. The controller reads the marks of these shards, so that the plan finishes the moves.
     pub resumable: Vec<ShardId>,
     /// The `resumable` shards that have a mark, each with what the mark says, such as growing or shrinking.
     pub resumed: BTreeMap<ShardId, Resize>,

@@ -1,8 +1,10 @@
-//! Decides after each round of probes whether the leader takes dead primaries out of service (`eject`), or brings
-//! recovered ones back (`readmit`).
+//! Decides after each round of probes whether the leader ejects dead primaries, or readmits recovered ones.
 //!
 //! Both are plans. The cluster's setting `healing` says who approves them: a person with `propose`, and the state
-//! machine with `automatic` (see `state::apply::healing`). With `report`, the leader proposes nothing.
+//! machine with `automatic` (see `state::apply::approval`). With `report`, the leader proposes nothing.
+//!
+//! A failover marks the primaries as lost. Its plan promotes a healthy replica of each, or gives the slots to the other
+//! shards. The leader withdraws it if the primaries recover before it is approved.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -77,12 +79,6 @@ fn failover_caller<'a>(prefix: &str, cluster: &Cluster, mut nodes: impl Iterator
     });
     Caller { reason, ..Caller::system("failover") }
 }
-
-// JOINED eject:
-// Proposes the failover of dead primaries, and withdraws it if they recover before it is approved.
-//
-// The failover marks the primaries as lost. Its plan promotes a healthy replica of each, or gives the slots to the
-// other shards.
 
 impl HealthChecker {
     /// Returns whether the failed `node` is a reason to propose a failover now.
@@ -176,13 +172,11 @@ fn list_nodes_to_eject(cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Vec<Node
     nodes
 }
 
-// JOINED readmit:
-// Proposes the plan that gives slots again to the primaries that have recovered from a failover.
-//
-// Such a server can still have cached values from before its outage, which may be stale by now. With the policy
-// `flush_on_return`, the leader deletes them first. Otherwise the plan warns of them.
-
 impl HealthChecker {
+    /// Proposes the plan that gives slots again to the primaries that have recovered from a failover.
+    ///
+    /// Such a server can still have cached values from before its outage, which may be stale by now. With the policy
+    /// `flush_on_return`, the leader deletes them first. Otherwise the plan warns of them.
     async fn readmit(&self, cluster: &Cluster) -> Result<(), ControlError> {
         let nodes = self.list_recovered_primaries(cluster);
         if nodes.is_empty() {

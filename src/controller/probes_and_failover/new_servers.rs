@@ -1,4 +1,6 @@
-//! Probes a cache server or a worker that a request adds or gives a new address, before clients are sent to it.
+//! Probes cache servers and workers before clients are sent to them: those that a request adds or gives a new address,
+//! and those that are about to receive slots. The latter are probed when a plan is proposed, and again before each of
+//! its actions begins.
 //!
 //! The probe is the same small request as in a health check, so a cluster without health checks is not probed. Nor is
 //! anything probed in a process that has not started its health checks, and therefore has no `prober`.
@@ -181,10 +183,6 @@ async fn find_protocol<'a>(prober: &dyn Prober, cluster: &'a Cluster) -> Option<
     }
     stream::iter(checks).buffer_unordered(CONCURRENT_PROBES_MAX).filter_map(future::ready).next().await
 }
-
-// JOINED target_probes:
-// Probes the cache servers and workers that are about to receive slots, both when a plan is proposed and before each
-// of its actions begins. A cluster without health checks is not probed.
 
 impl NodeQueries<'_> {
     /// Probes the cache servers to which `actions` of `plan` move slots, and the replicas that they promote. Returns

@@ -1,9 +1,10 @@
-//! Decides whether a cache server or a worker can serve the clients of its cluster.
+//! Decides whether a cache server or a worker can serve the clients of its cluster, and probes all nodes for a round of
+//! health checks.
 //!
 //! New plans, running rollouts and the leader's health checks all call [`check_servers`], so they apply one rule. Every
-//! server must reply to a *probe*, which is one small request of the kind that the cluster's health policy names. A
-//! cache server must also speak the same protocol (memcached or Redis) as the others, and must accept writes in its
-//! [`ServerRole`], or be a Redis replica that the controller can promote.
+//! server must reply to a probe of the kind that the cluster's health policy names. A cache server must also speak the
+//! same protocol (memcached or Redis) as the others, and must accept writes in its [`ServerRole`], or be a Redis
+//! replica that the controller can promote.
 //!
 //! A server that does not reply gets `ProbeError::Failed`, which can lead to a failover. One that runs but is set up
 //! wrongly gets `ProbeError::Inconclusive`, which cannot.
@@ -126,12 +127,6 @@ fn refuse_unpromotable_replica(cluster: &Cluster) -> ProbeError {
         cluster.name
     ))
 }
-
-// JOINED probe:
-// Probes every node of a cluster once.
-//
-// A probe *fails* if the server does not reply, and only that counts towards a failover. It is *inconclusive* if the
-// server runs but is set up wrongly.
 
 impl HealthChecker {
     /// Probes every node once. `errors` has the nodes on which a promotion could not be completed.

@@ -10,8 +10,8 @@
 //!   time. That time grows if the node keeps failing.
 //! - Its health is unknown after an inconclusive probe, such as one with a wrong password.
 //!
-//! The tracker also says which nodes may be *ejected*, that is, taken out of service. It lives in the leader's memory,
-//! so a new leader restarts the counts.
+//! The tracker also says which nodes may be ejected. It lives in the leader's memory, so a new leader restarts the
+//! counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,12 +1,11 @@
 //! Holds a Redis cluster while this group changes it, so that no other slotkeeper does.
 //!
-//! The *hold* is a lock that consists of named connections to the cluster's servers. Another controller group, or an
-//! `apply` command, sees those names and refuses to start. The driver implements it, and this module decides when to
-//! have it:
+//! The hold consists of named connections to the cluster's servers. Another controller group, or an `apply` command,
+//! sees those names and refuses to start. The driver implements it, and this module decides when to have it:
 //!
 //! - A request that starts a plan or a maintenance calls [`take_hold`] before it checks the nodes.
-//! - [`keep_holds`] runs on every member, and holds each cluster that is *busy*, which means that it has a rollout or a
-//!   maintenance. A leader change therefore leaves no gap.
+//! - [`keep_holds`] runs on every member, and holds each cluster that has a rollout or a maintenance. A leader change
+//!   therefore leaves no gap.
 //!
 //! `LINGER` is the short time for which a hold outlasts one step, so that no other slotkeeper gets in before the next.
 

@@ -1,8 +1,8 @@
-//! Imports ("adopts") a running Redis cluster: records its nodes, shards and slots as the topology of a cluster.
+//! Imports a running Redis cluster: records its nodes, shards and slots as the topology of a cluster.
 //!
 //! The API calls this when a user adopts a cluster, and the command `apply --seed` calls it to learn the cluster that
-//! it is to change. The input is either the text of `CLUSTER NODES`, or the address of a *seed*, which is any node from
-//! which the others are found. An import changes nothing on the servers.
+//! it is to change. The input is either the text of `CLUSTER NODES`, or the address of a seed. An import changes
+//! nothing on the servers.
 //!
 //! In this file, a [`Cluster`] is the controller's record, and `before` is that record before the import. Adopting a
 //! cluster again (`replace`) updates the record, for example after another tool has moved slots.
@@ -12,6 +12,9 @@
 //! 1. If the import replaces a topology, check that it describes the same Redis cluster.
 //! 2. Add what the servers do not know: zones, weights, drains, and replicas that are stopped for maintenance.
 //! 3. Commit the result as one change, unless this is a dry run.
+//!
+//! The roles that the servers report may need a correction. A replica that was reset or stopped can look like a primary
+//! without slots. Taken as it is, it would become a shard of its own, or be left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -220,10 +223,6 @@ fn switch_to_redis(cluster: &Cluster) -> Op {
     Op::ConfigureCluster { name, if_match, driver: Some(driver), policy }
 }
 
-// JOINED identity:
-// Tells which recorded cluster the imported nodes belong to, so that a wrong seed cannot send clients to the servers
-// of another cluster.
-
 /// Rejects a replacement table from a different Redis cluster, which would send clients to the wrong servers. `others`
 /// are the recorded clusters that the caller may administer.
 fn check_same_cluster(
@@ -292,12 +291,6 @@ fn overlap_warnings(others: &[Arc<Cluster>], cluster: &ClusterName, nodes: &[Nod
     warnings
 }
 
-// JOINED roles:
-// Corrects the roles that the servers report during an import.
-//
-// A replica that was reset or stopped can look like a primary without slots. Taken as it is, it would become a shard
-// of its own, or be left out.
-
 /// Records running primaries without slots as replicas, where the earlier topology or the other shards suggest that
 /// they should be. A replica that has been reset looks like such a primary.
 fn attach_empty_primaries(discovery: &mut Discovery, before: &Cluster, options: &ImportOptions) {
@@ -324,8 +317,7 @@ fn attach_empty_primaries(discovery: &mut Discovery, before: &Cluster, options: 
     }
 }
 
-/// Keeps each replica that is in maintenance in its shard, if the import omits it or shows it as an empty shard. Such a
-/// node is *reserved*: an operator has announced that it may be stopped, for example for an upgrade.
+/// Keeps each reserved replica in its shard, if the import omits it or shows it as an empty shard.
 ///
 /// For example, a primary is made a replica with `CLUSTER FAILOVER` and stopped at once, before every peer has learned
 /// its new role. Those peers still list it as a failed primary without slots, and the import would drop it or make it a
@@ -396,9 +388,6 @@ fn find_shard_in_need(shards: &[Shard], table: &SlotTable, had_role: bool) -> Op
     if neediest.replicas.len() < most_replicas || had_role { Some(index) } else { None }
 }
 
-// JOINED settings:
-// Adds to an imported topology what the servers do not know: weights, zones and drains.
-
 /// Sets the weights of the shards whose nodes `weights` names. Returns a note if it also names other servers.
 pub(in crate::controller) fn assign_weights(
     weights: &BTreeMap<String, Weight>,
@@ -428,9 +417,9 @@ pub(in crate::controller) fn assign_weights(
     Ok((!unknown.is_empty()).then(|| format!("weights specified for unknown nodes: {}", unknown.join(", "))))
 }
 
-/// Copies zones, weights and draining states (the node is being taken out of service) from `before` to the imported
-/// nodes and shards. A shard's `min_slots`, `max_slots` and pinned slots, which must stay on it, are not copied.
-/// Returns a note for the operator if any shard had them.
+/// Copies zones, weights and draining states from `before` to the imported nodes and shards. A shard's `min_slots`,
+/// `max_slots` and pinned slots, which must stay on it, are not copied. Returns a note for the operator if any shard
+/// had them.
 fn preserve_settings(before: &Cluster, nodes: &mut [Node], shards: &mut [Shard]) -> Option<String> {
     for node in nodes {
         let Some(Versioned { value: old, .. }) = before.nodes.get(&node.id).map(|old| &**old) else { continue };

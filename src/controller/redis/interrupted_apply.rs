@@ -1,13 +1,14 @@
 //! Lets `slotkeeper apply --seed` continue a change that an earlier, interrupted run has left half done.
 //!
-//! That command runs a *local* controller in its own process, which reads the topology from the servers. Suppose that
-//! it is killed after `CLUSTER MEET` for a new server, or while a slot is `MIGRATING`. The user repeats the command,
-//! perhaps on another machine that has no record of the first run. This module therefore finds the traces of that run
-//! on the servers, before the request is planned:
+//! That command runs a local controller, which reads the topology from the servers. Suppose that it is killed after
+//! `CLUSTER MEET` for a new server, or while a slot is `MIGRATING`. The user repeats the command, perhaps on another
+//! machine that has no record of the first run. This module therefore finds the traces of that run on the servers,
+//! before the request is planned:
 //!
 //! - `check_drained_shards` refuses a repeated drain whose addresses could now mean another shard.
 //! - `clean_up` proposes a repair of open slots and unfinished removals. The request itself is planned after it.
-//! - `forget_half_joined` takes the servers whose join was cut short out of the topology, so that they join again.
+//! - `forget_half_joined` takes the *half-joined* servers, whose join may have been cut short, out of the topology, so
+//!   that they join again.
 //!
 //! A controller that runs as a service needs none of this, because its Raft log has the progress.
 
@@ -100,9 +101,9 @@ impl Attempt<'_> {
         self.controller.cluster(&cluster.name)
     }
 
-    /// Returns the servers that `patch` lists and whose join may have been cut short (*half-joined*). After
-    /// `CLUSTER MEET`, every server is an empty primary without replicas, even if `CLUSTER REPLICATE` was to follow.
-    /// Left in the topology, it would be taken for a shard of its own.
+    /// Returns the half-joined servers that `patch` lists. After `CLUSTER MEET`, every server is an empty primary
+    /// without replicas, even if `CLUSTER REPLICATE` was to follow. Left in the topology, it would be taken for a shard
+    /// of its own.
     async fn find_half_joined(self, cluster: &Cluster, patch: &Patch) -> BTreeSet<NodeId> {
         let mut empty = BTreeSet::new();
         for (shard, slots) in cluster.shards.values().zip(cluster.table.counts()) {

@@ -40,8 +40,7 @@ fn list_joins(difference: &Difference) -> Vec<ActionKind> {
     let mut joins = Vec::new();
     for change in &difference.changes {
         let Change::AddNode { node, place } = change else { continue };
-        // A *returning* server was a node of this cluster under another ID, for example before it lost its
-        // `nodes.conf`. It joins with its keys, which the check for a new server would refuse.
+        // A returning server joins with its keys, which the check for a new server would refuse.
         if difference.node_actions.returning.contains(&node.id) {
             continue;
         }

@@ -7,7 +7,7 @@
 //! | Query | Response |
 //! |---|---|
 //! | The word [`DRIFT_CALL`] | For each cluster, the number of differences between its nodes and its topology |
-//! | A `readings::Subject` as JSON | A fresh report of those differences, or the statistics of the slots |
+//! | A `shared_queries::Subject` as JSON | A fresh report of those differences, or the statistics of the slots |
 //! | A `status::StatusQuery` as JSON | The statuses of nodes, or the history of their load |
 
 use std::sync::Arc;

@@ -3,6 +3,9 @@
 //! `NodeQueries` queries the servers afresh for one request, on any member. [`Observer`] polls them on the leader, and
 //! shows the results on every member.
 //!
+//! A node's *view* is the cluster as its `CLUSTER NODES` shows it. A *returning* server was a node of the cluster under
+//! another ID, for example before it lost its `nodes.conf`. It joins again with its keys, and replaces its former node.
+//!
 //! | Purpose | Modules |
 //! |---|---|
 //! | Read the servers for a check or a plan | `survey`, `slot_stats` |

@@ -3,12 +3,15 @@
 //! A background task on the leader calls [`Observer::observe`] periodically, which takes these steps:
 //!
 //! 1. If the cluster has been quiet, make a cheap *poll* of each node's status, and stop if nothing has changed.
-//! 2. Otherwise, make a *survey*, which also reads each node's *view* of the cluster from `CLUSTER NODES`.
+//! 2. Otherwise, make a survey, which also reads each node's view. Only the views show drift.
 //! 3. Compare the survey with the topology, and log the drift that lasts. Keep the list of all faults as a `Checkup`,
 //!    from which the module `healing` proposes repair plans.
 //! 4. Commit what Redis has changed by itself: failovers, lasting moves of replicas to other shards, and new addresses.
 //!
 //! All other drift is only reported, and ending it needs a repair plan. The results are kept in [`Observed`].
+//!
+//! Step 1 needs a *quiet* cluster: its last survey found the same drift as the one before, and no failover or new
+//! address to record. The leader also records the key counts of the polls, from which it later detects a loss of data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -186,13 +189,8 @@ impl<'a> Observer<'a> {
     }
 }
 
-// JOINED observed:
-// Keeps what the leader's polls have found, in its memory, and decides how much the next poll must read.
-//
-// A cheap poll reads only the status of each node. A *survey* also reads its view of the cluster from `CLUSTER NODES`,
-// which is what shows drift.
-
-/// What this member has observed in each cluster as the leader.
+/// What this member has observed in each cluster as the leader. It is kept only in memory, and decides how much the
+/// next poll must read.
 #[derive(Debug, Default)]
 pub struct Observed(Mutex<BTreeMap<ClusterName, ClusterTracker>>);
 
@@ -221,8 +219,8 @@ impl Observed {
         let tracker = observed.entry(cluster.name.clone()).or_default();
         tracker.polls_since_survey += 1;
         let polls_per_survey = (cluster.nodes.len() / NODES_PER_SKIPPED_POLL).min(POLLS_PER_SURVEY_MAX);
-        // A new topology version calls for a survey. The exception is a rollout (the execution of a plan) that runs
-        // without an obstacle: it makes new versions all the time, and checks the views itself.
+        // A new topology version calls for a survey. The exception is a rollout that runs without an obstacle: it makes
+        // new versions all the time, and checks the views itself.
         let is_quiet =
             tracker.quiet_version.is_some_and(|version| version == cluster.version() || is_progressing(cluster));
         is_quiet && tracker.polls_since_survey < polls_per_survey
@@ -261,7 +259,7 @@ impl Observed {
     }
 }
 
-/// Tracks one cluster across polls. A survey is a poll that also reads every node's view of the cluster.
+/// Tracks one cluster across polls.
 #[derive(Debug, Default)]
 struct ClusterTracker {
     /// How many surveys this leader has made in its current Raft term.
@@ -271,8 +269,8 @@ struct ClusterTracker {
     last_drift: BTreeSet<DriftKey>,
     /// The drift that two consecutive surveys found and that has been logged, with its latest message.
     reported: BTreeMap<DriftKey, String>,
-    /// The topology version of the last survey, if the cluster was *quiet*: that survey found the same drift as the one
-    /// before, and no failover or new address to record. While it is `None`, every poll is a survey.
+    /// The topology version of the last survey, if the cluster was quiet then. While it is `None`, every poll is a
+    /// survey.
     quiet_version: Option<Version>,
     polls_since_survey: usize,
     statuses: StatusTracker,
@@ -338,13 +336,10 @@ pub(super) fn drift_counts(controller: &Controller) -> DriftCounts {
     counts
 }
 
-// JOINED key_counts:
-// Decides which key counts of a poll the leader records. Performs no I/O.
-//
-// A primary without persistence can restart before a failover, and its replicas then copy its empty data set. The
-// cluster looks healthy afterwards, so only the earlier count shows the loss.
-
 /// Returns the counts of `poll`, a poll of `topology`, that differ enough from those that `cluster` has.
+///
+/// A primary without persistence can restart before a failover, and its replicas then copy its empty data set. The
+/// cluster looks healthy afterwards, so only the earlier count shows the loss.
 fn list_changes(cluster: &Cluster, topology: &Topology, poll: &Survey) -> Vec<(ShardId, KeyCount)> {
     let mut changes = Vec::new();
     for shard in &topology.shards {
@@ -382,14 +377,8 @@ fn may_be_rescued(shard: &TopologyShard, primary: &NodeFacts, poll: &Survey, rec
     false
 }
 
-// JOINED relocation:
-// Follows a Redis node that has come back at another address, for example after its pod has restarted.
-//
-// After each survey, the leader records the new address in the topology ([`follow_addresses`]), and may tell the
-// node's peers where it is ([`reconnect_during_rollout`]).
-
-/// Commits the new address of each node that has moved according to `survey`, the nodes' latest reports. Queries
-/// each such node at its new address first, to confirm the move.
+/// Commits the new address of each node that has moved according to `survey`, for example after its pod has restarted.
+/// Queries each such node at its new address first, to confirm the move.
 async fn follow_addresses(
     controller: &Controller,
     term: u64,

@@ -1,7 +1,8 @@
 //! Asks the Redis servers whether the actions of a plan, or of its rollback, can run. The answers go into the [`Facts`]
 //! from which the plan's checks decide whether to warn or to refuse.
 //!
-//! A *route* is a pair of a source shard and a target shard.
+//! The questions concern joins, removals, slot moves and slot repairs, and whether clients read from replicas that can
+//! answer nil for existing keys while slots move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -146,11 +147,9 @@ pub(in crate::controller) async fn rollback_error(
     errors.into_iter().find(|error| one_way || matches!(error, RouteError::Unsupported(_)))
 }
 
-// JOINED repair_probe:
-// Asks the Redis servers whether the slot repairs of a plan can run. Such a repair sends all keys of a slot to its
-// owner with `MIGRATE`.
-
 /// Stores in `facts` why the slot repairs of `body` would fail. `reachable` has the shards whose primary has replied.
+///
+/// Such a repair sends all keys of a slot to its owner with `MIGRATE`.
 async fn probe_repairs(
     nodes: &dyn NodeAdmin,
     cluster: &Cluster,
@@ -189,9 +188,8 @@ fn find_repair_routes(
         let collects_keys = body.node_repairs().any(|repair| repair == (NodeRepair::CollectKeys, &source.primary));
         for slot in item.slots.iter() {
             let Some(owner) = repairs.get(&slot).filter(|owner| **owner != source.id) else { continue };
-            // If only this node has the slot open, no move was under way. Any keys that it has there are *stray keys*,
-            // in a slot that it does not own. They move only if the plan has a `CollectKeys` repair, which sends them
-            // to the owner.
+            // If only this node has the slot open, no move was under way. Any keys that it has there are stray keys.
+            // They move only if the plan has a `CollectKeys` repair, which sends them to the owner.
             let has_only_stray_keys = item.code() == FindingCode::OpenSlot && !involves_other_node(drift, item, slot);
             if collects_keys || !has_only_stray_keys {
                 routes.insert((source.id.clone(), owner.clone()));
@@ -208,9 +206,9 @@ fn involves_other_node(drift: &[Drift], item: &Drift, slot: Slot) -> bool {
 
 /// Corrects `facts.repair_errors` for primaries that refuse writes because of `min-replicas-to-write`.
 ///
-/// Such a primary fails the check of a slot repair, because `MIGRATE` is a write. But the same plan may *reattach* a
-/// replica to it, that is, make the replica replicate from it again. If it does that for every such primary, all errors
-/// are dropped. Otherwise, one more message tells the user what to do.
+/// Such a primary fails the check of a slot repair, because `MIGRATE` is a write. But the same plan may reattach a
+/// replica to it. If it does that for every such primary, all errors are dropped. Otherwise, one more message tells the
+/// user what to do.
 fn correct_errors_of_min_replicas(cluster: &Cluster, body: &PlanBody, facts: &mut Facts) {
     let reattached = body.node_repairs().filter(|(repair, _)| *repair == NodeRepair::Reattach);
     let restored_shards: Vec<_> = reattached.map(|(_, node)| cluster.shards.containing(node)).collect();
@@ -231,10 +229,6 @@ fn correct_errors_of_min_replicas(cluster: &Cluster, body: &PlanBody, facts: &mu
         facts.repair_errors.clear();
     }
 }
-
-// JOINED replica_reads:
-// Finds out whether clients read from replicas that can answer nil for existing keys while slots move. A check of the
-// plan warns of that.
 
 /// Finds the servers that can answer nil for existing keys during a plan, and whether clients would read from them. The
 /// result has two kinds:

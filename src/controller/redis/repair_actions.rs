@@ -3,9 +3,9 @@
 //! The finished plan repairs in this order:
 //!
 //! 1. Reconnect the nodes that do not know each other (`CLUSTER MEET`).
-//! 2. Replace the primaries that are *lost*, which means given up as dead.
+//! 2. Replace the lost primaries.
 //! 3. Give each damaged slot one owner, which collects its keys.
-//! 4. Collect or delete *stray keys*: keys on a node that does not own their slot.
+//! 4. Collect or delete stray keys.
 //! 5. Attach replicas to their primaries again.
 //! 6. Make the servers forget dead nodes that are not on record (`CLUSTER FORGET`).
 //!
@@ -14,8 +14,7 @@
 //! also move those to C.
 //!
 //! The functions take the unfinished plan as `body` and return it with more actions. `cluster` is the recorded cluster
-//! with the changes of the request already applied. `facts.returning` lists the *returning* servers, which join again
-//! with their keys but under a new node ID, for example after the loss of their `nodes.conf`.
+//! with the changes of the request already applied. `facts.returning` lists the returning servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 

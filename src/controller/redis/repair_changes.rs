@@ -3,8 +3,8 @@
 //! Most repairs only send commands to servers. The topology must change too if a server has come back as another node,
 //! or if nodes are gone for good. [`NodeQueries::find_recovery`] queries the servers and lists those changes.
 //!
-//! A *returning* server joins the cluster again, possibly with keys. It replaces its former node, which is *given up*:
-//! marked as lost and then removed. The module `replace` has an example.
+//! The former node of a returning server is given up: it is marked as lost and then removed. `replace` has an example.
+//! The changes also make sure that the shards which survive the repair can hold all slots.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -273,17 +273,14 @@ fn choose_shard<'a>(
     best.ok_or_else(|| Rejection::conflict("the cluster has no such shard for the server"))
 }
 
-// JOINED replace:
-// Builds the changes by which a server with a new node ID replaces its former node.
-//
-// For example, the server of node A at `10.0.0.5:6379` loses its `nodes.conf` and restarts with the ID B:
-//
-// 1. A gets the placeholder address `former.10.0.0.5.invalid:6379`, because two nodes cannot have one address.
-// 2. B is added to the shard of A as a replica, with the real address.
-// 3. A is *given up*: it is marked as lost, so the plan removes it. If it was the primary, the plan promotes a
-//    replica.
-
-/// Returns the changes that give the address and the shard of `old` to `new`.
+/// Returns the changes by which a server with the node ID `new` gets the address and the shard of its former node
+/// `old`.
+///
+/// For example, the server of node A at `10.0.0.5:6379` loses its `nodes.conf` and restarts with the ID B:
+///
+/// 1. A gets the placeholder address `former.10.0.0.5.invalid:6379`, because two nodes cannot have one address.
+/// 2. B is added to the shard of A as a replica, with the real address.
+/// 3. A is marked as lost, so the plan removes it. If it was the primary, the plan promotes a replica.
 fn replace(cluster: &Cluster, old: &NodeId, new: NodeId) -> Result<Vec<Change>, Rejection> {
     let node = &cluster.nodes[old].value;
     let too_long = || Rejection::conflict(format!("cannot replace {node}: its host name is too long"));
@@ -325,9 +322,6 @@ fn set_address(node: &NodeId, Address { host, port }: Address, verified: bool) -
 fn give_up(node: &NodeId) -> Change {
     Change::DrainNode { node: node.clone(), lost: true }
 }
-
-// JOINED capacity:
-// Makes sure that the shards which survive a repair can hold all slots.
 
 /// Extends `changes` so that the shards which are not given up can hold all 16384 slots. If necessary, it ends their
 /// drains and removes their `max_slots` limits.

@@ -1,12 +1,11 @@
 //! Shares expensive queries of the Redis nodes among viewers, so that the load on the servers does not grow with their
 //! number.
 //!
-//! A *reading* is the result of one such query: a report of the *drift* (the differences between the nodes and the
-//! recorded topology), or the statistics of all slots. The API and the web console ask for them through [`Observer`],
-//! on any *member*, which is one controller process of the Raft group.
+//! Such a query returns a report of the drift, or the statistics of all slots. The API and the web console ask for them
+//! through [`Observer`], on any member.
 //!
-//! The request is forwarded to the Raft leader, which takes one reading of each [`Subject`] at a time, with a pause
-//! between two. A request gets the first reading that starts after it has arrived, so no result is older than its
+//! The request is forwarded to the Raft leader, which runs one query per [`Subject`] at a time, with a pause between
+//! two. A request gets the result of the first query that starts after it has arrived, so no result is older than its
 //! request.
 
 use std::collections::BTreeMap;
@@ -22,11 +21,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::controller::{ControlError, DriftReport, LiveSlotStats, Observer};
 
-/// The minimum time from the end of one drift reading of a cluster to the start of the next.
+/// The minimum time from the end of one drift query of a cluster to the start of the next.
 const DRIFT_PAUSE: Duration = Duration::from_millis(500);
 /// The same for statistics, which cost more because they sample the keys of every primary.
 const STATISTICS_PAUSE: Duration = Duration::from_secs(2);
-/// The limit is low because readings share node connections with the leader's monitoring and with its checks of plans.
+/// The limit is low because these queries share node connections with the leader's monitoring and with its checks of
+/// plans.
 const CONCURRENT_READINGS_MAX: usize = 2;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -46,10 +46,10 @@ struct Reading {
     json: String,
 }
 
-/// The latest reading of one subject. The request that takes the next one holds the lock, and the others wait for it.
+/// The latest result for one subject. The request that runs the next query holds the lock, and the others wait for it.
 type LastReading = Arc<tokio::sync::Mutex<Option<Reading>>>;
 
-/// The readings in this member's memory.
+/// The results in this member's memory.
 pub(in crate::controller) struct Readings {
     last: Mutex<BTreeMap<Subject, LastReading>>,
     permits: Semaphore,
@@ -62,7 +62,7 @@ impl Default for Readings {
 }
 
 impl Observer<'_> {
-    /// Like [`NodeQueries::drift`](crate::controller::NodeQueries::drift), but shares the reading with other viewers.
+    /// Like [`NodeQueries::drift`](crate::controller::NodeQueries::drift), but shares the result with other viewers.
     ///
     /// # Errors
     /// Fails if the cluster does not exist or its driver does not query nodes.
@@ -70,8 +70,8 @@ impl Observer<'_> {
         self.request_reading(cluster, Subject::Drift(cluster.clone())).await
     }
 
-    /// Returns the statistics of all slots from a shared reading. CPU times are totals since each server started, or
-    /// with `recent`, are measured during two seconds.
+    /// Returns the statistics of all slots from a shared query. CPU times are totals since each server started, or with
+    /// `recent`, are measured during two seconds.
     ///
     /// # Errors
     /// Like [`Self::view_drift`]. Returns [`ControlError::Unavailable`] if a shard does not respond.
@@ -84,7 +84,7 @@ impl Observer<'_> {
         cluster: &ClusterName,
         subject: Subject,
     ) -> Result<T, ControlError> {
-        // Only a driver that can query its nodes has readings.
+        // Only a driver that can query its nodes has such results.
         self.controller.nodes().require_inspector(&*self.controller.cluster(cluster)?)?;
         let json = match self.forward_reading(&subject).await {
             Some(json) => json,
@@ -94,7 +94,7 @@ impl Observer<'_> {
         decode(&json)
     }
 
-    /// Returns the reading of the leader, if that is another member and it replies.
+    /// Returns the result of the leader, if that is another member and it replies.
     async fn forward_reading(self, subject: &Subject) -> Option<String> {
         let leader = self.controller.standing().leader?;
         let is_leader = self.controller.leading().borrow().is_some();
@@ -114,13 +114,13 @@ impl Observer<'_> {
         }
     }
 
-    /// Returns the next reading of this member as JSON.
+    /// Returns the result of this member's next query as JSON.
     pub(super) async fn take_reading(self, subject: &Subject) -> String {
         let arrived_at = Instant::now();
         let entry = self.readings.entry_of(subject);
         let mut last = entry.lock().await;
         if let Some(reading) = &*last {
-            // Another request has taken a fresh reading while this one waited for the lock.
+            // Another request has got a fresh result while this one waited for the lock.
             if reading.started_at > arrived_at {
                 return reading.json.clone();
             }

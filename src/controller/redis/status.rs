@@ -1,9 +1,9 @@
 //! Keeps the status and the recent load of each Redis node, for the API, the console and the metrics.
 //!
-//! A node's status is its *condition*, such as healthy or unreachable, with figures such as its memory use. It changes
+//! A node's status is its condition, such as healthy or unreachable, with figures such as its memory use. It changes
 //! with every poll, so it is not replicated through Raft:
 //!
-//! - On the leader, `monitor` passes the result of each poll to a [`StatusTracker`], which keeps it in memory, with one
+//! - On the leader, `poll` passes the result of each poll to a [`StatusTracker`], which keeps it in memory, with one
 //!   hour of load samples.
 //! - Any member gets the statuses through [`Observer`], which sends a [`StatusQuery`] to the leader. [`respond`]
 //!   answers it there.
@@ -39,8 +39,7 @@ pub type TimedLoad = (domain::Instant, LoadFigures);
 pub struct ClusterStatus {
     /// The status of each node that has been polled.
     pub nodes: BTreeMap<NodeId, NodeStatus>,
-    /// The number of differences between the nodes' reports and the recorded topology (*drift*), by kind. Counts only
-    /// those that were found twice in a row.
+    /// The number of drift items, by kind. Counts only those that were found twice in a row.
     pub drift: BTreeMap<FindingCode, u64>,
     /// Whether the leader has replied.
     has_leader: bool,
@@ -66,8 +65,8 @@ pub(in crate::controller) enum StatusQuery {
     History(ClusterName, Option<NodeId>),
 }
 
-/// The most significant difference between two polls. `monitor` decides by it whether to read `CLUSTER NODES` from
-/// every node, which is expensive. The variants are ordered from the least to the most significant.
+/// The most significant difference between two polls. The module `poll` decides by it whether to read `CLUSTER NODES`
+/// from every node, which is expensive. The variants are ordered from the least to the most significant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::controller) enum PollChange {
     Nothing,

@@ -1,13 +1,20 @@
 //! Reads the live state of a Redis cluster's nodes for a request. Nothing here commits a command.
 //!
-//! A *survey* queries every node once. Its `Depth` says how much it reads, from the cheapest:
+//! The `Depth` of a survey says how much it reads, from the cheapest:
 //!
 //! - `Views`: each node's status and its `CLUSTER NODES`.
-//! - `Full`: all facts, except for the *stray keys*, which are keys on a node that does not own their slot.
+//! - `Full`: all facts, except for the stray keys.
 //! - `ChangedKeys`: like `Keys`, but reuses the last count of a server on which it cannot have changed.
 //! - `Keys`: also counts the stray keys, which costs each server thousands of commands.
 //!
-//! `report` surveys for a check of the cluster, and `plan` for a plan. This file has the smaller queries.
+//! Besides some smaller queries, there are two kinds of survey:
+//!
+//! - For a plan, before it is proposed and again before it starts. The replies become the [`Observations`] from which
+//!   the plan is made, with the facts that the planner's checks read.
+//! - For a [`DriftReport`], when a user checks the cluster and after a rollout.
+//!
+//! A rollout may be at work meanwhile. The differences that it causes on purpose are [`ExpectedChanges`], and do not
+//! count as drift.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -151,12 +158,6 @@ fn convert_to_statistics(sample: &Sample, with_ops: bool, now: Instant) -> Optio
     (!statistics.listed().is_empty()).then_some(statistics)
 }
 
-// JOINED collect:
-// Surveys the nodes once, and turns their replies into the [`Observations`] from which a plan is made.
-//
-// A rollout may be at work meanwhile. The differences that it causes on purpose are [`ExpectedChanges`], and do not
-// count as drift.
-
 /// What to observe on the nodes for one plan or maintenance.
 struct SurveyScope {
     /// The slots whose keys are sampled.
@@ -271,7 +272,8 @@ async fn survey_until_gossip_ends(
     }
 }
 
-/// Returns whether only its peers say that a lost node runs. Redis shows a link as connected while it dials a dead node.
+/// Returns whether only its peers say that a lost node runs. Redis shows a link as connected while it dials a dead
+/// node.
 fn has_doubtful_loss(topology: &Topology, survey: &Survey) -> bool {
     let mut lost = topology.nodes().filter(|node| node.state == NodeState::Lost).peekable();
     if lost.peek().is_none() {
@@ -335,9 +337,6 @@ impl<'a> RunningRollout<'a> {
     }
 }
 
-// JOINED facts:
-// Converts the replies of nodes to the facts that the planner's checks read.
-
 /// Converts the replies of nodes to facts. `runs` tells whether a node that is marked as lost is in fact running.
 fn collect_node_facts<'a>(
     cluster: &Cluster,
@@ -371,9 +370,6 @@ fn node_facts(cluster: &Cluster, id: &NodeId, node: &NodeSurvey, runs: impl Fn(&
         ..facts.clone()
     }
 }
-
-// JOINED plan:
-// Reads the servers for a plan: before it is proposed, and again before it starts.
 
 impl NodeQueries<'_> {
     /// Collects the node data for a new plan. Returns `None` if the driver does not query nodes.
@@ -467,9 +463,9 @@ impl NodeQueries<'_> {
 /// Returns whether the active rollout of `current` cannot finish its moves by itself. `requested` is that cluster with
 /// the changes of the new plan.
 ///
-/// That is so if the leader has recorded a *cause* for which the rollout waits, such as a node that is down.
-/// `BackingOff` does not count, because it ends when the load on the servers falls. It is also so if the new plan gives
-/// up a shard that a running move needs.
+/// That is so if the leader has recorded a cause for which the rollout waits, such as a node that is down. `BackingOff`
+/// does not count, because it ends when the load on the servers falls. It is also so if the new plan gives up a shard
+/// that a running move needs.
 fn is_stuck(current: &Cluster, requested: &Cluster) -> bool {
     let cause = current.active_plan().and_then(|record| record.rollout.as_ref()?.cause.as_ref());
     if cause.is_some_and(|cause| cause.code != CauseCode::BackingOff) {
@@ -490,11 +486,10 @@ async fn add_unexplained_memory(nodes: &dyn NodeAdmin, cluster: &Cluster, sample
     }
 }
 
-/// Notes in `facts` that `servers` are *returning*, unless they have joined already.
+/// Notes in `facts` that `servers` are returning, unless they have joined already.
 ///
-/// A server that has lost its `nodes.conf` comes back with its keys and a new node ID, and a repair joins it as a new
-/// node. It owns no slots then. If it runs as a primary, all of its keys are therefore stray, in whichever slot they
-/// are.
+/// A repair joins such a server as a new node, which owns no slots. If it runs as a primary, all of its keys are
+/// therefore stray, in whichever slot they are.
 fn add_returning<'a>(cluster: &Cluster, servers: impl IntoIterator<Item = &'a NodeId>, facts: &mut Facts) {
     for id in servers.into_iter().filter(|id| cluster.unjoined.contains_key(*id)) {
         facts.returning.insert(id.clone());
@@ -505,10 +500,7 @@ fn add_returning<'a>(cluster: &Cluster, servers: impl IntoIterator<Item = &'a No
     }
 }
 
-// JOINED report:
-// Reports the drift of a Redis cluster and its lasting risks, when a user checks it and after a rollout.
-
-/// The differences between the nodes and the slot table.
+/// The drift of a cluster, and its lasting risks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DriftReport {
     /// The version of the table that the nodes were compared with.

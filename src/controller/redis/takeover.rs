@@ -1,8 +1,8 @@
 //! Moves the Raft leadership to a member that can reach the Redis nodes, if a rollout is stalled because the leader
 //! cannot.
 //!
-//! Only the leader executes a plan (a *rollout*), so a network fault between the leader and some nodes stops it,
-//! although another member could go on. Every member runs [`takeover_loop`] in the background.
+//! Only the leader runs a rollout, so a network fault between the leader and some nodes stops it, although another
+//! member could go on. Every member runs [`takeover_loop`] in the background.
 //!
 //! The followers decide, because only they know what they can reach. A follower takes over only if it reaches more
 //! nodes than the leader, so an outage of the nodes themselves causes no election.

@@ -32,7 +32,7 @@ impl Attempt<'_> {
             return self.repeat_running(snapshot, verified).await;
         }
         // The controller of `apply --seed` may have no record of an earlier run that was killed, so it looks for that
-        // run's traces on the servers (see `local`).
+        // run's traces on the servers (see `redis::interrupted_apply`).
         if let Some(patch) = request.patch()
             && !cluster.has_rollout()
             && self.controller.nodes().is_local()

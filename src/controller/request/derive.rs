@@ -109,8 +109,8 @@ impl Attempt<'_> {
             }
             None => {
                 // A request that lists all servers of the cluster replaces the author's open plan for an earlier list.
-                // An autoscaler that asks for 4, 5 and then 6 shards during a rollout would otherwise get each size in
-                // turn.
+                // An autoscaler that asks for 4, 5 and then 6 shards during a rollout would otherwise get all three
+                // sizes, one after another.
                 let replaced = reuse::find_replaced_list(cluster, self.caller, &submission.request);
                 previous = replaced.map(|open| Previous::Amended(open.plan.id.clone()));
             }
@@ -224,8 +224,8 @@ fn remove_replaced_nodes(cluster: &Cluster, difference: &mut Difference) {
     }
 }
 
-/// Records what becomes of the nodes that the plan takes out of service (*drains*): they are removed, kept in the
-/// cluster, or removed and stopped. `difference` already lists them for removal.
+/// Records what becomes of the nodes that the plan drains: they are removed, kept in the cluster, or removed and
+/// stopped. `difference` already lists them for removal.
 fn set_departure(cluster: &Cluster, difference: &mut Difference, departure: Departure) -> Result<(), Rejection> {
     // `field` is the name of the request option, for the error below.
     let field = match departure {

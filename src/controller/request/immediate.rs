@@ -203,7 +203,7 @@ pub(super) fn needs_plan(task: &Task, drafted: &ChangeResult) -> Result<bool, Re
 }
 
 /// Refuses changes that need slots to move, when the plan was empty only because something forbade the moves: the
-/// request's own limit, or a *pin*, which ties a slot to its shard. `after` is the cluster with the changes.
+/// request's own limit, or a pinned slot. `after` is the cluster with the changes.
 ///
 /// For example, a user could drain a shard with a budget of zero moves. That needs no action and thus no review, but
 /// the next plan of another user would then empty the shard.
@@ -243,9 +243,8 @@ fn list_removable(cluster: &Cluster, task: &Task) -> Vec<NodeId> {
 
 /// Reports new weights and zones as a note instead of as changes.
 ///
-/// This is for the temporary controller that `slotkeeper apply --seed` runs on the user's machine (`is_local`). It
-/// learns the cluster from the servers, which store neither weights nor zones. Every run on a new machine would
-/// otherwise claim to change the cluster.
+/// This is for a local controller (`is_local`). It learns the cluster from the servers, which store neither weights nor
+/// zones. Every run on a new machine would otherwise report that it changes the cluster.
 fn omit_local_settings(result: &mut ChangeResult) {
     let count = result.edits.len();
     result.edits.retain(|edit| !matches!(edit, Edit::SetZone { .. } | Edit::SetShard { .. }));

@@ -6,20 +6,19 @@
 //! | Step | Module |
 //! |---|---|
 //! | Replace the request's addresses with IDs, once | `resolve` |
-//! | Derive the *task*: what remains to be done in the present cluster, and how to plan it | `derive`, `workers` |
-//! | Compare the request with the other plans of its cluster | `replace`, `relate`, `follow_up` |
-//! | If a rollout is unfinished, decide whether to interrupt it or to wait | `turn` |
+//! | Derive the task from the present cluster | `derive`, `workers` |
+//! | Compare the request with the other plans of its cluster | `reuse`, `relate` |
+//! | If a rollout is unfinished, decide whether to interrupt it or to wait | `precedence` |
 //! | Commit the plan, or apply the changes at once if they need no action | `proposal`, `reuse`, `immediate` |
-//! | After the rollout, give the *verdict*: whether the cluster is as requested | `verdict`, `shortfalls` |
-//! | Tell what a plan waits for, and whether it needs a person | `status`, `wait` |
+//! | After the rollout, give the verdict or propose a follow-up | `verification` |
+//! | Tell what a plan waits for, and whether it needs a person | `wait` |
 //!
 //! For example, a user asks that server X be in the cluster. The task is to add X and give it slots, and the plan has a
 //! join and some moves. Sending the request again returns the same plan, and after the rollout it returns no plan,
 //! because nothing remains to be done.
 //!
-//! A request can have several plans. A *refresh* replaces an open plan that has become stale, for example through a
-//! failover. A *follow-up* does what a successful rollout has left undone. Both repeat the steps from the second one,
-//! with the same request. On the leader, `queue` does this without a user's call.
+//! A request can have several plans. A refresh and a follow-up both repeat the steps from the second one, with the same
+//! request. On the leader, `queue` does this without a user's call.
 //!
 //! The calls of large `async` functions are wrapped in `Box::pin`, which keeps the futures of their callers small.
 

@@ -27,8 +27,8 @@ impl Attempt<'_> {
         let may_overtake = task.difference.changes.iter().all(|change| cluster.may_overtake_rollouts(change));
         // Compute a trial plan, which is not stored, to see which actions the request needs. `None` means no action.
         match self.draft(&changed_cluster, &task, None).map(|draft| draft.plan) {
-            // An *assignment* gives an owner to slots that no node serves, which cannot wait. A plan that interrupts a
-            // rollout migrates no slots, so `Remainder` has the request planned again afterwards for its moves.
+            // Slots that no node serves cannot wait for their assignment. A plan that interrupts a rollout migrates no
+            // slots, so `Remainder` has the request planned again afterwards for its moves.
             Ok(Some(plan)) if asks_for_moves && plan.body.has_assignments() => {
                 task.difference.follow_up = Some(FollowUp::Remainder);
                 Ok(task)

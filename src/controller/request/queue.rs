@@ -1,11 +1,11 @@
 //! The part of the queue that needs the servers. It is a background task of the leader, which checks the servers for
-//! the next plan, replaces stale plans, and judges the results of finished ones. `state::apply::turns` has the other
+//! the next plan, replaces stale plans, and judges the results of finished ones. `state::apply::queue` has the other
 //! part.
 //!
 //! [`queue_loop`] derives each [`Step`] that is due from the replicated state, so a new leader continues them.
 //!
-//! Only one rollout acts on a cluster at a time, so a plan waits until it has its *turn*. An urgent plan has its turn
-//! as soon as the acting rollout has stopped for it, and any other plan when all rollouts have ended.
+//! An urgent plan is next as soon as the acting rollout has stopped for it, and any other plan when all rollouts have
+//! ended.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ enum Step {
     Start,
     /// Replace a stale plan that is next with a new one for the same request.
     Refresh,
-    /// Refresh a plan before its turn, so that its reviewers hear now if they are needed again.
+    /// Refresh a plan before it is next, so that its reviewers hear now if they are needed again.
     RefreshEarly,
     /// The same after [`SETTLE_TIME`], because other work is about to make the new plan stale too.
     RefreshLater,
@@ -154,7 +154,7 @@ fn may_go_first(cluster: &Cluster, record: &PlanRecord) -> bool {
     cluster.ensure_no_earlier_work(record).is_ok()
 }
 
-/// Returns whether a plan that does not have its turn would soon be stale again, because urgent work is under way.
+/// Returns whether a plan that is not next would soon be stale again, because urgent work is under way.
 fn is_change_near(cluster: &Cluster, open: &PlanRecord) -> bool {
     if open.is_urgent {
         return open.state != PlanState::Proposed;
@@ -215,7 +215,7 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
             return sleep(RETRY_DELAY).await;
         }
         let reason = failure.error.to_string();
-        // A plan has time until its turn, so it outlasts a trouble that people already know of.
+        // A plan that is not next yet has time, so it outlasts a trouble that people already know of.
         if step.is_early_refresh() && failure.may_pass && has_known_trouble(&cluster) {
             failing_since = Instant::now();
         }

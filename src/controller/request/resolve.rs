@@ -8,6 +8,9 @@
 //!
 //! The controller recognizes a repeated request by comparing the resolved values. A request must therefore resolve to
 //! the same value before, during and after its execution, and the resolved lists are sorted.
+//!
+//! That includes a finished drain: `--drain-shard 10.0.0.5:6379` must still find its shard once that server has been
+//! removed. The cluster remembers its departed nodes for this purpose.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -184,12 +187,6 @@ impl Resolver<'_> {
         Ok(resolved.into_iter().collect())
     }
 }
-
-// JOINED drains:
-// Resolves the nodes and shards that a request drains, even if they have left the cluster.
-//
-// A finished drain can be repeated: `--drain-shard 10.0.0.5:6379` must still find its shard once that server has been
-// removed. The cluster remembers such *departed* nodes for this purpose.
 
 impl Resolver<'_> {
     /// Resolves the nodes to drain, which may have left the cluster already. A server that is not a member resolves to

@@ -1,5 +1,8 @@
 //! Decides whether a repeated request gets its existing open plan, so that the reviewers need not start over. Otherwise
 //! a new plan replaces that one.
+//!
+//! Also finds the open plan that a different request replaces. Its author can *amend* a plan by naming it with
+//! `--replaces`, and a new list of the cluster's servers replaces their previous list.
 
 use std::sync::Arc;
 
@@ -80,10 +83,6 @@ fn can_start(planned: &Cluster, plan: &Plan, observations: Option<&Observations>
         && observations.is_none_or(|observed| planner::obstacles(&plan.body, &shards, &observed.facts).is_empty())
 }
 
-// JOINED replace:
-// Finds the open plan that a new request replaces. Its author can *amend* a plan by naming it with `--replaces`, and a
-// new list of the cluster's servers replaces their previous list. Performs no I/O.
-
 /// Returns the open plan that `request` replaces, if its author has sent it with `--replaces` and the plan `id`. If a
 /// refresh has replaced that plan since, returns the newest refresh.
 ///
@@ -110,7 +109,7 @@ pub(super) fn find_amended(
 /// Returns the caller's open plan that `request` replaces, because both list all servers of the cluster.
 ///
 /// For example, an autoscaler asks for 6, then 8, then 7 servers while a rollout runs. Only the last list should be
-/// executed afterwards, and not all three in turn.
+/// executed afterwards, and not all three one after another.
 pub(super) fn find_replaced_list<'c>(
     cluster: &'c Cluster,
     caller: &Caller,

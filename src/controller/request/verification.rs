@@ -1,12 +1,16 @@
-//! Gives the verdict on a request: whether the cluster is now as its author has asked.
+//! Gives the verdict on a request.
 //!
 //! All actions of a plan can succeed while its request remains unfulfilled, for example because Redis has since moved a
 //! new replica to another shard. After each successful rollout, the leader therefore repeats these steps:
 //!
-//! 1. Query the servers and list the shortfalls.
+//! 1. Query the servers and list the *shortfalls*, which are the reasons why the request is not fulfilled: slots are
+//!    unserved, a requested node is down, or drift undoes what the plan has achieved.
 //! 2. If more work is known to remain, or a repair would help, propose a follow-up plan. The verdict then waits for the
 //!    rollout of that plan.
 //! 3. Otherwise, commit the verdict once there are no shortfalls, or they have had the time to end by themselves.
+//!
+//! The shortfalls are judged against the [`Expectation`], which is derived when the plan is made. It lists the nodes
+//! that must be running in their shards, and the drift that was there before the plan.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -136,12 +140,6 @@ impl Requests<'_> {
     }
 }
 
-// JOINED expectation:
-// Builds the [`Expectation`] of a plan: what the leader checks on the servers after its rollout.
-//
-// All actions can succeed and still leave the request unfulfilled, for example because a new replica has followed
-// another primary. The expectation therefore lists the nodes that must be running in their shards.
-
 /// Returns what the leader verifies after the rollout, or `None` if it has nothing to do then.
 pub(super) fn derive_expectation(cluster: &Cluster, difference: &Difference) -> Option<Expectation> {
     if let Some(expectation) = &difference.unmet_expectation {
@@ -177,12 +175,6 @@ pub(super) fn tolerate_drift(expectation: &mut Expectation, difference: &Differe
         }
     }
 }
-
-// JOINED shortfalls:
-// Looks at a cluster once, and lists the reasons why a request is not fulfilled: slots are unserved, a requested node
-// is down, or drift undoes what the plan has achieved.
-//
-// The plan's [`Expectation`] lists the nodes that must be running, and the drift that was there before the plan.
 
 /// Which drift keeps a request from being fulfilled.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -442,14 +434,10 @@ fn choose_timeout(shortfalls: &[Shortfall], node_timeout: Duration) -> Duration 
     node_timeout.saturating_mul(2).clamp(GOSSIP_TIMEOUT, NODE_TIMEOUT_WAIT_MAX)
 }
 
-// JOINED follow_up:
-// Keeps a follow-up plan from undoing a decision that was made during the rollout of its request. Performs no I/O.
-
 /// Refuses a follow-up of plan `finished` whose `changes` bring back a node that was given up during its rollout.
 ///
-/// For example, a request lists server A, and A dies during the rollout. An *urgent* plan, which may interrupt a
-/// rollout, declares A dead and removes it. The follow-up would find A missing and add it again. But the removal is
-/// newer than the request, so it stands.
+/// For example, a request lists server A, and A dies during the rollout. An urgent plan declares A dead and removes it.
+/// The follow-up would find A missing and add it again. But the removal is newer than the request, so it stands.
 pub(super) fn check_nothing_returns(cluster: &Cluster, finished: &PlanId, changes: &[Change]) -> Result<(), Rejection> {
     let Some(record) = cluster.plans.get(finished) else { return Ok(()) };
     // An urgent plan that gives up a node marks the rollout's actions on that node as obsolete. Without such a mark,

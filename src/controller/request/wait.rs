@@ -1,4 +1,4 @@
-//! Tells users what keeps a request from making progress. Performs no I/O.
+//! Tells users what keeps a request from making progress, and decides whether its plan needs a person. Performs no I/O.
 //!
 //! The text of a [`Wait`] completes the sentence "The request waits for ...".
 
@@ -106,7 +106,7 @@ impl Cluster {
         {
             return Some(wait_for_window(opens_at, now));
         }
-        // The *cause* is the obstacle that the leader has recorded for the rollout. Its code says who must act.
+        // The code of the cause says who must act.
         if let Some(cause) = record.effective_cause() {
             // Movers are the programs that execute the actions for a user's own service.
             let has_movers = self.driver.capabilities().external_movers;
@@ -166,9 +166,6 @@ fn wait_for_window(opens_at: Instant, now: Instant) -> Wait {
     let minutes = opens_at.since_ms(now).div_ceil(60_000);
     WaitKind::Window.with(format!("its time window, which opens in {}h {:02}m", minutes / 60, minutes % 60))
 }
-
-// JOINED status:
-// Decides whether a plan needs a person. Performs no I/O.
 
 impl Cluster {
     /// Returns whether the plan cannot go on without a person. Alerts, lists, the console and the wait for an outcome

@@ -8,6 +8,8 @@
 //! 3. `estimate_remaining_seconds` divides the remaining work by that speed. It adds the actions that move no slots,
 //!    such as joins, and the time outside the windows to which the policy confines rollouts.
 //!
+//! Slots, keys and bytes are counted in one unit, *work*.
+//!
 //! Each member measures the speed in memory, because the replicated state does not record the length of a pause.
 
 use std::collections::BTreeMap;
@@ -26,7 +28,7 @@ use crate::controller::{Controller, PlanRecord, Rollouts};
 /// Minimum time between two looks at the rollouts.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// *Work* is counted in bytes. Moving one key takes about as long as moving this many bytes.
+/// Work is counted in bytes. Moving one key takes about as long as moving this many bytes.
 const KEY_WORK: u128 = 4 << 10;
 
 /// The work of handing one slot over, apart from its keys.
@@ -159,8 +161,7 @@ pub(in crate::controller) async fn measure_loop(controller: &Controller) {
                 let Some(rollout) = &record.rollout else { continue };
                 let now = controller.now();
                 let mut position = Position::read(record, rollout, now);
-                // A rollout that is *interrupted* waits for an urgent plan, such as the replacement of a dead node. Its
-                // own state does not show that.
+                // The rollout's own state does not show that an urgent plan has interrupted it.
                 position.is_moving &= !cluster.is_interrupted(&record.plan.id);
                 let key = MeterKey::new(record, rollout);
                 let known = controller.rollouts().meters.0.lock().get(&key).copied();
@@ -177,13 +178,10 @@ pub(in crate::controller) async fn measure_loop(controller: &Controller) {
     }
 }
 
-// JOINED position:
-// Reads how far a rollout has come, and counts its slots, keys and bytes in one unit, *work*.
-//
-// In Redis Cluster, an action copies the keys, and its slots change their owner at its end. In a cache, they change
-// their owner as soon as the action begins, and the action then stays in flight for the overlap.
-
 /// How far a rollout has come.
+///
+/// In Redis Cluster, an action copies the keys, and its slots change their owner at its end. In a cache, they change
+/// their owner as soon as the action begins, and the action then stays in flight for the overlap.
 #[derive(Clone, Copy, Debug)]
 struct Position {
     /// The slots that are with the owner that they should have. In a rollback, that is their original owner.
@@ -207,8 +205,8 @@ impl Position {
         let mut in_flight = 0;
         for action in &plan.body.actions {
             total += count_slots(action);
-            // A move can stop halfway, for example for a pause. Its *completed part* is the slots that have moved and
-            // are not being moved back. Its *active part* is the slots that it is working on.
+            // A move can stop halfway, for example for a pause. Its completed part then has the slots that have moved
+            // and are not being moved back.
             if rollout.is_skipped(action.id) {
                 done += count_slots(action);
             } else if let Some(part) = rollout.completed_part(action) {
@@ -269,7 +267,7 @@ fn count_work(slots: u32, data: Migrated) -> u128 {
     u128::from(slots) * SLOT_WORK + u128::from(data.keys) * KEY_WORK + u128::from(data.bytes)
 }
 
-/// Returns whether the rollout may begin actions, forwards or in a rollback, when it has its turn.
+/// Returns whether the rollout may begin actions, forwards or in a rollback, while its plan is the active one.
 const fn is_advancing(record: &PlanRecord) -> bool {
     matches!(record.state_without_interruption(), PlanState::Running(Activity::Moving | Activity::RollingBack))
 }
@@ -279,7 +277,6 @@ fn is_moving_slots(record: &PlanRecord, rollout: &Rollout, slots_in_flight: u32,
     if !is_advancing(record) {
         return false;
     }
-    // A *cause* is what the leader has reported as delaying the rollout, such as a node that is down.
     if let Some(cause) = &rollout.cause {
         // Such a wait says nothing about the speed, so it is left out. There are two exceptions, in which the time
         // counts as long as slots are in flight. Backing off to spare busy servers is part of the speed that they
@@ -297,13 +294,10 @@ fn is_moving_slots(record: &PlanRecord, rollout: &Rollout, slots_in_flight: u32,
     slots_in_flight > 0
 }
 
-// JOINED meter:
-// Turns the positions of a rollout into its speed, and estimates the time for the remaining slots.
-//
-// For example, a plan expects 10 s, but the rollout has done a fifth of its work after 20 s. The measured speed then
-// replaces the plan's, and the estimate is 80 s.
-
 /// Measures the speed of one rollout. Its durations leave out the time in which the rollout does not move slots.
+///
+/// For example, a plan expects 10 s, but the rollout has done a fifth of its work after 20 s. The measured speed then
+/// replaces the plan's, and the estimate is 80 s.
 #[derive(Clone, Copy, Debug)]
 struct Meter {
     /// The position at the last sample.

@@ -1,16 +1,15 @@
-//! Starts and steers *rollouts*. A rollout is the execution of an approved plan.
+//! Starts and steers rollouts.
 //!
 //! The API calls [`Rollouts`] when an operator starts, pauses, resumes, aborts or rolls back a rollout, and the leader
 //! calls it for the plans that are to start on approval. Each of these is one Raft command. The state machine cannot
 //! query servers, so this module does that before it submits a start or a rollback. In particular, it repeats the
-//! plan's *preflight checks*, because the servers can have changed during the review.
+//! plan's preflight checks, because the servers can have changed during the review.
 //!
-//! The checks depend on the kind of cluster. For Redis Cluster, the driver has an *inspector*, which reads the state of
-//! all nodes. For a cluster with health checks, such as a cache, each server that the plan adds must answer a test
-//! request.
+//! The checks depend on the kind of cluster. For Redis Cluster, the driver's inspector reads the state of all nodes.
+//! For a cluster with health checks, such as a cache, each server that the plan adds must answer a probe.
 //!
-//! A cluster runs one rollout at a time. A plan that cannot start yet can be *queued* with `Op::ScheduleStart`, and the
-//! leader then starts it when it can. The executor runs the plan's actions, and `eta` estimates the remaining time.
+//! A plan that cannot start yet can be queued with `Op::ScheduleStart`, and the leader then starts it when it can. The
+//! executor runs the plan's actions, and `eta` estimates the remaining time.
 
 pub(super) mod eta;
 
@@ -108,8 +107,8 @@ impl Rollouts<'_> {
             }
             nodes.refuse_lost_nodes_that_pass(&current, &record.derivation.changes).await?;
             if nodes.inspector(current.driver).is_some() && !record.plan.body.actions.is_empty() {
-                // The checks take the *hold*, a lock that keeps any other slotkeeper from changing the servers. Keep
-                // the guard until the start is committed. From then on, the rollout keeps the lock.
+                // The checks take the hold. Keep the guard until the start is committed. From then on, the rollout
+                // keeps the hold.
                 let _hold = nodes.repeat_preflight(&current, record).await?;
                 return Ok(self.controller.submit(caller, op).await?);
             }

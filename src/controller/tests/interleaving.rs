@@ -128,7 +128,7 @@ impl Proposal {
     /// approves only that the remaining shards inherit them.
     fn is_approved(&self) -> bool {
         let own = Effect::announced_by(&self.plan);
-        // A plan that only waits for its turn needs no review.
+        // A plan that only waits in the queue needs no review.
         own == Effect::default()
             || self.approved.iter().filter(|seen| seen.limits == self.plan.limits).any(|seen| {
                 let reviewed = Effect::announced_by(seen);

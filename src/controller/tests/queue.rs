@@ -1,4 +1,4 @@
-//! Requests during a rollout: the urgent ones interrupt it, and the others wait for their turn.
+//! Requests during a rollout: the urgent ones interrupt it, and the others wait in the queue.
 
 use slotkeeper_core::domain::{
     ActionKind, Activity, Closure, MaintenanceKey, MaintenanceTarget, PlanState, ShortfallCode, StopReason, WaitKind,

@@ -161,8 +161,8 @@ fn must_undo_join(record: &PlanRecord, id: ActionId, local: &LocalProgress) -> b
     is_join && local.must_yield && local.incomplete.contains_key(&id)
 }
 
-/// Divides the *arrival* of a transfer among the actions that were merged into `id`. An arrival says how many keys each
-/// slot had on the target. It is committed with each action's outcome, so that a later loss can be detected.
+/// Divides the arrival of a transfer among the actions that were merged into `id`. Each part is committed with its
+/// action's outcome, so that a later loss can be detected.
 fn split_arrival(record: &PlanRecord, id: ActionId, arrival: &Arrival) -> Vec<(ActionId, Arrival)> {
     let actions = with_merged(record, id).into_iter().filter_map(|id| record.plan.body.action(id));
     let share = |action: &Action| {
@@ -172,9 +172,8 @@ fn split_arrival(record: &PlanRecord, id: ActionId, arrival: &Arrival) -> Vec<(A
     actions.map(share).collect()
 }
 
-/// Returns the *checkpoint* that the receiving shard had when move `id` began: its primary's replication ID and offset.
-/// The driver can tell from them whether a failover or a restart has lost writes. Returns `None` if `id` is no move, or
-/// no checkpoint is recorded.
+/// Returns the checkpoint that the receiving shard had when move `id` began. Returns `None` if `id` is no move, or no
+/// checkpoint is recorded.
 fn checkpoint_at_start(record: &PlanRecord, id: ActionId) -> Option<Checkpoint> {
     let rollout = record.rollout.as_ref()?;
     let (_, target) = route_of(record.plan.body.action(id)?, is_reverting(record, id))?;

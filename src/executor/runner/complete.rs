@@ -1,19 +1,17 @@
-//! Checks the servers before a rollout, the execution of a plan, ends.
+//! Checks the servers before a rollout ends.
 //!
-//! The *scheduler* decides the next step of a rollout, and the *runner* commits that step through Raft. When no action
-//! is left, the step is `RunnerStep::Complete`, and the runner first calls `prepare_completion`:
+//! When no action is left, the scheduler's step is `RunnerStep::Complete`, and the runner first calls
+//! `prepare_completion`:
 //!
 //! 1. Verify that the nodes agree with the slot table. An abort or a rollback only has to show that it leaves no slot
-//!    *open*, which means marked as `MIGRATING` or `IMPORTING`.
+//!    open.
 //! 2. Check that the shards still have the keys that were moved to them, and have not evicted any.
-//! 3. Remove the *resize marks*. These are notes on the Redis servers that say which shards are growing or shrinking,
-//!    so that an `apply` command on another machine could finish an interrupted rollout.
+//! 3. Remove the marks that `resizes` has left on the Redis servers.
 //!
 //! Nodes need time to hear of the last move, so a failed verification is retried. If it keeps failing, the rollout is
-//! *blocked*: it stays unfinished, with a `Cause` that tells operators why and a `Remedy` that tells them what to do.
+//! blocked, with a cause and a remedy.
 //!
-//! An *abort* stops a rollout where it is, and a *rollback* also undoes its actions. `is_ending` is true for both. An
-//! abort ends even if the verification fails, with a warning.
+//! `is_ending` is true for both an abort and a rollback. An abort ends even if the verification fails, with a warning.
 //!
 //! `self.progress` queues warnings and reports of lost keys, which the scheduler commits before any other step.
 

@@ -1,16 +1,15 @@
-//! Makes sure that no other process changes the servers before the runner executes its first action. The runner is the
-//! leader's task that executes a plan, and that execution is a *rollout*.
+//! Makes sure that no other process changes the servers before the runner executes its first action.
 //!
 //! Two other parties could be doing so:
 //!
-//! - Another slotkeeper, such as a second controller group. A lock, called the *hold*, excludes it. The holder keeps a
-//!   named connection to each server, which the others see in `CLIENT LIST`.
+//! - Another slotkeeper, such as a second controller group. The hold excludes it. The holder keeps a named connection
+//!   to each server, which the others see in `CLIENT LIST`.
 //! - A former leader of this group, whose commands may still be on their way. The driver *fences* such a leader by
 //!   closing its connections.
 //!
-//! The runner calls `fence` until it succeeds. Meanwhile, it commits the obstacle as the rollout's *cause*, which is
-//! the explanation that operators see, with a *remedy* as advice. Each `RunnerStep` here is one such commit: `Block`
-//! halts the rollout with a cause, `Retry` resumes it, and `SetCause` changes only the explanation.
+//! The runner calls `fence` until it succeeds. Meanwhile, it commits the obstacle as the rollout's cause, with a
+//! remedy. Each `RunnerStep` here is one such commit: `Block` halts the rollout with a cause, `Retry` resumes it, and
+//! `SetCause` changes only the explanation.
 
 use std::time::Duration;
 
@@ -151,8 +150,8 @@ fn report_step(state: PlanState, rollout: &Rollout, cause: Cause) -> Option<Runn
         PlanState::Running(Activity::Moving | Activity::Aborting | Activity::RollingBack) => {
             Some(RunnerStep::Block(cause))
         }
-        // An action *in flight* has begun and not ended, so it can have left slots half migrated. That affects clients
-        // even during a pause, so report the failure. Without such an action, there is nothing to report.
+        // An action in flight can have left slots half-moved. That affects clients even during a pause, so report the
+        // failure. Without such an action, there is nothing to report.
         PlanState::Running(Activity::Pausing) | PlanState::Stopped(StopReason::Paused) => {
             Some(RunnerStep::SetCause(Some(cause.for_action(rollout.in_flight().next()?))))
         }

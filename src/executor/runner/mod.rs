@@ -1,15 +1,14 @@
-//! Runs one cluster's rollout, the execution of a plan, during one leader term. The scheduler decides what happens
-//! next, and the runner performs the I/O for it. This file has its main loop:
+//! Runs one cluster's rollout during one leader term. The scheduler decides what happens next, and the runner performs
+//! the I/O for it. This file has its main loop:
 //!
 //! 1. Read the cluster from the replicated state.
-//! 2. Before the first action, make sure that no other process changes the servers (`fence`). The *hold* is a lock on
-//!    the servers against any other slotkeeper.
+//! 2. Before the first action, make sure that no other process changes the servers (`fence`).
 //! 3. Update `LocalProgress`, which has the results and timers that only this leader knows (`refresh`).
 //! 4. Ask the scheduler for the next `RunnerStep`.
-//! 5. Call the driver, which changes the servers (`calls`), or commit the step through Raft (`prepare`, `commit`).
+//! 5. Call the driver, which changes the servers (`calls`), or commit the step through Raft (`prepare`, `state`).
 //! 6. Wait for a driver call to return, for the state to change or for a timer (`waiting`).
 //!
-//! An urgent plan can interrupt a rollout, so one runner may execute several rollouts in turn.
+//! An urgent plan can interrupt a rollout, so one runner may execute several rollouts one after another.
 
 mod calls;
 mod complete;
@@ -38,7 +37,7 @@ use super::scheduler::{LocalProgress, RunnerStep, next_step};
 use crate::controller::{Cluster, PlanRecord, hold_if_busy};
 
 /// The time between two checks of the servers' load while keys move. The main loop then also wakes at least this often,
-/// so that it notices when a *time window* closes. Those are the hours in which the plan may move slots.
+/// so that it notices when one of the plan's time windows closes.
 const MOVING_CHECK_MS: u64 = 500;
 /// The minimum time between two commits of the number of migrated keys, which operators see as progress. That number
 /// changes with each batch of keys, and each commit is a Raft entry.

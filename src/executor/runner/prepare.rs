@@ -1,5 +1,9 @@
 //! Looks at the servers before a step is committed. The scheduler chooses its steps without any I/O, so what the
 //! servers show can replace a step or postpone it.
+//!
+//! Above all, the servers must be ready for the actions that the scheduler wants to begin. If they are not, the runner
+//! stores a wait in `LocalProgress`. That tells the scheduler when to try again, and what to show to operators
+//! meanwhile.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -105,8 +109,8 @@ impl RolloutRunner {
         self.submit(record, RunnerStep::Warn(warning.for_action(id)), &BTreeMap::new()).await.is_ok()
     }
 
-    /// Marks a failure that an outage explains, which means that a shard is down. The rollout then continues by itself
-    /// afterwards, whereas other failures wait for an operator. Returns any other step unchanged.
+    /// Marks a failure that an outage explains. The rollout then continues by itself afterwards, whereas other failures
+    /// wait for an operator. Returns any other step unchanged.
     pub(super) async fn attribute_to_outage(
         &self,
         step: RunnerStep,
@@ -152,12 +156,6 @@ fn describe_unfinished(record: &PlanRecord, action: &Action) -> String {
     }
     format!("{subject} left this action unfinished; keys may be unavailable or lost in slots {slots}")
 }
-
-// JOINED begin:
-// Checks that the servers are ready for the actions that the scheduler wants to begin.
-//
-// If they are not, the runner stores a wait in `LocalProgress`. That tells the scheduler when to try again, and what
-// to show to operators meanwhile.
 
 impl RolloutRunner {
     /// Returns the step to commit now, which either begins actions or records something that must come first. Returns

@@ -88,8 +88,7 @@ impl RolloutRunner {
         if let Some(rollout) = &record.rollout {
             self.follow_rollout(record, rollout, local);
         }
-        // *Acks* are the risks that an operator has accepted, such as the loss of a node. A running call may be waiting
-        // for one.
+        // A running call may be waiting for an acknowledgement, such as that of the loss of a node.
         self.progress.set_acks(&cluster.list_acks(record));
         // The reports are read after the results were recorded and before the next step is chosen, so that the
         // scheduler never sees an action's result without its reports.

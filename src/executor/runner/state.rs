@@ -1,15 +1,18 @@
-//! Defines the rollout runner's fields, and how it writes a step to the Raft log.
+//! Defines the runner's fields, how it reads a rollout's progress from the `PlanRecord`, and how it commits a step to
+//! the Raft log.
 //!
-//! A `RolloutRunner` executes the rollout of one cluster during one leader term. A rollout is the execution of a plan,
-//! and a `RunnerStep` is the scheduler's decision about what to do next. The other files of this directory add the
-//! runner's methods, and all of them commit steps through `submit`.
+//! A `RolloutRunner` executes the rollout of one cluster during one leader term. The other files of this directory add
+//! the runner's methods, and all of them commit steps through `submit`.
 //!
 //! The fields are only timers, counters and caches in the leader's memory. The next leader starts with a new runner,
 //! and continues from the replicated record of the rollout. Fields that end in `_ms` are instants on the clock of
 //! `now_ms`.
 //!
-//! The *driver* sends the commands to the servers. A plan consists of *actions*, such as the move of some slots. The
-//! scheduler can *merge* several moves into one transfer. They then begin and end together.
+//! The slots that the runner works on can differ from those of the action in the plan:
+//!
+//! - A pause can stop the move of slots 0-99 after slot 39. Its active part is then 40-99 if the rollout resumes, and
+//!   0-39 if the rollout is rolled back.
+//! - Two moves, such as 0-99 and 100-199 from A to B, can be merged and run as one.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -93,8 +96,7 @@ pub struct RolloutRunner {
     pub(super) verifying: Option<(PlanId, PlanState)>,
     /// Wait reasons, warnings and data loss reports from the driver.
     pub(super) progress: ProgressReporter,
-    /// Whether the driver has *fenced* the leaders of earlier terms: shut them out of the servers, so that their late
-    /// commands cannot interfere.
+    /// Whether the driver has fenced the leaders of earlier terms, so that their late commands cannot interfere.
     pub(super) fenced: bool,
     pub(super) fence_attempts: u32,
     /// Looks for clients that read from replicas while slots move.
@@ -280,18 +282,6 @@ pub(super) fn backoff_ms(failures: u32, max_ms: u64) -> u64 {
     (RETRY_MS << failures.min(DOUBLINGS_MAX)).min(max_ms)
 }
 
-// JOINED record:
-// Reads the progress of a plan from its `PlanRecord`. Performs no I/O.
-//
-// A plan is a list of *actions*, such as "move slots 0-99 from shard A to shard B". Its execution is a *rollout*,
-// whose progress is replicated through Raft. The *runner*, which calls these functions, is the leader's task that
-// executes the actions. The slots that it works on can differ from those of the action in the plan:
-//
-// - A pause can stop the move of slots 0-99 after slot 39. Its *active part* is then 40-99 if the rollout resumes, and
-//   0-39 if the rollout is rolled back.
-// - Moves between the same two shards, such as 0-99 and 100-199 from A to B, can be *merged* and run as one. The ID of
-//   the first move then stands for all of them.
-
 /// Returns whether the rollout is aborting or rolling back.
 pub(super) fn is_ending(record: &PlanRecord) -> bool {
     record.rollout.as_ref().is_some_and(Rollout::is_ending)
@@ -301,9 +291,8 @@ pub(super) fn is_aborting(record: &PlanRecord) -> bool {
     record.rollout.as_ref().is_some_and(Rollout::is_aborting)
 }
 
-/// Returns whether the rollout is *blocked*, which means stopped by a fault such as an unreachable node, and the runner
-/// may resume it once the fault is gone. That is not allowed while a report of lost keys waits for an operator to
-/// acknowledge it.
+/// Returns whether the rollout is blocked, and the runner may resume it once the fault is gone. That is not allowed
+/// while a report of lost keys waits for an operator to acknowledge it.
 pub(super) fn may_resume_by_itself(record: &PlanRecord) -> bool {
     let Some(rollout) = &record.rollout else { return false };
     record.state.is_blocked() && rollout.data_loss.unacknowledged().is_empty()
@@ -343,10 +332,6 @@ pub(super) fn merged_action(record: &PlanRecord, id: ActionId) -> Action {
 pub(super) fn slot_count(record: &PlanRecord, actions: &[ActionId]) -> usize {
     actions.iter().map(|id| active_part(record, *id).kind.touched()).sum()
 }
-
-// JOINED commit:
-// Commits the scheduler's next step to the Raft log, and updates `LocalProgress`, the leader's in-memory view of the
-// rollout. A step records progress, for example that actions begin, finish or fail.
 
 impl RolloutRunner {
     /// Commits `step`, or the step that replaces it after a look at the servers.

@@ -1,7 +1,7 @@
 //! Waits between the steps of a rollout, and checks its shards while no action runs. Even a paused or interrupted
 //! rollout can lose the keys that it has moved, through a failover or a restart.
 //!
-//! A *checkpoint* is a primary's replication offset. After a failover, the check compares the new primary with it.
+//! After a failover, the check compares the new primary with the shard's checkpoint.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! Chooses the actions that begin next. In a rollback, to begin an action means to begin undoing it.
+//!
+//! The plan's waves order the actions. A plan that repairs a damaged Redis Cluster also runs in stages ([`Stage`]).
 
 use std::collections::BTreeSet;
 
@@ -92,15 +94,12 @@ impl Scheduler<'_> {
     }
 }
 
-// JOINED waves:
-// Orders the actions that may begin by the plan's *waves*, which are groups of actions that can run concurrently.
-//
-// An action need not wait for the earlier waves, except around a wave of joins or removals. With the waves
-// `[join] [move 1] [move 2] [remove]`, the join runs alone, then both moves may begin, and the removal waits for both.
-// A rollback goes through the waves from last to first.
-
 impl Scheduler<'_> {
     /// Returns the actions of the waves that may begin now, in the order in which they should.
+    ///
+    /// An action need not wait for the earlier waves, except around a wave of joins or removals. With the waves
+    /// `[join] [move 1] [move 2] [remove]`, the join runs alone, then both moves may begin, and the removal waits for
+    /// both. A rollback goes through the waves from last to first.
     fn list_candidates(&self, local: &LocalProgress) -> Vec<ActionId> {
         // The plan removes replicas before their primary, but a failover can have swapped their roles. The removal of a
         // node that now has replicas therefore goes to the end.
@@ -156,9 +155,6 @@ impl Scheduler<'_> {
     }
 }
 
-// JOINED stages:
-// Orders the actions of a plan that repairs a damaged Redis Cluster.
-
 /// The stages of a plan that repairs a damaged cluster. A stage begins when all actions of the earlier ones are done.
 ///
 /// Owners come first, because the servers migrate no key until every slot has a running owner. Moves come last, because
@@ -169,7 +165,7 @@ pub(super) enum Stage {
     Owners,
     /// Close the slots that an earlier migration has left open.
     Slots,
-    /// Collect or delete stray keys, which are on a node that does not own their slot.
+    /// Collect or delete stray keys.
     Keys,
     /// Turn the nodes that had stray keys into replicas again.
     Replicas,

@@ -1,4 +1,4 @@
-//! Keeps a rollout's *cause* up to date, which is the message that tells operators why it waits or is blocked.
+//! Keeps a rollout's cause up to date.
 //!
 //! A rollout has one cause at a time, and each change is a Raft commit. A cause is therefore kept while it applies, or
 //! two causes could keep replacing each other. Every function here returns `None` if nothing needs to be committed.
@@ -31,7 +31,7 @@ impl Scheduler<'_> {
 
     /// Returns the error that keeps the rollout from running on, or from finishing its abort or rollback.
     fn find_error<'a>(&self, local: &'a LocalProgress) -> Option<&'a Cause> {
-        // An *incomplete* action is partly applied, such as a move that has left its slot `MIGRATING`.
+        // An incomplete action may have left its slot `MIGRATING`.
         let incomplete = local.incomplete.values().next();
         match self.state {
             PlanState::Running(Activity::Moving) => local.block_request.as_ref().or(incomplete),

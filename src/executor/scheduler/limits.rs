@@ -5,8 +5,8 @@
 //!
 //! - It depends on an unfinished action, as a slot move depends on the promotion of its shard's new primary.
 //! - It is unsafe together with an action in flight, because both would change Redis config epochs.
-//! - A limit is reached: the plan's moves per source and per target, or the number of concurrent *surveys*. A survey is
-//!   a query of every primary, which some actions need.
+//! - A limit is reached: the plan's moves per source and per target, or the number of concurrent actions that query
+//!   every primary (`surveys_max`).
 //!
 //! `reverting` is true during a rollback. A move then runs from its planned target to its planned source.
 
@@ -47,7 +47,8 @@ const fn is_meet(kind: &ActionKind) -> bool {
 /// Counts the actions in flight per shard and tracks the dependencies between actions.
 pub(super) struct ConcurrencyLimits<'a> {
     limits: &'a Limits,
-    /// Only Redis Cluster has config epochs, and only there do all surveys count against `surveys_max`.
+    /// Only Redis Cluster has config epochs, and only there do all actions that query every primary count against
+    /// `surveys_max`.
     is_redis_cluster: bool,
     /// The number of actions in flight that take slots from each shard.
     outgoing: BTreeMap<&'a ShardId, u32>,
@@ -174,7 +175,7 @@ impl<'a> ConcurrencyLimits<'a> {
         Stage::of(kind, &self.stray_key_nodes).is_some_and(|stage| stage > current)
     }
 
-    /// Returns whether a join or a removal may begin, and counts it as a survey if so.
+    /// Returns whether a join or a removal may begin, and counts it against `surveys_max` if so.
     fn admit_membership_change(&mut self, reverting: bool) -> bool {
         // A rollback makes the joined servers leave again, one at a time, because each must reach all remaining
         // members.

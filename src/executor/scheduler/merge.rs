@@ -1,8 +1,7 @@
 //! Chooses the moves to merge into one atomic transfer.
 //!
-//! In an atomic migration, the servers transfer whole slots automatically, and the source forks once per transfer. A
-//! plan has many small moves, so running each on its own would be slow. Just before a move begins, the runner therefore
-//! tries to add the following moves on the same *route*, which is the pair of source and target shard:
+//! In an atomic migration, the source forks once per transfer. A plan has many small moves, so running each on its own
+//! would be slow. Just before a move begins, the runner therefore tries to add the following moves on the same route:
 //!
 //! 1. `MergeCandidates::find` lists the moves that could join, within the limits on the number of slots.
 //! 2. The caller measures the size of those slots on the source.
@@ -49,7 +48,7 @@ impl<'a> MergeCandidates<'a> {
         if !rollout.data_loss.is_empty() {
             return None;
         }
-        // The plan groups its actions into *waves* that run one after another. A rollback undoes them in reverse.
+        // The waves run one after another, and a rollback undoes them in reverse.
         let mut order: Vec<ActionId> = plan.body.waves.iter().flatten().copied().collect();
         if reverting {
             order.reverse();
@@ -59,7 +58,7 @@ impl<'a> MergeCandidates<'a> {
         let mut slots_left = local.rate_limiter.allowance(slots_per_second(&plan.limits, rollout)).min(SLOTS_MAX);
         slots_left = slots_left.min(local.reservations.transfer_slots_max(&route));
         let mut actions = Vec::new();
-        // Go through the actions that have yet to begin, from `first` on. A *deferred* one is waiting for a retry.
+        // Go through the actions that have yet to begin, from `first` on. A deferred one is waiting for a retry.
         for id in order.into_iter().skip_while(|id| *id != first).filter(|id| rollout.is_queued(*id)) {
             let action = plan.body.action(id)?;
             let Some(action_route) = route_of(action, reverting) else { continue };

@@ -1,11 +1,14 @@
-//! Chooses the next step of a rollout, which is the execution of a plan's actions. Performs no I/O.
+//! Chooses the next step of a rollout. Performs no I/O.
 //!
-//! The *runner* is the leader's task for one rollout. It calls [`next_step`] in a loop, and performs each
-//! [`RunnerStep`]. An action normally takes three steps:
+//! The runner calls [`next_step`] in a loop, and performs each [`RunnerStep`]. An action normally takes three steps:
 //!
-//! 1. `Begin` commits the intent through Raft. The action is now *in flight*.
+//! 1. `Begin` commits the intent through Raft. The action is now in flight.
 //! 2. `Execute` calls the driver, which changes the servers.
 //! 3. `Finish`, `Stop` or `Fail` commits the outcome.
+//!
+//! An action that the driver has left partly applied is *incomplete*. One that could not begin or be reverted is
+//! *deferred*, and waits for a retry. If an action fails, the next step commits the failure, aborts the rollout or
+//! retries. If no action can begin, the rollout is complete, is blocked, or keeps waiting.
 
 mod begin;
 mod causes;
@@ -92,7 +95,7 @@ struct Scheduler<'a> {
     state: PlanState,
     rollout: &'a Rollout,
     is_redis_cluster: bool,
-    /// Whether movers, which are external programs, begin and finish the actions instead of the runner.
+    /// Whether movers begin and finish the actions instead of the runner.
     has_movers: bool,
     /// How long a move stays in flight, so that cache clients can still fetch values from the previous owner.
     overlap_ms: u64,
@@ -192,9 +195,6 @@ fn slots_per_second(limits: &Limits, rollout: &Rollout) -> Option<u32> {
     limits.slots_per_second.into_iter().chain(rollout.slots_per_second).min()
 }
 
-// JOINED step:
-// The steps that the scheduler can ask the runner to perform.
-
 /// What the runner should do next.
 ///
 /// The scheduler never returns `BeginMerged`, `AddCheckpoints`, `SetTargetMemory` or `SetMigrated`. The runner creates
@@ -239,9 +239,6 @@ pub enum RunnerStep {
     Wait(Option<u64>),
 }
 
-// JOINED in_flight:
-// Chooses the next step for the actions *in flight*, whose beginning is committed and whose outcome is not.
-
 /// What an action in flight needs next.
 enum Need<'a> {
     /// A call of the driver, for the first time or as a retry.
@@ -262,7 +259,6 @@ impl Scheduler<'_> {
     fn advance_in_flight(&self, local: &LocalProgress, wakeup: &mut NextWakeup) -> Option<RunnerStep> {
         let mut execute = Vec::new();
         let mut finish = Vec::new();
-        // A *job* is one driver call: an action in flight, or several merged moves under the ID of the first.
         for id in self.rollout.jobs() {
             match self.find_need(id, local) {
                 Need::Execute => execute.push(id),
@@ -298,7 +294,7 @@ impl Scheduler<'_> {
     }
 
     /// A move in a cache changes the owner at once, but stays in flight until the leader has copied its values, and
-    /// until the *overlap* is over, in which clients can fetch values from the previous owner.
+    /// until the overlap is over.
     fn find_need_after_success(&self, id: ActionId, local: &LocalProgress) -> Need<'static> {
         let overlap_ms = if self.rollout.finishes_early(id) {
             // An abort or a rollback does not wait. The state machine keeps the overlap going without the action.
@@ -333,9 +329,6 @@ impl Scheduler<'_> {
         ids.into_iter().take_while(fits).collect()
     }
 }
-
-// JOINED failures:
-// Chooses the step that follows the failure of an action: to commit it, to abort the rollout, or to retry.
 
 impl Scheduler<'_> {
     /// Returns the step that commits or retries a failed action, or the driver's request to abort, if there is one.
@@ -377,9 +370,6 @@ impl Scheduler<'_> {
         self.state == PlanState::Running(Activity::Moving) && local.failed_before_resume.iter().any(has_failed)
     }
 }
-
-// JOINED end:
-// Decides whether a rollout in which no action can begin now is complete, is blocked, or must keep waiting.
 
 impl Scheduler<'_> {
     /// Returns the step that ends or blocks a rollout which has no work left. Returns `None` if it has some.
@@ -445,8 +435,8 @@ impl Scheduler<'_> {
         None
     }
 
-    /// Waits for the *overlap*, in which cache clients still read from the previous owners, because the end of the
-    /// rollout removes those nodes.
+    /// Waits for the overlap, because the end of the rollout removes the previous owners, from which clients still
+    /// read.
     fn complete_after_overlap(&self, local: &LocalProgress) -> RunnerStep {
         let has_overlap = local.slots_without_overlap.len() < SlotRange::ALL.count();
         match self.rollout.overlap_ends_at {

@@ -1,8 +1,16 @@
 //! What only the leader knows about a rollout: driver results, retry timers and reports that are not committed yet.
 //!
-//! The *runner*, which is the leader's task for the rollout, writes to `LocalProgress`. The scheduler reads it to
-//! choose the runner's next step. A new leader starts with an empty value, and calls the driver again for each action
-//! *in flight*, whose beginning is committed and whose outcome is not.
+//! The runner writes to `LocalProgress`, and brings it up to date with the replicated rollout before each step. The
+//! scheduler reads it to choose that step. A new leader starts with an empty value, and calls the driver again for each
+//! action in flight.
+//!
+//! An action that has not succeeded is tried again:
+//!
+//! | What happened | Function | Delays in seconds | End |
+//! |---|---|---|---|
+//! | A transient error | `retry_later` | 0.25, 0.5, 1, 2 | The fifth error fails the action |
+//! | It is partly applied | `mark_incomplete` | 1, 2, 4, 5, 5, ... | An abort or a repair gives it up |
+//! | It could not begin or be reverted | `defer` | 1, 2, 4, 8, 16, 30, ... | The rollout blocks; a rollback goes on |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -99,7 +107,7 @@ pub struct LocalProgress {
     /// The oldest uncommitted data loss report.
     pub data_loss: Option<DataLossReport>,
 
-    // What this leader has told operators. A *cause* is the message that says why a rollout waits or is blocked.
+    // What this leader has told operators.
     //
     /// The cause of the last `Block` step that was committed in the current rollout state. It keeps the same cause from
     /// being committed again.
@@ -137,15 +145,15 @@ pub struct LocalProgress {
     /// What the runner has seen of the servers while the rollout was blocked.
     pub health: HealthWatch,
     /// The promotions of replicas that must not begin yet, because the leader is still copying values to or from their
-    /// shard. Only a *cache* has these, whose standalone servers cannot migrate keys themselves.
+    /// shard. Only a cache has these, because its standalone servers cannot migrate keys themselves.
     pub held_promotions: BTreeSet<ActionId>,
     /// The replicas that the plan has added to a cache, and to which the leader is still copying their primary's
     /// values. The rollout does not complete before this is empty.
     pub filling: BTreeSet<NodeId>,
     /// The slots of a cache that have no overlap now. The failure of a previous owner ends an overlap early.
     pub slots_without_overlap: SlotSet,
-    /// The limit on concurrent *surveys*, which are actions that query every primary, such as joins and promotions. It
-    /// falls as the cluster grows.
+    /// The limit on concurrent actions that query every primary, such as joins and promotions. It falls as the cluster
+    /// grows.
     pub surveys_max: usize,
     /// The nodes to remove that are primaries and still have replicas, for example after a failover. A primary cannot
     /// leave before its replicas, so the scheduler removes these last.
@@ -225,9 +233,6 @@ impl LocalProgress {
         self.outage.as_ref()?.cause.as_ref()
     }
 }
-
-// JOINED observe:
-// Brings the leader's `LocalProgress` up to date with the replicated rollout, before each step of the scheduler.
 
 /// The start of an action on both clocks.
 #[derive(Debug)]
@@ -359,15 +364,6 @@ const fn awaits_resume(state: PlanState) -> bool {
 fn signed(ms: u64) -> i64 {
     i64::try_from(ms).unwrap_or(i64::MAX)
 }
-
-// JOINED retries:
-// Decides when an action that has not succeeded is tried again.
-//
-// | What happened | Function | Delays in seconds | End |
-// |---|---|---|---|
-// | A transient error | `retry_later` | 0.25, 0.5, 1, 2 | The fifth error fails the action |
-// | It is partly applied | `mark_incomplete` | 1, 2, 4, 5, 5, ... | An abort or a repair gives it up |
-// | It could not begin or be reverted | `defer` | 1, 2, 4, 8, 16, 30, ... | The rollout blocks; a rollback goes on |
 
 /// The number of failed attempts at an action, and the earliest time for the next one.
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! Orders the actions that change the roles of nodes. `SetReplicaOf` makes a node *join* another shard as a replica.
+//! Orders the actions that change the roles of nodes. `SetReplicaOf` makes a node join another shard as a replica.
 //! `Promote` makes `to` the primary of its shard, and demotes `from`.
 //!
 //! For example, a plan gives shard S the new primary N, and sends its old primary P to shard T:

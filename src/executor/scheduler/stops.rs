@@ -1,15 +1,13 @@
 //! Decides which running moves must stop early.
 //!
-//! A *rollout* is the execution of a plan, and a *move* is one of its actions, which migrates some slots to another
-//! shard. A move of many large slots can take minutes, so a pause or an abort cannot wait for its end. Each move
-//! therefore has a signal, which the code that migrates the keys watches.
+//! A move of many large slots can take minutes, so a pause or an abort cannot wait for its end. Each move therefore has
+//! a signal, which the code that migrates the keys watches.
 //!
-//! Suppose that an operator pauses after 20 of a move's 64 slots. A key-by-key migration finishes the few slots that
-//! are `MIGRATING`, and leaves the others with their owner. They move after the resume, and pass the same checks as a
-//! new move. An atomic migration, in which the servers transfer all slots at once, cannot stop halfway. The `StopMode`
-//! says whether it is cancelled or may finish.
+//! Suppose that an operator pauses after 20 of a move's 64 slots. A classic migration finishes its turn, and leaves the
+//! other slots with their owner. They move after the resume, and pass the same checks as a new move. An atomic
+//! migration cannot stop halfway. The `StopMode` says whether it is cancelled or may finish.
 //!
-//! The loop that runs the rollout calls `request_stops` before each decision. A request is never withdrawn.
+//! The runner calls `request_stops` before each decision. A request is never withdrawn.
 
 use slotkeeper_core::domain::{ActionKind, ActionState, Activity, CauseCode, Instant, PlanState, Rollout, opens_at};
 use slotkeeper_driver::StopMode;
@@ -69,9 +67,8 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
         let must_wait = is_forward && (is_overloaded || is_outside_windows);
         let is_halted = matches!(record.state, PlanState::Running(Activity::Pausing | Activity::Aborting));
         let must_turn_back = is_forward && rollout.is_ending();
-        // A rollout is blocked if it cannot go on, for example because a target is down. It then stops its moves,
-        // except those that have failed and are being retried. Such a move may be what has blocked it, and only a
-        // successful retry shows that the obstacle is gone.
+        // A blocked rollout stops its moves, except those that have failed and are being retried. Such a move may be
+        // what has blocked it, and only a successful retry shows that the obstacle is gone.
         let is_blocked = record.state.is_blocked() && !local.retries.contains_key(&id);
         if is_halted || must_turn_back || local.must_yield {
             // Someone is waiting for this stop: an operator or, with `must_yield`, an urgent plan such as a repair.

@@ -1,7 +1,4 @@
 //! What the supervisor keeps of a job that copies a cache's values, and the Raft commands that record the job's result.
-//!
-//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
-//! to hide values which may be outdated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

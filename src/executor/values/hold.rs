@@ -1,8 +1,8 @@
 //! Makes the rollout of a cache wait for the jobs that copy values. The runner calls `hold_for_values` before each
 //! step.
 //!
-//! A promotion waits until its replica is *filled* with the values of the primary, and until the values of the slots
-//! that the shard has given away have left it. The end of the rollout waits until its new replicas are filled.
+//! A promotion waits until its replica is filled, and until the values of the slots that the shard has given away have
+//! left it. The end of the rollout waits until its new replicas are filled.
 
 use slotkeeper_core::domain::{ActionId, ActionKind, Cause, CauseCode, FillState, NodeId, Rollout, ShardId};
 

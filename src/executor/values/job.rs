@@ -1,11 +1,7 @@
 //! Runs one job that copies values between the servers of a cache.
 //!
-//! A cache consists of independent memcached or Redis servers. Its slots change their owner at once, and the values
-//! follow afterwards. A *move* takes the values of some slots from their previous owner to the new one. A *fill* copies
-//! the values of a memcached primary to a replica that lacks them.
-//!
-//! A task on the leader (`supervisor`) spawns one `JobRunner` for each, and commits its result. The `cache` module of
-//! the driver crate does the copying, and this file surrounds each attempt with these steps:
+//! A task on the leader (`supervisor`) spawns one `JobRunner` for each move or fill, and commits its result. The
+//! `cache` module of the driver crate does the copying, and this file surrounds each attempt with these steps:
 //!
 //! 1. Wait until all clients know the current topology.
 //! 2. Wait for a permit, which limits the number of concurrent jobs.

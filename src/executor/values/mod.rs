@@ -1,15 +1,16 @@
 //! Starts the background jobs that copy cached values between servers, while this Raft member is the leader.
 //!
-//! A *cache* is a cluster of independent memcached or Redis servers, among which the clients route keys by slot. Values
-//! are copied in two cases:
+//! Values are copied in two cases:
 //!
 //! - A slot has moved from server A to B. The owner changes at once, and a client that misses on B fetches the value
 //!   from A. A job moves the values that no client asks for.
-//! - A memcached replica is new or has restarted. A job *fills* it with the values of its primary.
+//! - A memcached replica is new or has restarted. A job fills it.
 //!
-//! One job scans a server once for all slots that have left it. The jobs therefore run beside the plan that moves the
-//! slots, instead of inside each of its moves. The replicated state says what is left to do, so a new leader simply
-//! scans again.
+//! If a failure ends the overlap early, the values that stay behind are *stranded*.
+//!
+//! A job here is a task that copies values, not a driver call. One job scans a server once for all slots that have left
+//! it. The jobs therefore run beside the plan that moves the slots, instead of inside each of its moves. The replicated
+//! state says what is left to do, so a new leader simply scans again.
 //!
 //! | Step | Module |
 //! |---|---|

@@ -4,8 +4,8 @@
 //! that the replicated state asks for. A `Subject` identifies a piece of work, and is one of these:
 //!
 //! - A move sends the values of slots from their previous owner to the new one, during their overlap.
-//! - Slots are *stranded* if a failed server has ended their overlap early. The only work is to commit a warning.
-//! - A fill copies the values of a primary to a replica that is new or has restarted.
+//! - For stranded slots, the only work is to commit a warning.
+//! - A fill serves a replica that is new or has restarted.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,8 +30,8 @@ use super::work::{Subject, Work, describe_stranding, list_work};
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op};
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
-/// The time between two commits while jobs run. Each end of an overlap publishes a topology, so the jobs that end within
-/// this time share one.
+/// The time between two commits while jobs run. Each end of an overlap publishes a topology, so the jobs that end
+/// within this time share one.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(2);
 /// Limits the leader's memory and the load on the targets.
 const CONCURRENT_JOBS_MAX: usize = 4;
@@ -134,7 +134,7 @@ impl Supervisor {
             let limits = work.record.as_ref().map_or(&cluster.policy.limits, |record| &record.plan.limits);
             let overlap = Duration::from_millis(limits.overlap_ms);
             // If more slots are about to leave this server, wait for them, so that one scan covers all. The wait is
-            // limited, because their moves may in turn be waiting for these, or for a time window.
+            // limited, because their moves may themselves be waiting for these, or for a time window.
             let waited = self.postponed_since.entry(subject.clone()).or_insert_with(Instant::now).elapsed();
             if work.will_grow && waited < overlap {
                 continue;

@@ -1,14 +1,12 @@
 //! Reads from the replicated state which values of a cache the leader has yet to copy. Performs no I/O.
 //!
-//! A *cache* is a cluster of independent memcached or Redis servers, and a *rollout* is the execution of a plan. The
-//! Raft leader has three kinds of work:
+//! The leader has three kinds of work:
 //!
-//! - *Move*: A rollout gives slot 7 from shard A to shard B at once, and the values stay behind on A. For a time,
-//!   called the *overlap*, a client that misses on B also tries A. The leader moves the remaining values during that
-//!   time.
-//! - *Stranded* values: If A or B fails, the overlap ends early, and the values on A may be outdated. The leader only
-//!   reports them.
-//! - *Fill*: The leader copies the values of a primary to a new or restarted memcached replica.
+//! - `Move`: A rollout gives slot 7 from shard A to shard B at once, and the values stay behind on A. The leader moves
+//!   the remaining values during the overlap.
+//! - `Stranded`: If A or B fails, the overlap ends early, and the values on A may be outdated. The leader only reports
+//!   these stranded values.
+//! - `Fill`: The leader fills a new or restarted memcached replica.
 //!
 //! The module `supervisor` calls `list_work`, and runs one job for each entry.
 
@@ -29,8 +27,8 @@ pub(super) enum Subject {
     Move { plan: PlanId, source: ShardId },
     /// Values that nobody may move any more, because a failure has ended their overlap.
     Stranded { plan: PlanId },
-    /// The values of `primary` that `replica` lacks. `number` is the replica's *ownership number*, from which the
-    /// prefix of its keys is derived. A replica that restarts gets a new number, so its next fill is another job.
+    /// The values of `primary` that `replica` lacks. `number` is the replica's ownership number. A replica that
+    /// restarts gets a new number, so its next fill is another job.
     Fill { replica: NodeId, number: u64, primary: NodeId },
 }
 
@@ -51,8 +49,8 @@ impl Work {
         self.record.as_ref()?.rollout.as_ref()
     }
 
-    /// Whether the work must wait, because the rollout is paused or it is outside the times of day to which the plan is
-    /// limited (its *windows*). A fill is urgent, and so ignores the windows.
+    /// Whether the work must wait, because the rollout is paused or it is outside the plan's time windows. A fill is
+    /// urgent, and so ignores the windows.
     pub fn is_paused(&self, now: Instant) -> bool {
         let (Some(record), Some(rollout)) = (&self.record, self.rollout()) else { return false };
         let is_fill = self.slots.is_empty();

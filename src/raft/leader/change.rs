@@ -1,4 +1,4 @@
-//! The changes to a Raft group that an admin can request, and their outcomes. `change` applies them.
+//! The changes to a Raft group that an admin can request, their outcomes, and how the leader applies them.
 //!
 //! `Raft::change_group` repeats an attempt after a timeout or a change of leader, so every change must be safe to
 //! repeat.
@@ -149,15 +149,12 @@ impl GroupChange {
     }
 }
 
-// JOINED change:
-// Applies a [`GroupChange`] on the leader.
-//
-// Changes run one at a time. Each first checks that the group can still work afterwards, because a membership without
-// a reachable quorum could not even commit its own correction.
-//
-// In openraft's metrics, `membership_config` is the latest membership in the log, even if it is not committed yet.
-
 /// Makes one attempt to apply `change` on the leader.
+///
+/// Changes run one at a time. Each first checks that the group can still work afterwards, because a membership without
+/// a reachable quorum could not even commit its own correction.
+///
+/// In openraft's metrics, `membership_config` is the latest membership in the log, even if it is not committed yet.
 pub(crate) async fn apply_change(
     core: &Core,
     peers: &PeerClient,
@@ -372,14 +369,11 @@ fn to_outcome<T>(outcome: Result<T, CoreError<Types, ClientWriteError<Types>>>) 
     }
 }
 
-// JOINED promotion:
-// Checks that a learner applies the log, before `change` promotes it to a voter.
-//
-// A member whose state machine is stuck, or whose release is too old for the group's commands, still answers
-// heartbeats. As a voter, it would count towards the quorum and could stop the group. The leader therefore asks the
-// learner for its applied index.
-
 /// Waits until `learner`, which has just answered a heartbeat, has applied all entries that this leader has applied.
+///
+/// A member whose state machine is stuck, or whose release is too old for the group's commands, still answers
+/// heartbeats. As a voter, it would count towards the quorum and could stop the group. The leader therefore asks the
+/// learner for its applied index.
 ///
 /// # Errors
 /// Returns the reason if it cannot, or does not in time.
@@ -405,12 +399,10 @@ async fn check_learner(core: &Core, peers: &PeerClient, learner: &MemberStatus) 
     }
 }
 
-// JOINED reachability:
-// Finds out which members answer the leader right now, before a change that depends on them.
-//
-// Only the responses to a new heartbeat count. A member may have died since an earlier one, and a membership change
-// that needs its vote would block the group.
-
+/// Returns whether member `id` answers the leader right now.
+///
+/// Only the responses to a new heartbeat count. A member may have died since an earlier one, and a membership change
+/// that needs its vote would block the group.
 pub(super) async fn is_reachable(core: &Core, id: MemberId) -> bool {
     count_reachable(core, &BTreeSet::from([id]), 1).await == 1
 }

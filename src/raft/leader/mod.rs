@@ -2,7 +2,7 @@
 //! them for a request that a follower has forwarded.
 //!
 //! `requests` commits commands and confirms reads, and `read_index` lets concurrent reads share a confirmation.
-//! `change` applies the changes that `membership` defines. `call` runs a request of the controller without the log.
+//! `change` defines and applies the changes of the membership. `call` runs a request of the controller without the log.
 
 pub(super) mod call;
 pub(super) mod change;

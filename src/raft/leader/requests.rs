@@ -59,8 +59,8 @@ pub(crate) async fn write(
     request: SharedCommand,
     time_limit: Duration,
 ) -> SubmitOutcome {
-    // During an upgrade, a member of the older release could not apply a newer command. The *group level* is the
-    // highest command version that all members support.
+    // During an upgrade, a member of the older release could not apply a newer command. `group_level` is the highest
+    // command version that all members support.
     let needs = request.command().version;
     let group = levels.group_level(core);
     if needs > group {
@@ -114,7 +114,7 @@ pub(crate) async fn read_index(core: &Core, freshness: Freshness, time_limit: Du
 /// Returns the milliseconds since a quorum last acknowledged this leader, or 0 if that time is within `lease_ms`.
 /// Returns `None` before the first acknowledgement.
 ///
-/// The *lease* is the time after an acknowledgement in which the followers do not elect another leader.
+/// Within the leader lease after an acknowledgement, the followers do not elect another leader.
 pub(crate) fn unconfirmed_ms(metrics: &RaftMetrics<Types>, lease_ms: u64) -> Option<u64> {
     // A sole voter is its own quorum, so it is always confirmed. `last_quorum_acked` does not show this, because
     // openraft updates it only when a peer responds.

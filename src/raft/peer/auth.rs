@@ -2,10 +2,9 @@
 //! responses:
 //!
 //! 1. [`PeerAuthenticator::authenticate`] checks the group ID and the signature, which keeps outsiders away.
-//! 2. [`PeerAuthenticator::check`] checks that the sender still uses its original *store*, that is, its data directory.
-//!    A member on an emptied, copied or rolled-back store has forgotten votes or log entries. Each message therefore
-//!    describes the sender's store in its *identity headers*, and `identity` compares them with the saved record of
-//!    that peer.
+//! 2. [`PeerAuthenticator::check`] checks that the sender still uses its original store. A member on an emptied, copied
+//!    or rolled-back store has forgotten votes or log entries. Each message therefore describes the sender's store in
+//!    its *identity headers*, and `identity` compares them with the saved record of that peer.
 //!
 //! The peers check this member in the same way. If they reject its store or have removed it, this member records that
 //! and stops for good.
@@ -23,7 +22,7 @@ use tokio::time::Instant;
 use super::signature::{Scope, Signer};
 use crate::raft::FatalHook;
 use crate::raft::identity::{
-    BootHistory, IdentityMatch, LogWatermark, PeerClaim, PeerRecord, StoreIdentity, compare_identity,
+    BootHistory, IdentityMatch, LogWatermark, PeerRecord, PeerReport, StoreIdentity, compare_identity,
 };
 use crate::raft::store::Store;
 
@@ -173,16 +172,16 @@ impl PeerAuthenticator {
         let Some(member) = sender_of(headers) else {
             return Err(PeerRejection::Unauthenticated(format!("invalid {MEMBER_HEADER}")));
         };
-        let claim = read_claim(headers)?;
+        let report = read_report(headers)?;
         let updated = {
             let mut peers = self.peers.lock();
             let known = peers.get_mut(&member);
             let is_known = known.is_some();
-            match compare_identity(known.as_deref(), &claim) {
+            match compare_identity(known.as_deref(), &report) {
                 IdentityMatch::Same => {
                     // This is the path of nearly every message, so it does not write to the disk. The index is saved
                     // later by `persist_watermarks`.
-                    if let (Some(known), Some(watermark)) = (known, claim.watermark) {
+                    if let (Some(known), Some(watermark)) = (known, report.watermark) {
                         known.advance(watermark);
                     }
                     return Ok(member);
@@ -309,14 +308,14 @@ pub(super) fn sender_of(headers: &HeaderMap) -> Option<MemberId> {
 }
 
 /// Reads what the sender of a message says about its store.
-fn read_claim(headers: &HeaderMap) -> Result<PeerClaim<'_>, PeerRejection> {
+fn read_report(headers: &HeaderMap) -> Result<PeerReport<'_>, PeerRejection> {
     let incarnation = text(headers, INCARNATION_HEADER);
     if incarnation.is_empty() {
         return Err(PeerRejection::Unauthenticated(format!("{INCARNATION_HEADER} is missing")));
     }
     let boots = parse_optional(headers, BOOTS_HEADER, BootHistory::parse)?;
     let watermark = parse_optional(headers, WATERMARK_HEADER, LogWatermark::parse)?;
-    Ok(PeerClaim { incarnation, boots, watermark })
+    Ok(PeerReport { incarnation, boots, watermark })
 }
 
 /// Parses a header that may be absent, but must be valid if it is present.

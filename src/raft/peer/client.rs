@@ -5,9 +5,9 @@
 //!
 //! 1. The client signs the request and sends it.
 //! 2. It checks that the intended member has signed the response.
-//! 3. It acts on an error status. A peer can answer that this member was removed, or that its *store* (its data
-//!    directory) is not the original one. This member then stops.
-//! 4. It checks in turn that the peer still uses its original store (see `auth`).
+//! 3. It acts on an error status. A peer can answer that this member was removed, or that its store is not the original
+//!    one. This member then stops.
+//! 4. It checks that the peer still uses its original store (see `auth`).
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Pauses the heartbeats of a leader that has lost its quorum, so that the followers it still reaches can vote.
 //!
-//! A follower refuses to vote for the duration of a *lease* after each heartbeat. In a partial network partition, a
-//! leader without a quorum could thus keep the other members from electing a new one. `peer::sender` asks
-//! [`HeartbeatPause`] before it sends a heartbeat.
+//! A follower refuses to vote during the leader lease after each heartbeat. In a partial network partition, a leader
+//! without a quorum could thus keep the other members from electing a new one. `peer::sender` asks [`HeartbeatPause`]
+//! before it sends a heartbeat.
 //!
 //! openraft's `quorum_loss_probe_interval` has the same purpose, but also pauses log entries. On slow disks, a new
 //! leader's lease ends before its first entry is acknowledged, so that pause would end every term.

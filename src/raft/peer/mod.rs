@@ -1,4 +1,4 @@
-//! Communication with the other members of the Raft group, which are this member's *peers*. The handlers for their
+//! Communication with the other members of the Raft group, which are this member's peers. The handlers for their
 //! requests are in `rpc`.
 //!
 //! An outgoing Raft message passes from openraft through `network`, `sender`, `client` and `transport` to a connection

@@ -29,9 +29,8 @@ use crate::raft::types::{Types, Vote};
 /// after its term has ended is harmless.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Multiplies the heartbeat timeout that openraft suggests, by default from 75 ms to 225 ms. A slow reply is still
-/// useful, because it renews the leader's *lease*: the 600 ms after a heartbeat in which the follower votes for no
-/// other candidate. But heartbeats are sent one at a time, so the timeout must also leave time to repeat a lost one.
-/// With this factor, two attempts (450 ms) fit into one lease.
+/// useful, because it renews the leader lease of 600 ms. But heartbeats are sent one at a time, so the timeout must
+/// also leave time to repeat a lost one. With this factor, two attempts (450 ms) fit into one lease.
 const HEARTBEAT_TIMEOUT_FACTOR: u32 = 3;
 
 impl RaftNetworkFactory<Types> for PeerClient {

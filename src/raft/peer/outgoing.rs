@@ -2,7 +2,7 @@
 //!
 //! - `peer::snapshot` records each transfer, and reuses the exported file when it resumes one.
 //! - `compaction` keeps the log entries that a follower will need after its transfer, and announces which entries it is
-//!   about to *purge*, that is, to delete.
+//!   about to purge.
 //! - `peer::sender` refuses to send those entries.
 
 use std::collections::BTreeMap;

@@ -1,6 +1,5 @@
-//! Converts the messages that members exchange, which the parent module defines, to and from openraft's types.
-//! `peer::network` converts what openraft sends, and `rpc` what it receives. The JSON on the wire thus stays the same
-//! when a new release of openraft changes its types.
+//! Converts the messages of `protocol` to and from openraft's types. `peer::network` converts what openraft sends, and
+//! `rpc` what it receives. The JSON on the wire thus stays the same when a new release of openraft changes its types.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,7 @@
 //! Snapshots and backups that an admin requests from a running member.
 //!
 //! A snapshot stays in the member's data directory, and lets it shorten its Raft log. A [`Backup`] is a file of the
-//! same format that is sent to the admin. It also contains the *audit records*, which say who submitted each command.
-//! `restore` creates a new group from it.
+//! same format that is sent to the admin. It also contains the audit records. `restore` creates a new group from it.
 
 use std::time::Duration;
 

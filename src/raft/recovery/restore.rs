@@ -3,9 +3,9 @@
 //!
 //! Both take the same steps:
 //!
-//! 1. They rebuild the state and its *audit records*, which say who submitted each command.
-//! 2. They record the recovery in that state. This raises each cluster's *generation*, the first part of the version of
-//!    its slot table, so that clients treat the restored table as newer than their cached one.
+//! 1. They rebuild the state and its audit records.
+//! 2. They record the recovery in that state. This raises each cluster's generation, so that clients treat the restored
+//!    table as newer than their cached one.
 //! 3. They derive a new group ID, so that members of the old group are rejected.
 //! 4. They write a data directory that has this state as its only snapshot, and an empty log.
 //!
@@ -146,8 +146,8 @@ pub fn force_new_group(
     })?;
     let members = BTreeMap::from([(member_id, address)]);
     let ids = BTreeSet::from([member_id]);
-    // The *incarnation* is a random ID that a store gets when it is created. Peers use it to notice an emptied data
-    // directory. This store continues to exist, so it keeps its incarnation.
+    // Peers use the incarnation to notice an emptied data directory. This store continues to exist, so it keeps its
+    // incarnation.
     let group_id = new_group_id(&["force", &identity.group_id, &identity.incarnation], &members, context);
     let source = RestoreSource::Store {
         member: member_id,

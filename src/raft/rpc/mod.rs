@@ -51,7 +51,7 @@ const FORWARDED_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct RpcState {
     /// The handle of the openraft library.
     pub(super) core: Core,
-    /// Verifies signatures, and remembers the identity of each peer's data directory, its *store*.
+    /// Verifies signatures, and remembers the identity of each peer's store.
     pub(crate) auth: Arc<PeerAuthenticator>,
     /// Called with the extensions of each request whose signature is valid. The listener uses it to mark the connection
     /// as one that it must not close to make room for new ones.

@@ -1,4 +1,4 @@
-//! Reads and writes the table `raft_audit`. Its *audit records* say who submitted each command.
+//! Reads and writes the audit records in the table `raft_audit`.
 //!
 //! The records are numbered without gaps. A snapshot's header names the range of those that are retained, its *span*.
 

@@ -56,7 +56,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
     }
 }
 
-/// Returns the feature level, that is, the command version, that a member must support to apply `entry`.
+/// Returns the feature level that a member must support to apply `entry`.
 pub(crate) fn required_level(entry: &Entry) -> u16 {
     match &entry.payload {
         EntryPayload::Normal(request) => request.command().version.max(BASE_VERSION),

@@ -1,8 +1,8 @@
-//! The *store*: everything that one Raft member keeps in its data directory.
+//! The store: everything that one Raft member keeps in its data directory.
 //!
-//! The log, the vote and the *audit records*, which say who submitted each command, are in a SQLite database. Snapshots
-//! of the state are separate files. openraft uses [`Store`] through the two traits at the end of this file, and the
-//! rest of `raft` uses its other methods.
+//! The log, the vote and the audit records are in a SQLite database. Snapshots of the state are separate files.
+//! openraft uses [`Store`] through the two traits at the end of this file, and the rest of `raft` uses its other
+//! methods.
 //!
 //! The log is also kept in memory, where `compaction` bounds its size, so reading it never touches the disk. A write
 //! changes that copy first, and then queues a job for the `writer` thread. Methods that must be durable wait for their

@@ -1,4 +1,4 @@
-//! Operations on the *store*, that is, the data directory, of a member that is not running.
+//! Operations on the store of a member that is not running.
 //!
 //! `recovery::restore` reads the store of a surviving member with [`OfflineStore`], and turns a store into that of a
 //! new group with [`reset_to_snapshot`]. For a restore from a backup, [`Staging`] ensures that a crash leaves nothing

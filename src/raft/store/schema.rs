@@ -1,8 +1,8 @@
 //! Locks a member's data directory, and opens, migrates and closes its SQLite database.
 //!
-//! The database runs in WAL mode: SQLite appends each commit to a write-ahead log, and a *checkpoint* later copies the
-//! commits into the database file. Until then, the WAL has the only copy of acknowledged Raft entries. This file
-//! therefore runs the checkpoints itself. Before the WAL is truncated or removed, it records in the *marker* file (see
+//! The database runs in WAL mode: SQLite appends each commit to a write-ahead log, and a *WAL checkpoint* later copies
+//! the commits into the database file. Until then, the WAL has the only copy of acknowledged Raft entries. This file
+//! therefore runs the checkpoints itself. Before the WAL is truncated or removed, it records in the marker file (see
 //! `marker`) that the WAL is no longer needed.
 
 use std::fs::{File, TryLockError};

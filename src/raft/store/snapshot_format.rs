@@ -4,7 +4,7 @@
 //!
 //! 1. The [`Header`].
 //! 2. The state.
-//! 3. Zero or more *audit records*, which say who submitted each command. Each contains the hash of the previous one.
+//! 3. Zero or more audit records. Each contains the hash of the previous one.
 //! 4. The *trailer*, which is the SHA-256 of all preceding bytes.
 //!
 //! [`write()`] creates a file, and [`SnapshotFile`] reads one. The checksum is verified before any content is used.

@@ -4,8 +4,8 @@
 //! temporary name, and then renamed to `snapshot-NUMBER.jsonl`. The two newest are kept. If the latest is corrupt,
 //! `snapshot_choice` uses the previous one.
 //!
-//! The *audit records*, which say who submitted each command, stay in the database. The header of a local snapshot only
-//! names their range, its *span*. [`export`] copies the records into the file, for a peer or a backup.
+//! The audit records stay in the database. The header of a local snapshot only names their span. [`export`] copies the
+//! records into the file, for a peer or a backup.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};

@@ -1,9 +1,9 @@
 //! Checks SQLite's write-ahead log (WAL) at startup, before the database is opened.
 //!
-//! The WAL is a header followed by *frames*, each of which holds one changed page and a running checksum. SQLite
-//! silently discards everything after the first invalid frame. That is correct for a final write that a crash has torn.
-//! If the middle is corrupt, however, the member would forget Raft entries that it has acknowledged, so it must refuse
-//! to start. See <https://www.sqlite.org/fileformat2.html#walformat>.
+//! The WAL is a header followed by frames, each of which holds one changed page and a running checksum. SQLite silently
+//! discards everything after the first invalid frame. That is correct for a final write that a crash has torn. If the
+//! middle is corrupt, however, the member would forget Raft entries that it has acknowledged, so it must refuse to
+//! start. See <https://www.sqlite.org/fileformat2.html#walformat>.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -1,10 +1,9 @@
 //! Handlers that list a plan's actions, and through which external programs execute them.
 //!
-//! An action is one step of a plan, such as moving a batch of slots. In a cluster with the `manual` driver, the
-//! controller does not execute actions. The user's own programs, called *movers*, do so:
+//! In a cluster with the `manual` driver, the controller does not execute actions. Movers do so:
 //!
-//! 1. A mover *leases* an action with `begin`. It receives a *fencing number*, which is higher for each later lease. A
-//!    data node that remembers the highest number can thus refuse a mover whose lease has expired.
+//! 1. A mover leases an action with `begin`. It receives a fencing number, which is higher for each later lease. A data
+//!    node that remembers the highest number can thus refuse a mover whose lease has expired.
 //! 2. It renews the lease while it works.
 //! 3. It reports the action as done or failed.
 

@@ -1,11 +1,8 @@
-//! The handler that *adopts* a running cluster: it records the cluster's nodes, shards and slots in the controller.
+//! The handler that imports a running cluster, for `cluster adopt`.
 //!
-//! The request names one of three sources: the output of `CLUSTER NODES`, a *seed* node that the controller asks for
-//! that output, or a topology that another controller group has published. The body is either JSON with options, or
-//! plain text with the options in the query.
-//!
-//! An *ownership number* is a counter of a slot that rises when the slot gets a new owner. Cache clients put it in
-//! front of their keys, so that they never read an earlier owner's values.
+//! The request names one of three sources: the output of `CLUSTER NODES`, a seed that the controller asks for that
+//! output, or a topology that another controller group has published. The body is either JSON with options, or plain
+//! text with the options in the query.
 
 use axum::Json;
 use axum::extract::State;

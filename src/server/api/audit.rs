@@ -1,7 +1,7 @@
 //! The handler that lists the audit log, which records who has changed what.
 //!
-//! Records are numbered in sequence, and a page's cursor is the number of its last record. A token can be limited to
-//! some clusters, which are its *scope*, and then sees only their records.
+//! Records are numbered in sequence, and a page's cursor is the number of its last record. A scoped token sees only the
+//! records of its clusters.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,8 +1,6 @@
 //! Handlers that list, create, show, configure and delete clusters.
 //!
-//! A cluster is a named set of shards with a slot table. Its *driver* says what kind of servers it has, and its
-//! *policy* has its settings, such as the number of approvals that a plan needs. These handlers change only the
-//! controller's records, and never contact a data node.
+//! These handlers change only the controller's records, and never contact a data node.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,4 +1,4 @@
-//! The handler that checks a cluster for *drift*: differences between its Redis servers and the recorded topology.
+//! The handler that checks a cluster for drift.
 //!
 //! Examples are a slot that another tool has moved, and a node that does not reply. The controller queries the nodes,
 //! and this file converts the findings to JSON.

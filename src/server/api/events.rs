@@ -1,5 +1,4 @@
-//! The two streams of server-sent events. Each handler builds a stream of encoded events, called *frames*, and
-//! `event_stream` sends them.
+//! The two streams of server-sent events. Each handler builds a stream of frames, and `event_stream` sends them.
 //!
 //! - `stream_topology` sends each new version of one cluster's topology (its slot table and addresses) to applications.
 //! - `stream_events` sends the changes of clusters, plans and rollouts to the console and other tools of operators.

@@ -1,7 +1,7 @@
 //! Handlers that describe this controller process: liveness, readiness, metrics and the API's entry points.
 //!
 //! Load balancers and orchestrators call the first two. None of them says anything about the health of the data nodes,
-//! except through metrics. A *member* is one controller process of the Raft group.
+//! except through metrics.
 //!
 //! The argument `_: Query` makes a handler reject all query parameters.
 

@@ -1,8 +1,7 @@
-//! Handlers that begin and end a *maintenance*, which reserves Redis nodes so that they may be stopped safely.
+//! Handlers that begin and end a maintenance.
 //!
-//! The *target* of a maintenance is a node, a host or a zone. Before the controller grants it, any primary among those
-//! nodes hands its role to a replica in a *switchover*. That takes time, so clients repeat both requests until they
-//! succeed. A *roll* restarts every node, each in its own maintenance.
+//! A maintenance selects a node, a host or a zone. Before the controller grants it, any primary among those nodes hands
+//! its role to a replica in a switchover. That takes time, so clients repeat both requests until they succeed.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,7 +1,7 @@
 //! Handlers for the Raft group: the status of this member, and changes of the membership.
 //!
-//! A member is one controller process. A new one joins in steps: an admin adds it and receives a join token, the new
-//! process calls `join` with that token and becomes a learner, and it is promoted to a voter once it has caught up.
+//! A new member joins in steps: an admin adds it and receives a join token, the new process calls `join` with that
+//! token and becomes a learner, and it is promoted to a voter once it has caught up.
 
 use std::time::Duration;
 

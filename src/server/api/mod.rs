@@ -7,8 +7,7 @@
 //! The types of a handler's arguments say how it reads or writes:
 //!
 //! - `Read` waits until this member's state is as recent as the request's `consistency` asks for.
-//! - `WriteRequest` has the parsed body and the caller. `ConditionalWrite` also supports `If-Match`, whose `ETag` is
-//!   the *revision* of a resource.
+//! - `WriteRequest` has the parsed body and the caller. `ConditionalWrite` also supports `If-Match`.
 
 mod actions;
 mod audit;

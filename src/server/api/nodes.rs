@@ -1,8 +1,8 @@
 //! Handlers for the data nodes of a cluster. A path names a node by its ID or by its address.
 //!
-//! Adding and *draining* (emptying and removing) a node need a reviewed plan. Those two handlers are therefore
-//! shortcuts: they build the same request as `POST .../plans`, and propose it. A change of a node's address or zone
-//! needs no action on the servers, and takes effect at once.
+//! Adding and draining a node need a reviewed plan. Those two handlers are therefore shortcuts: they build the same
+//! request as `POST .../plans`, and propose it. A change of a node's address or zone needs no action on the servers,
+//! and takes effect at once.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,4 +1,4 @@
-//! The handler with which a script waits until its *request*, such as adding a server, has ended.
+//! The handler with which a script waits until its request, such as adding a server, has ended.
 //!
 //! One request can take several plans: a plan is replaced if the cluster changes before it starts, and a follow-up is
 //! proposed if work remains afterwards. The caller names any of them, and the handler follows the chain to the latest.

@@ -1,8 +1,7 @@
 //! Handlers that propose, list, show and compare plans.
 //!
-//! A user sends a *request*, such as adding a server, and the controller turns it into a *plan*: an immutable list of
-//! actions that people can review. Proposing a plan changes nothing in the cluster. The handlers that approve a plan
-//! are in `review`, and those that start it are in `rollouts`.
+//! Proposing a plan changes nothing in the cluster. The handlers that approve a plan are in `review`, and those that
+//! start it are in `rollouts`.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,11 +1,7 @@
 //! Handlers for the review of a plan: they approve, reject, withdraw and refresh it.
 //!
-//! A *plan* lists the slot moves and other changes that fulfil a user's request, and runs only after it is approved.
-//! A reviewer can reject it, and an operator can withdraw it.
-//!
-//! An approval names the plan's *digest*, which is a hash of its content, so that what runs is what the reviewer saw.
-//! Its *acks* acknowledge the risks that the plan names. A plan becomes stale if the cluster changes before it starts,
-//! and a *refresh* then replaces it with a new plan for the same request.
+//! A reviewer can reject a plan, and an operator can withdraw it. A refresh replaces a stale plan with a new one for
+//! the same request.
 //!
 //! Repeating a decision is not an error, so that a client can safely retry a request whose response it has lost.
 
@@ -35,9 +31,9 @@ impl App {
     /// Turns the refusal of a repeated `op` into a success. For example, a second rejection of a plan is refused
     /// because the plan is no longer open, but the caller has what it wanted.
     ///
-    /// `result` is the outcome of submitting `op` to Raft. Returns its *receipt*, which has the cluster's version after
-    /// the command, or `None` for a repetition, which has changed nothing.
-    /// The handler that starts a plan uses this too.
+    /// `result` is the outcome of submitting `op` to Raft. Returns its receipt, which has the cluster's version after
+    /// the command, or `None` for a repetition, which has changed nothing. The handler that starts a plan uses this
+    /// too.
     pub(super) fn accept_repetition(
         &self,
         caller: &Caller,

@@ -1,8 +1,8 @@
-//! Handlers that start, show and steer rollouts. A *rollout* is the execution of an approved plan.
+//! Handlers that start, show and steer rollouts.
 //!
 //! The handlers only commit the operator's decision, such as a start or a pause, and return the rollout as it is then.
-//! The executor on the leader does the work. A cluster runs one rollout at a time, so a plan may have to wait for its
-//! *turn*. A plan can also be set to start by itself once it is approved. In both cases, it has no rollout yet.
+//! The executor on the leader does the work. A cluster runs one rollout at a time, so a plan may have to wait in the
+//! queue. A plan can also be set to start by itself once it is approved. In both cases, it has no rollout yet.
 
 use std::time::Duration;
 
@@ -133,7 +133,8 @@ pub async fn show_rollout(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct StartQuery {
-    /// Let a plan that cannot start yet wait for its approval and its turn, as `start` in its request would have.
+    /// Let a plan that cannot start yet wait for its approval and for the plans before it, as `start` in its request
+    /// would have.
     #[serde(default)]
     #[param(required = false)]
     pub on_approval: bool,
@@ -141,9 +142,9 @@ pub struct StartQuery {
 
 /// Start a plan.
 ///
-/// The plan must be approved, unless `on_approval` is set. During another rollout, the plan starts in its turn. An urgent
-/// plan makes that rollout stop first, and any other plan waits for its end. With the driver `none`, the plan has
-/// run when this call returns, unless it waits for its time window.
+/// The plan must be approved, unless `on_approval` is set. During another rollout, the plan is queued. An urgent plan
+/// makes that rollout stop first, and any other plan waits for its end. With the driver `none`, the plan has run when
+/// this call returns, unless it waits for its time window.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, StartQuery, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(
@@ -165,7 +166,7 @@ pub async fn start_rollout(
         return Box::pin(app.start_on_approval(&caller, &path)).await;
     }
     let result = app.controller.rollouts().start(&caller, &path.cluster, &path.plan).await;
-    // Another rollout is running, so this plan waits for its turn.
+    // Another rollout is running, so this plan waits in the queue.
     if let Err(ControlError::Rejected(Rejection::RolloutActive { .. })) = result {
         return Box::pin(app.start_on_approval(&caller, &path)).await;
     }
@@ -271,7 +272,7 @@ impl App {
         self.respond_with_rollout(StatusCode::OK, path, Some(&receipt))
     }
 
-    /// Lets the plan start as soon as it is approved and has its turn. Responds with 202 if that is not now.
+    /// Lets the plan start as soon as it is approved and is next in the queue. Responds with 202 if that is not now.
     async fn start_on_approval(&self, caller: &Caller, path: &PlanPath) -> Result<Response, ApiError> {
         self.controller.linearize().await?;
         let (_, before) = self.plan(path)?;

@@ -1,8 +1,8 @@
 //! The handlers that sign in and out.
 //!
-//! A sign-in creates a *session*, which is a bearer token that expires. The console and the CLI obtain one in two ways.
-//! They exchange an existing token for it, or they send the user to an OIDC identity provider: `begin_sign_in` returns
-//! the provider's page, and `finish_sign_in` checks the code with which the user comes back.
+//! The console and the CLI obtain a session in two ways. They exchange an existing token for it, or they send the user
+//! to an OIDC identity provider: `begin_sign_in` returns the provider's page, and `finish_sign_in` checks the code with
+//! which the user comes back.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,4 +1,4 @@
-//! Handlers that list and show shards. A shard is a primary with its replicas, and owns slots.
+//! Handlers that list and show shards.
 //!
 //! Shards are added and removed through plans. The only write here is for a service that elects its own primaries, and
 //! tells the controller of the result.

@@ -1,7 +1,7 @@
 //! Handlers that list, create and revoke API tokens.
 //!
 //! A token has one role, and can be limited to some clusters. The state that the controllers replicate through Raft
-//! keeps only a hash of its secret. A *session* is the token that a user gets by signing in to the web console.
+//! keeps only a hash of its secret.
 
 use axum::Json;
 use axum::extract::State;
@@ -60,7 +60,7 @@ pub async fn create_token(
     let name = create.name.clone();
     let clusters = create.clusters.clone();
     let created = app.controller.tokens().create(&caller, name, create.role, clusters, expires_at).await;
-    // The receipt is the result of the committed Raft command. It has the ID that the new token was given.
+    // The receipt has the ID that the new token was given.
     let (receipt, secret) = created?;
     let id = receipt.token.ok_or_else(|| ApiError::internal("a token was created without an id"))?;
     let token = app.controller.tokens().get(&id).ok_or_else(|| Rejection::not_found("token", &id))?;

@@ -1,10 +1,10 @@
-//! Serves a cluster's *topology*: its slot table with the addresses of its nodes. This is the most frequent request.
+//! Serves a cluster's topology. This is the most frequent request.
 //!
 //! The `publish` module has already serialized each version into a `Snapshot`, so the handler only chooses a response:
 //!
 //! 1. Make sure that this member's state is as recent as the client demands.
 //! 2. Without `after`, send the full topology, or 304 if the client has it cached.
-//! 3. With `after`, send a newer version if there is one, as a *delta* of the changes if the client accepts that.
+//! 3. With `after`, send a newer version if there is one, as a delta if the client accepts that.
 //! 4. Otherwise wait for a newer version (a long poll), and answer that nothing has changed if none appears.
 //!
 //! A version is written `GENERATION.EPOCH`. The epoch rises with each change, and the generation with each restore from

@@ -1,10 +1,9 @@
 //! Limits the number of long polls and event streams, and ends them at shutdown, on token revocation or when this
 //! member's state becomes stale.
 //!
-//! A *long poll* is a request that is answered only when something changes or its time is up. The handlers for
-//! topologies, rollouts and events use these helpers. A member's state is *stale* by the time since it was last known
-//! to be up to date with the Raft leader. A member that is cut off would never see a change, so it must end such
-//! requests and let their clients move to another member.
+//! The handlers for topologies, rollouts and events use these helpers. The staleness of a member's state is the time
+//! since it was last known to be up to date with the Raft leader. A member that is cut off would never see a change, so
+//! it must end such requests and let their clients move to another member.
 
 use std::sync::Arc;
 use std::time::Duration;

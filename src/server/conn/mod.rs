@@ -1,8 +1,7 @@
 //! Connection handling below the HTTP router. Both the API port and the Raft peer port use it.
 //!
 //! `listener` accepts a connection, `limiter` decides whether there is room for it, and `handshake` performs TLS.
-//! `context` has the state that the connection's requests share. `problem` gives a JSON body to the errors that arise
-//! before a request reaches the router.
+//! `context` has the state that the connection's requests share.
 
 pub mod context;
 mod handshake;

@@ -1,8 +1,7 @@
 //! The console's page that begins, lists and ends maintenance.
 //!
-//! A *maintenance* reserves a node, a host or a zone, so that an operator may stop its servers. It is not always
-//! granted at once, for example if a primary must first be switched over. The API then answers `maintenance-pending`,
-//! which the page shows as a notice instead of an error.
+//! A maintenance is not always granted at once, for example if a primary must first be switched over. The API then
+//! answers `maintenance-pending`, which the page shows as a notice instead of an error.
 
 use serde_json::{Value, json};
 use slotkeeper_core::wire::ClusterView;
@@ -30,7 +29,7 @@ pub async fn show(request: &mut PageRequest<'_>, name: &str) -> Result<Reply> {
     let now = request.console.app.controller.now();
     let page = MaintenancePage { cluster, pending, now, user: &request.user, form: &request.form };
     let page = RenderedPage::new("Maintenance", &page).under(&[name]);
-    // The browser keeps refreshing a *live* page. After a POST, that would remove the notice or the error.
+    // The browser keeps refreshing a live page. After a POST, that would remove the notice or the error.
     Ok(Reply::Page(if request.is_post { page } else { page.live() }))
 }
 

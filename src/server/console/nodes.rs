@@ -1,8 +1,8 @@
 //! The console's page for one data node, and the page that confirms its removal.
 //!
 //! Both read their data from the REST API as the signed-in user. A removal calls the API's `drain` endpoint. If the
-//! servers must change, for example to move the node's slots away, that proposes a *plan*, which must be approved
-//! before it runs. Otherwise the node is removed at once.
+//! servers must change, for example to move the node's slots away, that proposes a plan. Otherwise the node is removed
+//! at once.
 
 use serde_json::json;
 use slotkeeper_core::wire::{ClusterView, NodeView, Page, PlanResponse};

@@ -7,11 +7,7 @@
 //! | an operation, such as `abort` | A confirmation of that operation |
 //! | `diff/{other}` | The difference from another plan |
 //!
-//! Each page reads its data from the REST API, and passes a submitted form on to it. An *ack* is the user's
-//! acknowledgement of a named risk.
-//!
-//! An *ownership number* is a counter of a slot that rises when the slot gets a new owner. Cache clients put it in
-//! front of their keys, so that they never read an earlier owner's values.
+//! Each page reads its data from the REST API, and passes a submitted form on to it.
 
 use serde_json::{Value, json};
 use slotkeeper_core::domain::{FindingCode, Rollback, SlotSet, SlotTable};

@@ -5,8 +5,8 @@
 //! - With an API token, which `sign_in` exchanges for a session.
 //! - At an OIDC identity provider. `begin_sign_in` sends the browser there, and `finish_sign_in` handles its return.
 //!
-//! The session cookie then holds the secret of a session, which is a bearer token that expires and that every member
-//! knows. A group without a leader cannot create one, so a token then gets a session on this member only.
+//! The session cookie then holds the secret of a session, which every member knows. A group without a leader cannot
+//! create one, so a token then gets a session on this member only.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};

@@ -1,4 +1,4 @@
-//! Extracts the caller's *scope*: the clusters on which it has the permission that the route needs.
+//! Extracts the clusters on which the caller has the permission that the route needs.
 //!
 //! A token can be limited to some clusters. The authorization middleware has already computed the scope, and stored it
 //! in the request's `Context`.

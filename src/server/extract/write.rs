@@ -2,7 +2,7 @@
 //!
 //! - Who the caller is, for the audit log.
 //! - The `Idempotency-Key`. The state machine applies a request with the same key only once, so clients can retry.
-//! - `If-Match`, which makes the write depend on the *revision* of a resource. The revision is the resource's `ETag`.
+//! - `If-Match`, which makes the write depend on the revision of a resource.
 //!
 //! A handler passes all of these to the controller as a `Caller`.
 

@@ -1,8 +1,7 @@
 //! The Prometheus metrics that have a `cluster` label: topology, nodes, maintenance, rollouts and migrated data.
 //!
 //! Each `/metrics` request creates a `ClusterCollector` with the clusters that its token may see, and the values are
-//! computed from their current state. A *rollout* is the execution of a plan, and *drift* is a difference between the
-//! servers and the recorded topology.
+//! computed from their current state.
 //!
 //! Every member exports the metrics that derive from the replicated state, even when their value is zero, so that alert
 //! rules need not handle missing data. Drift and node statuses come from the leader, and are missing without one.
@@ -71,7 +70,6 @@ impl ClusterCollector {
         });
         gauges(encoder, "cluster_drift", "Topology drift observed by the leader, by kind", drift)?;
 
-        // A *problem* is a fault, such as a node that is down, that has lasted long enough for the leader to record it.
         let mut problems = BTreeMap::<Labels, u64>::new();
         for cluster in &self.clusters {
             for problem in &cluster.problems {
@@ -84,8 +82,7 @@ impl ClusterCollector {
         let losses = self.series(|cluster| cluster.key_losses);
         gauges(encoder, "cluster_key_losses", "Times that a primary has run without the keys of its shard", losses)?;
 
-        // To *eject* a node is to fail it over. The leader stops that if many nodes seem down, because it may itself be
-        // cut off.
+        // The leader stops ejecting nodes if many seem down, because it may itself be cut off.
         let suspended = self.series(|cluster| cluster.is_failover_suspended().into());
         gauges(encoder, "cluster_failover_suspended", "1 if too many nodes are down to eject one", suspended)
     }

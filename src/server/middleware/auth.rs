@@ -5,8 +5,7 @@
 //! 1. Find the request's entry in `routes::ROUTES`, which names the permission that it needs. A route without an entry
 //!    is refused, so that a forgotten entry cannot leave it open.
 //! 2. Find the caller's identity from the bearer token.
-//! 3. Check that one of the caller's roles has that permission. A role can be limited to some clusters, which are its
-//!    *scope*.
+//! 3. Check that one of the caller's roles has that permission. A role can be limited to some clusters.
 
 use axum::extract::{MatchedPath, Request};
 use axum::http::header::AUTHORIZATION;

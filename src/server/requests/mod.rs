@@ -1,8 +1,8 @@
 //! Converts the JSON body that proposes a plan to the controller's [`Request`]. `show` does the reverse.
 //!
-//! A request says what a user wants, such as adding a server. In JSON, it is one flat object (`PlanRequest`) with many
-//! optional fields. The controller has an enum with one variant per kind of request instead, so [`read`] finds out
-//! which kind a body means. Several kinds include a `Patch`, which is the change to the cluster's servers.
+//! In JSON, a request is one flat object (`PlanRequest`) with many optional fields. The controller has an enum with one
+//! variant per kind of request instead, so [`read`] finds out which kind a body means. Several kinds include a `Patch`,
+//! which is the change to the cluster's servers.
 
 pub(super) mod show;
 
@@ -67,7 +67,7 @@ fn read_kind(body: &PlanRequest) -> Result<RequestKind<NodeRef, ShardRef>, Field
     if let Some(named) = &body.move_slots {
         return Ok(RequestKind::MoveSlots { patch, ranges: named.slots()?.ranges(), to: named.to.clone() });
     }
-    // The *departure* says whether drained servers are removed, shut down or kept, so by itself it changes nothing.
+    // `departure` says whether drained servers are removed, shut down or kept, so by itself it changes nothing.
     let empty_patch = Patch { departure: patch.departure, ..Patch::default() };
     let is_empty = body.desired.is_none() && patch == empty_patch;
     let goal = match body.rebalance {

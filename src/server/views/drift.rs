@@ -1,5 +1,4 @@
-//! Summarizes what the leader's polls of a Redis cluster have found: unhealthy nodes, and *drift*, which is a
-//! difference between the servers and the recorded topology.
+//! Summarizes what the leader's polls of a Redis cluster have found: unhealthy nodes and drift.
 
 use slotkeeper_core::domain::{Condition, FindingCode, NodeState, Remedy};
 use slotkeeper_core::wire::{DriftSummary, UnhealthyNode};

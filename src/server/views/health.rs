@@ -40,7 +40,7 @@ pub(super) fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
     ClusterHealthView { status: worst_status, failover_suspended, problems }
 }
 
-/// Describes the nodes that were declared lost, that is, dead, but pass their probes again.
+/// Describes the lost nodes that pass their probes again.
 fn describe_recovered_nodes(cluster: &Cluster) -> impl Iterator<Item = String> {
     let lost = cluster.nodes.values().map(|node| &node.value).filter(|node| node.state == NodeState::Lost);
     let recovered = lost.filter(|node| cluster.health_status(&node.id) == HealthStatus::Healthy);

@@ -1,4 +1,4 @@
-//! Converts the controller's records to the JSON types of the API, which are called *views*.
+//! Converts the controller's records to the JSON types of the API.
 //!
 //! The handlers in `api` call these functions to build their responses. Each function is named after what it shows, and
 //! none of them performs I/O.

@@ -1,7 +1,7 @@
 //! The views of nodes and shards.
 //!
-//! Two kinds of health appear. The *health* of a cache node comes from probes, and is part of the replicated state. The
-//! *status* of a Redis node comes from the leader's polls and is not replicated, so the caller passes it in.
+//! Two kinds of health appear. The health of a cache node comes from probes, and is part of the replicated state. The
+//! status of a Redis node comes from the leader's polls and is not replicated, so the caller passes it in.
 
 use slotkeeper_core::domain::{Address, Exposure, Node, NodeId, NodeStatus, ShardId};
 use slotkeeper_core::wire::{NodeHealthView, NodeRole, NodeView, Revision, ShardStatusView, ShardView};
@@ -55,8 +55,8 @@ fn shard(cluster: &Cluster, id: &ShardId) -> Option<ShardView> {
     Some(ShardView::new(value, *revision, &cluster.table))
 }
 
-/// Like `shard`, with what the leader's polls have found. It adds the shard's *exposure*, which says whether the
-/// failure of one node or one zone would take down all copies of its keys.
+/// Like `shard`, with what the leader's polls have found. It adds the shard's exposure, which says whether the failure
+/// of one node or one zone would take down all copies of its keys.
 pub fn shard_with_status(cluster: &Cluster, id: &ShardId, status: Option<&ClusterStatus>) -> Option<ShardView> {
     let view = shard(cluster, id)?;
     let nodes = cluster.shards.get(id)?.value.nodes().filter_map(|id| Some(&cluster.nodes.get(id)?.value));

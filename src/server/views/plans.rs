@@ -130,7 +130,6 @@ pub fn rollout(
         slots_per_second_max: plan.limits.slots_per_second,
         eta_seconds,
         next_window_at,
-        // The overlap is the time after a cache move in which clients can still read from the previous owner.
         overlap_ends_at: record.find_known_overlap_end().map(Into::into),
         progress,
         actions,

@@ -8,8 +8,7 @@
 //! | `redis` and `manual`, which move data | A | B |
 //! | `cache` | B | B |
 //!
-//! In between, `Cluster::moving` lists the slots. For a cache, that time is the *overlap*, in which clients can still
-//! fetch values from A.
+//! In between, `Cluster::moving` lists the slots. For a cache, that time is the overlap.
 
 use slotkeeper_core::domain::{
     Action, ActionKind, ActionState, Instant, Moving, NodeId, Serving, Shard, ShardId, SlotRange,

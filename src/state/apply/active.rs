@@ -1,16 +1,15 @@
-//! Helpers that look up a rollout and end it. A *rollout* is the execution of an approved plan.
+//! Helpers that look up a rollout and end it.
 //!
-//! An operator can pause a rollout, abort it (stop and keep the finished moves), or roll it back (undo them). None of
-//! these takes effect at once, because actions can still be running on the servers. The rollout first enters `Pausing`,
-//! `Aborting` or `RollingBack`. Each handler that could finish the last piece of work therefore ends with
-//! [`end_when_idle`], which moves the rollout on to its next state.
+//! An operator can pause a rollout, abort it or roll it back. None of these takes effect at once, because actions can
+//! still be running on the servers. The rollout first enters `Pausing`, `Aborting` or `RollingBack`. Each handler that
+//! could finish the last piece of work therefore ends with [`end_when_idle`], which moves the rollout on to its next
+//! state.
 //!
-//! The details depend on the cluster's *driver*, which executes the actions:
+//! The details depend on the cluster's driver:
 //!
 //! - `redis` migrates keys. It alone can query the servers (the capability `observes_nodes`).
 //! - `manual` lets external programs move the data. It and `redis` have the capability `moves_data`.
-//! - `cache` changes a slot's owner as soon as the action starts. The action then stays in flight for the *overlap*, a
-//!   period in which cache clients also read from the previous owner.
+//! - `cache` changes a slot's owner as soon as the action starts. The action then stays in flight for the overlap.
 //! - `none` ends a rollout in the command that starts it.
 //!
 //! A `PlanVerb` names a transition. `state.after(verb)` returns the next state, or `None` if it is not allowed.
@@ -71,7 +70,7 @@ fn must_end_later(cluster: &Cluster, context: &Context<'_>, id: &PlanId, rollout
     if cluster.driver.capabilities().observes_nodes {
         return true;
     }
-    // An urgent plan, such as a failover, has interrupted this rollout and is now the active one. The module `turns`
+    // An urgent plan, such as a failover, has interrupted this rollout and is now the active one. The module `queue`
     // ends this rollout when it continues.
     if cluster.is_interrupted(id) {
         return true;
@@ -103,7 +102,7 @@ fn end_pause_when_idle(cluster: &mut Cluster, id: &PlanId) {
 pub(super) fn find_early_end(record: &PlanRecord) -> Option<AuditEvent> {
     let rollout = record.rollout.as_ref()?;
     let idle = rollout.in_flight().next().is_none();
-    // An action is *revertible* while it has an effect that a rollback must undo.
+    // A rollback is complete when no action has an effect left to undo.
     let undone = !rollout.has_revertible();
     match record.state {
         PlanState::Running(Activity::Aborting) if idle => Some(AuditEvent::RolloutAborted),
@@ -114,8 +113,7 @@ pub(super) fn find_early_end(record: &PlanRecord) -> Option<AuditEvent> {
 
 /// Ends the rollout, and returns the audit events, of which `event` is the first.
 ///
-/// The start of a plan changes nodes and shards, for example by marking a node as draining, and keeps their former
-/// values in an *undo log*. `close_undo_log` keeps these changes if the plan has completed, and takes them back
+/// `close_undo_log` keeps the plan's changes to nodes and shards if the plan has completed, and takes them back
 /// otherwise.
 pub(super) fn finish_rollout(
     cluster: &mut Cluster,

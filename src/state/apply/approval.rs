@@ -1,12 +1,12 @@
-//! Grants approvals. [`grant`] is the only function that makes a plan approved, and it decides from the plan's
-//! [`Effects`]. A plan is approved on one of these grounds:
+//! Grants approvals, and checks plans against their cluster's policy. [`grant`] is the only function that makes a plan
+//! approved, and it decides from the plan's [`Effects`]. A plan is approved on one of these grounds:
 //!
 //! | Ground | Covers |
 //! |---|---|
 //! | Review | The plan that enough people have approved, and each refresh whose effects lie within it |
 //! | Roll | The later switchovers of a rolling restart whose first plan was reviewed |
 //! | Policy | A user's plan without risks, if the policy requires no review for its size |
-//! | Healing | The leader's harmless repairs, failovers and returns (`healing`) |
+//! | Healing | The leader's harmless repairs, failovers and returns, as the setting `healing` allows |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -122,14 +122,10 @@ impl Cluster {
     }
 }
 
-// JOINED policy:
-// Checks a plan against the *policy* of its cluster: the settings that say how many approvals a plan needs, and how
-// fast it may move slots.
-//
-// A plan carries its own review rules and limits, which may be stricter than the policy but never looser. The check
-// runs when the plan is proposed, approved and started, because the policy can change in between.
-
 /// Checks that the plan of `record` is at least as strict as the cluster's policy.
+///
+/// A plan carries its own review rules and limits, which may be stricter than the policy but never looser. The check
+/// runs when the plan is proposed, approved and started, because the policy can change in between.
 pub(super) fn check_policy(cluster: &Cluster, record: &PlanRecord) -> Result<(), Rejection> {
     let plan = &record.plan;
     let policy = &cluster.policy;
@@ -186,15 +182,12 @@ fn check_limits(limits: &Limits, policy: &Limits) -> Result<(), Rejection> {
     Ok(())
 }
 
-// JOINED healing:
-// Decides which plans the setting `healing` approves without a person. A plan that is not known to be harmless waits
-// for one.
-//
-// For example, a replica restarts empty under a new node ID, and the leader proposes to replace the old node with the
-// new one. That erases nothing, and admits no address that a person has not admitted before.
-
 /// Returns whether the leader may approve the plan of `record`, which has `effects`. `cluster` is the present state,
 /// without the changes of the plan.
+///
+/// A plan that is not known to be harmless waits for a person. For example, a replica restarts empty under a new node
+/// ID, and the leader proposes to replace the old node with the new one. That erases nothing, and admits no address
+/// that a person has not admitted before.
 fn is_covered(cluster: &Cluster, record: &PlanRecord, effects: &Effects<'_>) -> bool {
     if !effects.risks.is_empty() || !may_leader_approve(cluster, record) {
         return false;
@@ -326,20 +319,16 @@ fn may_undo_other_tool(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> bo
     known_drift.iter().any(|(code, _)| FindingCode::affects_ownership(*code))
 }
 
-// JOINED roll:
-// Lets one approval cover all the plans of a rolling restart.
-//
-// A *roll* restarts every node of a cluster. For each step it requests a *maintenance*, which is the permission to
-// stop some nodes. Before a primary may stop, a *switchover* plan promotes its replica, and another one restores it
-// afterwards. All these plans have the same author, and the same roll name in `intent.roll`. No operator wants to
-// review each of them, so:
-//
-// 1. When the first reviewed plan of a roll starts, [`record_start`] stores that plan (`reviewed`) and its approvals
-//    in `Cluster::rolls`, which has one entry per author.
-// 2. A later plan of the roll gets these approvals if [`find_covering_roll`] finds that it stays within
-//    what the reviewers agreed to: the same servers, two switchovers per shard, and no new risk.
-
 /// Returns the approved roll that covers the new `plan` of a maintenance, which has `effects`.
+///
+/// Before a roll may stop a primary, a switchover plan promotes its replica, and another one restores it afterwards.
+/// All these plans have the same author, and the same roll name in `intent.roll`. No operator wants to review each of
+/// them, so:
+///
+/// 1. When the first reviewed plan of a roll starts, [`record_start`] stores that plan (`reviewed`) and its approvals
+///    in `Cluster::rolls`, which has one entry per author.
+/// 2. A later plan of the roll gets these approvals if it stays within what the reviewers agreed to: the same servers,
+///    two switchovers per shard, and no new risk.
 fn find_covering_roll<'c>(
     cluster: &'c Cluster,
     plan: &Plan,

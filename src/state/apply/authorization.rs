@@ -1,4 +1,15 @@
-//! Decides whether the submitter of a command may do what it asks for, and in which role.
+//! Decides whether the submitter of a command may do what it asks for, and in which role. Keeps a scoped token away
+//! from the clusters outside its scope.
+//!
+//! It is not enough to compare the cluster's name. The controller uses the same Redis credentials for all clusters. A
+//! user of the cluster `shop` could enter the address of a server of `billing`, and make the controller change or erase
+//! it. A scoped token is therefore also refused if it tries to:
+//!
+//! - Add a server that belongs to a Redis cluster outside its scope.
+//! - Give a Redis node an *unverified* address, which is one at which the controller has not found the same server.
+//! - Adopt existing servers or a whole topology, or select the `redis` driver.
+//! - Turn on the health probe `redis`, which sends the credentials to each node of a cache.
+//! - Turn on `flush_on_return`, which erases a cache node when it recovers, or choose addresses while that is on.
 
 use slotkeeper_core::domain::{Actor, Grant, Policy, ProbeKind, Rejection, Role};
 
@@ -56,26 +67,12 @@ fn is_permitted(by: &Actor, role: Role, op: &Op) -> bool {
     }
 }
 
-// JOINED scope:
-// Keeps an API token that is limited to some clusters away from all others. A token's *grant* has a role and a
-// *scope*, which lists the clusters for which the role holds. `State::authorize` calls [`State::check_scope`] for each
-// command of a token.
-//
-// It is not enough to compare the cluster's name. The controller uses the same Redis credentials for all clusters. A
-// user of the cluster `shop` could enter the address of a server of `billing`, and make the controller change or erase
-// it. A scoped token is therefore also refused if it tries to:
-//
-// - Add a server that belongs to a Redis cluster outside its scope.
-// - Give a Redis node an *unverified* address, which is one at which the controller has not found the same server.
-// - Adopt existing servers or a whole topology, or select the `redis` driver.
-// - Turn on the health probe `redis`, which sends the credentials to each node of a cache.
-// - Turn on `flush_on_return`, which erases a cache node when it recovers, or choose addresses while that is on.
-//
-// A cluster's *driver* says what kind of servers it has. `observes_nodes` is true only for Redis Cluster.
-
 impl State {
     /// Rejects an operation that affects the whole controller group, a cluster outside the scope of `grant`, or the
     /// servers of such a cluster.
+    ///
+    /// `State::authorize` calls this for each command of a token. The capability `observes_nodes` identifies a Redis
+    /// Cluster.
     fn check_scope(&self, grant: &Grant, op: &Op) -> Result<(), Rejection> {
         let Grant { role, clusters: scope } = grant;
         let forbidden = |action: &str| {

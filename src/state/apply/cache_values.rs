@@ -1,17 +1,28 @@
-//! Updates the Raft state when the leader has finished copying values between the servers of a cache.
+//! Records the leader's copying of values between the servers of a cache, and the restarts and returns of memcached
+//! servers in a shard with replicas. See decision 0020.
 //!
-//! In a cache, a slot changes its owner at once, without its values. For a limited time, the *overlap*, a client that
-//! misses on the new owner also tries the previous one. The leader copies values in two cases:
+//! In a cache, a slot changes its owner at once, without its values. The leader copies values in two cases:
 //!
 //! - A *value move* brings over the values of moved slots that clients have not fetched. Until it ends, the slots are
-//!   in `unmoved_values` of the *rollout*, the running plan, and their overlap goes on. The leader then submits
-//!   `Op::EndValueMove`, which calls `end_move`.
-//! - A *fill* copies the values of a memcached primary to a replica that lacks them. The leader then submits
-//!   `Op::EndFill`, which calls `end_fill`.
+//!   in `unmoved_values` of the rollout, and their overlap goes on. The leader then submits `Op::EndValueMove`, which
+//!   calls `end_move`.
+//! - A fill ends with `Op::EndFill`, which calls `end_fill`.
 //!
-//! An overlap is stored in one of two places. Normally, the plan's `MoveSlots` action stays unfinished (*in flight*)
-//! for as long as its overlap lasts. If the action must finish earlier, for example to let an urgent plan begin, the
-//! rest of its overlap is recorded in `cluster.ownership.overlaps`.
+//! An overlap is stored in one of two places. Normally, the plan's `MoveSlots` action stays in flight for as long as
+//! its overlap lasts. If the action must finish earlier, for example to let an urgent plan begin, the rest of its
+//! overlap is recorded in `cluster.ownership.overlaps`.
+//!
+//! memcached does not replicate, so clients write to every node of a shard. A change of roles thus needs no command to
+//! a server, and loses nothing.
+//!
+//! A server that restarts is healthy again at once, but empty. The leader's health checks therefore read a *run ID*,
+//! which identifies the server's process, and report it with `Op::ReportRunIds`. If it has changed:
+//!
+//! - A replica is filled again.
+//! - A primary gives its role to a replica that still has the values.
+//!
+//! A lost replica that replies again returns to service. It has missed writes, so it gets a new ownership number, and
+//! its old values are never read.
 
 use std::sync::Arc;
 
@@ -109,9 +120,8 @@ pub(super) fn give_up_previous_owner(cluster: &mut Cluster, shard: &ShardId) -> 
 
 /// Records whether a fill has copied all values to the replica `node`.
 ///
-/// `number` is the replica's *ownership number* during the fill. Clients put that number into their keys, and it
-/// changes when the replica has missed writes or restarted. The values of a fill with an old number are then
-/// unreadable, so its result is ignored.
+/// `number` is the replica's ownership number during the fill. It changes when the replica has missed writes or
+/// restarted. The values of a fill with an old number are then unreadable, so its result is ignored.
 pub(super) fn end_fill(cluster: &mut Cluster, node: &NodeId, number: u64, is_complete: bool) -> Outcome {
     if cluster.find_fill(node) != Some(number) {
         return Outcome::default();
@@ -120,25 +130,6 @@ pub(super) fn end_fill(cluster: &mut Cluster, node: &NodeId, number: u64, is_com
     cluster.ownership.set_fill_state(node, state);
     Outcome { audit: vec![AuditEvent::ReplicaFilled { node: node.clone(), is_complete }], ..Outcome::default() }
 }
-
-// JOINED restarts:
-// Handles restarts of the memcached servers of a shard with replicas. See decision 0020.
-//
-// memcached does not replicate, so clients write to every node of a shard. A change of roles thus needs no command to
-// a server, and loses nothing. A replica that lacks values is *filled*: the Raft leader copies them from the primary.
-//
-// A server that restarts is healthy again at once, but empty. The leader's health checks therefore read a *run ID*,
-// which identifies the server's process, and report it with `Op::ReportRunIds`. If it has changed:
-//
-// - A replica is filled again.
-// - A primary gives its role to a replica that still has the values.
-//
-// The file also returns replicas to service that were marked as *lost* (dead) and reply again. Such a replica has
-// missed writes. It gets a new *ownership number*, a prefix that clients put on each key, so its old values are never
-// read.
-//
-// A node is *drained* if it is lost or being taken out of service, and *reserved* if it may be stopped for
-// maintenance.
 
 impl Cluster {
     /// Returns the process that last replied for `node`. Only a memcached server has one on record.

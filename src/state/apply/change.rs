@@ -1,11 +1,15 @@
-//! Handles `Op::Change`, which applies changes to nodes and shards at once, without a plan or a review. Examples are a
-//! new zone for a node, and the removal of a drained node that needs no action on any server.
+//! Applies changes to the nodes and shards of a cluster, and checks their combined result. All changes pass through
+//! [`apply_changes`]: those that apply at once, those that the start of a plan applies, and those that are only tried
+//! on a copy of the cluster. `nodes` and `import` implement the single changes.
 //!
-//! Such a change can arrive during a *rollout*, the execution of a plan. There are three cases:
+//! `Op::Change` applies changes at once, without a plan or a review. Examples are a new zone for a node, and the
+//! removal of a drained node that needs no action on any server.
+//!
+//! Such a change can arrive during a rollout. There are three cases:
 //!
 //! - A harmless change, such as a new zone, applies and leaves the rollout alone.
-//! - A *drain* (marking a node to be emptied) or a removal applies if its node is *lost* (declared dead) or not part of
-//!   any rollout. The active rollout then skips the actions that have become impossible.
+//! - A drain or a removal applies if its node is lost or not part of any rollout. The active rollout then skips the
+//!   actions that have become impossible.
 //! - Any other change is rejected until the rollouts have ended.
 
 use slotkeeper_core::domain::{NodeId, Permission, Rejection, SLOT_COUNT, Shard, ShardId, ShardState};
@@ -176,18 +180,10 @@ impl Cluster {
     }
 }
 
-// JOINED edit:
-// Applies a list of [`Change`]s to the nodes and shards of a cluster, and checks their combined result.
-//
-// A change is an operator's edit of the controller's records, such as adding a node, draining a shard or setting a
-// weight. It touches no server. All changes take this path: those that apply at once, those that the start of a plan
-// applies, and those that are only tried on a copy of the cluster. `nodes` and `import` implement the single changes.
-//
-// There are two logs. `cluster.undo`, the *undo log*, keeps the replaced values, so that an abort or a rollback of the
-// plan can restore them. The returned `ChangeLog` has the events for the audit trail.
-
 /// Applies `changes` in order, and records their effect in the undo log. After an error, `cluster` is partly changed,
 /// and the caller must discard it.
+///
+/// The undo log serves an abort or a rollback of the plan. The returned `ChangeLog` has the events for the audit log.
 pub(super) fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog, Rejection> {
     let mut log = ChangeLog::default();
     if changes.is_empty() {
@@ -251,8 +247,7 @@ fn check_size_limits(cluster: &Cluster) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks that some shard can still own slots. It must be *active*, which means not draining, and have a weight above
-/// 0.
+/// Checks that some shard can still own slots. It must not be draining, and must have a weight above 0.
 ///
 /// Runs once after all `changes` are applied, so their order does not matter. Only drains and removals require an
 /// active shard to remain. An import must be able to record a cluster in which every shard is dead and thus draining.

@@ -1,10 +1,7 @@
 //! Handles the commands that create and delete a cluster.
 //!
-//! A new cluster must not be mistaken for a deleted one of the same name. Its generation and its *revisions*, which the
-//! API returns as `ETag`s, therefore start above `State::generation_high` and `State::revision_high`.
-//!
-//! An *ownership number* is a counter of a slot that rises when the slot gets a new owner. Cache clients put it in
-//! front of their keys, so that they never read an earlier owner's values.
+//! A new cluster must not be mistaken for a deleted one of the same name. Its generation and its revisions therefore
+//! start above `State::generation_high` and `State::revision_high`.
 
 use std::sync::Arc;
 
@@ -36,8 +33,8 @@ impl State {
             return Err(Rejection::LimitExceeded { what: "clusters".to_owned(), limit: CLUSTERS_MAX as u64 });
         }
         validate_policy(policy, driver)?;
-        // The generation is the first part of the topology version. It exceeds that of every earlier cluster, so
-        // clients that remember a deleted cluster of this name accept the new topology.
+        // The generation exceeds that of every earlier cluster, so clients that remember a deleted cluster of this name
+        // accept the new topology.
         let generation = Generation((self.generation_high.0 + 1).max(context.now.unix_seconds()));
         let mut cluster = Cluster {
             id: id.clone(),

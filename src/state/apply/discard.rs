@@ -1,14 +1,14 @@
 //! Keeps or discards a plan's edits to nodes and shards when its rollout ends.
 //!
-//! A *rollout* is the execution of a plan. Its start makes *edits* to the recorded cluster: it adds nodes, marks others
-//! as draining, or changes the weight of shards. The *undo log* keeps the values that they replaced.
+//! The start of a rollout edits the recorded cluster: it adds nodes, marks others as draining, or changes the weight of
+//! shards.
 //!
 //! Suppose that a plan replaces shard A by a new shard B. Its edits add B and mark A as draining, and its actions join
 //! B and move the slots. [`close_undo_log`] ends this in one of three ways:
 //!
 //! - After a success, the edits stay, and the drained nodes that the plan was to remove are removed.
-//! - A *rollback* has moved the slots back. The edits are undone: B is removed, and A is active again.
-//! - An *abort* stops halfway, and leaves the slots where they are. B owns some, so it stays. A still owns some too, so
+//! - A rollback has moved the slots back. The edits are undone: B is removed, and A is active again.
+//! - An abort stops halfway, and leaves the slots where they are. B owns some, so it stays. A still owns some too, so
 //!   it is active again.
 //!
 //! Nothing here can fail, so a rollout can always end.

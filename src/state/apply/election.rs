@@ -3,9 +3,8 @@
 //! Such a cluster is the user's own service. It elects its primaries itself and reports the result, because the
 //! controller cannot know which replica is current.
 //!
-//! A *rollout* executes the actions of a plan, such as moving slots. With this driver, external programs called
-//! *movers* do that work. A mover *leases* an action through the API, which reserves the action for it and makes it *in
-//! flight*. When a lease is released, any mover can lease the action again.
+//! When a shard gets a new primary, the leases that involve it are released, and any mover can lease those actions
+//! again.
 
 use slotkeeper_core::domain::{ActionKind, Rejection, Rollout, ShardId};
 

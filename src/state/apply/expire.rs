@@ -1,12 +1,10 @@
-//! Handles the passing of time. The state machine has no clock, so the leader submits `Op::Expire` when something is
-//! due:
+//! Handles the passing of time, and bounds the number of finished plans that a cluster keeps. The state machine has no
+//! clock, so the leader submits `Op::Expire` when something is due:
 //!
-//! - An idempotency key, under which the result of a request is kept for its retries.
+//! - An idempotency key, with its receipt.
 //! - A plan that has not started in time.
-//! - An *overlap*. When the slots of a cache get a new owner, clients that miss there also ask the previous owner for a
-//!   while. The overlap is that time.
-//! - A *lease*. With the `manual` driver, external programs execute a plan's actions. A program leases an action for a
-//!   limited time, so that another can take over if it dies.
+//! - An overlap.
+//! - A lease, so that another mover can take over from one that has died.
 //!
 //! `Op::Expire` does not remove expired tokens. They remain listed until the leader revokes them.
 
@@ -110,9 +108,6 @@ fn expire_overlaps(cluster: &mut Cluster, now: Instant) -> Option<AuditEvent> {
     cluster.ownership.overlaps = overlaps;
     (slots > 0).then_some(AuditEvent::OverlapEnded { slots })
 }
-
-// JOINED retention:
-// Bounds the number of finished plans that a cluster keeps.
 
 impl Cluster {
     /// Deletes the oldest finished plans when there are more than the retention limit. Keeps any plan that the current

@@ -1,5 +1,5 @@
-//! Lets a client repeat a request safely. The response to a command with an *idempotency key*, its *receipt*, is saved,
-//! and a later command with the same key gets that receipt without being applied.
+//! Lets a client repeat a request safely. The receipt of a command with an idempotency key is saved, and a later
+//! command with the same key gets that receipt without being applied.
 
 use slotkeeper_core::domain::Rejection;
 

@@ -1,12 +1,12 @@
-//! Implements `Change::Import`, which replaces all nodes, shards and slot owners of a cluster in one step. Users call
-//! this *adopting* a cluster: the topology comes from running servers or from a file, and no data moves.
+//! Implements `Change::Import`, which replaces all nodes, shards and slot owners of a cluster in one step. The topology
+//! comes from running servers or from a file, and no data moves.
 //!
 //! The import validates the whole topology, because it bypasses the checks of the single changes. An error can leave
 //! `cluster` half changed, so the caller must then discard it.
 //!
-//! Each node and shard has a *revision*, which the API uses as its `ETag`. An old `ETag` must never match different
-//! content. Every imported item therefore first gets a revision above `Cluster::revision_high`, the highest one used so
-//! far. `carry_over_revisions` then corrects those that existed before.
+//! An old `ETag` must never match different content. Every imported item therefore first gets a revision above
+//! `Cluster::revision_high`, the highest one used so far. `carry_over_revisions` then corrects those that existed
+//! before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;

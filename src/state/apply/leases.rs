@@ -1,11 +1,7 @@
-//! Records which *mover* works on which action of a plan.
+//! Records which mover works on which action of a plan.
 //!
-//! In a cluster with the `manual` driver, the controller cannot move data itself. Movers are programs of the user that
-//! do so, one *action* at a time, such as "move slots 0-63 from A to B". The *rollout* is the running plan with the
-//! state of each action. An action is *in flight* while a mover executes or reverts it.
-//!
-//! 1. A mover begins an action (`actions::begin`), and thereby *leases* it. The lease gets a *fencing number*, with
-//!    which the data nodes can refuse a mover that had an earlier lease.
+//! 1. A mover begins an action (`actions::begin`), and thereby leases it. The lease gets a fencing number, with which
+//!    the data nodes can refuse a mover that had an earlier lease.
 //! 2. The mover renews the lease with progress reports, and ends it with a report of success or failure.
 //! 3. If the reports stop, the leader submits `Op::Expire`. The lease is then released, and any mover can begin the
 //!    action again.
@@ -46,8 +42,8 @@ pub(super) fn report_lease(
     let lease = rollout.actions.get(&action).filter(|lease| lease.state.is_in_flight());
     let lease = lease.cloned().ok_or_else(|| reject(action, "not in flight".to_owned()))?;
     if let Some(fence) = fence {
-        // A fencing number includes the cluster's *generation*, which each restore from a backup raises. The restored
-        // state can list a lease that has ended since the backup, so no lease of an earlier generation counts.
+        // A fencing number includes the cluster's generation. A restored state can list a lease that has ended since
+        // the backup, so no lease of an earlier generation counts.
         let predates_restore = fence.generation != cluster.generation;
         if lease.fence != Some(fence) || predates_restore {
             return Err(reject(action, format!("the lease {fence} has ended")));
@@ -57,8 +53,8 @@ pub(super) fn report_lease(
     let rollout = active_rollout_mut(cluster, id)?;
     rollout.migrated.keys = rollout.migrated.keys.saturating_add(copied.keys);
     rollout.migrated.bytes = rollout.migrated.bytes.saturating_add(copied.bytes);
-    // An earlier mover may have given the action up, and its error is then the rollout's *cause*, the message that
-    // operators see. It stays visible until a later attempt copies something or ends.
+    // An earlier mover may have given the action up, and its error is then the rollout's cause. It stays visible until
+    // a later attempt copies something or ends.
     if copied.keys > 0 || *report != LeaseReport::Working {
         rollout.cause.take_if(|cause| cause.code == CauseCode::ActionWaiting && cause.action == Some(action));
     }
@@ -101,15 +97,13 @@ impl Cluster {
         };
         let mut first_obstacle = None;
         for action in &body.actions {
-            // An action is *obsolete* if a more urgent plan, such as a failover, has run meanwhile and made it
-            // impossible.
+            // An urgent plan, such as a failover, may have made the action obsolete meanwhile.
             if rollout.state_of(action.id) != leasable_state || rollout.is_obsolete(action.id) {
                 continue;
             }
             // A blocker is a node with the wrong role, or an action that must come first.
             let blocker = find_blocker(self, body, rollout, action, direction);
-            // An action is *overtaken* if a failover has left it nothing to do, for example by promoting the replica
-            // that it was to promote. It finishes as soon as it is leased, whatever blocks it.
+            // An overtaken action finishes as soon as it is leased, whatever blocks it.
             match blocker {
                 Some(reason) if !is_overtaken(self, &action.kind, direction) => {
                     first_obstacle.get_or_insert_with(|| format!("{} cannot begin: {reason}", action.id));

@@ -1,11 +1,12 @@
-//! Handles `Op::Maintain`. A *maintenance* reserves some nodes, so that an operator or a script may stop them. Its
-//! *target* selects the nodes: one node, a host or a zone. See decision 0016.
+//! Handles `Op::Maintain`, looks up maintenances, keeps plans from relying on reserved nodes, and adapts each
+//! maintenance to the nodes and plans that a command has changed. A maintenance selects one node, a host or a zone. See
+//! decision 0016.
 //!
 //! Suppose that a script wants to restart primary A, whose replica is B. It repeats each of its two requests, to begin
 //! and to end, until that succeeds. Each repetition submits the next possible step, and the state advances:
 //!
-//! 1. `Requested`: A is reserved, and is noted in `former_primaries`. A *switchover* plan promotes B.
-//! 2. `Granted`: the script may stop A. If A comes back with a new node ID, another plan lets it *rejoin* as a replica.
+//! 1. `Requested`: A is reserved, and is noted in `former_primaries`. A switchover plan promotes B.
+//! 2. `Granted`: the script may stop A. If A comes back with a new node ID, another plan lets it rejoin as a replica.
 //! 3. `Restoring`: the script has asked to end the maintenance, and a plan makes A the primary again. For memcached,
 //!    the leader copies the cached values back to A. The maintenance ends after that.
 //!
@@ -249,9 +250,6 @@ pub(super) fn adopt_plan(cluster: &mut Cluster, record: &PlanRecord) -> Result<(
     Ok(())
 }
 
-// JOINED queries:
-// Looks up maintenances. A *maintenance* reserves some nodes, so that an operator or a script may stop them.
-
 impl Cluster {
     /// Returns the maintenance that has this key.
     #[must_use]
@@ -321,9 +319,6 @@ impl Cluster {
     }
 }
 
-// JOINED conflicts:
-// Keeps a plan from relying on a node that a *maintenance* has reserved, because an operator may stop such a node.
-
 impl Cluster {
     /// Returns why a plan must not run during the present maintenances, or `None` if it may. A plan must not need a
     /// reserved node. Nor may it take another node out of that node's shard, which has one copy of the data fewer
@@ -385,9 +380,6 @@ impl Cluster {
         None
     }
 }
-
-// JOINED prune:
-// Adapts each *maintenance*, which reserves nodes for a restart, to the nodes and plans that a command has changed.
 
 impl Cluster {
     /// Drops removed nodes from each maintenance. Ends a maintenance that has no node left, that has restored its

@@ -1,11 +1,11 @@
-//! Handles the commands about the Raft group itself, whose controllers are its *members*.
+//! Handles the commands about the Raft group itself.
 //!
 //! Raft's own log entries change the set of voters. The state machine keeps what Raft does not:
 //!
 //! - It allocates member IDs, and never reuses one.
-//! - It *invites* a new member with a join token, which is revoked when the member becomes a voter or is removed.
-//! - It records the term of the newest leader, so that it can reject late commands from the *executor* (the task that
-//!   runs plans) of a former leader.
+//! - It invites a new member with a join token, which is revoked when the member becomes a voter or is removed.
+//! - It records the term of the newest leader, so that it can reject late commands from the executor of a former
+//!   leader.
 
 use std::collections::BTreeSet;
 

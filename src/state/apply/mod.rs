@@ -3,15 +3,13 @@
 //! A command passes through these steps:
 //!
 //! 1. Its version, its authorization and its `If-Match` precondition are checked. A retry with a known idempotency key
-//!    gets the saved response, the *receipt*, and ends here.
+//!    gets the saved receipt, and ends here.
 //! 2. `dispatch` calls the handler of the operation. The handlers are in the submodules, grouped by topic.
 //! 3. If the handler has changed a cluster, `update_cluster` derives all that follows from the change, such as the next
-//!    *epoch* (the version of the topology that clients see), and checks the invariants.
+//!    epoch, and checks the invariants.
 //! 4. An audit record is appended.
 //!
-//! Most operations concern a *plan*, which is a reviewed list of *actions* such as slot moves, or its execution, the
-//! *rollout*. Each operation is documented on its variant of `Op`. A *revision* is the change counter of one resource,
-//! such as a node or a plan, and serves as its HTTP `ETag`.
+//! Each operation is documented on its variant of `Op`.
 //!
 //! Handlers work on a copy of the cluster, so a rejected command changes nothing except [`State::now`].
 
@@ -243,8 +241,8 @@ impl State {
             return Ok(outcome);
         }
 
-        // A *maintenance* reserves nodes so that an operator can stop them, and a rollout may have to wait for it.
-        // Finished ones are therefore removed first, before `advance_queue` decides which rollout runs.
+        // A rollout may have to wait for a maintenance. Finished ones are therefore removed first, before
+        // `advance_queue` decides which rollout runs.
         outcome.audit.extend(after.prune_maintenance());
         // No handler starts, interrupts or continues a rollout. The queue does that here.
         let queued = queue::advance_queue(&mut after, context, outcome.checked_plan.as_ref())?;
@@ -256,9 +254,9 @@ impl State {
         }
 
         // The remaining steps compare the final cluster with `before`, so no handler has to remember them.
-        // `prune_health` drops outdated health check results. `update_ownership` raises the *ownership number* of each
-        // slot that has a new owner. Cache clients put that number into their keys, so that they never read stale
-        // values. The order matters: the numbers depend on the health records, and the epoch depends on the numbers.
+        // `prune_health` drops outdated health check results. `update_ownership` raises the ownership number of each
+        // slot that has a new owner. The order matters: the numbers depend on the health records, and the epoch depends
+        // on the numbers.
         after.prune_health(before);
         after.update_ownership(before);
         after.bump_plan_revisions(before);

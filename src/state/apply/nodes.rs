@@ -1,15 +1,11 @@
-//! Adds and changes single nodes in the cluster's record. No server is contacted. `edit::apply_changes` calls one
-//! function for each `Change`, and the function writes its audit events to the `ChangeLog`.
+//! Adds, changes and removes nodes in the cluster's record, and changes whole shards. No server is contacted.
+//! `change::apply_changes` calls one function for each `Change`, and the function writes its audit events to the
+//! `ChangeLog`.
 //!
-//! A node is *active*, *draining* (it is being taken out of service) or *lost* (it is dead, so no data is moved from
-//! it). A shard is draining if and only if none of its nodes is active, so every change of a node's state also updates
-//! its shard.
+//! A node is active, draining or lost. A shard is draining if and only if none of its nodes is active, so every change
+//! of a node's state also updates its shard.
 //!
-//! Each node and shard has a *revision*, which the API shows as its `ETag`. If a change has an `if_match`, that must be
-//! the current revision.
-//!
-//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
-//! to hide values which may be outdated.
+//! If a change has an `if_match`, that must be the current revision of its node or shard.
 
 use slotkeeper_core::domain::{
     Address, Host, Node, NodeId, NodeState, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet, SlotTable,
@@ -228,9 +224,6 @@ fn set_subject(log: &mut ChangeLog, node: Option<&NodeId>, shard: Option<&ShardI
     log.revision = Some(revision);
 }
 
-// JOINED shards:
-// Changes a whole shard in the cluster's record: its settings, or the state of all its nodes. No server is contacted.
-
 /// Changes the weight, the slot limits or the pinned slots of a shard.
 pub(super) fn set_shard(cluster: &mut Cluster, change: &Change, log: &mut ChangeLog) -> Result<(), Rejection> {
     let Change::SetShard { shard: id, if_match, weight, min_slots, max_slots, pinned } = change else {
@@ -313,10 +306,9 @@ fn check_pins(shard: &Shard, table: &SlotTable) -> Result<(), Rejection> {
     }
 }
 
-// JOINED removal:
-// Removes a node from the cluster's record, unless slots or other nodes still depend on it. No server is contacted.
-
 /// Removes a node. If it is the only node of an empty shard, also removes the shard.
+///
+/// Fails if slots or other nodes still depend on the node.
 pub(super) fn remove(
     cluster: &mut Cluster,
     id: &NodeId,
@@ -387,8 +379,7 @@ fn return_address(cluster: &mut Cluster, address: Address) {
     }
 }
 
-/// Removes a node whose server has left the Redis cluster. `record_undo` also drops the node from the *undo log*, the
-/// list of edits that a rollback would reverse.
+/// Removes a node whose server has left the Redis cluster. `record_undo` also drops the node from the undo log.
 pub(super) fn remove_departed(cluster: &mut Cluster, node: &NodeId) -> Result<(), Rejection> {
     let before = cluster.clone();
     remove(cluster, node, None, &mut ChangeLog::default())?;

@@ -5,8 +5,8 @@
 //! observation can be outdated by the time it is applied. Each handler therefore checks that the state is still the one
 //! that the leader saw, and rejects the whole command if it is not.
 //!
-//! A node is *lost* if it was declared dead, and *drained* if it is lost or is being taken out of service. Clients
-//! connect to a node's *announced* address, if that differs from the one that the controller uses.
+//! A node counts as drained if it is draining or lost. Clients connect to a node's *announced* address, if that differs
+//! from the one that the controller uses.
 
 use std::collections::BTreeSet;
 
@@ -171,7 +171,7 @@ fn clear_lost(cluster: &mut Cluster, id: &NodeId) {
     let drains = shard.state == ShardState::Draining && shard.nodes().any(is_draining);
     set_node_state(cluster, id, if drains { NodeState::Draining } else { NodeState::Active });
     let current = cluster.nodes[id].value.state;
-    // The *undo log* has the state that a rollback of the running plan would give the node. Drop that entry if it is
+    // The undo log has the state that a rollback of the running plan would give the node. Drop that entry if it is
     // `Lost`, because the node is alive. Also drop it if it equals the present state, because the log has only changes.
     if cluster.undo.states.get(id).is_some_and(|from| [current, NodeState::Lost].contains(from)) {
         cluster.undo.states.remove(id);

@@ -1,8 +1,13 @@
-//! Records the health of nodes that have no failover of their own, such as caches. The leader probes them, and submits
-//! `Op::ReportHealth` when one has become healthy or unhealthy.
+//! Records the health of nodes that have no failover of their own, such as caches, and fails over from the dead ones.
+//! The leader probes them, and submits `Op::ReportHealth` when one has become healthy or unhealthy.
 //!
-//! A node's *health* is only the result of its probes. To *eject* an unhealthy node, which marks it as lost, is a
-//! separate decision of the module `failover`.
+//! A node's health is only the result of its probes. Its ejection is a separate decision, for which the leader submits
+//! two commands:
+//!
+//! {3654}
+//! {3655}
+//!
+//! {3656}
 
 use std::sync::Arc;
 
@@ -198,17 +203,6 @@ impl Cluster {
         returns_to_service && is_replica && self.manages_replication()
     }
 }
-
-// JOINED failover:
-// Fails over from dead nodes that have no failover of their own, such as caches. The leader submits two commands:
-//
-// - `Op::Eject` proposes a plan that marks unhealthy nodes as lost, and has other nodes serve their slots. It also
-//   sets `ejected` in their health records, which means that they should return to service once they recover.
-// - `Op::Readmit` proposes the plan for that return.
-//
-// The policy's `healing` mode says how far this goes. With `report`, both commands are rejected. With `propose`, each
-// plan waits for a person. With `automatic`, the plan is approved with its proposal, and the queue starts it in the
-// same log entry, so a leader change cannot leave a failover half done.
 
 /// Proposes the plan that marks `nodes` as lost.
 ///

@@ -1,4 +1,4 @@
-//! Records a cluster's *problems*, which are the findings that have lasted for 30 s, such as an unreachable node.
+//! Records a cluster's problems.
 //!
 //! The leader can propose a plan to end a problem. If a person rejects or stops that plan, the problem is marked as
 //! *declined*, and the leader does not propose the plan again.

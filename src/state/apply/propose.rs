@@ -1,11 +1,11 @@
-//! Handles `Op::Propose`, which stores a new plan for review. The plan changes nothing until it starts.
+//! Handles `Op::Propose`, which checks a new plan and stores it for review. The plan changes nothing until it starts.
 //!
-//! The command has three parts. The *request* is what the user asked for. The *plan* lists the actions. The
-//! *derivation* has the changes to nodes and shards that the start will apply, and names the previous plan, if any:
+//! The command has a request, its plan and a derivation. The derivation has the changes to nodes and shards that the
+//! start will apply, and names the previous plan, if any:
 //!
 //! - `Refreshed`: the same request is planned again, for example because the cluster has changed.
 //! - `Amended`: its author replaces it with another request.
-//! - `Finished`: it has succeeded, but the request needs a second plan, the *follow-up*.
+//! - `Finished`: it has succeeded, but the request needs a follow-up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -201,8 +201,7 @@ fn close_previous(cluster: &mut Cluster, new: &PlanRecord) -> Result<Option<Plan
     let old = cluster.record(id)?;
     match previous {
         Previous::Refreshed(_) if old.state == PlanState::Aborted => return Ok(None),
-        // After a rollout, the leader checks the servers and records a *verdict* on whether the request is fulfilled.
-        // Here the verdict is that the new plan continues the work.
+        // The verdict on the old plan is that the new plan continues the work.
         Previous::Finished(_) if old.awaits_verdict() => {
             let old = cluster.record_mut(id)?;
             old.state = old.state.after(PlanVerb::Continue).expect("the plan is verifying");
@@ -263,18 +262,11 @@ impl Cluster {
     }
 }
 
-// JOINED inherit:
-// Decides what a new plan takes over from the previous plan of the same request. `propose` calls [`inherit`] in two
-// cases:
-//
-// - A *refresh* replaces an open plan that has become stale, for example through a failover.
-// - A *follow-up* does what a plan that has succeeded left undone.
-//
-// In both cases the new plan keeps the *scheduled start*: the user's wish that the leader start it once it is
-// approved. A refresh also keeps the approvals, if they cover it.
-
 /// Makes `new` the successor of `old`, which is open or has just succeeded. Returns the event for the audit log if
 /// approvals were carried over, and otherwise `None`.
+///
+/// After a refresh and for a follow-up alike, the new plan keeps the user's wish that the leader start it once it is
+/// approved. A refresh also keeps the approvals, if they cover it.
 pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> Option<AuditEvent> {
     new.earlier.clone_from(&old.earlier);
     new.earlier.push(old.plan.id.clone());
@@ -317,10 +309,9 @@ fn inherit_scheduled_start(new: &mut PlanRecord, old: &PlanRecord) {
     }
 }
 
-// JOINED structure:
-// Checks that the actions of a proposed plan are well formed. The state machine does not trust the planner.
-
 /// Checks the plan's structure: consecutive action ids, action sizes, no repeated slots and one wave per action.
+///
+/// The state machine does not trust the planner.
 fn check_actions(plan: &Plan) -> Result<(), Rejection> {
     let actions = &plan.body.actions;
     let mut seen_slots = SlotSet::new();
@@ -386,7 +377,7 @@ fn check_slot_repairs(actions: &[Action]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks that each action is in exactly one wave. A wave is a group of actions that can run concurrently.
+/// Checks that each action is in exactly one wave.
 fn check_waves(plan: &Plan) -> Result<(), Rejection> {
     let mut listed: Vec<_> = plan.body.waves.iter().flatten().map(|id| id.0).collect();
     listed.sort_unstable();

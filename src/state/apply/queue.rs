@@ -1,6 +1,6 @@
 //! The queue of a cluster: the one place that starts, interrupts and continues rollouts.
 //!
-//! Users, maintenances and the leader only *queue* a plan, by setting its `start_by`. [`advance_queue`] runs after every
+//! Users, maintenances and the leader only queue a plan, by setting its `start_by`. [`advance_queue`] runs after every
 //! command that has changed a cluster, and decides what acts next:
 //!
 //! 1. If an urgent plan is queued, `must_yield` is true, and the active rollout begins no more actions. When its last

@@ -2,15 +2,18 @@
 //!
 //! Suppose that a plan moves slots from shard A to shards B and C, and that C dies and is given up. The moves to B are
 //! still valid, even after a failover of B, because moves name shards and not nodes. The remaining moves to C become
-//! *obsolete*: the rollout skips them, and a follow-up plan does what the user's request still needs. The finished
-//! moves to C become obsolete too, so that a rollback leaves them out. No action is ever added or changed, so the
-//! approval of the plan covers all that runs.
+//! obsolete: the rollout skips them, and a follow-up plan does what the user's request still needs. The finished moves
+//! to C become obsolete too, so that a rollback leaves them out. No action is ever added or changed, so the approval of
+//! the plan covers all that runs.
 //!
 //! Both entry points simulate the actions on a copy of the cluster:
 //!
 //! - [`adapt`] marks the obsolete actions. It runs when an interrupted rollout continues, and after a change without a
 //!   plan.
 //! - [`predict_end`] gives the cluster on which a plan that waits behind the rollout will start.
+//!
+//! The functions that they call, such as [`can_run`] and [`can_revert`], tell whether a single action is still
+//! possible. They treat each node that is not lost as live.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -102,8 +105,7 @@ pub(super) fn predict_end(copy: &mut Cluster, id: &PlanId) {
     close_undo_log(copy, id);
 }
 
-/// Drops the entries of the *undo log* that urgent work has overwritten, so that a rollback does not undo that work.
-/// The log has the node states and shard settings from before the plan's start.
+/// Drops the entries of the undo log that urgent work has overwritten, so that a rollback does not undo that work.
 ///
 /// For example, the plan drains an active node, and an urgent plan then marks that node as lost. A rollback must not
 /// make it active again.
@@ -232,10 +234,6 @@ fn list_irreversible(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<ActionI
     }
     irreversible
 }
-
-// JOINED feasibility:
-// Tells whether an action of a running plan can still be executed or undone, after urgent work such as a failover has
-// changed the cluster. A node is *lost* if it was declared dead, and *live* otherwise.
 
 /// Returns whether the nodes, shards and slots that `action` names are still as it needs them.
 fn can_run(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {

@@ -1,17 +1,14 @@
-//! Applies the Raft commands for the review of a *plan*, the list of actions that a user's request needs: its approval,
-//! its rejection or withdrawal, and its start on approval. Each function returns the `Outcome` of its command, or a
-//! `Rejection`. `context.by` is the *submitter* of the command, and a *principal* is a user, a token or the system.
+//! Applies the Raft commands for the review of a plan: its approval, its rejection or withdrawal, and its start on
+//! approval. Each function returns the `Outcome` of its command, or a `Rejection`. `context.by` is the submitter of the
+//! command.
 //!
-//! This module also records the *verdict*. After a plan has been executed (its *rollout*), the leader checks the
-//! servers and decides whether the request is fulfilled. Each reason why it is not is a *shortfall*.
+//! This module also records the verdict, with a `Shortfall` for each reason why the request is not fulfilled.
 //!
-//! An approval names the *digest* (the hash) of the plan, so that what runs is what the reviewer saw. It also lists
-//! *acks*, the acknowledgements of the risks that the plan's checks have named. The plan is approved once it has the
-//! required number of approvals.
+//! An approval names the plan's digest, and acknowledges the risks that the plan's checks have named. The plan is
+//! approved once it has the required number of approvals.
 //!
-//! A plan is *open* while it is proposed or approved. A user can ask for it to start as soon as it is approved, which
-//! `start_by` records. Once approved, such a plan is *queued* until the leader starts it in that user's name. A
-//! *follow-up* is a later plan that does what this one has left undone.
+//! A user can ask for an open plan to start as soon as it is approved, which `start_by` records. The leader then starts
+//! it in that user's name.
 
 use std::collections::BTreeSet;
 
@@ -52,7 +49,7 @@ pub(super) fn approve(
     }
     let plan = &record.plan;
     check_approver(record, &context.by.principal)?;
-    // A plan could never start if it has expired, has a failed check, or is *stale*: the cluster has changed since.
+    // A plan could never start if it has expired, has a failed check, or is stale.
     check_startable(cluster, record, context.now, "approve")?;
     // A second approver need not repeat the acks of the first.
     let mut all_acks = record.acks.clone();

@@ -1,8 +1,8 @@
 //! Checks, just before an action begins, whether it fits the roles that the nodes have: primary, replica, or not yet
 //! joined. A failover can change the roles at any time, and the action's result must be applicable when it finishes.
 //!
-//! With the `manual` driver, external programs called *movers* execute the actions in an order of their own choice, so
-//! that driver has a few more rules. `Direction::Reverse` means that a rollback undoes the action.
+//! With the `manual` driver, movers execute the actions in an order of their own choice, so that driver has a few more
+//! rules. `Direction::Reverse` means that a rollback undoes the action.
 
 use slotkeeper_core::domain::{Action, ActionKind, ActionState, NodeId, NodeState, PlanBody, Rollout, ShardId};
 

@@ -1,5 +1,4 @@
-//! Handles signing in and out. A *session* is a token that a sign-in has created. It belongs to an *account*, which is
-//! a person or an API token.
+//! Handles signing in and out.
 //!
 //! The controller verifies the credential before it submits `Op::SignIn`. This file stores the session, and keeps the
 //! number of sessions and sign-ins within the limits in `state::sessions`.

@@ -1,5 +1,5 @@
-//! Changes the two settings of a cluster: its driver, and its *policy*, which has the review rules, the limits of
-//! rollouts and the health checks. Not every policy suits every driver, so the two are always validated together.
+//! Changes the two settings of a cluster: its driver and its policy. Not every policy suits every driver, so the two
+//! are always validated together.
 
 use serde_json::json;
 use slotkeeper_core::domain::{BackoffLimits, DriverKind, HealingMode, Policy, Rejection, Window};
@@ -103,9 +103,8 @@ fn check_driver_change(cluster: &Cluster, new_driver: DriverKind) -> Result<(), 
     let name = &cluster.name;
     let old = cluster.driver.capabilities();
     let new = new_driver.capabilities();
-    // After a change to `none`, slots would move without their data. After a change from it, the *ownership numbers*
-    // would fall. Those counters rise with each new owner of a slot, so a database that refuses lower numbers would
-    // refuse the rightful owner.
+    // After a change to `none`, slots would move without their data. After a change from it, the ownership numbers
+    // would fall, so a database that refuses lower numbers would refuse the rightful owner.
     let changes_to_or_from_none = new.fences_owners != old.fences_owners;
     if changes_to_or_from_none && !cluster.nodes.is_empty() {
         return Err(Rejection::conflict(format!(

@@ -1,12 +1,14 @@
-//! Decides whether a plan that has not started is *stale*: the cluster has changed so that the plan may no longer do
-//! what its reviewers saw. A stale plan cannot be approved or started, and must be planned again.
+//! Decides whether a plan that has not started is stale, and finds those of its actions that cannot run on the present
+//! cluster. A stale plan cannot be approved or started, and must be planned again.
 //!
 //! For example, a plan moves slots from shard A to a new server. While it waits for approval, A fails over, or another
 //! plan moves some of those slots. Either event makes it stale.
 //!
-//! A plan comes with *changes*, such as "add this node" or "drain that one", which take effect only when it starts.
+//! A plan's changes, such as "add this node" or "drain that one", take effect only when it starts.
 //! [`Cluster::stale_reasons`] applies them to a copy of the cluster, and compares that copy with what the plan has
 //! recorded, until it finds a difference.
+//!
+//! Each `*_conflict` method returns why something is impossible, or `None` if it is possible.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -113,8 +115,8 @@ impl Cluster {
         None
     }
 
-    /// Describes a node or shard on which the changes of a plan no longer have the effect that its reviewers saw. Those
-    /// effects are its *edits*. "Set the weight to 2" has the edit "from 1 to 2", and none if the weight is 2 by now.
+    /// Describes a node or shard on which the changes of a plan no longer have the effect that its reviewers saw. "Set
+    /// the weight to 2" has the edit "from 1 to 2", and none if the weight is 2 by now.
     fn find_edit_change(&self, at_start: &Self, record: &PlanRecord) -> Option<String> {
         let edits = self.list_edits_since(at_start);
         // This usual case avoids the quadratic searches below.
@@ -129,7 +131,7 @@ impl Cluster {
     }
 
     /// Returns the reasons why `plan` does not fit the shards and slots of this cluster, which must already have the
-    /// plan's changes. The *generation* rises with each restore from a backup.
+    /// plan's changes.
     pub(super) fn list_differences(&self, plan: &Plan) -> Vec<String> {
         if plan.base.cluster_id != self.id || plan.base.version.generation != self.generation {
             return vec![format!(
@@ -248,10 +250,6 @@ pub(super) fn invalid_plan_state(plan: &PlanId, state: PlanState, verb: &str) ->
     Rejection::PlanState { plan: plan.to_string(), state, verb: verb.to_owned() }
 }
 
-// JOINED conflicts:
-// Finds the actions of a plan that has not started which cannot run on the present cluster. Each `*_conflict` method
-// returns why something is impossible, or `None` if it is possible.
-
 impl Cluster {
     /// Describes each action of `plan` that cannot run on the current cluster.
     fn action_conflicts(&self, plan: &Plan) -> Vec<String> {
@@ -347,7 +345,7 @@ impl Cluster {
         ))
     }
 
-    /// Checks that no slot in `ranges` is *pinned*, which means that an operator has tied it to shard `from`.
+    /// Checks that no slot in `ranges` is pinned to shard `from`.
     fn pin_conflict(&self, ranges: &[SlotRange], from: &ShardId) -> Option<String> {
         let pinned = &self.shards.get(from)?.value.pinned;
         let slot = ranges.iter().flat_map(|range| range.slots()).find(|slot| pinned.contains(*slot))?;
@@ -375,10 +373,7 @@ impl Cluster {
     }
 }
 
-// JOINED role_simulator:
-// Replays the promotions and replica moves of a plan that has not started, to find the first that is impossible.
-
-/// Simulates a plan's promotions and replica moves without modifying the cluster.
+/// Simulates a plan's promotions and replica moves without modifying the cluster, to find the first that is impossible.
 pub(super) struct RoleSimulator<'a> {
     cluster: &'a Cluster,
     /// The shard of each node after the simulated actions.

@@ -3,12 +3,10 @@
 //!
 //! The user exports the topology of the old cluster, the *predecessor*, and imports it into an empty cluster here.
 //! Clients accept a topology only if it has the same cluster ID and a higher version. The new cluster therefore takes
-//! over the ID, and gets a higher *generation*, which is the first part of the version and normally a Unix time in
-//! seconds.
+//! over the ID, and gets a higher generation, which is normally a Unix time in seconds.
 //!
-//! The generation is also where *ownership numbers* start. A slot of a cache gets a new number when its owner changes,
-//! and clients put that number into its keys. If a slot moves from A to B and back, they thus do not find the outdated
-//! values that A still has. A number that is used twice would expose those values.
+//! The generation is also where ownership numbers start. A number that is used twice would expose the outdated values
+//! that a slot's former owner still has.
 
 use slotkeeper_core::domain::{ClusterName, Generation, Rejection};
 

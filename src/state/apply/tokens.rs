@@ -1,13 +1,11 @@
 //! Handles the commands that create and revoke API tokens. Only the hash of a secret is stored.
 //!
-//! A token belongs to a *principal*, the user or program in whose name it acts. It has *grants*, each of which is a
-//! role for some or all clusters.
+//! A token acts in the name of a principal, and has a role for some or all clusters.
 //!
-//! A person or an API token that signs in is an *account*, and gets a *session*: a token that expires, and whose
-//! `session_of` names the account. Revoking a token also ends its sessions.
+//! A session is a token whose `session_of` names its account. Revoking a token also ends its sessions.
 //!
-//! A user can *schedule the start* of a plan: the leader then starts it in the user's name once it is approved.
-//! Revoking the user's token cancels that, or the token would still change the cluster afterwards.
+//! A user can schedule the start of a plan: the leader then starts it in the user's name once it is approved. Revoking
+//! the user's token cancels that, or the token would still change the cluster afterwards.
 
 use slotkeeper_core::domain::{Actor, ClusterScope, Grants, Instant, Permission, Principal, Rejection, Role, TokenId};
 

@@ -1,10 +1,5 @@
 //! Typed audit events. A command handler returns one for each effect, and the events of a command form one record of
-//! the audit log. `render.rs` turns them into text when the log is read.
-//!
-//! A *plan* is a proposed change to a cluster, and consists of *actions*, such as moving a batch of slots. Once people
-//! have approved it, a *rollout* executes it. A cluster's *driver* says what its nodes are: Redis Cluster servers,
-//! caches such as memcached, or the user's own service. Each change of a cluster's slot table or nodes raises its
-//! *epoch*, and each restore from a backup raises its *generation*.
+//! the audit log. `render` turns them into text when the log is read.
 //!
 //! Each audit record's hash covers its serialized events, so do not rename variants or fields. A field added after a
 //! release must be skipped during serialization when it has its default value, so that old hashes stay valid. Strings
@@ -90,13 +85,13 @@ pub enum AuditEvent {
     PlanPreempted { plan: PlanId },
     // The leader has approved a plan without a person, as the setting `healing` allows.
     LeaderApproved,
-    // A *problem* is a fault of the cluster that has lasted for 30 s. `finding` says which fault it is.
+    // `finding` says which problem it is.
     ProblemBegan { finding: String },
     ProblemChanged,
     KeysCounted,
     KeysLost { shard: ShardId },
     ProblemEnded { finding: String },
-    // A *roll* restarts all nodes in turn. The approval of its first plan, `reviewed`, also covers this plan.
+    // The approval of a roll's first plan, `reviewed`, also covers this plan.
     RollContinued { reviewed: PlanId },
     // The plan `reviewed` was computed again. The new plan does the same, so it keeps the approvals.
     ApprovalsCarriedOver { reviewed: PlanId },
@@ -155,7 +150,7 @@ pub enum AuditEvent {
     TokenRevoked { principal: Principal, grants: Grants },
     SignedIn { principal: Principal, grants: Grants, source: Source },
 
-    // A *member* is one controller process in the Raft group.
+    // A member was added to the Raft group.
     MemberAdded { member: MemberId, address: String },
     MemberPromoted { member: MemberId },
     MemberRemovalRequested { member: MemberId, forced: bool },

@@ -100,7 +100,7 @@ impl Display for AuditEvent {
             Self::PlanExpired { cluster, plan } => write!(f, "plan {cluster}/{plan} expired"),
             Self::PlanObsolete { plan } => write!(f, "plan {plan} withdrawn: it is no longer needed"),
             Self::PlanPreempted { plan } => write!(f, "a lost node takes priority over plan {plan}"),
-            // A *roll* restarts all nodes in turn. The approval of its first plan, `reviewed`, covers the later ones.
+            // The approval of a roll's first plan, `reviewed`, covers the later ones.
             Self::RollContinued { reviewed } => write!(f, "approved with the roll of plan {reviewed}"),
             Self::LeaderApproved => f.write_str("approved by the leader"),
             Self::ProblemBegan { finding } => write!(f, "problem began: {finding}"),
@@ -136,7 +136,7 @@ impl Display for AuditEvent {
             Self::RolloutWaiting { cause: None } => f.write_str("rollout no longer waiting"),
             Self::RolloutWarning { warning } => write!(f, "warning: {warning}"),
             Self::CheckpointAdded { shard, node } => write!(f, "recorded a checkpoint of shard {shard} on {node}"),
-            // This claim is the record that the target of a Redis move is about to take these slots.
+            // The event records that the target of a Redis move is about to claim these slots.
             Self::SlotsClaimed { action, slots } if slots.is_empty() => write!(f, "action {action} withdrew its claim"),
             Self::SlotsClaimed { action, slots } => write!(f, "action {action} hands over slots {slots}"),
             Self::MemoryMeasured { shard, .. } => write!(f, "measured the memory of shard {shard}"),
@@ -148,8 +148,6 @@ impl Display for AuditEvent {
             }
             Self::RolloutAborted => f.write_str("rollout aborted"),
             Self::RolloutRolledBack => f.write_str("rollout rolled back"),
-            // These claims are leases: a *mover*, which is a user's program that moves data, holds one on each of its
-            // actions.
             Self::LeasesRenewed { actions } => write!(f, "renewed the lease on {}", plural(actions.len(), "action")),
             Self::LeaseExpired { action, mover: Some(mover) } => write!(f, "the lease of {mover} on {action} expired"),
             Self::LeaseExpired { action, mover: None } => write!(f, "the lease on {action} expired"),

@@ -1,4 +1,4 @@
-//! Checks the invariants of the parent module after a Raft command, but only where the command has changed the cluster.
+//! Checks the invariants after a Raft command, but only where the command has changed the cluster.
 //!
 //! The full check visits every node, plan and slot, which is too slow for each command of a large cluster. The
 //! functions here assume that the invariants held before the command. After an unusual change, a function falls back to

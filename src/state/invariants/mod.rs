@@ -5,12 +5,10 @@
 //!
 //! - Every node is in exactly one shard, and has an address of its own.
 //! - Every slot is unassigned or owned by an existing shard.
-//! - Only the *active* plan has actions in flight, and `Cluster::moving` lists exactly the slots that they move.
+//! - Only the active plan has actions in flight, and `Cluster::moving` lists exactly the slots that they move.
 //! - The slots of each action of that plan belong to its source or its target, as the action's state says.
 //!
-//! A *plan* is a list of *actions*, such as slot moves, and its *rollout* records how far each has come. An *urgent*
-//! plan, such as the replacement of a dead node, can interrupt another. Both are then `Running`, but only the urgent
-//! one is active.
+//! If an urgent plan has interrupted another, both have a rollout, but only the urgent one is active.
 //!
 //! The full check runs on loaded snapshots and, in test builds, after every command. Release builds check only what a
 //! command changed; see `incremental`.
@@ -172,8 +170,8 @@ fn assert_undo_log(cluster: &Cluster) {
     assert!(cluster.active.is_some() || undo.is_empty(), "{} has an undo log without a rollout", cluster.name);
 }
 
-/// Checks the *unjoined* nodes, which are on record but which no plan has brought into the cluster yet. Clients do not
-/// see them, so the shard of an unjoined primary must have no slots and no joined replica.
+/// Checks the unjoined nodes. Clients do not see them, so the shard of an unjoined primary must have no slots and no
+/// joined replica.
 fn assert_unjoined(cluster: &Cluster) {
     let name = &cluster.name;
     for node in cluster.unjoined.keys() {
@@ -309,8 +307,7 @@ fn assert_actions(cluster: &Cluster, record: &PlanRecord) {
 }
 
 fn assert_action(cluster: &Cluster, rollout: &Rollout, action: &Action) {
-    // An action is *obsolete*, and is skipped, if an urgent plan has changed its slots or nodes. Its state then says
-    // nothing about their owner.
+    // An urgent plan has changed the slots or nodes of an obsolete action, so its state says nothing about their owner.
     if rollout.is_obsolete(action.id) {
         return;
     }

@@ -1,4 +1,4 @@
-//! `slotkeeper audit list`: prints the audit log, in which the controller group records who has changed what.
+//! `slotkeeper audit list`: prints the audit log, in which the group records who has changed what.
 //!
 //! Records have consecutive sequence numbers, and each includes the hash of the previous one. The API pages forward
 //! only, so the command reads the whole log and keeps the latest matching records. *System records* are those that the

@@ -1,7 +1,7 @@
 //! `slotkeeper check`: reports what is wrong with a cluster, and exits with 3 if anything is.
 //!
-//! The command normally asks a running group of controllers. With `--seed HOST:PORT`, it starts a temporary *local*
-//! controller in this process instead, which reads the topology from that server and its peers.
+//! The command normally asks a group. With `--seed HOST:PORT`, it starts a local controller instead, and also prints a
+//! table of the nodes. The summary at the end of `slotkeeper apply` lists the same problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -72,9 +72,6 @@ fn open_session(args: &CheckArgs, settings: &Settings, start: StartLocal) -> Res
     Ok(session)
 }
 
-// JOINED report:
-// Prints the result of `slotkeeper check`, as text or as JSON.
-
 /// Prints the report, with a table of `nodes` if they are given.
 fn print(health: &HealthSummary, nodes: Option<&[NodeView]>, settings: &Settings) -> Result<(), CliError> {
     if settings.output.is_human_readable() {
@@ -101,7 +98,7 @@ fn format_text(health: &HealthSummary, nodes: Option<&[NodeView]>, settings: &Se
 
 /// Formats the first line, such as `cluster a, epoch 41: 8 shards, 9 ranges, 16384 of 16384 slots assigned`.
 fn heading(topology: &Topology, drift: Option<&DriftView>, settings: &Settings) -> String {
-    // The epoch is the version of the published topology, and a local controller publishes none.
+    // A local controller publishes no topology, so its epoch means nothing.
     let epoch =
         if settings.has_local_controller() { String::new() } else { format!(", epoch {}", topology.version.epoch) };
     let mut text = format!(
@@ -163,9 +160,6 @@ fn format_json(health: &HealthSummary, nodes: Option<&[NodeView]>) -> Value {
     report
 }
 
-// JOINED health:
-// Collects the problems of a cluster, for `slotkeeper check` and for the summary at the end of `slotkeeper apply`.
-
 /// The problems and risks of a cluster.
 pub struct HealthSummary {
     topology: Topology,
@@ -180,7 +174,7 @@ pub struct HealthSummary {
     pub has_forgotten_replica: bool,
     /// The plan that is being executed. It is read only for a Redis cluster or one with movers.
     rollout: Option<RolloutView>,
-    /// Whether the user's own programs, the *movers*, execute the actions of a plan.
+    /// Whether movers execute the actions of a plan.
     has_movers: bool,
 }
 
@@ -312,7 +306,7 @@ fn describe_unassigned_slots(topology: &Topology) -> Option<String> {
     Some(format!("{} unassigned: {}", plural(unassigned.len() as u64, "slot"), listed.join(",")))
 }
 
-/// Lists the failed health checks (*probes*), or says that the cluster should have health checks.
+/// Lists the failed probes, or says that the cluster should have probes.
 fn list_probe_problems(topology: &Topology, cluster: &ClusterView) -> Vec<String> {
     if let Some(health) = &cluster.health {
         return health.problems.clone();
@@ -331,16 +325,14 @@ fn list_probe_problems(topology: &Topology, cluster: &ClusterView) -> Vec<String
     )]
 }
 
-// JOINED drift:
-// Formats a list of *drift*, the differences between the servers and the recorded topology. A large outage has
-// hundreds of similar items, so long runs of them are abbreviated:
-//
-// ```text
-// FAIL  unreachable: 7 of 8 nodes in zone zone-2, such as r0 is down
-//       -o wide lists all
-// ```
-
 /// Formats the drift `items`, and each distinct hint once.
+///
+/// A large outage has hundreds of similar items, so long runs of them are abbreviated:
+///
+/// ```text
+/// FAIL  unreachable: 7 of 8 nodes in zone zone-2, such as r0 is down
+///       -o wide lists all
+/// ```
 pub fn format_drift(topology: &Topology, items: &[FindingView], settings: &Settings) -> HintedText {
     let mut printed_hints = BTreeSet::new();
     let mut format_item = |message: &str, item: &FindingView| {
@@ -406,9 +398,6 @@ fn summarize_by_zone<'a>(
     }
     summaries
 }
-
-// JOINED nodes:
-// The table of nodes that `slotkeeper check --seed` prints: each node's role, slots, condition, load and version.
 
 /// Returns the nodes once the controller has polled them, each primary followed by its replicas.
 fn read_nodes(api: &Api) -> Result<Vec<NodeView>, CliError> {

@@ -1,8 +1,8 @@
-//! `slotkeeper init`: writes everything that a new *group* of controllers needs. It contacts no host.
+//! `slotkeeper init`: writes everything that a new group of controllers needs. It contacts no host.
 //!
 //! The output directory has:
 //!
-//! - `hosts/HOST/`, the files to copy to each *member* of the group: its configuration, certificates and secrets.
+//! - `hosts/HOST/`, the files to copy to each member: its configuration, certificates and secrets.
 //! - `tls/`, the CA and the certificates. The CA's key stays here.
 //! - `admin.token` and `client.toml`, with which the user reaches the group.
 

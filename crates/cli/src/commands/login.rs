@@ -3,8 +3,7 @@
 //! 1. The command asks a controller for the URL of the identity provider's page, and opens it in a browser.
 //! 2. The provider sends the browser to a loopback port of this process, as in RFC 8252. If the browser runs on another
 //!    machine, the user pastes that URL instead.
-//! 3. The command passes the URL's query to a controller, which redeems the code in it and returns a *session*, a token
-//!    that expires.
+//! 3. The command passes the URL's query to a controller, which redeems the code in it and returns a session.
 //! 4. The command stores the session's secret for each endpoint, where later commands find it.
 
 use std::collections::BTreeMap;
@@ -121,16 +120,13 @@ fn describe_fallback_token(settings: &Settings) -> Option<String> {
     }
 }
 
-// JOINED browser:
-// Sends the user's browser to the identity provider, and receives the provider's response.
-//
-// The response is the query of the URL to which the provider redirects the browser. It arrives at a loopback port, or
-// on stdin if the user pastes that URL. A thread waits for each, and both send to one channel.
-
 const RESPONSE: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncache-control: no-store\r\nconnection: close\r\n\r\n\
                         Close this page, and return to the terminal for the result.\n";
 
 /// Shows the provider's page, and returns the query with which the provider sends the browser back.
+///
+/// The provider's response is the query of the URL to which the provider redirects the browser. It arrives at a
+/// loopback port, or on stdin if the user pastes that URL. A thread waits for each, and both send to one channel.
 pub fn wait_for_browser(page: &str, port: u16) -> Result<String, CliError> {
     let page = Url::parse(page).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     let page =

@@ -1,4 +1,4 @@
-//! `slotkeeper member`: changes which controllers are the *members* of the Raft group. It does not concern Redis nodes.
+//! `slotkeeper member`: changes which controllers are in the Raft group. It does not concern Redis nodes.
 //!
 //! A new member passes through three roles. `member add` makes it *invited*, and returns a join token. When its process
 //! starts with that token, it becomes a *learner*, which receives the log. `member promote` or `add --voter` makes it a

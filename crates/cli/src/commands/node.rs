@@ -1,8 +1,8 @@
-//! `slotkeeper node`: lists and changes the data servers, or *nodes*, of a cluster.
+//! `slotkeeper node`: lists and changes the nodes of a cluster.
 //!
-//! Three columns describe a node. Its *state* is what the controller intends, such as active or draining (being emptied
-//! for removal). Its *condition* is what the controller observes on a Redis server. Its *health* is the result of the
-//! health checks, if the cluster has any. Adding and draining nodes needs a plan, so `plan create` and `apply` do that.
+//! Three columns describe a node. Its state is what the controller intends, such as active or draining. Its condition
+//! is what the controller observes on a Redis server. Its health is the result of the health checks, if the cluster has
+//! any. Adding and draining nodes needs a plan, so `plan create` and `apply` do that.
 
 use std::num::NonZeroU16;
 
@@ -150,8 +150,8 @@ fn prompt_label(node: &NodeView) -> String {
     if is_redis_id(node.id.as_str()) { node.address.to_string() } else { format!("{} ({})", node.id, node.address) }
 }
 
-/// Returns the `STATE` column. An *unjoined* node is on record, but waits for a plan to join it to the cluster. A node
-/// in *maintenance* may be stopped, and a *lost* one has been given up as dead.
+/// Returns the `STATE` column. A node that is shown as `unjoined` is on record, but waits for a plan to join it to the
+/// cluster.
 const fn state_name(node: &NodeView) -> &'static str {
     match node.state {
         _ if node.unjoined => "unjoined",

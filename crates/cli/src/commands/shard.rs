@@ -1,9 +1,8 @@
-//! `slotkeeper shard`: lists and changes the *shards* of a cluster, each a primary with its replicas.
+//! `slotkeeper shard`: lists and changes the shards of a cluster.
 //!
-//! A shard's *weight* sets its share of the slots. Its *bounds* are a minimum and a maximum number of slots, and the
-//! slots that are *pinned* to it. A change that needs slots to move does not take effect at once: the controller
-//! proposes a plan, which must be approved and started. The same goes for a *switchover*, the planned promotion of a
-//! replica.
+//! A shard's bounds are a minimum and a maximum number of slots, and the slots that are pinned to it. A change that
+//! needs slots to move does not take effect at once: the controller proposes a plan, which must be approved and
+//! started. The same goes for a switchover.
 
 use clap::{Args, Subcommand};
 use slotkeeper_core::domain::{Condition, Exposure, ShardState, SlotRange};
@@ -172,8 +171,8 @@ fn list(shards: &[ShardView], addresses: &Addresses, wide: bool) -> String {
     render(&columns, &shards.iter().map(row).collect::<Vec<_>>())
 }
 
-/// Returns the `NOTE` cell. It names the shard's health, unless that is good, and its *exposure*: the single failure,
-/// such as that of one host, that would stop all its nodes.
+/// Returns the `NOTE` cell. It names the shard's health, unless that is good, and any single failure, such as that of
+/// one host, that would stop all its nodes.
 fn note(shard: &ShardView) -> String {
     let condition = shard.status.map(|status| status.condition).filter(|condition| *condition != Condition::Healthy);
     let names = condition.map(Condition::as_str).into_iter().chain(shard.exposure.map(Exposure::as_str));

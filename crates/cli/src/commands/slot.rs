@@ -60,8 +60,8 @@ pub fn run(command: &SlotCommand, settings: &Settings) -> Result<(), CliError> {
     }
 }
 
-/// Prints the slot's owner and the controller's explanation. If the cluster has an open *plan* (a proposed or running
-/// change), the explanation says what that does with the slot. The epoch is the controller's topology version.
+/// Prints the slot's owner and the controller's explanation. If the cluster has an open plan or a running one, the
+/// explanation says what that does with the slot.
 fn show(slot: Slot, settings: &Settings) -> Result<(), CliError> {
     let output = settings.output;
     let api = Api::open(settings)?;

@@ -1,8 +1,5 @@
 //! `slotkeeper status`: shows the controller that answers, its place in the Raft group, and the group's clusters.
 //!
-//! A *controller* is one slotkeeper process, and a *member* of the group. The *clusters* are the sets of data servers,
-//! such as Redis clusters, that the group manages.
-//!
 //! It also works while the group has no leader, when an operator needs it most.
 
 use std::fmt::Write as _;
@@ -25,7 +22,6 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(&status);
     }
-    // The principal is the person or program to whom the user's token belongs.
     let principal = api.call(api.client.whoami())?;
     // Read the contacted member's own, possibly stale, state, so that the command works without a quorum.
     let clusters = api.call(api.client.clusters_local())?;
@@ -56,8 +52,8 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
     for warning in &status.warnings {
         let _ = writeln!(text, "warning: {}", escape(warning));
     }
-    // Below the table of clusters, `list` says why a plan's execution is stalled. Those messages name Redis servers by
-    // their 40-digit node IDs. `add_node_addresses` fetches the addresses, so that the output shows `HOST:PORT`.
+    // Below the table of clusters, `list` says why a rollout is stalled. Those messages name Redis servers by their
+    // 40-digit node IDs. `add_node_addresses` fetches the addresses, so that the output shows `HOST:PORT`.
     let settings_with_addresses = cluster::add_node_addresses(&api, &clusters, settings);
     text += &cluster::list(&clusters, &status, &settings_with_addresses);
     settings.output.text(&text)

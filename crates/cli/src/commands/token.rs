@@ -1,7 +1,4 @@
 //! `slotkeeper token`: creates, lists and revokes the bearer tokens with which programs call the controller's API.
-//!
-//! A token has one role, and can be limited to some clusters. A *session* is a token that a person has received by
-//! signing in.
 
 use std::time::Duration;
 

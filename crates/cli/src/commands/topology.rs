@@ -1,8 +1,7 @@
-//! `slotkeeper topology`: shows the *topology* that clients fetch: each slot's shard, and the addresses of the nodes.
+//! `slotkeeper topology`: shows the topology that clients fetch.
 //!
-//! Its version has an *epoch*, which rises with each change, and a *generation*, which rises with each restore from a
-//! backup. `topology watch` prints each new version. It can also keep a file up to date and run a command after each
-//! write, for programs that cannot use the SDK.
+//! `topology watch` prints each new version. It can also keep a file up to date and run a command after each write, for
+//! programs that cannot use the SDK.
 
 use std::collections::HashSet;
 use std::fmt::Write as _;

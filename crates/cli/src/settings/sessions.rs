@@ -1,4 +1,4 @@
-//! Stores the secrets of *sessions*, the tokens that a person gets from `slotkeeper login`.
+//! Stores the secrets of the sessions that `slotkeeper login` creates.
 //!
 //! Each controller URL has its own file in `~/.config/slotkeeper/sessions`, named by a hash of the URL. A secret is
 //! thereby sent only to the URLs at which the user has signed in.

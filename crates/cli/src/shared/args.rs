@@ -1,5 +1,5 @@
-//! Groups of flags that several commands share, and their conversion to API requests. The doc comments of the fields
-//! are help text.
+//! Groups of flags that several commands share, their conversion to API requests, and parsers for their values. The doc
+//! comments of the fields are help text.
 
 use std::time::Duration;
 
@@ -84,9 +84,6 @@ impl ReasonArgs {
 pub fn parse_reason(reason: Option<&str>) -> Result<Option<Text>, CliError> {
     reason.map(Text::new).transpose().map_err(|error| CliError::from(error).context("--reason"))
 }
-
-// JOINED limits:
-// The flags that limit how fast and when a rollout runs.
 
 /// Overrides for the driver's default rollout limits.
 #[derive(Args, Clone, Debug, Default)]
@@ -196,15 +193,8 @@ fn window_or_none(text: &str) -> Result<WindowArg, String> {
     text.parse().map(|window| WindowArg(Some(window))).map_err(|error: Invalid| error.reason)
 }
 
-// JOINED policy:
-// The flags that change the policy of a cluster.
-//
-// They become a *patch*, in which `None` keeps a setting. The flag value `none` becomes `Some(None)`, which removes a
-// limit.
-//
-// An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
-// to hide values which may be outdated.
-
+// The flags that change the policy of a cluster. They become a patch, in which `None` keeps a setting. The flag value
+// `none` becomes `Some(None)`, which removes a limit.
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Review policy")]
 pub struct PolicyArgs {
@@ -322,9 +312,6 @@ impl HealthArgs {
         (patch != HealthPolicyPatch::default()).then_some(patch)
     }
 }
-
-// JOINED values:
-// Parsers for the values of flags.
 
 /// Parses a flag value as an enum variant, spelled as in the JSON API.
 pub fn variant<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_json::Error> {

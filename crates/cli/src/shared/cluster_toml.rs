@@ -206,10 +206,6 @@ fn format_addresses(addresses: &BTreeSet<Address>) -> String {
     format!("[{}]", quoted.join(", "))
 }
 
-// JOINED pattern:
-// Expands the address patterns of a cluster file, such as `valkey-{0..7}.valkey:6379`, so that the user need not list
-// each server.
-
 /// Returns the addresses that `text` stands for, in order. Expands each `{FIRST..LAST}` as a shell does: both ends are
 /// included, and a leading zero sets the width.
 fn expand_pattern(text: &str) -> Result<Vec<Address>, String> {

@@ -3,10 +3,8 @@
 //! The controller sends its advice as a [`Remedy`], an enum value without command text. The CLI writes the commands,
 //! because their flags depend on how the user has run it:
 //!
-//! - Normally, the CLI calls a *group* of long-running controllers, and a command needs the flags that select the
-//!   cluster there.
-//! - With `--seed HOST:PORT`, the CLI connects to that Redis node and runs a temporary controller in its own process. A
-//!   command then has to repeat `--seed`.
+//! - Normally, the CLI calls a group, and a command needs the flags that select the cluster there.
+//! - With `--seed HOST:PORT`, the CLI runs a local controller. A command then has to repeat `--seed`.
 //!
 //! The commands must work when pasted into a shell, so [`HintedText`] keeps hints apart from the text that is wrapped
 //! and abbreviated.
@@ -21,9 +19,9 @@ use slotkeeper_render::remedy::Shell;
 use crate::settings::Settings;
 use crate::term::output::escape;
 
-/// Explains in one line why a rollout (the execution of a plan) has stopped. `reason` is the text that an operator
-/// gave, for example with a pause. `cause` is the obstacle that the controller has found, such as an unreachable node.
-/// Escapes control characters. Returns `None` if neither is set.
+/// Explains in one line why a rollout has stopped. `reason` is the text that an operator gave, for example with a
+/// pause. `cause` is the obstacle that the controller has found, such as an unreachable node. Escapes control
+/// characters. Returns `None` if neither is set.
 #[must_use]
 pub fn reason_and_cause(reason: Option<&str>, cause: Option<&CauseView>) -> Option<String> {
     let parts: Vec<String> = reason.map(str::to_owned).into_iter().chain(cause.map(ToString::to_string)).collect();
@@ -46,8 +44,8 @@ pub fn render(remedy: &Remedy, settings: &Settings) -> String {
     shell.render(remedy)
 }
 
-/// Terminal output that consists of ordinary text and hints (advice on how to fix a problem). Hints contain commands
-/// that operators paste into a shell, so rendering never wraps a hint or abbreviates the IDs in it.
+/// Terminal output that consists of ordinary text and hints. Hints contain commands that operators paste into a shell,
+/// so rendering never wraps a hint or abbreviates the IDs in it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HintedText(Vec<Part>);
 

@@ -1,7 +1,7 @@
 //! Parses the value of `--add`: the address of a new node, followed by options.
 //!
-//! The options give the node a name and a zone, make it the replica of a shard, or set the ID and the *weight* of its
-//! new shard. A weight is the shard's share of the slots, relative to the other shards.
+//! The options give the node a name and a zone, make it the replica of a shard, or set the ID and the weight of its new
+//! shard.
 
 use slotkeeper_core::domain::{Address, Invalid, Weight};
 use slotkeeper_core::wire::NodeSpec;

@@ -1,8 +1,8 @@
 //! Prints the controller's answer to a command such as `shard set` or `node remove`.
 //!
-//! If the change needs actions on the servers, the controller *proposes* a plan for review, and the command summarizes
-//! that plan with a link. Otherwise the change has already taken effect. A plan carries *checks*, and cannot be
-//! approved if one has failed. `plan create` and `apply` use the helpers in this file too.
+//! If the change needs actions on the servers, the controller proposes a plan for review, and the command summarizes
+//! that plan with a link. Otherwise the change has already taken effect. `plan create` and `apply` use the helpers in
+//! this file too.
 
 use std::fmt::Write as _;
 
@@ -21,7 +21,7 @@ pub fn print(response: &PlanResponse, effect: &str, settings: &Settings) -> Resu
     if settings.output.is_human_readable() {
         let head = match plan {
             Some(_) => format!("{effect} when its plan runs.\n"),
-            // The epoch is the version of the topology in which the change has taken effect.
+            // The change has taken effect in this epoch.
             None => format!("{effect}; epoch {}.\n", response.epoch),
         };
         let summary = if response.changes.is_empty() {

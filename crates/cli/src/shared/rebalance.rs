@@ -1,5 +1,4 @@
-//! The values of `--rebalance`, and their translation to the planner's *goal*: what to even out between the shards, and
-//! how far a shard may stay from its share (the *tolerance*).
+//! The values of `--rebalance`, and their translation to the planner's goal and its tolerance.
 
 use clap::ValueEnum;
 use slotkeeper_core::domain::{Goal, LoadMetric, Tolerance};

@@ -2,10 +2,10 @@
 //!
 //! These commands work in two ways, with the same API client:
 //!
-//! - With a controller *group*, which runs on other machines and holds the cluster's topology.
-//! - With a *local* controller, which the command starts in its own process if the user names a Redis server, the
-//!   *seed*. The servers can change between two commands, so this controller *imports* the topology from them in each
-//!   run. Its *state* directory keeps what they do not know: an unfinished plan, weights and zones.
+//! - With a group, which holds the cluster's topology.
+//! - With a local controller, if the user names a seed. The servers can change between two commands, so this controller
+//!   imports the topology from them in each run. Its state directory keeps what they do not know: an unfinished plan,
+//!   weights and zones.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -131,8 +131,8 @@ impl Session {
         }
     }
 
-    /// Fails early if the controller is local and another slotkeeper, the *holder*, is changing the cluster. Any plan
-    /// would then be outdated.
+    /// Fails early if the controller is local and another slotkeeper holds the cluster. Any plan would then be
+    /// outdated.
     pub fn require_no_holder(&self) -> Result<(), CliError> {
         if let Some(local) = &self.local {
             local.require_no_holder()?;
@@ -177,12 +177,6 @@ impl From<LocalError> for CliError {
         }
     }
 }
-
-// JOINED server_args:
-// The flags with which a command reaches Redis servers directly, without a controller group.
-//
-// The command then runs a *local* controller in its own process. That controller finds the cluster through one server,
-// the *seed*, and keeps what the servers do not know in a *state* directory.
 
 /// How to reach the Redis or Valkey servers without a controller group.
 #[derive(Args, Clone, Debug, Default)]
@@ -322,10 +316,6 @@ pub fn find_state_root(given: Option<&Path>) -> Option<PathBuf> {
     let base = || variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
     given.map(Path::to_owned).or_else(|| Some(base()?.join("slotkeeper")))
 }
-
-// JOINED import:
-// Makes a *local* controller, which runs in this process, *import* the topology from the Redis servers. They can have
-// changed since the last command. The import begins at one server, the *seed*.
 
 impl Session {
     /// Reads a local controller's topology from the servers again, and keeps its weights and zones. Does nothing

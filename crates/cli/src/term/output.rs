@@ -1,5 +1,7 @@
 //! What commands print with. Results go to stdout, in the format that `-o` selects. Notes, warnings and errors go to
 //! stderr, so that they never corrupt the JSON that a script reads.
+//!
+//! `resolve_prefix` lets the user abbreviate the ID of a node or a shard, as Git does with commit hashes.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
@@ -147,9 +149,6 @@ pub fn format_explanation(explanation: &[String], output: Output, addresses: Arc
     }
     text
 }
-
-// JOINED prefix:
-// Lets the user abbreviate the ID of a node or a shard, as Git does with commit hashes.
 
 /// Returns the name that equals `text`, or the only one that starts with it. Fails with the exit code `missing` if none
 /// matches.

@@ -125,8 +125,8 @@ impl TopologyCache {
     /// Fetches the topology now, for example after a `MOVED` reply.
     ///
     /// Concurrent calls share requests, and at most one request is sent every 200 ms. If the cached version increases
-    /// while a call waits for its turn, the call returns that version. Otherwise, it returns the result of a request
-    /// that started after the call did.
+    /// while a call waits to send its request, the call returns that version. Otherwise, it returns the result of a
+    /// request that started after the call did.
     ///
     /// # Errors
     /// Returns [`CacheError`] if the update fails. The cached topology is kept.

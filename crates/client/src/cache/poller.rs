@@ -1,6 +1,6 @@
 //! The background task that keeps a `TopologyCache` up to date. It follows one controller at a time, in two ways:
 //!
-//! - A *long poll* is answered as soon as there is a newer topology, or with "unchanged" after `wait`. Long polls catch
+//! - A long poll is answered as soon as there is a newer topology, or with "unchanged" after `wait`. Long polls catch
 //!   up and report errors.
 //! - A *stream* carries each new topology, and heartbeats in between. It follows a poll without a change, because a
 //!   heartbeat costs a controller much less than a request. Any problem on the stream leads back to a long poll.

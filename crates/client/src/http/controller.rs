@@ -1,7 +1,6 @@
 //! Requests that are not specific to one cluster: members, clusters, tokens and the audit log.
 //!
-//! Each method sends one request of the HTTP API. The controllers form a Raft *group*, and a *member* is one of them. A
-//! *token* is the credential with which a program calls the API.
+//! Each method sends one request of the HTTP API.
 
 use serde::de::DeserializeOwned;
 use slotkeeper_core::domain::{ClusterName, MemberId, TokenId};

@@ -1,7 +1,7 @@
 //! [`Client`], which calls the HTTP API of a group of slotkeeper controllers, and its configuration.
 //!
-//! An *endpoint* is the URL of one controller. Any of them can answer a request, so `send` retries on the others. The
-//! typed requests are in `controller`, `cluster`, `topology`, `plans` and `snapshot`.
+//! An *endpoint* is the URL of one controller. Any of them can answer a request, so `request` retries on the others.
+//! The typed requests are in `controller`, `cluster`, `topology`, `plans` and `snapshot`.
 
 mod cluster;
 mod controller;

@@ -1,8 +1,7 @@
 //! Requests for one plan: review, rollout control, and progress reports from external tools that move the data.
 //!
-//! A *plan* lists the *actions* that change a cluster, such as moving a batch of slots. Once it is approved, a
-//! *rollout* executes it. In a cluster with the driver `manual`, the user's own program (a *mover*) executes the
-//! actions. It *leases* one with `begin_action`, renews that lease while it works, and then reports the result.
+//! In a cluster with the driver `manual`, a mover leases an action with `begin_action`, renews that lease while it
+//! works, and then reports the result.
 //!
 //! Requests marked `with_nodes_timeout` make the controller query the Redis servers, and so get a longer timeout.
 

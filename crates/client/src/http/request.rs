@@ -1,5 +1,9 @@
-//! Builds a request of the HTTP API. Each write gets a random idempotency key, by which the controllers apply it only
-//! once, however often it is sent.
+//! Builds a request of the HTTP API, and sends it to a group of controllers with retries and failover.
+//!
+//! A *round* tries each controller's endpoint once, beginning with the one that last succeeded. A transient failure,
+//! such as a connection error or a 503, leads to the next endpoint. A permanent one, such as a 404, ends the request.
+//! Retrying a write is safe: it gets a random idempotency key, by which the controllers apply it only once, however
+//! often it is sent.
 
 use std::fmt::Write as _;
 use std::iter::Chain;
@@ -140,13 +144,6 @@ fn json(body: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(body).expect("a request body serializes to JSON: all of its map keys are strings")
 }
 
-// JOINED send:
-// Sends a request to a group of controllers, with retries and failover.
-//
-// A *round* tries each controller's endpoint once, beginning with the one that last succeeded. A transient failure,
-// such as a connection error or a 503, leads to the next endpoint. A permanent one, such as a 404, ends the request.
-// Retrying a write is safe, because all attempts carry the same idempotency key.
-
 impl Client {
     /// Sends a request and parses the JSON response.
     ///
@@ -247,9 +244,6 @@ impl Client {
         if self.inner.endpoints.len() > 1 { (left / 2).max(ATTEMPT_TIMEOUT_MIN).min(left) } else { left }
     }
 }
-
-// JOINED attempt:
-// Sends a request to one controller, once, and tells whether a failure is worth a retry.
 
 impl Client {
     /// Sends the request to the endpoint at `index`, without retrying. A success makes that endpoint the preferred one.
@@ -394,15 +388,11 @@ pub(super) fn classify_error_response(received: &RawResponse) -> Failure {
     Failure::Transient(error, wait.map_or(Duration::ZERO, Duration::from_secs))
 }
 
-// JOINED failures:
-// Selects the error to report after all attempts of a request have failed.
-//
-// The client tries each controller's endpoint, for several rounds, and each attempt can fail in its own way. A
-// `Problem`, which is a controller's error response, says the most. For example, a "no leader" from one member is more
-// useful than a later connection error from another. But the caller of a write must above all learn that the write may
-// have been applied.
-
-/// The failures of one request.
+/// The failures of one request, from which it selects the error to report.
+///
+/// Each attempt can fail in its own way, and a `Problem` says the most. For example, a "no leader" from one member is
+/// more useful than a later connection error from another. But the caller of a write must above all learn that the
+/// write may have been applied.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     /// The latest error response, in any round.

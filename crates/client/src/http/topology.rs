@@ -1,7 +1,7 @@
-//! Fetches a cluster's topology: at once, with a long poll, or as a stream.
+//! Fetches a cluster's topology: at once, with a long poll, or as a stream. All three share the parsing of the answer,
+//! which is the whole topology, a delta, or that nothing has changed.
 //!
-//! A controller is *stale* if it has been out of contact with its leader, so that it may lack changes. A *delta* has
-//! only the changes since the version that the client has cached.
+//! A *stale controller* has been out of contact with its leader, so that it may lack changes.
 
 use std::time::Duration;
 
@@ -155,11 +155,6 @@ fn since(request: ApiRequest, version: Version) -> ApiRequest {
 fn with_max_stale(request: ApiRequest) -> ApiRequest {
     request.query("max_stale", STALE_MAX)
 }
-
-// JOINED topology_response:
-// Parses what a controller answers when it is asked for the topology: the whole topology, only the changes since an
-// earlier version (a *delta*), or that nothing has changed. Plain requests, long polls and the event stream share
-// this.
 
 /// The result of a long poll.
 #[derive(Clone, Debug, PartialEq, Eq)]

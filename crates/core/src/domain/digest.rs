@@ -1,7 +1,7 @@
 //! The two SHA-256 hashes that tie an approval to a plan, and a plan to its cluster.
 //!
 //! An approval names the plan's [`Digest`], so what runs is what the reviewer saw. The plan records a [`Fingerprint`]
-//! of the cluster state that it depends on, and is *stale* once that no longer matches.
+//! of the cluster state that it depends on, and is stale once that no longer matches.
 //!
 //! The hashed encoding is a stable format, checked against `tests/fixtures/digest_golden.json`.
 

@@ -107,7 +107,7 @@ name_type!(
     /// The unique id by which clients identify a cluster. A cluster that is deleted and recreated gets a new id.
     ClusterId, "cluster id");
 name_type!(
-    /// The id of a shard, which is one primary node and its replicas. Slots belong to shards.
+    /// The id of a shard.
     ShardId, "shard id");
 name_type!(
     /// A node id. Redis nodes use their 40-digit hex id.

@@ -1,13 +1,8 @@
-//! The request and the response for *adopting* a cluster: importing the nodes and the slot table of one that already
+//! The request and the response for adopting a cluster: importing the nodes and the slot table of one that already
 //! runs.
 //!
-//! Adoption only records what it finds. Servers are changed later by a *plan*, a reviewed list of steps. A *repair* is
-//! a plan that corrects faults, for example by attaching a replica. A *draining* node is one that a plan is to take out
-//! of service, and a *pinned* slot must stay on its shard.
-//!
-//! The *topology* is the slot table with the addresses of the nodes. Its version is `GENERATION.EPOCH`. The epoch rises
-//! with each change of the topology, and is not the epoch of Redis. The generation rises with each restore of the
-//! controller from a backup.
+//! Adoption only records what it finds. Servers are changed later by a plan, such as a repair that attaches a replica.
+//! The epoch in these types is that of the topology, not that of Redis.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.

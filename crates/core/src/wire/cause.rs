@@ -1,7 +1,4 @@
-//! Why a *rollout* (the execution of a plan) waits or has failed, and its reports of lost keys.
-//!
-//! A rollout consists of *actions*, such as moving some slots. A *remedy* is advice to the operator in structured form,
-//! and a *hint* is the same advice as text.
+//! Why a rollout waits or has failed, and its reports of lost keys.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.

@@ -1,4 +1,4 @@
-//! The bodies that create, change and show a *cluster*: a named set of shards with a slot table.
+//! The bodies that create, change and show a cluster.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.

@@ -1,5 +1,4 @@
-//! The response to a check of a cluster. It lists the *drift*: the differences between the data nodes and the recorded
-//! topology.
+//! The response to a check of a cluster. It lists the drift.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.

@@ -1,4 +1,4 @@
-//! The JSON form of a *finding*: a check of a plan, drift, or a risk that the cluster has without any plan.
+//! The JSON form of a finding: a check of a plan, drift, or a risk that the cluster has without any plan.
 //!
 //! The doc comments of the JSON types become descriptions in the `OpenAPI` document.
 

@@ -1,7 +1,6 @@
 //! The settings and results of health checks.
 //!
-//! Redis Cluster detects failures by itself. For every other driver, the leader of the controllers probes the nodes and
-//! fails them over.
+//! Redis Cluster detects failures by itself. For every other driver, the leader probes the nodes and fails them over.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.

@@ -1,4 +1,4 @@
-//! Strict deserialization of the *acknowledgements* in a request, with which an operator accepts named risks.
+//! Strict deserialization of the acknowledgements in a request.
 //!
 //! [`Ack`] itself accepts unknown names, so that it can read what a newer release has stored. In a request, an unknown
 //! name would accept nothing and hide a typing error. Request types therefore use this function through

@@ -1,6 +1,4 @@
-//! The bodies that begin, end and show a *maintenance*: a period in which an operator may stop some nodes. The
-//! controller grants it once a replica has taken over from each primary among them, which is a *switchover*. A *roll*
-//! is a series of maintenances that restarts every node of a cluster.
+//! The bodies that begin, end and show a maintenance.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.

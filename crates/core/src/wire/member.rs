@@ -1,5 +1,4 @@
-//! The bodies that manage the controllers themselves. Controllers that share their state through Raft are the *members*
-//! of a group, and a new one joins with a token from an invitation.
+//! The bodies that manage the controllers themselves. A new member joins with a token from an invitation.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.

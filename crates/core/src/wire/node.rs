@@ -1,5 +1,4 @@
-//! The bodies that show, change and *drain* a node. A node is a data server, and draining it prepares its removal by
-//! moving its slots or its role to others.
+//! The bodies that show, change and drain a node.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.

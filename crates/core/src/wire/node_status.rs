@@ -1,5 +1,5 @@
-//! The condition and the load of Redis and Valkey nodes. The leader of the controllers polls the nodes, and keeps the
-//! results in memory. A *condition* is a one-word summary of a node's health, such as `unreachable`.
+//! The condition and the load of Redis and Valkey nodes. The leader polls the nodes, and keeps the results in memory. A
+//! *condition* is a one-word summary of a node's health, such as `unreachable`.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.

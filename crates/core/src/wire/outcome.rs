@@ -75,7 +75,7 @@ impl From<Wait> for WaitView {
 }
 
 impl WaitView {
-    /// Returns whether the request waits for its turn, because other work goes first.
+    /// Returns whether the request waits in the queue, because other work goes first.
     #[must_use]
     pub const fn is_in_queue(&self) -> bool {
         matches!(self.code, WaitKind::Request | WaitKind::Maintenance)

@@ -1,12 +1,9 @@
-//! The bodies that show and change a cluster's *policy*: who must approve its plans, and how fast they may run.
+//! The bodies that show and change a cluster's policy.
 //!
 //! In a patch, a field of type `Option<Option<T>>` is `None` if it was omitted, and `Some(None)` if it was `null`.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.
-//!
-//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
-//! to hide values which may be outdated.
 
 use serde::{Deserialize, Serialize};
 

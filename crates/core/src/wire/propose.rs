@@ -1,8 +1,7 @@
 //! The request that proposes a plan, and its response.
 //!
 //! The request says what should change in a cluster, such as servers to add or to drain. The controller answers with a
-//! *plan*, a list of actions that has no effect until it is approved and started. The plan document itself is defined
-//! in `plan`.
+//! plan. The plan document itself is defined in `plan`.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.

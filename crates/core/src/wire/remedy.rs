@@ -1,15 +1,15 @@
-//! The *remedy* of a finding: what an operator can do about a problem that slotkeeper has reported.
+//! The JSON form of a remedy.
 //!
 //! Besides a sentence, the API returns ready-made requests, so that a program can carry out the remedy without parsing
 //! text. For example, the remedy for keys on the wrong server takes these forms:
 //!
-//! - `Remedy::CollectKeys` is the internal value. It produces the sentence, which is called the *hint*.
-//! - Its *steps* are the operations that the hint mentions: `Repair` and `DiscardStrayKeys`.
+//! - `Remedy::CollectKeys` is the internal value. It produces the hint.
+//! - Its steps are the operations that the hint mentions: `Repair` and `DiscardStrayKeys`.
 //! - Its *choices* are those steps as HTTP requests, of which the caller picks one: `POST .../plans` with
 //!   `{"repair": true}` to move the keys, or also with `"discard_stray_keys": true` to delete them.
 //!
-//! Such a request only proposes a *plan*, which must then be approved. If the remedy must wait for a *rollout*, which
-//! is the execution of another plan, each choice begins with the request that aborts that rollout.
+//! Such a request only proposes a plan, which must then be approved. If the remedy must wait for a rollout, each choice
+//! begins with the request that aborts that rollout.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.
@@ -139,7 +139,7 @@ fn build_request(step: &RemedyStep, base: &str) -> Option<(&'static str, RemedyR
         RemedyStep::DiscardStrayKeys => {
             propose("discard-stray-keys", json!({"repair": true, "discard_stray_keys": true}))
         }
-        // To *give up* dead nodes is to remove them (`drain`) without expecting them to reply (`lost`).
+        // `drain` removes the dead nodes, and `lost` says that no reply is expected from them.
         RemedyStep::GiveUp { lost } => {
             let drain: Vec<String> = lost.iter().map(ToString::to_string).collect();
             propose("give-up", json!({"repair": true, "lost": true, "drain": drain}))

@@ -1,9 +1,9 @@
-//! The bodies that show and steer a *rollout*, which is the execution of an approved plan.
+//! The bodies that show and steer a rollout.
 //!
-//! With the `manual` driver, the user's own programs (*movers*) execute the actions:
+//! With the `manual` driver, movers execute the actions:
 //!
-//! 1. A mover calls the action's `begin` endpoint. It gets a *lease*, which is a lease on the action. Each lease has a
-//!    higher [`Fence`] than the previous one, so that a mover whose lease has expired can be refused.
+//! 1. A mover calls the action's `begin` endpoint. It gets a lease on the action. Each lease has a higher [`Fence`]
+//!    than the previous one, so that a mover whose lease has expired can be refused.
 //! 2. It copies the data, and sends a [`RenewRequest`] regularly so that the lease does not expire.
 //! 3. It sends a [`DoneRequest`] or a [`FailedRequest`].
 //!

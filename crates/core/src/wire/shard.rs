@@ -1,10 +1,9 @@
-//! The bodies that show and change a *shard*: a primary node with its replicas, which owns slots.
+//! The bodies that show and change a shard.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.
 //!
-//! - A shard's desired `state` is `active` (it should own its share of the slots) or `draining` (it is being emptied,
-//!   so that it can be removed).
+//! - A shard's desired `state` is `active` or `draining`.
 //! - Its `exposure` names a single failure that would take down all copies of its keys: `no-replica` if it has only a
 //!   primary, and `one-zone` if all its nodes are in one zone. "Not for caches" means that the field is omitted in a
 //!   cluster of cache servers, such as memcached. It does not refer to HTTP caches.

@@ -1,4 +1,4 @@
-//! Describes a *snapshot*: a copy of the controllers' replicated state, which also serves as a backup.
+//! Describes a snapshot: a copy of the controllers' replicated state, which also serves as a backup.
 //!
 //! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
 //! `OpenAPI` document.

@@ -1,15 +1,12 @@
-//! Copies the values of a memcached primary to its replica, while clients write to both. This is called a *fill*.
+//! Fills a memcached replica from its primary, while clients write to both.
 //!
 //! memcached has no replication, so slotkeeper's cache clients write each value to every node of its shard. A new
-//! replica lacks the older values, and the leader runs [`fill_replica`] for it. Each node stores a value under the
-//! application's key with its own *ownership number* in front, which is the *stored key*.
+//! replica lacks the older values, and the leader runs [`fill_replica`] for it. Each node has its own ownership number,
+//! and so its own stored key for a value.
 //!
 //! A client changes the primary first, and then the replica. A copy that arrives after both could bring back a deleted
 //! value. The job therefore stores each value provisionally, with a short TTL, and then reads the primary again. Only a
 //! value that is unchanged gets its real TTL. If the job ends in between, the provisional values expire.
-//!
-//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
-//! to hide values which may be outdated.
 
 use std::time::Duration;
 

@@ -1,12 +1,6 @@
 //! What every job on the values of a cache needs: the topology, the limits and the scan of a server.
 //!
-//! A *job* runs on the leader of the controllers. It is either a *move* of values to the new owner of their slots, or a
-//! *fill*, which copies a memcached primary's values to a new replica. Both scan a server's keys into a file, and then
-//! handle them in rate-limited batches.
-//!
-//! Clients store each value under a *stored key*, which is the application's key with an *ownership number* in front:
-//! `user:1` becomes `7:user:1`. The number rises when a slot gets a new owner, so that old values are not found again.
-//! memcached allows only 250 bytes per key, so clients replace a longer key with its SHA-256 digest: `7#9f86…`.
+//! Moves and fills both scan a server's keys into a file, and then handle them in rate-limited batches.
 
 use std::fmt;
 use std::path::PathBuf;

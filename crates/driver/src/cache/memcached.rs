@@ -3,7 +3,7 @@
 //! It uses the meta commands from `doc/protocol.txt` in the memcached source: `mg` (get), `ms` (set) and `md` (delete).
 //! Their flags `c` and `C` read and require a value's CAS number, which is called its *version* here. Further flags are
 //! `v` (value), `f` and `F` (client flags), `t` and `T` (TTL), and `u` (do not count the read as a use). Keys are
-//! listed with `lru_crawler metadump`, which is called a *dump*.
+//! listed with `lru_crawler metadump`, whose output is called a dump.
 //!
 //! No error quotes a reply. An API user could otherwise register any service as a node, and read its responses.
 
@@ -112,8 +112,8 @@ impl CacheServer for Memcached {
     }
 
     async fn lock(&mut self, locks: &[&[u8]]) -> Result<Vec<Option<Version>>, ValueError> {
-        // A *move lock* is a key that is stored only if it is absent, and that expires by itself. The result is `None`
-        // for a lock that a client already has.
+        // A move lock is stored only if it is absent, and expires by itself. The result is `None` for a lock that a
+        // client already has.
         let holder = Item { data: b"1".to_vec(), is_dump: false, flags: 0, ttl: Some(LOCK_TTL), version: 0 };
         let items: Vec<(&[u8], &Item)> = locks.iter().map(|lock| (*lock, &holder)).collect();
         let mut versions = Vec::new();

@@ -1,7 +1,12 @@
-//! Moves the values of a cache to their new owners, and copies them to new memcached replicas. See decision 0020.
+//! Moves the values of a cache to their new owners, and fills new memcached replicas. See decision 0020.
 //!
-//! A *job* is one such move or copy. It acts as one more client of `docs/reference/cache-protocol.md`, and is safe to
-//! repeat or to cancel. [`ValueMover`] runs the jobs.
+//! A *job* is one such move or fill. It runs on the leader, acts as one more client of
+//! `docs/reference/cache-protocol.md`, and is safe to repeat or to cancel. [`ValueMover`] runs the jobs.
+//!
+//! Clients store each value under a *stored key*, which has an ownership number in front: `user:1` becomes `7:user:1`.
+//! memcached allows only 250 bytes per key, so clients replace a longer key with its SHA-256 digest. Such a *hashed*
+//! key looks like `7#9f86…`. A move lock is a short-lived key on a value's new owner. Jobs and clients both take it, so
+//! that only one of them moves or changes the value at a time.
 //!
 //! A cache server loses its values when it restarts, and two functions detect that. `has_restarted` compares the
 //! server's uptime with a given period. `read_run_id` returns the process ID and start time of a memcached server,

@@ -1,8 +1,7 @@
-//! Moves one batch of cache values from their previous owner (the *source*) to a new one, in the same way as the
-//! clients do ("Move a value" in `docs/reference/cache-protocol.md`):
+//! Moves one batch of cache values from their source to their new owner, in the same way as the clients do ("Move a
+//! value" in `docs/reference/cache-protocol.md`):
 //!
-//! 1. Take the *move lock* of each key, which is a key with a TTL of 10 s on the new owner. It keeps a client from
-//!    moving the same value at the same time.
+//! 1. Take the move lock of each key, with a TTL of 10 s.
 //! 2. Read the values from the source.
 //! 3. Store them on the new owner and its replicas, unless a newer value is there.
 //! 4. Delete them on the source. If a value has been deleted or changed there since step 2, the copies from step 3 are

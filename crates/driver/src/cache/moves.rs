@@ -1,13 +1,10 @@
 //! Moves the values of a cache from the previous owner of some slots to their new owners.
 //!
-//! A cache consists of independent memcached or Redis servers. The slot table has already changed, and clients move a
-//! value themselves when they use its key. The leader runs [`move_values`] for the rest. It scans the previous owner
-//! (the *source*), and passes the keys to `move_batch`.
+//! The slot table has already changed, and clients move a value themselves when they use its key. The leader runs
+//! [`move_values`] for the rest. It scans the source, and passes the keys to `move_batch`.
 //!
-//! Clients store the application's key `user` under the *stored key* `7:user`. The 7 is the slot's *ownership number*,
-//! which rises with each new owner, so a move can turn `7:user` on the source into `8:user` on the target. If the
-//! result would exceed memcached's 250 bytes, they store a *hashed* key, `7#<SHA-256>`. Its slot is unknown, so the job
-//! cannot move it.
+//! A move changes the ownership number, so it can turn `7:user` on the source into `8:user` on the target. The slot of
+//! a hashed key is unknown, so the job cannot move it.
 //!
 //! A scan can miss a key, and a client can hold a key's lock. The job therefore scans until it finds nothing to move.
 

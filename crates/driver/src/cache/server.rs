@@ -1,8 +1,7 @@
 //! The commands that the leader needs to move or copy the values of a cache, as one trait for memcached and Redis.
 //!
-//! `moves` and `fill` run such *jobs* through [`CacheServer`]. Each method sends one pipeline, and returns one result
-//! per key. A *move lock* is a short-lived key on a value's new owner. Clients take it too, so that only one of them
-//! moves or changes the value at a time. See `docs/reference/cache-protocol.md`.
+//! `moves` and `fill` run their jobs through [`CacheServer`]. Each method sends one pipeline, and returns one result
+//! per key.
 
 use std::time::Duration;
 

@@ -68,7 +68,7 @@ pub fn find_last_copy<'a>(topology: &'a Topology, survey: &Survey) -> Option<&'a
     None
 }
 
-/// Reports each result of [`misaddressed`] as *drift*, a difference between the servers and the topology.
+/// Reports each result of [`misaddressed`] as drift.
 pub(super) fn stale_addresses(index: &SurveyIndex<'_>) -> Vec<Drift> {
     let to_drift = |(node, peers): (&NodeId, Vec<&NodeId>)| {
         node_drift(index, node, Finding::StaleAddress { node: index.name(node), peers: index.names(&peers) })

@@ -1,5 +1,5 @@
-//! Records which nodes *claim* each slot, that is, own it according to `CLUSTER NODES`. A healthy cluster has one
-//! claimant for each slot, but a damaged one can have none or several.
+//! Records which nodes claim each slot. A healthy cluster has one claimant for each slot, but a damaged one can have
+//! none or several.
 //!
 //! Slots with the same claimants form a *run*. If A claims 0-99 and B claims 50-149, the runs are 0-49 (A), 50-99 (A
 //! and B), 100-149 (B) and 150-16383 (none).

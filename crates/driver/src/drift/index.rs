@@ -1,5 +1,5 @@
-//! Looks up, for one node or shard, what the topology records and what the servers have reported in a *survey*, which
-//! has the reply of each node. All checks for drift share this index.
+//! Looks up, for one node or shard, what the topology records and what the servers have reported in a survey. All
+//! checks for drift share this index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,13 +18,13 @@ pub(super) struct SurveyIndex<'a> {
     pub survey: &'a Survey,
     /// The nodes of the topology.
     pub recorded: BTreeMap<&'a NodeId, RecordedNode<'a>>,
-    /// The replies of the *members*, which have their recorded ID and still belong to the cluster. Sorted by ID.
+    /// The replies of the nodes that have their recorded ID and still belong to the cluster. Sorted by ID.
     pub readings: Vec<(&'a NodeId, &'a Reading)>,
     /// The subset of `readings` from nodes that report the primary role.
     primaries: Vec<(&'a NodeId, &'a Reading)>,
     /// Which nodes own each slot according to the servers.
     pub claims: Claims<'a>,
-    /// The members that own slots but know no peer.
+    /// The nodes of `readings` that own slots but know no peer.
     alone: BTreeSet<&'a NodeId>,
 }
 
@@ -106,7 +106,7 @@ impl<'a> SurveyIndex<'a> {
 
     // What the servers report.
 
-    /// Returns the reply of a member, or `None` if the node is down or has left the cluster.
+    /// Returns the reading of a node, or `None` if it is down or has left the cluster.
     pub fn reading(&self, node: &NodeId) -> Option<&'a Reading> {
         let position = self.readings.binary_search_by(|(id, _)| (*id).cmp(node)).ok()?;
         let (_, reading) = self.readings[position];

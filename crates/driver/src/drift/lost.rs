@@ -1,7 +1,6 @@
 //! Finds the slot moves that were interrupted because their source or target shard is lost.
 //!
-//! A node is *lost* if an operator has declared that it will not return, and a shard is lost if all its nodes are.
-//! Suppose that slot 5 was half moved from shard A to shard B:
+//! A shard is lost if all its nodes are. Suppose that slot 5 was half moved from shard A to shard B:
 //!
 //! - If A is lost, the slot is *leaving* a lost shard. B has the keys that had moved, and a repair should keep them.
 //! - If B is lost, the slot is *entering* a lost shard. The keys that had moved are gone, and A has the rest.

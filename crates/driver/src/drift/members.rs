@@ -1,12 +1,8 @@
 //! Determines which nodes of the topology still belong to the cluster.
 //!
-//! The *topology* is slotkeeper's record of the shards, their nodes and their slots. A *survey* queries each recorded
-//! address, and has a *report* (a `Reading`) from each server that replied: its node ID and its `CLUSTER NODES` output.
-//! A node *knows* another if that output lists it. Every node lists itself.
-//!
-//! A reply does not prove that the server is a member: it may have been reset with `CLUSTER RESET`, or have joined
-//! another cluster. The code that compares the servers with the topology, and joins and removals, therefore trust only
-//! the nodes that [`members`] returns. A node is *lost* if an operator has declared that it will not return.
+//! A reply does not prove that the server belongs to the cluster: it may have been reset with `CLUSTER RESET`, or have
+//! joined another cluster. The code that compares the servers with the topology, and joins and removals, therefore
+//! trust only the nodes that [`members`] returns.
 
 use slotkeeper_cluster_nodes::NodeEntry;
 use slotkeeper_core::domain::{Node, NodeId, NodeState, SLOT_COUNT, SlotSet, Topology, TopologyShard};

@@ -1,9 +1,9 @@
 //! Finds the replicas that the servers have moved to other shards for good. The leader records these moves in the
-//! *topology*, its list of shards and nodes, after each *survey*, in which it queries all nodes.
+//! topology after each survey.
 //!
 //! With `cluster-allow-replica-migration yes`, which is the default, a replica leaves its primary for one that has no
-//! replica. A *repair*, which is a plan that makes the servers match the topology, normally moves it back with
-//! `CLUSTER REPLICATE`. In two cases it cannot, so the topology must follow the servers:
+//! replica. A repair normally moves it back with `CLUSTER REPLICATE`. In two cases it cannot, so the topology must
+//! follow the servers:
 //!
 //! - The replica has become the primary of the other shard.
 //! - Replicas have swapped shards. Each is then the only replica of its new primary, and a repair would leave those

@@ -1,9 +1,10 @@
-//! Finds *drift*: the differences between the recorded topology and what the Redis servers report in a *survey*, which
-//! has the reply of each node. This module performs no I/O.
+//! Finds drift, by comparing the recorded topology with a survey. This module performs no I/O.
 //!
-//! [`drift`] runs all checks. Each item has a finding, which says what is wrong, and a remedy, which is advice for the
-//! operator. [`repairs`] and [`node_repairs()`] select what a repair plan can fix. The leader records the results of
-//! [`failovers`], [`replica_migrations`] and [`address_updates`] without a plan.
+//! [`drift`] runs all checks. Each item has a finding and a remedy. [`repairs`] and [`node_repairs()`] select what a
+//! repair plan can fix. The leader records the results of [`failovers`], [`replica_migrations`] and [`address_updates`]
+//! without a plan.
+//!
+//! A node *knows* another if its `CLUSTER NODES` output lists it. Every node lists itself.
 
 mod absent;
 mod addresses;

@@ -1,8 +1,7 @@
 //! Finds the nodes whose membership or replication a repair plan can fix. `slot_repairs` does the same for slots.
 //!
-//! The controller calls this when it plans a repair, and the driver repeats some checks when it runs the plan. The
-//! functions compare the recorded *topology* with a *survey*, which has the reply of each node. There are three
-//! repairs:
+//! The controller calls this when it plans a repair, and the driver repeats some checks when it runs the plan. There
+//! are three repairs:
 //!
 //! - *Meet*: peers have a wrong address for a running node, and get a `CLUSTER MEET`.
 //! - *Reattach*: a recorded replica does not follow the primary of its shard, and is made to.
@@ -49,12 +48,12 @@ pub fn find_unmet<'a>(topology: &'a Topology, survey: &'a Survey) -> BTreeMap<&'
             unmet.entry(*node).or_default().push(*peer);
         }
     }
-    // An isolated node has forgotten everyone, so all members must meet it.
+    // An isolated node has forgotten everyone, so all nodes of the cluster must meet it.
     unmet.extend(list_isolated(&index).map(|node| (node, members.iter().map(|(id, _)| *id).collect())));
     unmet
 }
 
-/// Returns the recorded nodes that no other member lists, as after `redis-cli --cluster del-node`.
+/// Returns the recorded nodes that no other node of the cluster lists, as after `redis-cli --cluster del-node`.
 #[must_use]
 pub fn find_forgotten(topology: &Topology, survey: &Survey) -> BTreeSet<NodeId> {
     let members = super::members(topology, survey);
@@ -150,7 +149,7 @@ fn is_detached_and_free(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &N
         Some(LineRole::ReplicaOf(followed)) => followed,
         // The node runs as a primary. It is free unless it owns slots, whose keys a reattachment would erase.
         Some(_) => return !index.claims.has(node),
-        // The node has not replied as a member. A repair can take it back only after a soft reset.
+        // The node has not replied as part of the cluster. A repair can take it back only after a soft reset.
         None => return list_isolated(index).any(|id| id == node),
     };
     // The node follows the right primary, but two faults of the servers can still break the replication.

@@ -1,5 +1,5 @@
-//! Finds *open* slots, which are marked as `MIGRATING` or `IMPORTING`, that slotkeeper has not opened itself. An
-//! interrupted `redis-cli --cluster reshard`, for example, leaves one behind.
+//! Finds open slots that slotkeeper has not opened itself. An interrupted `redis-cli --cluster reshard`, for example,
+//! leaves one behind.
 
 use std::collections::BTreeMap;
 

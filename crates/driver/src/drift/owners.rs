@@ -1,5 +1,5 @@
-//! Compares the nodes that *claim* each slot, that is, own it according to `CLUSTER NODES`, with the recorded slot
-//! table. While a rollout moves a slot, either shard of that move may claim it.
+//! Compares the nodes that claim each slot with the recorded slot table. While a rollout moves a slot, either shard of
+//! that move may claim it.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use super::{COVERED_MAX, ExpectedChanges, new_drift, remedies};
 pub(super) fn find_wrong_owners(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
     // The key is the nodes that claim the slots, and the shard that has them in the slot table.
     let mut groups: BTreeMap<(&[&NodeId], Option<&ShardId>), SlotSet> = BTreeMap::new();
-    // A run is a range of slots with the same claimants. `runs_in` splits it further by recorded owner.
+    // `runs_in` splits each run further by recorded owner.
     for (run, claimants) in index.claims.runs() {
         for (owner, part) in index.topology.table.runs_in(run) {
             let group = groups.entry((claimants, owner)).or_default();

@@ -1,7 +1,7 @@
 //! Finds the new address of a node that has moved, for example by restarting with another IP address.
 //!
 //! 1. [`relocate`] guesses the new addresses from the `CLUSTER NODES` output of the other nodes.
-//! 2. The caller surveys the nodes again, which means that it queries each at its guessed address.
+//! 2. The caller surveys the nodes again, each at its guessed address.
 //! 3. [`address_updates`] returns the addresses that this second survey confirms.
 //!
 //! Only the replies of `members` count: nodes that have the expected ID and still know the other nodes of this cluster.
@@ -46,8 +46,8 @@ pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
     Some(with_addresses(topology, new_addresses))
 }
 
-/// Returns the nodes whose address or announced address must change, with their new values. A member gets the address
-/// at which it has replied in `survey`.
+/// Returns the nodes whose address or announced address must change, with their new values. A node of the cluster gets
+/// the address at which it has replied in `survey`.
 ///
 /// Suppose that node A has moved from `10.0.0.1` to `10.0.0.2`, the address of node B, and that B was not found. B is
 /// then *displaced*, and gets the vacated `10.0.0.1`. It is not expected to reply there. This only keeps two nodes from

@@ -1,9 +1,8 @@
-//! Chooses the *remedies*, the advice to the operator, that depend on the whole cluster or on more than one finding.
+//! Chooses the remedies that depend on the whole cluster or on more than one finding. They are a repair, an import, and
+//! two for nodes that are down:
 //!
-//! - *Repair*: run a plan that makes the servers match the topology.
-//! - *Import*: record the servers' present layout as the topology.
-//! - *Give up*: start the nodes that are down, or declare them lost.
-//! - *Replace*: start the replicas that are down, or add new servers in their place.
+//! - `GiveUp`: start the nodes, or declare them lost.
+//! - `Replace`: start the replicas, or add new servers in their place.
 //!
 //! Each check picks a remedy for its own finding, and [`put_prerequisites_first`] then corrects them all together.
 
@@ -26,9 +25,8 @@ pub(super) const fn choose_default(kind: FindingCode) -> Remedy {
     }
 }
 
-/// Returns an import from the best *seed*, which is the node whose `CLUSTER NODES` the import starts from. That is a
-/// node that claims slots if there is one, and among those the one that knows the most nodes. If no member has replied,
-/// there is no seed, and the operator can only wait.
+/// Returns an import from the best seed. That is a node that claims slots if there is one, and among those the one that
+/// knows the most nodes. If no node of the cluster has replied, there is no seed, and the operator can only wait.
 pub(super) fn import(index: &SurveyIndex<'_>) -> Remedy {
     let seed = index.readings.iter().max_by_key(|(id, reading)| (index.claims.has(id), reading.node_count()));
     let Some((id, _)) = seed else { return Remedy::Wait(Until::Gossip) };

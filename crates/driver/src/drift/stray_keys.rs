@@ -1,4 +1,4 @@
-//! Finds *stray keys*: keys that a server stores although no client is sent there for them.
+//! Finds stray keys.
 //!
 //! For example, A has moved half of a slot's keys to B when someone sends `CLUSTER SETSLOT STABLE` to both. A owns the
 //! slot and no longer replies `ASK`, so the keys on B are stray. Clients may since have deleted or rewritten such a key
@@ -7,16 +7,12 @@
 //! The search has three steps:
 //!
 //! 1. [`list_foreign_slots`] derives each node's *foreign* slots, in which any key would be a stray key. It compares
-//!    the recorded topology with a *survey*, which has the reply of each node.
+//!    the recorded topology with a survey.
 //! 2. `redis::nodes` counts the keys in those slots, and adds the counts to the survey.
-//! 3. [`find`] reports the nodes that have such keys, each with advice for the operator (a `Remedy`).
+//! 3. [`find`] reports the nodes that have such keys, each with a remedy.
 //!
-//! A *repair* is a plan that makes the servers match the recorded topology. For a half-moved or unowned slot, it moves
-//! the keys from the recorded primaries to the slot's owner. Keys that it will rescue in this way are not stray.
-//!
-//! A node *claims* a slot if it lists itself as the owner, or, if it did not reply, if most primaries list it so. A
-//! node is *lost* if an operator has declared that it will not return. A `Reading` is one node's reply, with its
-//! `CLUSTER NODES` output.
+//! The repair of a half-moved or unowned slot moves the keys from the recorded primaries to the slot's owner. Keys that
+//! it will rescue in this way are not stray.
 
 use std::collections::BTreeMap;
 

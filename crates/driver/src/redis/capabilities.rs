@@ -1,7 +1,7 @@
 //! What a server can do in a slot migration, and a cache of that.
 //!
 //! `method` queries each server for its [`Capabilities`]. It compares those of a source and a target to choose between
-//! atomic and key-by-key migration, or to refuse a move that would fail or lose data.
+//! atomic and classic migration, or to refuse a move that would fail or lose data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(super) struct Capabilities {
     pub modules: BTreeMap<String, u64>,
     /// Whether each command that an atomic import may replay is available under its standard name.
     pub import_commands: Option<Arc<BTreeMap<String, bool>>>,
-    /// Commands of key-by-key migration that the server rejects.
+    /// Commands of classic migration that the server rejects.
     pub disabled_commands: BTreeSet<&'static str>,
 }
 

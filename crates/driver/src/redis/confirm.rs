@@ -1,8 +1,16 @@
 //! Confirms that a move would survive the loss of its target.
 //!
 //! `MIGRATE` deletes a key on the source as soon as the target has it. If the target then fails, the key survives only
-//! if the promoted replica has it too. This file selects the [`Replicas`] that must confirm. A move then calls
-//! [`Replicas::confirm_writes`] after each batch of keys, and [`Replicas::confirm_ownership`] at its end.
+//! if the promoted replica has it too. The driver therefore selects the [`Replicas`] that must confirm, and a move
+//! makes two kinds of calls:
+//!
+//! - [`Replicas::confirm_writes`] after each batch of keys. It reads the target's `master_repl_offset`, and polls each
+//!   replica until it reports that offset. `WAIT` cannot do this: it covers only the writes of its own connection, and
+//!   these keys arrive on the source's connection.
+//! - [`Replicas::confirm_ownership`] at its end, so that the cluster would still know the target as the owner after a
+//!   failover. A promoted replica claims the slots that it believes its primary had, so the replicas of the target must
+//!   know of the new slots. A replica of the source that has missed the move would claim them too, but primaries that
+//!   know the new owner do not vote for it. So a majority of the primaries must know.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -164,13 +172,6 @@ enum Lag {
     Unknown(ConnectionError),
 }
 
-// JOINED writes:
-// Confirms that the replicas of a move's target have the keys that it has received.
-//
-// After each batch of keys, the driver reads the target's `master_repl_offset`, and polls each replica until it
-// reports that offset. `WAIT` cannot do this: it covers only the writes of its own connection, and these keys arrive
-// on the source's connection. A *checkpoint* is a replication ID with an offset.
-
 /// A replica's reply to `INFO replication`.
 type Position = Result<String, ConnectionError>;
 
@@ -317,13 +318,6 @@ fn check_position(info: &str, checkpoint: &Checkpoint) -> Result<(), Lag> {
     })
 }
 
-// JOINED new_owner:
-// Confirms that the cluster would still know the target as the owner of its new slots after a failover.
-//
-// A promoted replica claims the slots that it believes its primary had. So the replicas of the target must know of the
-// new slots. A replica of the source that has missed the move would claim them too, but primaries that know the new
-// owner do not vote for it. So a majority of the primaries must know.
-
 impl Replicas<'_> {
     /// Checks that every electable replica and a majority of the primaries attribute `slots` to the primary.
     ///
@@ -373,9 +367,8 @@ impl Replicas<'_> {
     }
 }
 
-// JOINED quorum:
-// Gathers enough successful replies while asking as few nodes as possible.
-
+/// Gathers enough successful replies while asking as few nodes as possible.
+///
 /// Runs the first `needed` queries concurrently, and returns once that many have succeeded. Each failure starts the
 /// next query. After `SILENCE_MAX` without any result, as many more start as successes are missing.
 ///

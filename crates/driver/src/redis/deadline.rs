@@ -8,8 +8,8 @@
 //! Each command therefore runs in a Lua script that returns `TRYAGAIN` if it starts too late. No deadline applies if
 //! the server rejects scripts or does not report its clock, or to `SETSLOT` on Valkey.
 //!
-//! A deadline is a time on the server's own clock. It is derived from a *probe*, a recent reading of that server which
-//! includes its clock, so the controller's clock need not agree.
+//! A deadline is a time on the server's own clock. It is derived from a recent probe of that server, which includes its
+//! clock, so the controller's clock need not agree.
 
 use std::time::Duration;
 
@@ -77,8 +77,8 @@ pub(super) async fn pipeline_with_deadline(
     pipeline_in_scripts(conn, deadline_ms, commands).await
 }
 
-/// Sends cluster commands with a deadline. First waits for the *lease*, which shows that this controller is still the
-/// Raft leader. An error reply is transient, because the server's view of the cluster can lag.
+/// Sends cluster commands with a deadline. First waits for the leader's lease. An error reply is transient, because the
+/// server's view of the cluster can lag.
 pub(super) async fn send_all(
     pool: &ConnectionPool,
     job: &Job,

@@ -2,15 +2,15 @@
 //!
 //! A server with a `maxmemory` and an eviction policy accepts every `MIGRATE`, and silently drops other keys to make
 //! room. The target's memory is checked before a move begins, but clients keep writing, and a move can be interrupted
-//! for hours. The driver therefore calls `Headroom::reserve` before each *batch* of keys that it sends with `MIGRATE`,
+//! for hours. The driver therefore calls `Headroom::reserve` before each batch of keys that it sends with `MIGRATE`,
 //! also in a rollback or a repair. Atomic slot migration uses only the free functions of this file.
 //!
 //! Sending `INFO` before every batch would double the round trips. Each `INFO` therefore grants an *allowance*: a
 //! number of bytes that may be sent without another check. For example, 480 MiB of spare memory grant 10 MiB for the
-//! next 200 ms. All actions (steps of a plan) that send keys to the target draw on the same allowance.
+//! next 200 ms. All actions that send keys to the target draw on the same allowance.
 //!
-//! A *full cache* is a server that has evicted keys and is still near its `maxmemory`. Clients fill every server of
-//! such a cluster, so the target will evict with or without the move. A move from a full cache is therefore *exempt*
+//! A server counts as a full cache if it has evicted keys and is still near its `maxmemory`. Clients fill every server
+//! of such a cluster, so the target will evict with or without the move. A move from a full cache is therefore *exempt*
 //! from the check, provided that its slots get no less memory than they had. That is so when a cluster grows from three
 //! equal servers to four, but not when it shrinks from four to three.
 
@@ -30,8 +30,8 @@ use crate::memory::{Memory, UNMEASURED_GROWTH};
 use crate::{Job, Reason};
 
 /// The allowance is the spare memory divided by this, which is 48. Keys are measured on the source, and can take more
-/// memory on the target, for example in a less compact encoding. That ratio is their *growth*. Even at the worst growth
-/// that is assumed, `UNMEASURED_GROWTH` (16 times), one allowance fills only a third of the spare memory.
+/// memory on the target, for example in a less compact encoding. Even at the worst growth that is assumed,
+/// `UNMEASURED_GROWTH` (16 times), one allowance fills only a third of the spare memory.
 const ALLOWANCE_DIVISOR: u64 = 3 * UNMEASURED_GROWTH.percent as u64 / 100;
 /// The size limit of a batch never falls below this. Even at 16 times its size, such a batch fits into the *margin*,
 /// the 512 KiB that must stay free on every target. The *spare* memory is what is free beyond that margin.

@@ -1,13 +1,11 @@
 //! Tells the operator why an action is waiting, blocked or has failed, and what to do about it.
 //!
-//! A *rollout* executes a plan, which consists of *actions* such as moving some slots. A `Job` is one attempt at one
-//! action. When it cannot continue, it returns a `Reason`: a message and, optionally, a [`Remedy`]. That is an enum of
-//! advice, which the CLI and the API turn into a sentence (the *hint*). Most functions here choose one for a kind of
-//! error.
+//! When an action cannot continue, it returns a `Reason`: a message and, optionally, a [`Remedy`]. Most functions here
+//! choose the remedy for a kind of error.
 //!
-//! A remedy can offer a *fix* that removes the cause, a *decision* that accepts a consequence, or both, as in
-//! `fix.or(decision)`. For a key that is too big, the fix is to shrink it, and the decision is to resume the rollout
-//! with the *acknowledgement* `--ack big-key`. `FixFindings`, the default, advises running `slotkeeper check`.
+//! A remedy can offer a fix, a decision (see `crate::reason`) or both, as in `fix.or(decision)`. For a key that is too
+//! big, the fix is to shrink it, and the decision is to resume the rollout with `--ack big-key`. `FixFindings`, the
+//! default, advises running `slotkeeper check`.
 //!
 //! An action *stalls* while it makes no progress. [`report_wait`] shows the reason after a few seconds, and
 //! [`stall_timeout`] says when the attempt fails.
@@ -80,7 +78,7 @@ pub(super) fn for_error_reply(reply: &ErrorReply, tables: Vec<String>) -> Option
 pub(super) fn for_obstacle(obstacle: &Obstacle<NodeId>) -> Remedy {
     match obstacle {
         // A third node owns the slot, and may have taken many more, which this action cannot see. `slotkeeper check`
-        // can. Recording the cluster as it is (an *import*) may then be much faster than moving the slots back.
+        // can. An import may then be much faster than moving the slots back.
         Obstacle::OwnedElsewhere { .. } => Remedy::AbortAndCheck,
         // The slot has no owner.
         Obstacle::Imported { .. } | Obstacle::Unowned { .. } => Remedy::AbortAndRepair,

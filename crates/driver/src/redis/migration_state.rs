@@ -1,4 +1,4 @@
-//! The locks and records that the concurrent actions of the Redis driver share, for key-by-key migrations and repairs.
+//! The locks and records that the concurrent actions of the Redis driver share, for classic migrations and repairs.
 //!
 //! The one [`MigrationState`] exists only in the leader's memory, and is cleared when its Raft term ends.
 
@@ -122,24 +122,14 @@ impl RepairLocks {
     }
 }
 
-// JOINED claim_lock:
-// The lock that lets one action at a time hand slots over to a target.
-//
-// A key-by-key migration from the source S to the target T ends with `CLUSTER SETSLOT <slot> NODE T` on two kinds of
-// nodes:
-//
-// 1. The *veto* is that command on other primaries. They then do not vote for a replica of S that still asks for the
-//    slot, because T has a higher config epoch. If S failed and such a replica were elected, it would take the slot
-//    back, and T would delete the keys.
-// 2. The *claim* is that command on T. T makes itself the owner, raises its config epoch if necessary, and broadcasts
-//    the list of all its slots.
-//
-// Suppose that action A has placed its veto for slot 5, and that action B then claims slot 9. T broadcasts a list
-// without slot 5, which cancels the veto of A. An action therefore holds the lock from before its veto until after its
-// claim.
-
-/// The lock of one target. The value is `Some` while claims are postponed until the target's epoch has spread. All
-/// actions share that wait.
+/// The lock that lets one action at a time hand slots over to a target.
+///
+/// A classic migration to the target T ends with the veto on other primaries (see `actions::veto`), and then the claim
+/// on T, which broadcasts the list of all its slots. Suppose that action A has placed its veto for slot 5, and that
+/// action B then claims slot 9. T broadcasts a list without slot 5, which cancels the veto of A. An action therefore
+/// holds the lock from before its veto until after its claim.
+///
+/// The value is `Some` while claims are postponed until the target's epoch has spread. All actions share that wait.
 pub(crate) type ClaimLock = tokio::sync::Mutex<Option<EpochWait>>;
 
 /// The timers of a target whose claims are postponed. A veto works only if the other primaries know that the target's
@@ -153,14 +143,10 @@ pub(crate) struct EpochWait {
     pub(super) announced_at: Instant,
 }
 
-// JOINED in_doubt:
-// Records the slots whose last `MIGRATE` had an unknown outcome, such as `IOERR`.
-//
-// Both servers may then have a key. If a client deletes it on the source, `ASK` would send the next client to the
-// stale copy on the target. `MIGRATE` therefore runs in a Lua script, which on such an error marks the slot as
-// `MIGRATING` to a third primary. `keys::in_doubt` later deletes the copies and resumes the migration.
-
 /// What is known about the failed `MIGRATE` of one slot.
+///
+/// The slot is in doubt: the outcome is unknown, as after `IOERR`, so both servers may have a key. `keys::in_doubt`
+/// deletes the stale copies and resumes the migration.
 #[derive(Clone, Debug)]
 pub(crate) struct InDoubtSlot {
     /// The source node, which ran the `MIGRATE`.

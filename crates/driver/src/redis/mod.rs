@@ -2,7 +2,7 @@
 //!
 //! The executor on the Raft leader passes each plan action, such as "move slots 0-99 from shard A to shard B", to
 //! [`Redis`] as a [`Job`]. This file dispatches it to a module of `actions`, and keeps what the jobs of one plan share.
-//! Each call is an *attempt*. It derives its steps from the servers, so an action can be repeated after any crash.
+//! Each call is one attempt. It derives its steps from the servers, so an action can be repeated after any crash.
 //!
 //! [`protocol`] is the pure state machine for migrating one slot. `keys` sends `MIGRATE`, `confirm` waits for replicas,
 //! and `conn` manages connections. `ARCHITECTURE.md` lists the layers, and `docs/internals/redis-protocol.md` explains
@@ -12,6 +12,14 @@
 //! executor calls it again, so the driver keeps its state in memory. Any other result drops that state. `job.stop` asks
 //! a move to end early, for example for a pause. The move then succeeds, and reports the slots that it has left on the
 //! source.
+//!
+//! The modules of the driver share these terms:
+//!
+//! - A server's *peers* are the other servers of its cluster. It *knows* the nodes that its `CLUSTER NODES` output
+//!   lists.
+//! - A *ghost* is a dead node that the servers still list, but the topology does not.
+//! - A *dialect* is the protocol of an atomic migration: `CLUSTER MIGRATESLOTS` on Valkey, and `CLUSTER MIGRATION` on
+//!   Redis.
 
 mod actions;
 mod capabilities;
@@ -100,7 +108,7 @@ pub struct Redis {
     servers: Servers,
     /// What concurrent actions share, such as the lock that lets one repair at a time assign a slot.
     migrations: MigrationState,
-    /// Selects the atomic migration protocol (*dialect*) that two servers share, if any.
+    /// Selects the dialect that two servers share, if any.
     dialects: DialectCache,
     /// The shards that take part in an atomic transfer.
     busy: Arc<BusyShards>,
@@ -340,7 +348,6 @@ impl Redis {
         let guard = membership::guard(job);
         match repair {
             NodeRepair::Meet => membership::meet(&self.servers, job, node).await,
-            // A *ghost* is a node ID that the servers still list, but the topology does not.
             NodeRepair::Forget => Ok(self.servers.forget_ghost(&guard, &job.topology, node).await?),
             // The node holds keys in slots that it does not own. They are moved to the owners, or deleted.
             NodeRepair::CollectKeys | NodeRepair::DiscardKeys => {
@@ -470,8 +477,8 @@ impl Redis {
         result
     }
 
-    /// Finds those of `slots` that a *former primary* still owns, and migrates them to the target. Returns whether
-    /// there were any.
+    /// Finds those of `slots` that a former primary still owns, and migrates them to the target. Returns whether there
+    /// were any.
     ///
     /// This is a rare leftover of a failover. A primary has taken a slot, saved it to `nodes.conf`, and crashed before
     /// telling anyone. Its replica is promoted without that slot, and the former primary restarts with the only copy.
@@ -542,8 +549,8 @@ impl Redis {
         self.cancel_leftover_tasks(job, shards, slots, result).await
     }
 
-    /// Lets the servers migrate the slots themselves, as a background *task*. Returns [`AtomicOutcome::Classic`] if
-    /// they do not support that, or if it has failed.
+    /// Lets the servers migrate the slots themselves. Returns [`AtomicOutcome::Classic`] if they do not support that,
+    /// or if it has failed.
     async fn migrate_atomically(
         &self,
         job: &Job,

@@ -1,9 +1,5 @@
 //! Checks that changing a slot's owner cannot delete keys. Moves, rollbacks and repairs all use this check.
 //!
-//! A node *claims* a slot when it makes itself the owner, as with `CLUSTER SETSLOT <slot> NODE <its own ID>`. A *probe*
-//! is one node's fresh `CLUSTER NODES` reply with its key counts. A `Job` is the action of a plan that is being
-//! executed.
-//!
 //! A node deletes its keys in a slot as soon as it learns that another node claims the slot with a higher config epoch.
 //! The driver therefore never takes a slot from a node that holds keys in it, or that cannot be checked and might,
 //! unless the operator has acknowledged the loss of that node. Every claim passes [`authorize_claim`] first.

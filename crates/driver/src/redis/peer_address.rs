@@ -1,7 +1,7 @@
-//! Finds the IP address at which the other servers, the *peers*, reach a server. Behind a published port or a tunnel,
-//! it differs from the address at which the controller does.
+//! Finds the IP address at which a server's peers reach it. Behind a published port or a tunnel, it differs from the
+//! address at which the controller does.
 //!
-//! Joins need it for `CLUSTER MEET`, and key-by-key migration for `MIGRATE`. The first of these rules decides:
+//! Joins need it for `CLUSTER MEET`, and classic migration for `MIGRATE`. The first of these rules decides:
 //!
 //! 1. If a peer's cluster bus link uses the same address as the controller, that address is known to work.
 //! 2. The server's `cluster-announce-ip`.

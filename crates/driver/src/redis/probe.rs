@@ -1,8 +1,11 @@
 //! Reads the state of a node for an action of a plan.
 //!
-//! An action stores no progress, so that a new leader can repeat it. Instead it takes a *probe* before each step: one
+//! An action stores no progress, so that a new leader can repeat it. Instead it takes a probe before each step: one
 //! pipeline that reads a node's `CLUSTER NODES` output, its replication offset and its key counts in the action's
 //! slots. Actions get their probes from [`probe_primary`]. A [`NodeProbe`] dereferences to the parsed output.
+//!
+//! The recorded topology can lag behind a failover, so the probes also tell which node is a shard's primary now, and
+//! whether it is still in contact with the rest of the cluster. A [`NodeError`] says whether a retry can help.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -61,7 +64,7 @@ pub struct NodeProbe {
     pub id: NodeId,
     /// Whether the server reports itself as a primary.
     pub is_primary: bool,
-    /// A token that changes when the server restarts or is promoted, that is, whenever it may have lost writes.
+    /// A token that changes when the server restarts or is promoted, and so whenever it may have lost writes.
     ///
     /// It consists of `run_id` and `second_repl_offset`, which changes on promotion (see `shiftReplicationId` in Redis
     /// 7.0). The replication id is unsuitable, because it also changes when the first replica attaches.
@@ -176,9 +179,6 @@ pub(super) fn has_absorbed(target: &NodeProbe, from: &TopologyShard, mut slots: 
     slots.all(|slot| target.slot_state(slot).is_stable_owner()) && target.sees_as_replicas(from)
 }
 
-// JOINED error:
-// The error of an operation on one node, which says whether a retry can help.
-
 /// A failed operation on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeError {
@@ -189,7 +189,7 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// Returns the message and the *remedy*, which is the advice that operators see with it.
+    /// Returns the message and the remedy.
     #[must_use]
     pub const fn reason(&self) -> &Reason {
         match self {
@@ -218,9 +218,6 @@ impl From<NodeError> for DriverError {
         }
     }
 }
-
-// JOINED fetch:
-// Sends the commands of a probe in one pipeline, and parses the replies.
 
 impl NodeProbe {
     /// Probes a node and counts its keys in `slots`.
@@ -303,7 +300,7 @@ impl NodeProbe {
 /// Returns the server's replication position, from its parsed `INFO` reply. Returns `None` if a required field is
 /// missing.
 fn build_checkpoint(facts: &NodeFacts, info: &Info<'_>) -> Option<Checkpoint> {
-    // A promoted replica begins a new replication stream. The *fork* says how much it has of its former primary's
+    // A promoted replica begins a new replication stream. The `fork` says how much it has of its former primary's
     // stream, `master_replid2`. `second_repl_offset` is the first byte that it lacks, or -1 without a fork, which
     // `number` reads as `None`.
     let fork = info.get("master_replid2").zip(info.number("second_repl_offset"));
@@ -331,9 +328,6 @@ fn require_info<'r>(conn: &Connection, reply: &'r Reply) -> Result<&'r str, Node
 fn parse_setting(reply: &Reply) -> Option<&str> {
     text(list(reply.as_ref().ok()?)?.get(1)?)
 }
-
-// JOINED contact:
-// Tells from a probe whether its node is still in contact with the rest of the cluster.
 
 impl NodeProbe {
     /// Returns a message if most other primaries with slots do not reply to this node's pings. This detects a partition
@@ -397,9 +391,6 @@ impl NodeProbe {
     }
 }
 
-// JOINED topology:
-// Looks up shards and nodes in the recorded topology.
-
 /// Returns the shard with this id, or fails the action if the topology has none.
 pub(crate) fn shard<'a>(topology: &'a Topology, id: &ShardId) -> Result<&'a TopologyShard, DriverError> {
     let found = topology.shards.iter().find(|shard| shard.id == *id);
@@ -421,9 +412,6 @@ pub fn members(shard: &TopologyShard) -> impl Iterator<Item = &Node> {
 pub fn member_ids(shard: &TopologyShard) -> Vec<NodeId> {
     members(shard).map(|node| node.id.clone()).collect()
 }
-
-// JOINED primary:
-// Finds and probes the node that is the primary of a shard now. The recorded topology can lag behind a failover.
 
 /// The cluster in which to look for a shard's primary.
 ///
@@ -598,12 +586,10 @@ pub(super) async fn probe_topology<'a>(
     results
 }
 
-// JOINED failover:
-// Tells from probes whether a primary has been replaced by another node of its shard.
-//
-// Redis decides between two claims for a slot by their *config epochs*: the higher one wins. A promoted replica gets a
-// new one. *Recorded* slots are those that the topology assigns to a shard.
-
+/// Tells from probes whether a primary has been replaced by another node of its shard.
+///
+/// Of two claims for a slot, the one with the higher config epoch wins, and a promoted replica gets a new epoch. The
+/// recorded slots of a shard are those that the topology assigns to it.
 impl NodeProbe {
     /// Returns whether this node's own `CLUSTER NODES` output shows that it was replaced, although it is still a
     /// primary.

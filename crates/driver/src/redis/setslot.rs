@@ -1,5 +1,5 @@
-//! Builds `CLUSTER SETSLOT` commands and claims slots in batches. After `MIGRATE` has moved all keys of a slot from the
-//! *source* to the *target*, the target *claims* the slot: it runs `CLUSTER SETSLOT slot NODE` with its own ID.
+//! Builds `CLUSTER SETSLOT` commands and claims slots in batches. Once `MIGRATE` has moved all keys of a slot, the
+//! target runs `CLUSTER SETSLOT slot NODE` with its own ID.
 //!
 //! Claiming an importing slot broadcasts a `PONG`, and every receiver then scans all slots and syncs `nodes.conf`. That
 //! costs 130 µs of CPU per slot in a four-node cluster. Broadcasting once per batch reduces it to 10 to 30 µs. See
@@ -10,7 +10,7 @@
 //! 1. If the source fails now, a replica that has missed the claim could be elected. It would win the slots back with
 //!    its higher epoch, and the target would delete their keys.
 //! 2. To prevent that, the caller first sends `CLUSTER SETSLOT 100 NODE target` to other primaries. They then refuse to
-//!    vote for a replica that still asks for slot 100. This is called the *veto* (see `actions::veto`).
+//!    vote for a replica that still asks for slot 100. This is the veto (see `actions::veto`).
 //! 3. A primary drops the veto when it gets a message in which the target does not list slot 100. A broadcast after
 //!    slot 50 would be such a message.
 //!
@@ -97,8 +97,8 @@ pub(super) fn set_slot(slot: Slot, state: SetSlot<'_>) -> Cmd {
 
 /// Makes a server the owner of slots that it imports, and broadcasts that with the last. Returns one reply per slot.
 ///
-/// `server` is a *probe*, a recent reading of the server's state and clock. The slots are sent in chunks, each of which
-/// should block the server for at most `max_block_time`.
+/// `server` is a recent probe, which includes the server's clock. The slots are sent in chunks, each of which should
+/// block the server for at most `max_block_time`.
 pub(super) async fn claim_slots(
     conn: &Connection,
     server: &NodeProbe,

@@ -1,8 +1,7 @@
 //! Reads the servers' lists of atomic migration tasks.
 //!
-//! In an atomic migration, the servers move whole slots themselves. The source lists that work as an export *task*, and
-//! the target as an import task. The server that receives the start command *drives* the migration. The commands depend
-//! on the product (`Dialect`):
+//! The source lists a migration as an export task, and the target as an import task. The server that receives the start
+//! command *drives* the migration. The commands depend on the product (`Dialect`):
 //!
 //! - Valkey: the source drives, after `CLUSTER MIGRATESLOTS`. `CLUSTER GETSLOTMIGRATIONS` lists the tasks.
 //! - Redis: the target drives, after `CLUSTER MIGRATION IMPORT`. `CLUSTER MIGRATION STATUS ALL` lists the tasks.

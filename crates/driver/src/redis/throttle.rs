@@ -2,8 +2,7 @@
 //! plan's bytes per second.
 //!
 //! `MIGRATE` blocks its source, and all clients wait meanwhile. The key migration therefore asks a [`BatchSizer`] how
-//! much it may send next, and tells it how long each batch took. The plan's *pace* is the user's choice between speed
-//! and disturbance, and scales the limits.
+//! much it may send next, and tells it how long each batch took. The plan's pace scales the limits.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,8 +15,8 @@ use super::conn::pool::ConnectionPool;
 use super::wait::delay_until;
 use crate::Job;
 
-/// Batch sizes are measured in *weight*, an estimate of migration cost. A key weighs 1, plus 1 for each multiple of
-/// this many bytes.
+/// Batch sizes are measured by their *key weight*, an estimate of migration cost. A key weighs 1, plus 1 for each
+/// multiple of this many bytes.
 const BYTES_PER_WEIGHT: u64 = 2048;
 /// The assumed time per unit of weight before any measurement.
 const INITIAL_WEIGHT_COST: Duration = Duration::from_micros(100);

@@ -1,8 +1,7 @@
 //! The executor's checks of a whole Redis cluster. None of them changes anything.
 //!
-//! - [`verify`] runs before a rollout succeeds. It compares a *survey*, the replies of all nodes, with the recorded
-//!   topology.
-//! - [`slots_closed`] runs before an abort or a rollback ends. A slot is *open* while it is `MIGRATING` or `IMPORTING`.
+//! - [`verify`] runs before a rollout succeeds. It compares a survey with the recorded topology.
+//! - [`slots_closed`] runs before an abort or a rollback ends. It looks for open slots.
 //! - [`find_outage`] looks for a dead primary, which can explain why actions on other shards fail.
 
 use slotkeeper_core::domain::{Continuation, FindingCode, NodeState, Operation, Slot, SlotSet, Topology, ranges_of};

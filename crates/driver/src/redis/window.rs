@@ -4,14 +4,14 @@
 //! All moves to one target therefore share a sliding *window*. It holds 200 keys or 1 MiB, or ten times as much with
 //! `Pace::Fast`. A batch of keys goes through three stages:
 //!
-//! 1. *Reserved*: `Window::reserve` has found room for it, and its `MIGRATE` may be sent. The room that it takes is its
-//!    *share*.
-//! 2. *Answered*: the `MIGRATE` has ended, and the caller has dropped its `Reservation`.
-//! 3. *Confirmed*: a *confirmation* has read the target's replication offset, and has waited until the replicas reached
-//!    it. The batch's share is free again.
+//! 1. Reserved: `Window::reserve` has found room for it, and its `MIGRATE` may be sent. `share` is the room that it
+//!    takes.
+//! 2. Answered: the `MIGRATE` has ended, and the caller has dropped its `Reservation`.
+//! 3. Confirmed: a *confirmation* has read the target's replication offset, and has waited until the replicas reached
+//!    it. The batch's room is free again.
 //!
 //! A confirmation covers the batches that were answered before it began, so other batches can be in flight meanwhile.
-//! Its result is a `Checkpoint`: the offset, and the server process to which it refers.
+//! Its result is a checkpoint.
 
 use std::sync::Arc;
 
@@ -122,7 +122,7 @@ impl Window {
         share: u64,
     ) -> Result<Reservation<'_>, NodeError> {
         // Held until this call returns, so that no other caller takes the room between the check and the reservation.
-        let _turn = self.queue.lock().await;
+        let _queue_guard = self.queue.lock().await;
         let mut changes = self.state.subscribe();
         let find_room = |state: &State| state.find_room(replicas.primary_checkpoint(), pace, share);
         loop {

@@ -16,8 +16,6 @@
 //!
 //! The successors thus tell that position 1 has held the buckets 1, 3 and 2. The list only shrinks with removals, so
 //! its size serves as a clock: when it had 3 entries, position 1 held the first of those with a `size_after` below 3.
-//!
-//! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use crate::Family;
 use crate::error::HashingError;

@@ -1,9 +1,9 @@
 //! Consistent hashing with bounded loads (Mirrokni, Thorup and Zadimoghaddam 2016): a node that holds (1 + ε) times its
 //! share passes further keys to the next node on the ring.
 //!
-//! This is one of the key placement algorithms that `slotkeeper compare` measures. Most metrics use `place`, which
-//! inserts a sample of keys one by one. A sample is too coarse to find every node that takes over keys from a removed
-//! one, so `ownership` describes the whole key space instead: the ring, and the moment at which each node fills up.
+//! Most metrics use `place`, which inserts a sample of keys one by one. A sample is too coarse to find every node that
+//! takes over keys from a removed one, so `ownership` describes the whole key space instead: the ring, and the moment
+//! at which each node fills up.
 
 use crate::circle::Circle;
 use crate::error::HashingError;

@@ -1,7 +1,5 @@
 //! Jump consistent hash (Lamping and Veach 2014). Needs no table, but only the last bucket can be removed. Uses the
 //! paper's IEEE 754 arithmetic, so results match other implementations exactly.
-//!
-//! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use slotkeeper_core::domain::NodeId;
 

@@ -1,6 +1,4 @@
 //! The libketama ring used by many memcached clients: MD5, with four points per digest.
-//!
-//! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use md5::{Digest as _, Md5};
 

@@ -1,7 +1,4 @@
-//! Maglev hashing (Eisenbud et al. 2016): nodes take turns filling a prime-sized table, each following its own
-//! permutation.
-//!
-//! This is one of the key placement algorithms that `slotkeeper compare` measures.
+//! Maglev hashing (Eisenbud et al. 2016): nodes fill a prime-sized table in rounds, each following its own permutation.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +18,7 @@ pub struct Maglev {
     entries: Vec<u16>,
 }
 
-/// A node's weight and its permutation: the order in which it tries to claim entries of the lookup table.
+/// A node's weight and its permutation: the order in which it tries to take entries of the lookup table.
 #[derive(Clone, Copy, Debug)]
 pub struct Backend {
     /// The first table index of the node's permutation, in `0..size`.
@@ -60,7 +57,7 @@ fn below(hash: u64, bound: u32) -> u32 {
     u32::try_from(scale(hash, bound.into())).expect("the scaled hash is less than `bound`")
 }
 
-/// Fills a prime-sized table. In each round a node claims its next free entry; lighter nodes skip rounds in proportion
+/// Fills a prime-sized table. In each round a node takes its next free entry; lighter nodes skip rounds in proportion
 /// to their weight. `backends` must be non-empty, with non-zero weights.
 #[must_use]
 pub fn fill(backends: &[Backend], size: u32) -> Vec<u16> {
@@ -69,7 +66,7 @@ pub fn fill(backends: &[Backend], size: u32) -> Vec<u16> {
     let mut next: Vec<u32> = backends.iter().map(|backend| backend.offset).collect();
     let mut taken = vec![0_u64; backends.len()];
     let heaviest = backends.iter().map(|backend| u64::from(backend.weight)).max().expect("`backends` is not empty");
-    // A node claims its n-th entry in round ⌈n · heaviest / weight⌉, so at most one per round.
+    // A node takes its n-th entry in round ⌈n · heaviest / weight⌉, so at most one per round.
     let round_of = |index: usize, nth: u64| (nth * heaviest).div_ceil(backends[index].weight.into());
     // Index nodes by their next round, because with skewed weights most nodes skip most rounds.
     let mut rounds: BTreeMap<u64, Vec<usize>> = BTreeMap::new();

@@ -1,7 +1,4 @@
 //! One [`KeyMapping`](super::KeyMapping) implementation per hash family.
-//!
-//! A *hash family* is an algorithm that maps keys to nodes. `slotkeeper compare` measures how each handles a change of
-//! the node list.
 
 pub mod modulo;
 pub mod ring;

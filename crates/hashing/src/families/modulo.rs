@@ -1,6 +1,4 @@
 //! Hash modulo the node count. Adding one node moves nearly every key.
-//!
-//! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use crate::Family;
 use crate::error::HashingError;

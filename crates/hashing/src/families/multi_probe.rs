@@ -1,7 +1,5 @@
 //! Multi-probe consistent hashing (Appleton and O'Reilly 2015). Each node has one point on a ring, and each key is
 //! hashed to several positions, called probes. The probe that is closest to a point determines the owner.
-//!
-//! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use std::collections::BTreeMap;
 

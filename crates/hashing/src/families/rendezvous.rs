@@ -1,8 +1,6 @@
 //! Rendezvous hashing (Thaler and Ravishankar 1996). A key belongs to the node with the highest score `−w / ln(h)`,
 //! where `w` is the node's weight and `h` is a hash of the key and the node in (0, 1). The logarithm comes from `libm`,
 //! so that it is the same on all platforms.
-//!
-//! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use std::cmp::Ordering;
 

@@ -1,6 +1,4 @@
 //! Consistent hashing (Karger et al. 1997): the plain ring, and the ring with virtual nodes and weights.
-//!
-//! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use crate::circle::Circle;
 use crate::error::HashingError;

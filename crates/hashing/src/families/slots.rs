@@ -1,8 +1,7 @@
 //! Fixed slots: keys hash to slots, a table maps slots to shards, and the planner updates it with the fewest moves.
 //!
-//! This is one of the key placement algorithms that `slotkeeper compare` measures. The simulation has no replicas in
-//! its shards: each *member*, which is a node in the comparison, becomes one shard of the same name. A *member id* is
-//! the small number by which the comparison refers to a node.
+//! The simulation has no replicas in its shards: each node of the comparison (a `Member`) becomes one shard of the same
+//! name. Its id is the small number by which the comparison refers to it.
 
 use std::collections::BTreeSet;
 

@@ -1,13 +1,10 @@
-//! Simulates how a random tree of caches (Karger et al. 1997) relieves the owner of a *hot key*, which alone gets more
-//! than one node's share of the requests.
+//! Simulates how a random tree of caches (Karger et al. 1997) relieves the owner of a hot key.
 //!
 //! Each key has its own tree, whose positions map to random nodes and whose root is the key's owner. A request starts
 //! at a random leaf. After a miss, either the node or the client *climbs* to the parent. The result is the load of the
 //! busiest node without a tree, and with each way of climbing.
 //!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. No family can spread a single key, so this simulation runs once
-//! for all of them.
+//! No family can spread a single key, so this simulation runs once for all of them.
 
 use slotkeeper_core::domain::tree::Tree;
 

@@ -1,8 +1,6 @@
 //! Metrics for one hash family: moved keys and balance.
 //!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. Nodes are identified by small numeric ids, and a list of `owners`
-//! has the node of each key. A node's *fair share* is proportional to its weight.
+//! Nodes are identified by small numeric ids, and a list of `owners` has the node of each key.
 
 use crate::placement::ComparedNode;
 use crate::scenario::Scenario;

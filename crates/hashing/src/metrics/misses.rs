@@ -3,9 +3,8 @@
 //! A moved key misses once, on its first request at the new node. Requests are drawn at random from the sample. If a
 //! key has `c` of the sample's `T` requests, it is still uncached after `r` requests with probability `(1 − c/T)^r`.
 //!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list. The result is a curve of [`STEPS`] time steps for each family. In the family with 16384
-//! fixed slots, the keys move gradually, at `slots_per_second`. In the others, they all move at once.
+//! The result is a curve of [`STEPS`] time steps for each family. In the family with 16384 fixed slots, the keys move
+//! gradually, at `slots_per_second`. In the others, they all move at once.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,6 @@
 //! The metrics of a comparison: moved keys and balance in `measure`, cache misses over time in `misses`, the effect of
 //! a failed node in `takeover`, hot keys in `hot`, copies in `replicas`, and clients with partial node lists in
 //! `views`.
-//!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*.
 
 pub mod measure;
 pub mod replicas;

@@ -1,9 +1,7 @@
 //! Measures what the failure of one node does to the others: how many nodes take over its keys, and by what factor the
 //! most affected one grows.
 //!
-//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. This metric uses the nodes before the event, and the entire key
-//! space instead of a sample.
+//! This metric uses the nodes before the event, and the entire key space instead of a sample.
 
 use std::cmp::Reverse;
 

@@ -178,7 +178,7 @@ fn round_by_round(backends: &[Backend], size: u32) -> Vec<u16> {
 }
 
 #[test]
-fn maglev_nodes_take_turns_by_weight() {
+fn maglev_nodes_alternate_by_weight() {
     let mut rng = SplitMix64::seeded(1);
     let mut below = |bound: u64| u32::try_from(rng.below(bound)).unwrap();
     for _ in 0..300 {
@@ -188,7 +188,7 @@ fn maglev_nodes_take_turns_by_weight() {
         let backends: Vec<Backend> = (0..nodes).map(backend).collect();
         assert_eq!(round_by_round(&backends, 101), fill(&backends, 101), "{backends:?}");
     }
-    // Filling this table takes 596,432 rounds. A node of weight 1 claims an entry only once every 10,000 rounds.
+    // Filling this table takes 596,432 rounds. A node of weight 1 takes an entry only once every 10,000 rounds.
     let weight = |id: u16| if id == 500 { 10_000 } else { 1 };
     let backend = |id: u16| Backend { offset: u32::from(id) * 61, skip: u32::from(id) + 1, weight: weight(id), id };
     let backends: Vec<Backend> = (0..1000).map(backend).collect();

@@ -19,7 +19,7 @@ fn found(scenario: &Scenario, family: Family, tuning: FamilyTuning) -> Option<Ta
     takeover(scenario, &*build(family, &scenario.before, tuning, scenario.table.as_ref()).unwrap())
 }
 
-/// Removes each node in turn and counts where its `keys` go. For the worst removal, returns the number of nodes that
+/// Removes one node at a time and counts where its `keys` go. For the worst removal, returns the number of nodes that
 /// receive keys and the largest factor by which one of them grows.
 fn sample_takeover(scenario: &Scenario, family: Family, tuning: FamilyTuning, keys: &[Key]) -> (usize, f64) {
     let before = build(family, &scenario.before, tuning, None).unwrap();

@@ -1,7 +1,7 @@
 //! The working copy of the slot table that the load search changes.
 //!
-//! Each shard should end within its *band*, a range of loads such as `950..=1050` keys. It is *overloaded* above the
-//! band, and *underloaded* below it. Shards and slots are identified by their indexes.
+//! A shard is *overloaded* above its band, and *underloaded* below it. Shards and slots are identified by their
+//! indexes.
 
 use slotkeeper_core::domain::Slot;
 
@@ -15,7 +15,7 @@ const FULL_SEARCH_SHARDS_MAX: usize = 500;
 /// Each slot's planned owner, and what follows from that for each shard. All changes go through [`Self::transfer`],
 /// which keeps the fields consistent.
 pub(super) struct Assignment<'a> {
-    /// The cluster before the plan. `indexed.owners` has each slot's *origin*, its original owner.
+    /// The cluster before the plan. `indexed.owners` has each slot's origin.
     pub indexed: &'a IndexedInput<'a>,
     pub bands: &'a LoadBands,
     slot_loads: &'a [u64],

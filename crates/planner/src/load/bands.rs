@@ -1,11 +1,11 @@
-//! Computes how much load each shard may have in a plan that balances load.
+//! Computes how much load each shard may have in a plan that balances load, and how close to balance any plan could
+//! get.
 //!
-//! A shard's *share* is its part of the total load by weight, and its *band* is the range that the tolerance allows
-//! around the share. With four equal shards, a total load of 1,000 and a tolerance of 10%, each share is 250 and each
-//! band is `225..=275`.
+//! With four equal shards, a total load of 1,000 and a tolerance of 10%, each share is 250 and each band is
+//! `225..=275`.
 //!
-//! If one of the slots has a load of 400, no shard can reach that band with it. Its shard is then *clamped*: it gets
-//! the band `400..=420`, and the other three divide the remaining 600 and get `180..=220`.
+//! If one of the slots has a load of 400, no shard can reach that band with it. Its shard is then clamped: it gets the
+//! band `400..=420`, and the other three divide the remaining 600 and get `180..=220`.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -26,8 +26,8 @@ pub(crate) struct LoadBands {
     pub hi: Vec<u64>,
     /// Each shard's share after clamping, rounded down.
     pub share: Vec<u64>,
-    /// The *hot* slots, whose load alone is too much for any shard, with the shards chosen to hold them. The entries
-    /// are `(slot, shard)`, in descending order of load.
+    /// The hot slots, with the shards chosen to hold them. The entries are `(slot, shard)`, in descending order of
+    /// load.
     pub hot: Vec<(u16, u16)>,
     /// The shares by weight alone, against which a plan reports its balance.
     pub fair_shares: FairShares,
@@ -49,12 +49,10 @@ impl LoadBands {
     }
 }
 
-// JOINED fair_shares:
-// Measures how far the shards are from their *fair shares*, their parts of the total load by weight alone, and how
-// close any plan could get. Deviations are in parts per million (`ppm`) of a share.
-//
-// The examples in this file have three shards with shares of 100.
-
+/// Measures how far the shards are from their shares by weight alone, without clamping, and how close any plan could
+/// get. Deviations are in parts per million (`ppm`) of a share.
+///
+/// The examples in its methods have three shards with shares of 100.
 #[derive(Clone)]
 pub(crate) struct FairShares {
     /// Each shard's share, multiplied by `scale` so that it is an integer.
@@ -178,12 +176,10 @@ fn to_tolerance(ppm: u128) -> Tolerance {
     Tolerance(u32::try_from(ppm).unwrap_or(u32::MAX))
 }
 
-// JOINED division:
-// Divides the total load among the shards by weight.
-//
-// A *clamped* shard takes no part in the division, and gets exactly the load that it cannot give away. For example, if
-// one of four equal shards is clamped at 400 of 1,000, each of the others has a share of 200.
-
+/// Divides the total load among the shards by weight.
+///
+/// A clamped shard takes no part in the division, and gets exactly the load that it cannot give away. For example, if
+/// one of four equal shards is clamped at 400 of 1,000, each of the others has a share of 200.
 struct Division<'a> {
     bounds: &'a [Bounds],
     tolerance_ppm: u128,
@@ -289,16 +285,11 @@ fn to_load(load: u128) -> u64 {
     u64::try_from(load).expect("a load limit is at most twice the total load")
 }
 
-// JOINED clamp:
-// Finds the shards that cannot get down to their share of the load, and *clamps* them: such a shard keeps only the
-// load that it must, and the others divide the rest.
-//
-// A shard is clamped if its pinned slots overload it, or if it is chosen as the *holder* of a *hot* slot, whose load
-// alone is too much for any shard. Clamping lowers the other shares, so it repeats. For example, four equal shards
-// divide a load of 1,000 with a tolerance of 10%. A slot of 400 is hot, which leaves the other three shards 200 each.
-// A slot of 240 is then hot too.
-
 /// Clamps shards until every remaining slot and pinned load fits. Returns `(hot slot, holder)`, the largest slot first.
+///
+/// A shard is clamped if its pinned slots overload it, or if it is chosen as the holder of a hot slot. Clamping lowers
+/// the other shares, so it repeats. For example, four equal shards divide a load of 1,000 with a tolerance of 10%. A
+/// slot of 400 is hot, which leaves the other three shards 200 each. A slot of 240 is then hot too.
 fn clamp_shards(
     indexed: &IndexedInput<'_>,
     slot_loads: &[u64],

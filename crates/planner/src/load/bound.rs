@@ -1,5 +1,5 @@
-//! Computes a lower bound on the number of slot moves that bring every shard into its *band*, the range of load that
-//! counts as balanced. The planner calls it the *covering bound*. Load is a number per slot, such as its bytes.
+//! Computes a lower bound on the number of slot moves that bring every shard into its band. The planner calls it the
+//! *covering bound*.
 //!
 //! A plan that balances load is heuristic. It reports this bound, so that a reviewer can see how many moves a better
 //! plan could save at most. The search also stops once it reaches the bound.

@@ -4,8 +4,7 @@
 //! where slots 0-2 would balance as well and keep the slot table small. This step therefore asks `ranges::choose` for
 //! the same number of slots in contiguous ranges, and uses them if the balance does not suffer.
 //!
-//! A shard's *band* is the least and the most load that it may hold. A *hot* slot has more load than any band allows,
-//! so it stays where the search has put it. A *pinned* slot is one that the operator has tied to its shard.
+//! A hot slot stays where the search has put it.
 //!
 //! A list of owners is indexed by slot, like `loads`, and each entry is the index of a shard.
 

@@ -5,8 +5,7 @@
 //! often transfer the same load with about the same amount of data.
 //!
 //! [`owners`] tries several candidates. Each copies the baseline's moves of its largest slots, lets a [`Sweep`] move
-//! the remaining load in runs of adjacent slots, and fixes what is left with single slots. A shard's *band* is the
-//! range of loads that is acceptable for it. A *hot* slot has more load than any band allows.
+//! the remaining load in runs of adjacent slots, and fixes what is left with single slots.
 //!
 //! A slot table is a `[u16]` with the index of each slot's shard, or `indexed.no_owner`. `indexed.owners` is the table
 //! before the plan.

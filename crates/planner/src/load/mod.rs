@@ -1,12 +1,12 @@
 //! Plans the moves that balance keys, bytes or operations instead of slot counts.
 //!
-//! The planner calls [`plan`] for the goal `BalanceLoad`. Each slot has a *load*, which the statistics give. A shard's
-//! *share* is its part of the total load by weight, and its *band* is that share plus or minus the tolerance. The task
-//! is to bring every shard into its band with few moves.
+//! The planner calls [`plan`] for the goal `BalanceLoad`. The statistics give the load of each slot, and a shard's band
+//! is its share plus or minus the tolerance. The aim is to bring every shard into its band with few moves.
 //!
 //! Minimizing the moves is NP-hard, so the plan reports a proven lower bound next to its heuristic result:
 //!
-//! 1. [`bands`] computes the bands. A *hot slot* has more load than any band allows, and gets a shard of its own.
+//! 1. [`bands`] computes the bands. A *hot* slot has more load than any band allows, and gets a shard of its own. A
+//!    shard that cannot get down to its share is *clamped*: it keeps only the load that it must.
 //! 2. [`bound`] computes the lower bound on slot moves.
 //! 3. [`search`] finds an assignment of slots to shards.
 //! 4. [`compact`] reduces the number of slot ranges without adding moves.
@@ -17,7 +17,7 @@
 //! 400 is then hot.
 //!
 //! A shard is identified by its index in `indexed.shards`. An assignment, such as `after`, has that index for each of
-//! the 16,384 slots, or `indexed.no_owner`. A *pinned* slot is one that the operator has forbidden to move.
+//! the 16,384 slots, or `indexed.no_owner`. A slot's *origin* is its owner before the plan.
 
 use bands::LoadBands;
 use bound::Bound;

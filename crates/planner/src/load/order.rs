@@ -1,11 +1,10 @@
 //! Orders the moves of a plan that balances load, so that a plan which is stopped halfway has done the most useful
 //! part.
 //!
-//! A *step* is a batch of slots that moves from one shard to another, and becomes one action of the plan. Steps with
-//! the most urgent source, such as a lost or draining shard, come first. Among those, the next step is the one that
-//! reduces the imbalance Σ(load − share)²/weight fastest, where a shard's *share* is its fair part of the load. With
-//! equal weights and shares of 100, a step from a shard at 150 to one at 60 thus precedes an equally large step from
-//! 110 to 95.
+//! As in `schedule`, each step becomes one action of the plan. Steps with the most urgent source, such as a lost or
+//! draining shard, come first. Among those, the next step is the one that reduces the imbalance Σ(load − share)²/weight
+//! fastest. With equal weights and shares of 100, a step from a shard at 150 to one at 60 thus precedes an equally
+//! large step from 110 to 95.
 //!
 //! A priority queue holds the next step of each pair of shards.
 

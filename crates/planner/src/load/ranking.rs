@@ -1,4 +1,4 @@
-//! Slots sorted by load, which is their number of keys, bytes or operations.
+//! Slots sorted by load.
 //!
 //! Most steps of a plan that balances load start with the largest slots, so the planner sorts them once and shares the
 //! result.

@@ -1,8 +1,7 @@
 //! Balances load by moving contiguous slot ranges. `contiguous` uses this to build plans that leave few ranges.
 //!
-//! A slot's *load* is its number of keys, bytes or operations. Each shard has a target load, and a *band* of acceptable
-//! loads around it, such as 950 to 1050 for a target of 1000. A shard above its target is a *donor*, and one below it
-//! is a *receiver*.
+//! Each shard has a target load within its band, such as 1000 in the band 950 to 1050. The shards above their targets
+//! are the donors, and those below are the receivers.
 //!
 //! A *sweep* walks through the ranges of the donors, and offers each slot first to the owners of the adjacent slots, so
 //! that their ranges grow. For example, if A owns 0-99 and its neighbor B owns 100-149 and needs load, A gives B slot

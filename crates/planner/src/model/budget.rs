@@ -4,9 +4,8 @@
 //! Each move goes from the shard that gains most by giving a slot to the shard that gains most by taking one. For
 //! example, equal shards with 8, 3 and 1 slots end with 6, 3 and 3 after two moves.
 //!
-//! Slots leave lost shards first, and then shards that are being emptied. The other moves lower the *imbalance*,
-//! Σ(slots − share)²/weight, where a *share* is an ideal fractional slot count. This objective is a sum of convex
-//! per-shard terms, so repeatedly making the best single move is optimal (Fox, 1966).
+//! Slots leave lost shards first, and then shards that are being emptied. The other moves lower the imbalance. That is
+//! a sum of convex per-shard terms, so repeatedly making the best single move is optimal (Fox, 1966).
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;

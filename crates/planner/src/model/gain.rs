@@ -1,7 +1,7 @@
 //! Ranks moves by their *gain*, so that a plan runs its most useful actions first.
 //!
 //! Gains compare first how urgently the source must give up slots, and then how much moving one slot reduces the
-//! *imbalance* Σ(slots − share)²/weight, where a shard's *share* is its ideal slot count.
+//! imbalance.
 //!
 //! For example, take two shards of weight 1 with shares of 100, which own 110 and 95 slots. Giving a slot *saves* the
 //! first 10² − 9² = 19. Taking it *costs* the second 4² − 5² = −9. The gain is 19 − (−9) = 28.

@@ -1,11 +1,10 @@
 //! Translates a goal into the slot count that each shard should end with.
 //!
 //! The goal is to balance the shards within a tolerance, to balance them as far as a limited number of moves can, or
-//! only to empty the *draining* shards, which the user wants to take out of service.
+//! only to empty the draining shards.
 //!
-//! A shard's *share* is its ideal, fractional slot count: 5461.33 for each of three shards of equal weight. The goal
-//! gives every shard a *band*, the range of slot counts that it accepts around the share: 5461 to 5462 for exact
-//! balance, and more with a tolerance. `choose` then picks the counts within the bands that take the fewest moves.
+//! The goal gives every shard a band around its share. For a share of 5461.33, that is 5461 to 5462 for exact balance,
+//! and more with a tolerance. `choose` then picks the counts within the bands that take the fewest moves.
 
 use slotkeeper_core::domain::{Goal, Tolerance};
 

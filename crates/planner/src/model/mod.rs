@@ -1,10 +1,10 @@
 //! Decides how many slots each shard should own. This is the first step of a plan, and later steps choose the slots.
 //!
 //! 1. `index` validates the input, and `feasibility` checks that the shards' slot limits can be met.
-//! 2. `quota` computes each shard's *share*, its ideal fractional slot count by weight.
-//! 3. `goal` turns the shares into *bands*, the ranges of counts that the goal accepts. `targets` picks counts within
-//!    them that need the fewest moves. `budget` does that if the moves are limited, and `scope` for a request without a
-//!    goal, of which `resizes` says what it asks of each shard.
+//! 2. `quota` computes each shard's share.
+//! 3. `goal` turns the shares into bands. `targets` picks counts within them that need the fewest moves. `budget` does
+//!    that if the moves are limited, and `scope` for a request without a goal, of which `resizes` says what it asks of
+//!    each shard.
 //!
 //! `gain` ranks moves by how much they improve the balance, for the order of the plan's actions.
 

@@ -1,6 +1,6 @@
-//! Computes each shard's *share*, its ideal fractional slot count, by water-filling. A share is `level · weight`,
-//! clamped to the shard's minimum and maximum slot count. The *level* is chosen so that the shares sum to the total.
-//! This minimizes Σ share²/weight within the bounds.
+//! Computes each shard's share of the slots by water-filling. A share is `level · weight`, clamped to the shard's
+//! minimum and maximum slot count. The *level* is chosen so that the shares sum to the total. This minimizes Σ
+//! share²/weight within the bounds.
 //!
 //! For example, 100 slots and the weights 1, 1 and 2 give the shares 25, 25 and 50. If the third shard may have at most
 //! 40 slots, the level rises from 25 to 30, and the shares are 30, 30 and 40.

@@ -1,9 +1,9 @@
 //! Decides how many slots each shard owns after a request that adds, drains or reweights shards, but does not ask for a
 //! rebalance. Such a request moves only the slots that it needs, because a cluster can be uneven on purpose.
 //!
-//! For example, A, B and C have equal weights and own 2, 4 and 6 of 12 slots. Adding D makes each shard's *share* 3
-//! slots. The *scope* of that request only asks D to grow to its share, so 3 slots move and the counts become 2, 4, 3
-//! and 3. A stays below its share, because filling it would take a fourth move.
+//! For example, A, B and C have equal weights and own 2, 4 and 6 of 12 slots. Adding D makes each shard's share 3
+//! slots. The scope of that request only asks D to grow to its share, so 3 slots move and the counts become 2, 4, 3 and
+//! 3. A stays below its share, because filling it would take a fourth move.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -16,22 +16,22 @@ use super::targets::Bands;
 /// Returns the slot counts that satisfy `scope` with the fewest moves, and among them the most even.
 ///
 /// Each shard starts with the fewest slots that it can end with. The other slots go one by one to the shard with the
-/// best [`Claim`]. A shard's claim to, say, its 4000th slot does not depend on how many it has received so far, so
-/// planning again after half of the moves leads to the same result.
+/// highest [`Priority`]. A shard's priority for, say, its 4000th slot does not depend on how many it has received so
+/// far, so planning again after half of the moves leads to the same result.
 pub(crate) fn choose_counts(indexed: &IndexedInput<'_>, scope: &Resizes) -> Vec<u32> {
     let resizes: Vec<Option<Resize>> = indexed.shards.iter().map(|shard| scope.get(&shard.id).copied()).collect();
     let reachable = allowed_counts(indexed, &resizes).narrow_to_fewest_moves(&indexed.counts, indexed.unassigned);
-    let next_claim = |shard: usize, count: u32| {
-        (count < reachable.hi[shard]).then(|| Claim::new(indexed, shard, resizes[shard], count))
+    let next_priority = |shard: usize, count: u32| {
+        (count < reachable.hi[shard]).then(|| Priority::new(indexed, shard, resizes[shard], count))
     };
     let mut counts = reachable.lo.clone();
-    let mut claims: BinaryHeap<Claim> =
-        (0..counts.len()).filter_map(|shard| next_claim(shard, counts[shard])).collect();
+    let mut priorities: BinaryHeap<Priority> =
+        (0..counts.len()).filter_map(|shard| next_priority(shard, counts[shard])).collect();
     for _ in counts.iter().sum::<u32>()..indexed.total {
-        let best = claims.pop().expect("the bands contain the shares, so they hold every slot");
+        let best = priorities.pop().expect("the bands contain the shares, so they hold every slot");
         let Reverse(shard) = best.shard;
         counts[shard] += 1;
-        claims.extend(next_claim(shard, counts[shard]));
+        priorities.extend(next_priority(shard, counts[shard]));
     }
     counts
 }
@@ -47,9 +47,9 @@ fn allowed_counts(indexed: &IndexedInput<'_>, resizes: &[Option<Resize>]) -> Ban
     Bands { lo, hi }
 }
 
-/// A shard's claim to one more slot. The greatest claim wins, and the fields are compared in order.
+/// A shard's priority for one more slot. The greatest wins, and the fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Claim {
+struct Priority {
     precedence: Precedence,
     need: Need,
     /// `(count + ½) / weight`, so that the emptiest shard for its weight wins. This is Webster's method of
@@ -79,8 +79,8 @@ enum Need {
     BelowShareRoundedDown,
 }
 
-impl Claim {
-    /// Returns the claim of a shard that has been given `count` slots so far.
+impl Priority {
+    /// Returns the priority of a shard that has been given `count` slots so far.
     fn new(indexed: &IndexedInput<'_>, shard: usize, resize: Option<Resize>, count: u32) -> Self {
         let need = if count < indexed.shares.floor(shard) {
             Need::BelowShareRoundedDown

@@ -1,12 +1,11 @@
 //! Decides how many slots each shard should own after a rebalance, so that as few slots as possible move.
 //!
-//! A shard's *share* is its ideal slot count, which can be a fraction. Its *band* is the range of acceptable counts
-//! around that share. Every slot above a band must leave its shard, and every slot missing from a band must arrive. One
-//! move can do both, so the larger of the two totals is the minimum number of moves. [`choose`] always meets it.
+//! Every slot above a band must leave its shard, and every slot missing from a band must arrive. One move can do both,
+//! so the larger of the two totals is the minimum number of moves. [`choose`] always meets it.
 //!
 //! For example, three equal shards own 8, 3 and 1 of 12 slots. Each share is 4, and a tolerance of 25% gives the band
-//! `3..=5`. The first shard has a *surplus* of 3, and the last has a *deficit* of 2, so 3 moves are needed. The counts
-//! 5, 4 and 3 need no more than that.
+//! `3..=5`. The first shard has a surplus of 3, and the last has a deficit of 2, so 3 moves are needed. The counts 5, 4
+//! and 3 need no more than that.
 
 use std::cmp::Reverse;
 
@@ -105,8 +104,8 @@ impl Bands {
 ///
 /// This is the largest remainder method with bounds:
 ///
-/// 1. Give each shard its share rounded down, plus an offset that is the same for all, called the *level*. Clamp the
-///    result to the narrowed bands of `Bands::narrow_to_fewest_moves`.
+/// 1. Give each shard its share rounded down, plus an offset, `level`, that is the same for all. Clamp the result to
+///    the narrowed bands of `Bands::narrow_to_fewest_moves`.
 /// 2. Find the highest level at which the sum is at most `total`. In the example at the top of this file, level 0 gives
 ///    5 + 4 + 4, which is too much, and level -1 gives 5 + 3 + 3.
 /// 3. Give the leftover slots to the shards whose shares have the largest fractional parts. Ties go by `place(shard)`,

@@ -1,8 +1,7 @@
 //! Chooses the servers of each shard. This is the first step in grouping a list of servers into shards.
 //!
-//! A *layout* says which servers form each shard, with the primary first. A *domain* is a host or a zone. A server is a
-//! *member* of the shard that it is in today, and *new* if it is in none. No shard should have all of its servers in
-//! one domain, and few members should change their shard, because each then needs a full sync.
+//! No shard should have all of its servers in one domain, and few servers should change their shard, because each then
+//! needs a full sync.
 //!
 //! 1. Keep the existing shards that are the most expensive to give up, with the members that fit.
 //! 2. Fill the vacancies, and the new shards, with the remaining servers.

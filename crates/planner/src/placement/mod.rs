@@ -1,9 +1,12 @@
 //! Groups a list of servers into shards of equal size, so that the cluster survives the loss of any host or zone.
 //!
 //! The controller calls [`place`] when a user gives only a list of servers and a replica count. Some of the servers may
-//! already be in shards. A Redis cluster survives the loss of a *domain* (a host or a zone) if every shard has a server
-//! outside it, and a majority of the primaries is outside it. Within that, as few servers as possible should change
-//! their shard or role, because each change costs a full sync or a switchover.
+//! already be in shards. A Redis cluster survives the loss of a host or a zone if every shard has a server outside it,
+//! and a majority of the primaries is outside it. Within that, as few servers as possible should change their shard or
+//! role, because each change costs a full sync or a switchover.
+//!
+//! A *layout* is one grouping: it says which servers form each shard, with the primary first. The members of a shard
+//! are the servers that it has today, and a server is *new* if it is in no shard.
 //!
 //! 1. `members` chooses the servers of each shard.
 //! 2. `primaries` chooses which of them is the primary. The layout is now safe whenever a safe one exists.

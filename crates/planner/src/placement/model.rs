@@ -1,13 +1,12 @@
-//! The input and the cost function of a *placement*, which groups a list of servers into shards.
+//! The input and the cost function for grouping a list of servers into shards.
 //!
 //! For example, six servers in three zones and a `shard_size` of 2 become three shards. The search in the other modules
 //! compares such groupings by their [`Cost`]: each shard should survive the loss of any host or zone, and few of the
 //! existing shards should change.
 //!
-//! A server is an index into `input.servers`, and an existing shard is an index into `input.shards`. A *layout* is one
-//! grouping: a `PlacedShard` for each shard, with its primary first. Its field `existing` says which existing shard it
-//! continues, and is `None` for a new shard. A *domain* is a host or a zone. A server is a *member* of the shard that
-//! it is in before the placement, and *new* if it is in none.
+//! A server is an index into `input.servers`, and an existing shard is an index into `input.shards`. A layout has a
+//! `PlacedShard` for each shard. Its field `existing` says which existing shard it continues, and is `None` for a new
+//! shard.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

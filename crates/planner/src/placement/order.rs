@@ -3,7 +3,7 @@
 //! A replica that moves to another shard needs a full resynchronization. A shard that will receive new replicas
 //! therefore gives up its last in-sync replica only after a new one has synchronized.
 //!
-//! The result is a list of *waves*. The moves of one wave run together, and the next wave starts after them.
+//! The result is a list of waves. Each starts after the one before it.
 //!
 //! If shards exchange their only replicas in a cycle, no such order exists, so all of those replicas move at the same
 //! time. The exception is a shard without an active primary. It keeps its replica until a new one arrives, because

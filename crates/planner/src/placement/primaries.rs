@@ -1,7 +1,7 @@
 //! Chooses the primary of each shard, so that a majority of the primaries survives the loss of any zone or host.
 //!
-//! This is the second step in grouping a list of servers into shards. The first has produced a *layout*, which lists
-//! the servers of each shard by index, with the primary first. A *domain* is a host or a zone.
+//! This is the second step in grouping a list of servers into shards. The first has produced a layout, which lists the
+//! servers of each shard by index.
 //!
 //! Redis Cluster can elect a replica only while a majority of the primaries is up. With 5 shards, for example, a zone
 //! may have at most 2 primaries, because the loss of 3 would stop all elections. That limit is `primaries_max`, and a
@@ -11,8 +11,8 @@
 //! 2. Use the fewest promotions that relieve the crowded domains as far as possible.
 //! 3. If a domain is still crowded, exchange two servers between shards, and repeat step 2.
 //!
-//! A *promotion* makes a server the primary that is not so today. A *member* is a server that is already in its shard
-//! today, and thus has the shard's keys.
+//! A server that becomes a primary, and is none today, counts as one promotion. Only the members of a shard have its
+//! keys.
 
 use super::PlacedShard;
 use super::members::{Position, can_leave, exchange, find_exchange, list_offers};

@@ -1,14 +1,11 @@
 //! Looks for a cheaper way to group a list of servers into shards, by branch and bound.
 //!
-//! A *layout* says which servers form each shard, with the primary first. A *domain* is a host or a zone. A *member* of
-//! an existing shard is a server that is in it today. A *new* server is in no shard yet.
-//!
 //! The [`Cost`] of a layout has four counts, which are compared in this order:
 //!
 //! 1. The shards that have all servers on one host.
 //! 2. The shards that have all servers in one zone.
-//! 3. The *arrivals*: servers that are not members of the shard in which the layout puts them.
-//! 4. The *promotions*: shards whose primary has to change its role first.
+//! 3. The servers that are not members of the shard in which the layout puts them.
+//! 4. The shards whose primary has to change its role first.
 //!
 //! The earlier steps choose the shards to keep, their servers and their primaries one after another, so a tie in one
 //! step can cost a change in the next. This search makes the three choices together. It tries each set of shards to

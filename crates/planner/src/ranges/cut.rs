@@ -1,5 +1,5 @@
-//! The last step of choosing slots: cuts what the donors have yet to give from the ends of their *runs* of consecutive
-//! slots. For example, if A gives 2 slots to C, `AAAABBBB` becomes `CCAABBBB`.
+//! The last step of choosing slots: cuts what the donors have yet to give from the ends of their runs. For example, if
+//! A gives 2 slots to C, `AAAABBBB` becomes `CCAABBBB`.
 
 use super::layout::Layout;
 use super::runs::Side;

@@ -1,8 +1,7 @@
 //! The slot table while its slots are handed from donors to receivers.
 //!
-//! A *run* is a stretch of consecutive slots with one owner, and is identified by its index in [`Runs`]. A receiver
-//! *absorbs* a donor's slots by growing one of its own runs into them, which adds no run to the table. For example, if
-//! A gives 2 slots to B, `AAAABBBB` becomes `AABBBBBB`.
+//! A run is identified by its index in [`Runs`]. A receiver *absorbs* a donor's slots by growing one of its own runs
+//! into them, which adds no run to the table. For example, if A gives 2 slots to B, `AAAABBBB` becomes `AABBBBBB`.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,4 +1,4 @@
-//! Reduces the number of slot ranges in a planned table, after the greedy heuristic of the parent module has run.
+//! Reduces the number of slot ranges in a planned table, after the greedy heuristic of `ranges` has run.
 //!
 //! The table is a list of [`Section`]s. An *exchange* swaps the new owners of two equally long groups of consecutive
 //! slots. It preserves every shard's slot count and the number of moves, but can join or split ranges. For example, if
@@ -7,8 +7,8 @@
 //! The search is best-first with a fixed evaluation budget: it always continues from the exchange that leaves the
 //! fewest ranges. It also follows neutral and slightly worse exchanges to escape local minima.
 //!
-//! A section's `before` is its present owner, and `after` its planned one. *Donors* give slots and *receivers* take
-//! them, and `Transfers` has the number for each shard.
+//! A section's `before` is its present owner, and `after` its planned one. `Transfers` has the number of slots that
+//! each shard gives or takes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};

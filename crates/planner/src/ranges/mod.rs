@@ -3,6 +3,8 @@
 //! Any choice takes the same number of moves. But clients read every range of consecutive slots on each refresh of the
 //! table, so the choice should leave few ranges. With several receivers that problem is strongly NP-hard, so
 //! [`lay_out`] is a greedy heuristic.
+//!
+//! A *run* is a range of consecutive slots with one owner.
 
 use std::cmp::Reverse;
 

@@ -1,12 +1,11 @@
-//! The slot table as a doubly linked list of *runs*: ranges of consecutive slots with one owner.
+//! The slot table as a doubly linked list of runs.
 //!
-//! The heuristic that chooses which slots move (see the parent module) keeps reassigning a run or one of its ends, and
-//! looking at its neighbours. In this list, each of those operations takes O(1). The runs live in a vector and refer to
-//! each other by index. An index stays valid after its run has been merged into another, so the heuristic can keep
-//! indexes in its queues.
+//! The heuristic that chooses which slots move keeps reassigning a run or one of its ends, and looking at its
+//! neighbours. In this list, each of those operations takes O(1). The runs live in a vector and refer to each other by
+//! index. An index stays valid after its run has been merged into another, so the heuristic can keep indexes in its
+//! queues.
 //!
-//! A run is `fixed` if the user has pinned its slots to their shard, so that they must not move. A `Segment` is the
-//! input form of a run, without its position and links.
+//! A run is `fixed` if its slots are pinned. A `Segment` is the input form of a run, without its position and links.
 //!
 //! When slots get a new owner, they merge with that owner's adjacent runs, and `fixed` is not compared. That is safe
 //! because no shard both gives and receives slots, and the caller sets `fixed` only on shards that give. Neither the

@@ -1,7 +1,6 @@
 //! The input of the preflight checks, which compare a plan with the live state of the nodes.
 //!
-//! The planner does no I/O, so the controller queries the nodes and collects the results in [`Facts`]. A *route* is a
-//! pair of a source shard and a target shard between which the plan moves slots.
+//! The planner does no I/O, so the controller queries the nodes and collects the results in [`Facts`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,7 +66,7 @@ impl Facts {
         self.nodes.get(id).filter(|node| node.outage().is_none())
     }
 
-    /// Returns whether the node is marked as lost, which means that it was declared dead.
+    /// Returns whether the node is marked as lost.
     pub(crate) fn is_lost(&self, id: &NodeId) -> bool {
         self.nodes.get(id).is_some_and(|node| node.lost)
     }

@@ -1,17 +1,18 @@
-//! Estimates how long the `redis` driver takes to move slots. The module `eta` uses it for the duration of a plan.
+//! Estimates how long the `redis` driver takes to move slots, and finds the slots that alone take seconds.
+//! `schedule::eta` uses it for the duration of a plan.
 //!
-//! *Classic* migration repeats these steps for a few slots at a time. One such round is a *turn*.
+//! Classic migration repeats these steps for each turn:
 //!
 //! 1. The driver opens the slots with `CLUSTER SETSLOT IMPORTING` and `MIGRATING`.
-//! 2. It sends the keys of each slot in *batches*, one `MIGRATE` each.
-//! 3. It checks in `CLUSTER NODES` that enough nodes know the target's config epoch, and makes the target the owner
-//!    with `CLUSTER SETSLOT NODE`. This is the *hand-over*.
+//! 2. It sends the keys of each slot in batches, one `MIGRATE` each.
+//! 3. It checks in `CLUSTER NODES` that enough nodes know the target's config epoch, and hands the slots over with
+//!    `CLUSTER SETSLOT NODE`.
 //!
 //! `MIGRATE` deletes keys on the source, so a failover of the target loses those that its replicas lack. The driver
-//! therefore lets only a *window* of keys (200 by default) be unreplicated, and then waits for a *confirmation* that
-//! the replicas have caught up. The plan's *pace* (gentle, normal or fast) scales batches, turns and the window.
+//! therefore lets only a *window* of keys (200 by default) be unreplicated, and then waits for the replicas to confirm
+//! that they have caught up. The plan's pace scales batches, turns and the window.
 //!
-//! In *atomic* migration, the source forks and streams whole slots to the target in one *transfer*.
+//! In atomic migration, the source forks once for each transfer.
 //!
 //! [`estimate_us`] computes the cost of each move, and simulates how the moves overlap under the concurrency limits.
 //! All times are in microseconds.
@@ -67,8 +68,8 @@ const HAND_OVER_US: u64 = 12_000;
 /// The round trips of a hand-over during which the driver already sends the keys of the next turn.
 const OVERLAPPED_ROUND_TRIPS: u64 = 5;
 
-/// The time to read one line of a *view*, which is a node's `CLUSTER NODES` output and has a line per node. The model
-/// assumes that each hand-over reads the views of a quarter of the nodes.
+/// The time to read one line of a node's view, its `CLUSTER NODES` output, which has a line per node. The model assumes
+/// that each hand-over reads the views of a quarter of the nodes.
 const VIEW_LINE_US: u64 = 12;
 
 /// The rate at which a target loads atomic transfers.
@@ -266,10 +267,6 @@ fn estimate_atomic(action: &Move<'_>, is_first: bool) -> Cost {
     Cost { alone_us: data_us + transfer_us / moves_per_transfer, target_us: data_us }
 }
 
-// JOINED move_facts:
-// Collects the sizes and round trips from which `migration_time` estimates the duration of a slot move. Assumes a
-// value for what has not been measured.
-
 /// Where the controller runs.
 #[derive(Clone, Copy)]
 pub(crate) enum Location {
@@ -279,7 +276,8 @@ pub(crate) enum Location {
     BesideServers,
 }
 
-/// Collects what the duration of one move depends on. Returns `None` if the size of a slot cannot be estimated.
+/// Collects what the duration of one move depends on, and assumes a value for what has not been measured. Returns
+/// `None` if the size of a slot cannot be estimated.
 pub(crate) fn describe_move<'a>(
     body: &PlanBody,
     facts: &Facts,
@@ -336,12 +334,6 @@ fn find_average_size(body: &PlanBody, facts: &Facts, source: &Shard) -> Option<S
     Some(SlotSize { keys: keys.div_ceil(slots), bytes: bytes / slots })
 }
 
-// JOINED crowded_slots:
-// Finds the slots that have so many keys that one alone takes seconds to move.
-//
-// *Classic* migration moves a slot key by key, and the slot is *open* (split between two nodes) until its last key has
-// moved.
-
 /// Sorts the slowest slot first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct CrowdedSlot {
@@ -352,7 +344,8 @@ struct CrowdedSlot {
     is_rate_limited: bool,
 }
 
-/// Warns of the slots that classic migration keeps open for seconds, the slowest first.
+/// Warns of the slots that classic migration keeps open for seconds, the slowest first. A slot stays open until its
+/// last key has moved.
 pub(crate) fn check_crowded_slots(input: &EtaInput<'_>) -> Option<Finding> {
     let EtaInput { body, limits, shards, .. } = *input;
     let facts = input.facts?;

@@ -1,11 +1,10 @@
 //! Plans the repair of slots whose state on the Redis nodes differs from the slot table.
 //!
-//! The *slot table* is slotkeeper's record of the shard that owns each slot. A slot needs a repair if, for example, an
-//! interrupted migration has left it `MIGRATING` or `IMPORTING` (*open*), or if the wrong node or no node claims it.
+//! A slot needs a repair if, for example, an interrupted migration has left it open, or if the wrong node or no node
+//! claims it.
 //!
 //! The caller finds these slots and decides their owners. This module only turns that list into a plan. Each
-//! `RepairSlot` action clears one slot's migration state and gives the slot, with its keys, to its owner. A *wave* is a
-//! set of actions that can run concurrently.
+//! `RepairSlot` action clears one slot's migration state and gives the slot, with its keys, to its owner.
 
 use std::collections::BTreeMap;
 

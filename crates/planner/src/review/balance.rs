@@ -25,7 +25,7 @@ pub(super) fn minimal(review: &ReviewInput<'_>) -> Finding {
 
 /// Warns if the slot counts stay uneven, unless the goal allows that, as a tolerance or a balance by load does.
 pub(super) fn find_uneven_counts(review: &ReviewInput<'_>) -> Option<Finding> {
-    // A plan that moves no slot neither causes an imbalance nor claims to end one.
+    // A plan that moves no slot neither causes an imbalance nor promises to end one.
     if review.body.moved_slots().is_empty() {
         return None;
     }
@@ -40,8 +40,8 @@ pub(super) fn find_uneven_counts(review: &ReviewInput<'_>) -> Option<Finding> {
     (slots.abs() > 1 && !is_intended).then_some(Finding::Deviation { slots })
 }
 
-/// Finds the shard whose slot count after `body` is farthest from its *share*, the count that its weight entitles it
-/// to. Ignores deviations of one slot, and of up to `ACCEPTED_PERCENT`.
+/// Finds the shard whose slot count after `body` is farthest from its share. Ignores deviations of one slot, and of up
+/// to `ACCEPTED_PERCENT`.
 pub(crate) fn find_imbalance(body: &PlanBody) -> Option<Finding> {
     /// `redis-cli --cluster rebalance` accepts this deviation by default.
     const ACCEPTED_PERCENT: u64 = 2;

@@ -1,8 +1,7 @@
 //! Reviews what a plan does to the values of a cache cluster.
 //!
-//! A cache server keeps the values of a slot that it loses. If the slot returns, they are outdated. Cache clients
-//! therefore put an *ownership number* into each key, a counter that rises when the key's slot gets a new owner. *Plain
-//! keys* lack that number, so a client can find such a value.
+//! A cache server keeps the values of a slot that it loses. If the slot returns, they are outdated. The ownership
+//! number hides such a value, but a client with plain keys can find it.
 
 use std::collections::BTreeSet;
 

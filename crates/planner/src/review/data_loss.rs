@@ -1,6 +1,4 @@
 //! Reviews which keys a plan gives up or puts at risk, and what a rollback cannot undo.
-//!
-//! A *lost* shard has been declared dead. A *repair* closes slots that an interrupted migration has left open.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,7 +98,7 @@ pub(super) fn find_wide_window(review: &ReviewInput<'_>) -> Option<Finding> {
     for action in &review.body.actions {
         let ActionKind::MoveSlots { from, to, .. } = &action.kind else { continue };
         let has_replicas = review.input.shards.iter().any(|shard| shard.id == *to && !shard.replicas.is_empty());
-        // The limit on unconfirmed keys belongs to key-by-key migration. Without facts, assume that method.
+        // The limit on unconfirmed keys belongs to classic migration. Without facts, assume that method.
         if has_replicas && review.facts.is_none_or(|facts| facts.is_classic(&(from.clone(), to.clone()))) {
             return Some(Finding::WideWindow(pace));
         }

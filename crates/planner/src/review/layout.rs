@@ -1,4 +1,4 @@
-//! Derives the *layout* of a cluster before and after a plan: which nodes have a copy of each shard's keys.
+//! Derives the layout of a cluster before and after a plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +24,8 @@ pub(super) fn describe_start<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
         (NodeState::Lost, _) => false,
         // Without facts, every node that is not declared dead counts.
         (_, None) => true,
-        // The node is draining, which means that it is marked for removal, but no action of this plan names it. An
-        // earlier request has therefore drained it. Counting it here would blame this plan for its loss.
+        // The node is draining, but no action of this plan names it. An earlier request has therefore drained it.
+        // Counting it here would blame this plan for its loss.
         (NodeState::Draining, _) if !changed.contains(id) => false,
         (_, Some(facts)) => {
             // A node that has yet to join has no keys, unless it was in the cluster before under another ID.

@@ -1,8 +1,11 @@
 //! The checks that are attached to a plan for the operator to review before approval.
 //!
 //! A separate verifier proves that a plan is correct. This module tells the reviewer what running it means. Each
-//! submodule returns the *findings* (facts, as data) about one topic, and [`checks`] adds a text and a level to them:
-//! passed, warning or failure.
+//! submodule returns the findings about one topic, and [`checks`] adds a text and a level to them: passed, warning or
+//! failure.
+//!
+//! A *copy* is a node that has a shard's keys: its primary or a replica. The *layout* of a cluster lists the copies of
+//! each shard. A *standing risk* is one that the cluster has without any plan, such as a shard without a replica.
 
 mod balance;
 mod cache;

@@ -1,22 +1,20 @@
 //! Judges a plan by the cluster that it leaves behind.
 //!
-//! A *standing risk* follows from which nodes form a shard: for example, the shard has no replica, or all of its nodes
-//! are in one zone (see `shard_risks`). The review of a plan should show only the risks that the plan introduces. This
-//! module therefore derives the *layout* (the nodes of each shard) before and after the plan, applies the same rules to
-//! both, and reports the difference. A *copy* is a node that has a shard's keys.
+//! A shard can be at risk because of the nodes that form it, for example if all of them are in one zone (see
+//! `shard_risks`). The review of a plan should show only the risks that the plan introduces. This module therefore
+//! derives the layout before and after the plan, applies the same rules to both, and reports the difference.
 //!
 //! For example, a plan that removes the only replica of one shard gets a finding for that shard, but none for another
-//! shard that never had a replica. Some findings need an *acknowledgement*: the operator must accept the risk with
-//! `--ack` before the plan can run.
+//! shard that never had a replica. Some findings need an acknowledgement before the plan can run.
 //!
 //! `RiskRules::has` says whether a shard has a risk. `RiskRules::reports` is stricter. It omits, for example, "all
 //! nodes are on one host" for a shard that has only one node, or in a cluster that has only one host.
 //!
 //! `review.facts` is what the controller has read from the servers for this plan. It is `None` if the plan was made
-//! without contacting them. The *preflight checks* are a separate set of tests that judge each action by these facts.
+//! without contacting them. The checks in `redis::preflight` separately judge each action by these facts.
 //!
-//! A *concentration* is a zone or host with so many primaries that the others are no majority, such as 2 of 3. It is
-//! *avoidable* if an even spread over the same zones or hosts would have none.
+//! A concentration, such as 2 of 3 primaries in one zone, is *avoidable* if an even spread over the same zones or hosts
+//! would have none.
 
 use std::collections::BTreeMap;
 

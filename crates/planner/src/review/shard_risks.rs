@@ -1,7 +1,6 @@
 //! The risks that follow from which nodes form a shard, such as having no replica.
 //!
-//! The same rules judge a running cluster, and the cluster that a plan would leave. A *copy* is a node that has a
-//! shard's keys, which is its primary or a replica.
+//! The same rules judge a running cluster, and the cluster that a plan would leave.
 
 use std::collections::{BTreeMap, BTreeSet};
 

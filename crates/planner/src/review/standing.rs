@@ -1,5 +1,4 @@
-//! Finds the *standing risks* of a cluster: those that it has without any plan, such as a shard without a replica. The
-//! controller shows them in `slotkeeper check` and on the cluster page.
+//! Finds the standing risks of a cluster. The controller shows them in `slotkeeper check` and on the cluster page.
 //!
 //! The `Topology` is what the controller has recorded, and the `Facts` are what it has read from the nodes.
 

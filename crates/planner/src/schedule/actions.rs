@@ -1,9 +1,9 @@
-//! Splits the slots that change owner into *steps*, each of which becomes one action of the plan.
+//! Splits the slots that change owner into steps, each of which becomes one action of the plan.
 //!
 //! With 100 slots per step, moving the slots 0-59 and 200-289 from one shard to another takes two steps:
 //! `[0-59, 200-239]` and `[240-289]`.
 //!
-//! A rollout can be stopped at any time, so the steps with the highest *gain* come first: those from lost or draining
+//! A rollout can be stopped at any time, so the steps with the highest gain come first: those from lost or draining
 //! shards, and then those that improve the balance most.
 
 use std::cmp::Reverse;

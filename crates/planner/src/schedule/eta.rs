@@ -2,7 +2,7 @@
 //! in the plan for its reviewer.
 //!
 //! The slot moves take as long as the slowest of the slot rate limit, the byte rate limit and the migration itself. The
-//! other actions, called *steps*, add their own time.
+//! other actions add their own time.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,7 @@ pub fn eta_seconds(input: &EtaInput<'_>) -> Option<(u64, u64)> {
 #[must_use]
 pub fn expected_move_ms(plan: &Plan) -> Option<u64> {
     let (low_seconds, _) = plan.body.summary.eta_seconds?;
-    // `|_| Some(0)` says that no step has begun.
+    // `|_| Some(0)` says that no action has begun.
     let (steps_ms, _) = estimate_steps_ms(&plan.body, plan.driver, |_| Some(0))?;
     let low_ms = low_seconds.saturating_mul(1000).saturating_sub(steps_ms);
     // If a rate limit has determined the low figure, that figure is exact. Otherwise it is a percentage of the expected

@@ -2,10 +2,10 @@
 //! `build_body` takes such a list, from `owners` or from another part of the planner, and builds the plan's body:
 //!
 //! 1. `actions` splits the changes of owner into *steps*, batches of slots between two shards, and orders them.
-//! 2. `waves` groups the steps into *waves*. The steps of one wave can run concurrently. Each step becomes an action.
+//! 2. `waves` groups the steps into waves. Each step becomes an action.
 //! 3. This module adds the summary and the *certificate*, from which anyone can recompute the fewest moves that any
-//!    plan needs. The certificate lists each shard's *band*, the slot counts that the goal accepts. For example, a
-//!    shard with 6000 slots and the band 5461..=5462 must give up at least 538.
+//!    plan needs. The certificate lists each shard's band. For example, a shard with 6000 slots and the band
+//!    5461..=5462 must give up at least 538.
 //!
 //! `IndexedInput` is the cluster before the plan, with its shards numbered from 0. A list of owners has one such index
 //! per slot. Unassigned slots have the index `no_owner`, which follows that of the last shard. `TargetCounts` has each

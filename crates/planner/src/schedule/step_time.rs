@@ -1,6 +1,6 @@
-//! Estimates how long the actions other than slot moves take, such as joins and promotions. They are called *steps*.
+//! Estimates how long the actions other than slot moves take, such as joins and promotions.
 //!
-//! Each kind has a fixed range, plus the time that a new replica needs to copy its data. The steps of a wave run
+//! Each kind has a fixed range, plus the time that a new replica needs to copy its data. The actions of a wave run
 //! concurrently, so only the longest of each wave counts. Pairs of numbers are `(low, high)`.
 
 use std::collections::BTreeMap;

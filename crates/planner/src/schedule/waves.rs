@@ -1,5 +1,4 @@
-//! Groups actions into the fewest *waves*: sets of actions that can run concurrently within the per-source and
-//! per-target limits.
+//! Groups actions into the fewest waves that respect the per-source and per-target limits.
 //!
 //! This is edge colouring of a bipartite multigraph: each action is an edge from its source shard to its target shard,
 //! and each colour is a wave. A shard with a limit of `a` concurrent actions is split into `a` vertices. By König's
@@ -189,12 +188,12 @@ impl SplitVertices {
     fn next(&mut self, shard: u16, count: &mut u32) -> u32 {
         let assigned = &mut self.assigned[usize::from(shard)];
         let vertices = &mut self.vertices[usize::from(shard)];
-        let turn = (*assigned % self.limit) as usize;
+        let position = (*assigned % self.limit) as usize;
         *assigned += 1;
-        if turn == vertices.len() {
+        if position == vertices.len() {
             vertices.push(*count);
             *count += 1;
         }
-        vertices[turn]
+        vertices[position]
     }
 }

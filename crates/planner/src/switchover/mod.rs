@@ -1,7 +1,7 @@
-//! Plans *switchovers*, which promote a synchronized replica in place of a running primary and move no slots.
+//! Plans switchovers, which move no slots. They spread the primaries evenly, or let nodes be stopped for a maintenance.
 //!
-//! [`Roles`] lists the nodes that could be the primary of each shard, and `spread` chooses among them. Only shards that
-//! own slots count. A shard without slots has no data to protect, and cannot hold an election.
+//! [`Roles`] lists the nodes that could be the primary of each shard, and `promote` chooses among them. Only shards
+//! that own slots count. A shard without slots has no data to protect, and cannot hold an election.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,12 +117,10 @@ fn members(shard: &TopologyShard) -> impl Iterator<Item = &Node> {
     std::iter::once(&shard.primary).chain(&shard.replicas)
 }
 
-// JOINED health:
-// Decides whether a node is fit to be a primary, to take over from one, or to count as back in service.
-//
-// Each function returns a reason in words if it finds a problem. Without facts about the nodes, the servers are
-// assumed to be healthy.
-
+/// Whether a node is fit to be a primary, to take over from one, or to count as back in service.
+///
+/// Each function returns a reason in words if it finds a problem. Without facts about the nodes, the servers are
+/// assumed to be healthy.
 impl<'a> Roles<'a> {
     /// Returns why `node` is not back in service, as a sentence about it.
     #[must_use]
@@ -209,11 +207,7 @@ impl<'a> Roles<'a> {
     }
 }
 
-// JOINED maintenance:
-// Decides whether nodes may be stopped for a maintenance, and which switchovers must come first.
-//
-// A node is *reserved* while it is in a maintenance, and may then be stopped at any time.
-
+/// Whether nodes may be stopped for a maintenance, and which switchovers must come first.
 impl<'a> Roles<'a> {
     /// Returns the promotions after which `nodes` may be stopped. They must be among [`Self::reserved`].
     ///
@@ -309,20 +303,6 @@ impl<'a> Roles<'a> {
     }
 }
 
-// JOINED spread:
-// Chooses the primary of each shard so that the primaries are spread evenly over zones and hosts, with few promotions.
-//
-// Every switchover plan ends here, with the nodes that could be the primary of each shard. The choice is a
-// minimum-cost flow, in which each shard sends one unit along the path of its chosen node:
-//
-// ```text
-// source -> shard -> host -> zone -> sink
-// ```
-//
-// It minimizes, in this order, the sum of the squared numbers of primaries per zone, the same sum for hosts, and the
-// number of promotions. The `k`th primary of a zone or host adds `2k − 1` to its sum, so each gets one arc per
-// primary, with rising costs (Ahuja, Magnanti and Orlin, "Network Flows", section 14.3).
-
 /// A host or a zone in the network.
 struct Group {
     vertex: usize,
@@ -332,6 +312,17 @@ struct Group {
 
 /// Chooses one of the listed nodes, of which there is at least one, as the primary of each shard. Returns the
 /// promotions that this takes.
+///
+/// The primaries are spread evenly over zones and hosts, with few promotions. The choice is a minimum-cost flow, in
+/// which each shard sends one unit along the path of its chosen node:
+///
+/// ```text
+/// source -> shard -> host -> zone -> sink
+/// ```
+///
+/// It minimizes, in this order, the sum of the squared numbers of primaries per zone, the same sum for hosts, and the
+/// number of promotions. The `k`th primary of a zone or host adds `2k − 1` to its sum, so each gets one arc per
+/// primary, with rising costs (Ahuja, Magnanti and Orlin, "Network Flows", section 14.3).
 fn promote(choices: &[(&TopologyShard, Vec<&Node>)]) -> Vec<ActionKind> {
     let mut vertices = FIRST_SHARD + choices.len();
     let mut add_group = || {

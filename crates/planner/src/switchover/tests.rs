@@ -9,7 +9,8 @@ use slotkeeper_core::domain::{
 
 use super::*;
 
-/// Builds one shard per entry. Each node is a zone's letter and a host's digit, primary first, and has the ID `sN-INDEX`.
+/// Builds one shard per entry. Each node is a zone's letter and a host's digit, primary first, and has the ID
+/// `sN-INDEX`.
 fn topology(shards: &[String]) -> Topology {
     let ids: Vec<ShardId> = (0..shards.len()).map(|number| format!("s{number}").parse().unwrap()).collect();
     let mut table = SlotTable::with_shards(ids.clone()).unwrap();

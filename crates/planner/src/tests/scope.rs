@@ -81,7 +81,7 @@ fn drained_slots_go_to_the_added_shard_first() {
 }
 
 #[test]
-fn mark_of_a_finished_replacement_claims_no_slots() {
+fn mark_of_a_finished_replacement_takes_no_slots() {
     let mut cluster = with_counts(&[8192, 4096, 4096]);
     cluster.drain(0);
     let mut marks = Resizes::from([(id(2), Resize::Replacing)]);
@@ -174,7 +174,7 @@ fn search(case: &Case) -> Vec<([u64; 5], Vec<u32>)> {
     results
 }
 
-/// Builds a plan that reaches `targets`, and claims that they are the best.
+/// Builds a plan that reaches `targets`, and states that they are the best.
 fn forge(case: &Case, targets: &[u32]) -> PlanBody {
     let indexed = IndexedInput::new(&case.cluster.input()).unwrap();
     let desired = TargetCounts { bands: Bands::fixed(targets), targets: targets.to_vec(), left_unassigned: 0 };

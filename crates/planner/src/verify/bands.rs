@@ -1,9 +1,7 @@
-//! Recomputes each shard's *band*: the range of slot counts that the plan's goal accepts.
+//! Recomputes each shard's band of slot counts.
 //!
-//! This is part of the verifier, which checks each plan without calling planner code. A band lies around the shard's
-//! *share*, its ideal fractional slot count. The verifier then checks that each shard ends in its band, and that the
-//! plan needs no more moves for that than the lower bound. `Replay` has the slot counts before and after the plan's
-//! actions.
+//! The verifier checks that each shard ends in its band, and that the plan needs no more moves for that than the lower
+//! bound. `Replay` has the slot counts before and after the plan's actions.
 
 use std::ops::RangeInclusive;
 
@@ -86,7 +84,7 @@ fn list_drain_constraints(input: &Input<'_>, replay: &Replay, with_min_slots: bo
     let mut constraints = Vec::new();
     for (shard, &count) in input.shards.iter().zip(&replay.count_before) {
         if shard.state == ShardState::Draining {
-            // A *pinned* slot must stay on its shard, unless that shard is *lost*, that is, declared dead.
+            // A pinned slot must stay on its shard, unless that shard is lost.
             let stays = |slot: &Slot| input.table.owner(*slot) == Some(&shard.id) && !input.lost.contains(&shard.id);
             let pins = shard.pinned.iter().filter(stays).count();
             let pins = u32::try_from(pins).expect("a shard has at most 16384 pinned slots");

@@ -1,9 +1,5 @@
 //! Verifies that a plan limited by `max_moves` reaches the best balance possible with that many moves.
 //!
-//! This is part of the verifier, which checks each plan without calling planner code. The *imbalance* is Σ(slots −
-//! share)²/weight, where a shard's *share* is its ideal fractional slot count. A *donor* gives slots, and a *receiver*
-//! takes them.
-//!
 //! The imbalance is a sum of convex per-shard terms, so a local optimum is also global. It suffices to show that
 //! changing one donor, changing one receiver, or adding or removing one move gives no improvement.
 

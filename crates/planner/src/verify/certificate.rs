@@ -1,9 +1,8 @@
-//! Verifies a plan's *certificate*, its proof that no plan reaches the goal with fewer moves.
+//! Verifies a plan's certificate.
 //!
-//! The certificate has each shard's *band* of acceptable slot counts, and the total number of slots above the bands
-//! (the *surplus*) and below them (the *deficit*). For example, an empty fourth shard joins three full ones, and the
-//! goal is exact balance. Every band is then `4096..=4096`, the surplus and the deficit are both 4096, and the plan
-//! must move exactly 4096 slots.
+//! The certificate has each shard's band, and the total surplus and deficit of all shards. For example, an empty fourth
+//! shard joins three full ones, and the goal is exact balance. Every band is then `4096..=4096`, the surplus and the
+//! deficit are both 4096, and the plan must move exactly 4096 slots.
 
 use slotkeeper_core::domain::{PlanBody, UNASSIGNED};
 
@@ -19,9 +18,9 @@ pub(super) fn check(
     body: &PlanBody,
     violations: &mut Violations,
 ) {
-    let claimed = &body.certificate;
+    let stated = &body.certificate;
     let unassigned = input.table.owners().iter().filter(|owner| **owner == UNASSIGNED).count();
-    violations.compare("certificate: unassigned", claimed.unassigned as usize, unassigned);
+    violations.compare("certificate: unassigned", stated.unassigned as usize, unassigned);
     let mut surplus = 0;
     let mut deficit = 0;
     for (i, band) in expected.bands.iter().enumerate() {
@@ -35,12 +34,12 @@ pub(super) fn check(
             violations.add(format_args!("{id} ends with {after} slots, outside its band {lo}..={hi}"));
         }
     }
-    violations.compare("certificate: surplus", claimed.surplus, surplus);
-    violations.compare("certificate: deficit", claimed.deficit, deficit);
+    violations.compare("certificate: surplus", stated.surplus, surplus);
+    violations.compare("certificate: deficit", stated.deficit, deficit);
     let expected_bands =
         expected.bands.iter().zip(input.shards).map(|(band, shard)| (&shard.id, *band.start(), *band.end()));
-    let claimed_bands = claimed.bands.iter().map(|band| (&band.shard, band.lo, band.hi));
-    if !expected_bands.eq(claimed_bands) {
+    let stated_bands = stated.bands.iter().map(|band| (&band.shard, band.lo, band.hi));
+    if !expected_bands.eq(stated_bands) {
         violations.add("certificate: the bands do not match the goal; expected one per shard, sorted by id");
     }
     let unassigned = u32::try_from(unassigned).expect("at most 16384 slots are unassigned");

@@ -1,8 +1,7 @@
 //! Verifies the numbers of keys and bytes that a plan's summary says will move.
 //!
-//! This is part of the verifier, which checks each plan without calling planner code. Each number is the sum of the
-//! per-slot statistics over the moved slots. It must be absent if the statistics omit any of those slots, because it
-//! would then be too low.
+//! Each number is the sum of the per-slot statistics over the moved slots. It must be absent if the statistics omit any
+//! of those slots, because it would then be too low.
 
 use slotkeeper_core::domain::{LoadMetric, PlanBody, Slot};
 
@@ -27,13 +26,13 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, body: &PlanBody, violati
         }
         Some(moved(input, replay).map(|slot| by_slot[slot.index()]).sum::<u64>())
     };
-    for (field, claimed, computed) in [
+    for (field, stated, computed) in [
         ("summary: keys_est", summary.keys_est, sum(LoadMetric::Keys)),
         ("summary: bytes_est", summary.bytes_est, sum(LoadMetric::Bytes)),
     ] {
-        if claimed != computed {
+        if stated != computed {
             let display = |sum: Option<u64>| sum.map_or_else(|| "no value".to_owned(), |sum| sum.to_string());
-            violations.add(format_args!("{field}: the plan has {}, expected {}", display(claimed), display(computed)));
+            violations.add(format_args!("{field}: the plan has {}, expected {}", display(stated), display(computed)));
         }
     }
 }

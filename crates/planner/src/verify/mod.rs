@@ -1,4 +1,4 @@
-//! The plan verifier, which recomputes every claim in a plan from the planner's input.
+//! The plan verifier, which recomputes everything that a plan states from the planner's input.
 //!
 //! Every plan is verified before anyone sees it, and a violation means that the planner has a bug. This module must
 //! therefore not call planner code. It uses a different algorithm wherever possible, so that the same bug is unlikely
@@ -7,9 +7,9 @@
 //! There is one public function per kind of plan. Each takes these steps, and collects all violations instead of
 //! stopping at the first:
 //!
-//! 1. `check_common` *replays* the actions on a copy of the slot table, computes each shard's *share* (its ideal,
-//!    fractional slot count), and compares the plan's summary, estimates and waves with the results.
-//! 2. The rules for the kind of plan give each shard's *band*, the range of slot counts that it may end with.
+//! 1. `check_common` *replays* the actions on a copy of the slot table, computes each shard's share, and compares the
+//!    plan's summary, estimates and waves with the results.
+//! 2. The rules for the kind of plan give each shard's band.
 //! 3. `certificate` checks the plan's proof that no plan reaches those bands with fewer moves.
 
 use std::fmt;
@@ -152,8 +152,9 @@ pub fn check_revert(
     violations.into_result()
 }
 
-/// Verifies a plan from [`repair`](super::redis::repair). It may contain only promotions, node removals and repairs, at most
-/// one per slot, and must preserve the owner of every assigned slot. The goal-independent rules of [`check`] apply too.
+/// Verifies a plan from [`repair`](super::redis::repair). It may contain only promotions, node removals and repairs, at
+/// most one per slot, and must preserve the owner of every assigned slot. The goal-independent rules of [`check`] apply
+/// too.
 ///
 /// # Errors
 /// Returns one message per violation.

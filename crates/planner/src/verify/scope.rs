@@ -1,12 +1,10 @@
-//! Verifies the slot counts of a plan that resizes some shards without rebalancing the whole cluster. This is part of
-//! the verifier, which checks each plan without calling planner code.
+//! Verifies the slot counts of a plan that resizes some shards without rebalancing the whole cluster.
 //!
 //! A cluster can be uneven on purpose, so a request such as adding a server moves only the slots that it needs. Suppose
-//! that three shards have 8000, 5000 and 3384 slots, and a fourth is added. Its *share*, the ideal fractional slot
-//! count by weight, is 4096. It takes those slots from the two largest shards, and the third keeps its 3384.
+//! that three shards have 8000, 5000 and 3384 slots, and a fourth is added. Its share is 4096. It takes those slots
+//! from the two largest shards, and the third keeps its 3384.
 //!
-//! The plan's *scope* says what the request asks of each shard that it changes. A slot is *released* if it has to leave
-//! its shard anyway, as all slots of a draining shard do.
+//! The scope has four kinds of shard:
 //!
 //! - A *growing* shard, like the fourth above, must reach its share.
 //! - A *shrinking* shard has got a lower weight, and releases the slots above its share.

@@ -1,10 +1,10 @@
-//! Computes each shard's *share*: its ideal, fractional slot count, which is proportional to its weight as far as its
-//! minimum and maximum slot counts allow.
+//! Computes each shard's share of the slots, which is proportional to its weight as far as its minimum and maximum slot
+//! counts allow.
 //!
-//! This is part of the verifier, which checks each plan without calling planner code. The planner finds the shares by
-//! breakpoint search, so this module uses another algorithm: the variable fixing method of Bitran and Hax
-//! ("Disaggregation and resource allocation using convex knapsack problems with bounded variables", 1981). It divides
-//! the slots by weight, fixes some of the shards that violate a limit at that limit, and repeats with the others.
+//! The planner finds the shares by breakpoint search, so this module uses another algorithm: the variable fixing method
+//! of Bitran and Hax ("Disaggregation and resource allocation using convex knapsack problems with bounded variables",
+//! 1981). It divides the slots by weight, fixes some of the shards that violate a limit at that limit, and repeats with
+//! the others.
 //!
 //! For example, three shards of equal weight divide 90 slots, and one may have at most 20. The first round gives each
 //! 30, so that shard is fixed at 20. The second round divides the other 70 slots into 35 and 35.
@@ -62,8 +62,7 @@ pub(super) fn balanced(input: &Input<'_>) -> Result<Vec<Share>, String> {
 
 /// Returns the weight with which the shard takes part in the division, and its allowed slot counts.
 fn find_constraints(input: &Input<'_>, shard: &Shard, total: u32) -> (u32, RangeInclusive<u32>) {
-    // A *pinned* slot must stay on its shard, so the pins raise the minimum. `pinned` is false on a shard that was
-    // declared dead. A *draining* shard is being emptied, and keeps only its pinned slots.
+    // The pins raise the minimum. `pinned` is false on a lost shard. A draining shard keeps only its pinned slots.
     let is_pinned_here = |slot: &Slot| input.table.owner(*slot) == Some(&shard.id) && pinned(input, *slot);
     let pins = shard.pinned.iter().filter(is_pinned_here).count();
     let pins = u32::try_from(pins).expect("a shard has at most 16384 pinned slots");

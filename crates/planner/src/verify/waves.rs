@@ -1,11 +1,10 @@
-//! Verifies how a plan groups its actions into *waves*, which are sets of actions that can run concurrently.
+//! Verifies how a plan groups its actions into waves.
 //!
-//! This is part of the verifier, which checks each plan without calling planner code. The waves must contain each
-//! action once, and respect the limits on concurrent moves per source and per target shard. There must also be no more
-//! waves than the busiest shard needs, plus those for actions that move no slots.
+//! The waves must contain each action once, and respect the limits on concurrent moves per source and per target shard.
+//! There must also be no more waves than the busiest shard needs, plus those for actions that move no slots.
 //!
-//! An action's *source* is the shard that it takes slots from, and its *target* is the shard that gets them. Actions
-//! that move no slots, such as promotions, have neither. An assignment of unassigned slots has only a target.
+//! Actions that move no slots, such as promotions, have neither a source nor a target. An assignment of unassigned
+//! slots has only a target.
 
 use std::collections::BTreeMap;
 

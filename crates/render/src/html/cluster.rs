@@ -1,11 +1,8 @@
-//! The web console's page of one cluster: its problems, load, slot map and plans. `cluster_shards` adds the table of
-//! shards.
+//! The web console's page of one cluster: its problems, load, slot map, plans and table of shards. The overview page
+//! shares its summary of the cluster.
 //!
 //! The server fills in the struct from API responses. The template `cluster.html` calls the methods, and uses some of
-//! the imports. The query parameter `all` lifts the limits of lists.
-//!
-//! *Drift* is a difference between the Redis servers and the recorded topology, such as an unreachable node. It can
-//! have a *remedy*, which the page offers as a button.
+//! the imports. The query parameter `all` lifts the limits of lists. The page offers the remedy of drift as a button.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -157,11 +154,6 @@ impl ClusterPage<'_> {
         Some(Buttons { buttons: buttons.collect() })
     }
 }
-
-// JOINED cluster_summary:
-// A cluster's state, plans and problems, as both the overview and the cluster page of the web console list them.
-//
-// A *plan* is a proposed change, and its execution is its *rollout*.
 
 /// What both pages need to know about a cluster.
 pub struct ClusterSummary {
@@ -323,12 +315,6 @@ impl ClusterSummary {
         Some(Item { badge: self.state().badge(), priority, title, detail: message.sentence(), href, created_at: None })
     }
 }
-
-// JOINED cluster_shards:
-// The table of shards on the web console's page of a cluster: each shard's nodes, slots and load.
-//
-// A *badge* is a colored label for a state, such as `healthy`. *Drift* is a difference between the servers and the
-// recorded topology.
 
 /// A row of the shard table.
 pub(super) struct Row<'a> {

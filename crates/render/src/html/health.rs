@@ -1,7 +1,6 @@
 //! What the web console knows about the health of a cluster's nodes.
 //!
-//! The controller queries Redis servers for *drift*: differences between the servers and the recorded topology, such as
-//! an unreachable node. It sends health checks, or *probes*, to other servers such as caches.
+//! That knowledge comes from drift for Redis servers, and from probes for other servers such as caches.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! The page of the web console that begins, lists and ends maintenance. `maintenance.html` calls the methods.
 //!
-//! A *maintenance* reserves nodes so that they may be stopped. It is *requested* while the controller moves their
-//! primaries to other nodes, then *granted*, and *restoring* while the former primaries take over again.
+//! A maintenance is `requested` while the controller switches its primaries over, then `granted`, and `restoring` while
+//! the former primaries take over again.
 
 use askama::Template;
 use slotkeeper_core::domain::{Instant, MaintenanceState, Permission};

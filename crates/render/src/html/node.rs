@@ -1,8 +1,7 @@
-//! The page of one data server, or *node*, in the web console. `node.html` calls the methods.
+//! The page of one node in the web console. `node.html` calls the methods.
 //!
-//! It shows the node's load and its *condition*, such as healthy or unreachable. Its buttons lead to a *maintenance*,
-//! which reserves the node so that it may be stopped, to a *drain*, which moves its work to other nodes, and to its
-//! removal.
+//! It shows the node's load and its condition, such as healthy or unreachable. Its buttons lead to a maintenance, to a
+//! drain and to its removal.
 
 use askama::Template;
 use slotkeeper_core::domain::{Condition, Instant, NodeState, Permission};

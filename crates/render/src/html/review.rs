@@ -1,15 +1,10 @@
-//! The page on which people review a *plan*, the list of actions that a requested change needs.
+//! The page on which people review a plan.
 //!
-//! It shows the slot owners before and after, the moves, the plan's *checks*, and the buttons to approve, reject or
-//! start it. A warning among the checks can need an *acknowledgement* from the approver. A plan is *stale* if the
-//! cluster has changed since it was made, and its execution is the *rollout*.
+//! It shows the slot owners before and after, the moves, the plan's checks, and the buttons to approve, reject, refresh
+//! or start it.
 //!
 //! The web console, its preview of a new plan, and `-o html` all use this page: see [`Mode`]. The template
-//! `review.html` calls most of the methods, and those of `review_buttons`.
-//!
-//! The controller can *refresh* a plan, which replaces it with a new one for the same request. After a rollout has
-//! succeeded, it verifies the result on the servers and gives its *verdict*. A *shortfall* is a reason why the request
-//! is not fulfilled. If work remains, the plan is *continued* by a follow-up plan.
+//! `review.html` calls most of the methods.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
@@ -336,10 +331,7 @@ fn quota(shard: &ShardChangeView) -> u32 {
     rounded().unwrap_or(shard.target)
 }
 
-// JOINED review_buttons:
-// The part of a plan's review page that lets the user act on the plan: a sentence on what happens next, and the
-// buttons to approve, reject, refresh or start it. The execution of a plan is its *rollout*.
-
+/// The part of the page that lets the user act on the plan: a sentence on what happens next, and the buttons.
 impl Review<'_> {
     /// Tells the reader what happens next.
     const fn guidance(&self) -> &'static str {

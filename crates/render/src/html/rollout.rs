@@ -1,5 +1,5 @@
-//! The page of the web console that shows the progress of a *rollout*, the execution of a plan, with the buttons to
-//! pause, resume, abort or roll it back.
+//! The page of the web console that shows the progress of a rollout, with the buttons to pause, resume, abort or roll
+//! it back.
 //!
 //! It reuses the names and the slot map of the plan's review page. The template `rollout.html` calls the methods.
 

@@ -1,11 +1,10 @@
 //! The one-sentence title of a plan, such as "Add 10.0.4.15:6379 and drain 2 shards", as the web console and the API
 //! show it.
 //!
-//! A plan is a proposed change to a cluster. The title has two sources:
+//! The title has two sources:
 //!
-//! - The *intent* is what the user has asked for: to add a shard, to *drain* one (move all its slots away), to
-//!   *reweight* one (change its share of the slots), or to move certain slots.
-//! - The *actions* are the steps that the planner has chosen. The title names those that change nodes or repair slots.
+//! - The plan's intent is what the user has asked for: to add, drain or reweight a shard, or to move certain slots.
+//! - The actions count if they change nodes or repair slots.
 //!
 //! If neither gives anything to name, the plan only evens out the slots, and its title is "Rebalance the cluster".
 

@@ -1,4 +1,4 @@
-//! The `CHECKS` section of a plan's text form. A *check* is a safety test of the plan that passes, warns or fails.
+//! The `CHECKS` section of a plan's text form.
 
 use std::fmt::Write as _;
 

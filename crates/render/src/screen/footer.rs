@@ -1,7 +1,4 @@
 //! The end of a plan's text form: whether the plan can be undone, what it waits for, and the next command to run.
-//!
-//! The execution of a plan is its *rollout*. A *shortfall* is a reason why the request is not fulfilled although the
-//! plan has run.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

@@ -1,7 +1,4 @@
 //! The top of a plan's text form: its title, state, author and approvals, and the changes that were requested.
-//!
-//! The *digest* is the hash by which an approver names the plan. A plan is *stale* if the cluster has changed since it
-//! was made, and it *supersedes* the plan that it has replaced.
 
 use std::fmt::Write as _;
 

@@ -1,8 +1,8 @@
 //! The lines of a plan's summary that say how evenly the shards are loaded before and after the plan.
 //!
-//! A shard's *share* is its part of the total, in proportion to its weight, and its *deviation* is how far it is from
-//! that. Most plans balance the number of slots. A plan can instead balance a *load*, which is keys, bytes or
-//! operations, to within a *tolerance*. Tolerances and deviations of a load arrive in parts per million.
+//! A shard's *deviation* is how far it is from its share. Most plans balance the number of slots. A plan can instead
+//! balance a load to within a tolerance, and then also has a table of the loads. Tolerances and deviations of a load
+//! arrive in parts per million.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -97,17 +97,6 @@ fn deviation(shard: &ShardChangeView, slots: u32) -> Option<i64> {
     i64::try_from((i128::from(slots) * denominator - numerator) / denominator).ok()
 }
 
-// JOINED load_table:
-// The table of a plan that balances a *load* (keys, bytes or operations) instead of the number of slots:
-//
-// ```text
-// LOAD     BEFORE     DEV  AFTER    DEV  MIN   MAX
-// cache-1    1500  +50.0%   1010  +1.0%  950  1050
-// ```
-//
-// By its weight, this shard should carry 1000. `DEV` is its deviation from that. `MIN` and `MAX` are the loads that
-// the plan's tolerance allows, here 5%.
-
 struct Row {
     name: String,
     /// One cell for each of `HEADINGS`.
@@ -120,6 +109,14 @@ struct Row {
 ///
 /// `changes` supplies the weights. Unless `everything` is set, a long table is cut off, and its last line suggests
 /// `full_option`, such as `--full`.
+///
+/// ```text
+/// LOAD     BEFORE     DEV  AFTER    DEV  MIN   MAX
+/// cache-1    1500  +50.0%   1010  +1.0%  950  1050
+/// ```
+///
+/// By its weight, this shard should carry 1000. `DEV` is its deviation from that. `MIN` and `MAX` are the loads that
+/// the plan's tolerance allows, here 5%.
 pub(super) fn format_load_table(
     load: &LoadView,
     changes: &[ShardChangeView],

@@ -1,8 +1,5 @@
 //! Renders a plan as GitHub Flavored Markdown, for a ticket or pull request.
 //!
-//! A *plan* is a proposed change to a cluster, such as a list of slot moves. Its *checks* are safety tests that pass,
-//! warn or fail. A check that *needs an ack* is a warning whose risk an approver must still accept.
-//!
 //! A [`Screen`] is a plan with display options. It has one method for each section of the terminal output, such
 //! as `header` or `moves`. This module puts those sections into code blocks, except that the shards and
 //! the checks become tables. `names` replaces the 40-digit Redis IDs with short names or addresses.

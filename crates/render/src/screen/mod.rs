@@ -1,5 +1,4 @@
-//! Renders a *plan*, the list of actions that a requested change needs, as text for a person to review. The CLI prints
-//! it, and the API serves it as plain text.
+//! Renders a plan as text for a person to review. The CLI prints it, and the API serves it as plain text.
 //!
 //! This file puts the sections together, and each submodule formats one. Most methods take `names`, which replaces the
 //! 40-digit Redis IDs in a text with addresses or short prefixes.

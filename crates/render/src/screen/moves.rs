@@ -174,7 +174,7 @@ fn describe_slot_repairs(plan: &PlanView, labels: &Labels<'_>, max_width: usize)
     runs.into_iter().map(line).collect()
 }
 
-/// Returns the source and the target of each *assignment* that takes slots from their owner without their keys.
+/// Returns the source and the target of each assignment that takes slots from their owner without their keys.
 fn list_lossy_pairs(plan: &PlanView) -> BTreeSet<(&ShardId, &ShardId)> {
     let mut pairs = BTreeSet::new();
     for action in &plan.actions {

@@ -11,7 +11,7 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
     match plan.state {
         // No controller has stored an offline plan, so no command applies to it.
         PlanState::Proposed if plan.is_offline() => Vec::new(),
-        // The plan treats a node as dead for good (*lost*), but the node is running. `undrain` puts it back in service.
+        // The plan treats a node as lost, but the node is running. `undrain` puts it back in service.
         PlanState::Proposed | PlanState::Approved if fails(plan, FindingCode::LostNodeRunning) => {
             vec![format!("Next: slotkeeper{global_flags} node undrain NODE    # for each lost node that is running")]
         }
@@ -50,8 +50,8 @@ pub(super) fn next_request(plan: &PlanView, cluster: &str) -> String {
     format!("Next: {method} /v1/clusters/{cluster}/plans/{}/{resource}\n", plan.id)
 }
 
-/// Returns whether the plan must be computed again (*refreshed*) before it can start, because the cluster has changed
-/// since it was made or a check has failed.
+/// Returns whether the plan must be refreshed before it can start, because the cluster has changed since it was made or
+/// a check has failed.
 fn needs_refresh(plan: &PlanView) -> bool {
     !plan.freshness.fresh || plan.has_failed_checks()
 }
@@ -83,8 +83,8 @@ fn suggest_approval(plan: &PlanView, global_flags: &str) -> Vec<String> {
     ]
 }
 
-/// Returns whether the plan fails a check because a node is unreachable, or differs from the recorded topology
-/// (*drift*). `slotkeeper check` then shows what to do.
+/// Returns whether the plan fails a check because a node is unreachable or has other drift. `slotkeeper check` then
+/// shows what to do.
 #[must_use]
 pub fn fails_node_check(plan: &PlanView) -> bool {
     [FindingCode::Drift, FindingCode::Reachable].into_iter().any(|name| fails(plan, name))
@@ -95,8 +95,8 @@ fn fails(plan: &PlanView, name: FindingCode) -> bool {
     plan.checks.iter().any(|check| check.level == CheckLevel::Fail && check.code == name)
 }
 
-/// Returns whether `plan create --revert` has at least one action to undo. A *revert* is a new plan that undoes an
-/// ended one, whereas a *rollback* undoes a plan that is still running. A revert never undoes joins or assignments.
+/// Returns whether `plan create --revert` has at least one action to undo. A revert is a new plan that undoes an ended
+/// one, whereas a rollback undoes a plan that is still running. A revert never undoes joins or assignments.
 fn can_be_reverted(plan: &PlanView) -> bool {
     use ActionKindView::{MoveSlots, Promote, SetReplicaOf};
     let removes_nodes = !plan.intent.remove.is_empty()

@@ -104,7 +104,7 @@ impl Screen<'_> {
         self.plan.intent.add.iter().any(|added| added.shard == shard.id)
     }
 
-    /// Lists what is special about a shard, including its bounds on slots and the *pinned* slots that must stay on it.
+    /// Lists what is special about a shard, including its bounds on slots and its pinned slots.
     pub(super) fn shard_note(&self, shard: &ShardChangeView) -> String {
         let mut notes = Vec::new();
         if shard.state == ShardState::Draining {

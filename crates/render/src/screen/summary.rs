@@ -1,7 +1,6 @@
 //! The summary in a plan's text form: how many slots move, what happens to their keys, and how long that takes.
 //!
-//! The planner also computes a *lower bound* on the slots that must move, and groups the actions into *waves* that can
-//! run concurrently. Only the detailed form names these.
+//! Only the detailed form names the waves, and the planner's lower bound on the slots that must move.
 
 use std::fmt::Write as _;
 

@@ -1,5 +1,5 @@
-//! The title in a plan's text form. It comes from the plan's *intent*, which records the shards that the user wants
-//! added, drained (emptied) or reweighted, and from the *actions* that achieve it.
+//! The title in a plan's text form. It comes from the plan's intent, which records the shards that the user wants
+//! added, drained or reweighted, and from the actions that achieve it.
 
 use slotkeeper_core::domain::ShardId;
 use slotkeeper_core::wire::plan::{ActionKindView, PlanView};

@@ -7,6 +7,8 @@
 //! 2. Postpone to the next plan the nodes that must leave the cluster to get to their shard (`rejoin`).
 //! 3. List the changes of the recorded nodes and shards (`changes`, `drains`).
 //!
+//! A shard that waits for a postponed node is *incomplete*.
+//!
 //! The result does not depend on which node of a shard is its primary, so a failover makes no difference. The exception
 //! is a plain list of servers, for which the planner also chooses the primaries.
 
@@ -156,8 +158,8 @@ impl<'a> Comparison<'a> {
 
     /// Returns whether a lost node is a worker that passes its health checks again.
     ///
-    /// A *worker* is a program that processes the slots which it owns, and `fences_owners` is the capability of its
-    /// driver. It has no data of its own that could be outdated, so listing it is enough to return it to service.
+    /// `fences_owners` is the capability of the workers' driver. A worker has no data of its own that could be
+    /// outdated, so listing it is enough to return it to service.
     fn is_restarted_worker(&self, node: &NodeId) -> bool {
         self.cluster.driver.capabilities().fences_owners && self.cluster.health_status(node) == HealthStatus::Healthy
     }

@@ -3,8 +3,8 @@
 //!
 //! 1. `group_pool` lets the planner sort the servers into groups, one per desired shard, so that the cluster survives
 //!    the loss of a host or a zone.
-//! 2. `rejoin` takes the nodes out of their groups that can only arrive in the next plan. A shard that waits for such a
-//!    node is *incomplete*.
+//! 2. `rejoin` takes the nodes out of their groups that can only arrive in the next plan. That leaves their shards
+//!    incomplete.
 //! 3. `defer_replica_moves` postpones the moves that would take replicas away from an incomplete shard.
 //! 4. `request_primaries` asks for the promotions that the planner has chosen, or for a follow-up plan if they are not
 //!    possible yet.

@@ -12,8 +12,8 @@ use crate::controller::FollowUp;
 use crate::controller::planning::task::Difference;
 
 impl<'a> Comparison<'a> {
-    /// Takes the nodes that must rejoin out of their groups, and lists them in `result`. Returns the *incomplete*
-    /// shards: the existing ones that wait for such a node.
+    /// Takes the nodes that must rejoin out of their groups, and lists them in `result`. Returns the existing shards
+    /// that this leaves incomplete.
     pub(super) fn take_out_rejoining(
         &self,
         groups: &mut [Group<'a>],

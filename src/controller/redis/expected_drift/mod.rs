@@ -1,11 +1,8 @@
 //! Tells the effects of the controller's own work from faults. Performs no I/O.
 //!
-//! *Drift* is a difference between what the Redis servers report and the recorded topology. A rollout, which is the
-//! execution of a plan, causes such differences on purpose: it opens slots, changes roles and removes nodes. A
-//! maintenance lets an operator stop a node. The code that compares the servers with the topology asks this module what
-//! to tolerate, so that planned work raises no alarm.
-//!
-//! An action of a plan is *in flight* from the commit of its start until the commit of its outcome.
+//! A rollout causes drift on purpose: it opens slots, changes roles and removes nodes. A maintenance lets an operator
+//! stop a node. The code that compares the servers with the topology asks this module what to tolerate, so that planned
+//! work raises no alarm.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,8 @@
-//! Records that actions of a rollout begin, or that a rollback begins to revert them.
+//! Records that actions of a rollout begin, or that a rollback begins to revert them. Enforces the plan's limits on
+//! concurrent actions per source and per target shard.
 //!
-//! With the `manual` driver, the caller is a *mover*, an external program, and to begin an action is to *lease* it.
-//! Each lease gets a higher *fencing number*, with which the data nodes can refuse an earlier mover.
+//! With the `manual` driver, the caller is a mover, and to begin an action is to lease it. Each lease gets a higher
+//! fencing number, with which the data nodes can refuse an earlier mover.
 
 use std::collections::BTreeMap;
 
@@ -175,7 +176,7 @@ fn check_action_state(rollout: &Rollout, action: ActionId, direction: Direction)
     Err(reject(action, reason.to_owned()))
 }
 
-/// Finishes an action that is *overtaken*: with the `manual` driver, a failover has already done what it was to do.
+/// Finishes an action that a failover has overtaken.
 fn finish_overtaken(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -217,10 +218,7 @@ fn mark_values_unmoved(cluster: &mut Cluster, id: &PlanId, action: &Action) -> R
     Ok(())
 }
 
-// JOINED concurrency:
-// Enforces a plan's limits on the number of concurrent actions per source and per target shard.
-
-/// Number of in-flight actions per source and target shard.
+/// Number of in-flight actions per source and target shard, which the plan's limits bound.
 pub(super) struct InFlightCounts {
     leaving: BTreeMap<ShardId, u32>,
     entering: BTreeMap<ShardId, u32>,

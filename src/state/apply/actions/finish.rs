@@ -1,8 +1,7 @@
-//! Records that actions of a rollout are done, or that a rollback has reverted them.
+//! Records how actions of a rollout end: they are done or reverted, have failed, or have stopped early.
 //!
-//! In a cache, slots change their owner when the action begins. The action then stays in flight for the *overlap*, in
-//! which clients that miss on the new owner also try the previous one. If it must finish sooner, its overlap goes on
-//! without it.
+//! In a cache, slots change their owner when the action begins. The action then stays in flight for the overlap. If it
+//! must finish sooner, its overlap goes on without it.
 
 use std::sync::Arc;
 
@@ -139,7 +138,7 @@ fn record_arrival(rollout: &mut Rollout, part: &Action, arrivals: &[(ActionId, A
         let counts = arrival.keys.iter().map(|(_, keys)| *keys);
         rollout.arrived_keys = counts.fold(rollout.arrived_keys, u64::saturating_add);
     }
-    // The *evidence* is what the leader compares with the servers to detect lost keys.
+    // The leader compares this evidence with the servers to detect lost keys.
     rollout.evidence.add_arrival(part, arrival);
 }
 
@@ -224,9 +223,6 @@ fn finish_at_once(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, act
     })
 }
 
-// JOINED fail:
-// Records that an action of a rollout has failed, or that a rollback has failed to revert it.
-
 /// Records the failure of an action in flight, and of those that were merged into it.
 pub(in crate::state::apply) fn fail(
     cluster: &mut Cluster,
@@ -275,14 +271,12 @@ fn fail_one(
     })
 }
 
-// JOINED stop:
-// Records that a move in a Redis Cluster has stopped early, for example for a pause.
-//
-// If a move of the slots 0-99 stops after slot 39, the slots 0-39 get their new owner and the action is `Stopped`. A
-// resume then moves 40-99, and a rollback returns 0-39.
-
 /// Ends the move `job`, and those that were merged into it, before all slots have moved. All their slots except
 /// `unmoved` change their owner. `arrivals` is as in `finish`.
+///
+/// A move in a Redis Cluster stops early, for example, for a pause. If a move of the slots 0-99 stops after slot 39,
+/// the slots 0-39 get their new owner and the action is `Stopped`. A resume then moves 40-99, and a rollback returns
+/// 0-39.
 pub(in crate::state::apply) fn stop(
     cluster: &mut Cluster,
     context: &Context<'_>,

@@ -1,4 +1,4 @@
-//! Records the progress of *actions*. An action is one step of a plan, such as moving a batch of slots.
+//! Records the progress of actions.
 //!
 //! The leader's executor, or a mover, commits the beginning of an action before it touches a server, and the result
 //! afterwards. A new leader may repeat a begin or a finish, so a repetition is accepted and changes nothing.
@@ -7,10 +7,10 @@
 //! pending ── begin ──► Begun ── finish ──► Done ── begin ──► Reverting ── finish ──► Reverted
 //! ```
 //!
-//! The second half happens only in a rollback. An action is *in flight* while it is `Begun` or `Reverting`. It can then
-//! also fail, or stop with only some of its slots moved.
+//! The second half happens only in a rollback. While an action is `Begun` or `Reverting`, it can also fail, or stop
+//! with only some of its slots moved.
 //!
-//! Each submodule handles one of these commands. This file has what they share.
+//! `begin` starts actions, and `finish` ends them. This file has what the two share.
 
 mod begin;
 mod finish;

@@ -1,12 +1,9 @@
-//! Applies the Raft commands that change a rollout as a whole. A *rollout* is the execution of a plan.
+//! Applies the Raft commands that change a rollout as a whole. This file starts an approved plan and ends its rollout.
 //!
 //! | Module | Commands |
 //! |---|---|
-//! | `start` | An approved plan starts |
 //! | `steer` | An operator pauses, resumes, aborts, rolls back or throttles it, or the leader retries it |
-//! | `reports` | The leader says why it waits or is blocked, warns, or reports lost keys |
-//! | `evidence` | The leader records what it has measured on the servers |
-//! | `complete` | The leader ends it |
+//! | `reports` | The leader says why it waits or is blocked, warns, or reports lost keys and measurements |
 
 mod reports;
 pub(super) mod steer;
@@ -28,13 +25,10 @@ use crate::state::apply::staleness::invalid_plan_state;
 use crate::state::apply::{Context, Outcome, actions, approval, probes_and_failover};
 use crate::state::{AuditEvent, Cluster};
 
-// JOINED start:
-// Starts the execution of a plan: applies its changes to nodes and shards, and creates its rollout.
-//
-// With the driver `none`, the same command also runs all actions and gives the verdict. Clients therefore see only the
-// slot table before the plan and the one after it.
-
 /// Starts the rollout of the plan that is next in the queue. Only `queue::advance_queue` calls this.
+///
+/// With the driver `none`, the same command also runs all actions and gives the verdict. Clients therefore see only the
+/// slot table before the plan and the one after it.
 pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let starter = cluster.plans[id].start_by.clone().expect("the plan is queued");
     let context = &Context { by: &starter, ..*context };
@@ -103,9 +97,6 @@ fn open_rollout(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Re
     }
     Ok(outcome)
 }
-
-// JOINED complete:
-// Ends a *rollout*, which is the execution of a plan.
 
 /// Ends a rollout. Success requires that all actions are done and all slots have their planned owners.
 pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {

@@ -1,5 +1,8 @@
-//! Records what the leader tells operators about a rollout: its warnings, its lost keys, and its *cause*, which is the
-//! message that says why it waits or is blocked.
+//! Records what the leader reports about a rollout: its cause, its warnings, its lost keys, and what it has measured on
+//! the servers.
+//!
+//! The measurements are the rollout's evidence. If a shard that has received slots restarts or fails over, any later
+//! leader can compare the shard with them, and so detect lost keys.
 
 use std::sync::Arc;
 
@@ -99,10 +102,6 @@ pub(in crate::state::apply) fn warn(cluster: &mut Cluster, id: &PlanId, warning:
     warnings.push(warning);
     Ok(plan_outcome(cluster, id, vec![event]))
 }
-
-// JOINED evidence:
-// Records what the leader has measured on the servers during a rollout. If a shard that has received slots restarts or
-// fails over, any later leader can compare it with this *evidence*, and so detect lost keys.
 
 /// Records the process ID (`run_id`) and the replication offset of the primary of each receiving shard. A later reading
 /// shows whether that primary has restarted or failed over, and so may have lost keys.

@@ -1,4 +1,5 @@
-//! Pauses, resumes, aborts, rolls back, retries or throttles a *rollout*, which is the execution of a plan.
+//! Pauses, resumes, aborts, rolls back, retries or throttles a rollout, and checks the acknowledgements that an
+//! operator gives for that.
 //!
 //! A pause, an abort and a rollback first enter `Pausing`, `Aborting` or `RollingBack`, because actions may still be
 //! running on the servers. `end_when_idle` completes them once they have no work left.
@@ -18,8 +19,8 @@ use crate::state::apply::{Context, Outcome, problems};
 use crate::state::effects::name_exposure;
 use crate::state::{AuditEvent, Cluster, PlanRecord, SteerVerb};
 
-/// The ack that an operator must give to roll back a cache cluster with *plain keys*, which do not change when their
-/// slot changes its owner. The slots return to their previous owners, where clients may then find outdated values.
+/// The ack that an operator must give to roll back a cache cluster with plain keys. The slots return to their previous
+/// owners, where clients may then find outdated values.
 const STALE_CACHE: Ack = Ack::Check(FindingCode::StaleCache);
 
 /// Pauses, resumes, aborts or rolls back a rollout at the request of an operator.
@@ -213,9 +214,6 @@ pub(in crate::state::apply) fn throttle(
     };
     Ok(plan_outcome(cluster, id, vec![event]))
 }
-
-// JOINED acks:
-// Checks the *acks* with which an operator steers a rollout. An ack accepts a named risk, and is given with `--ack`.
 
 /// Checks that what the rollout has done so far can be undone, and that the operator accepts the risk of that.
 fn check_rollback(cluster: &Cluster, id: &PlanId, rollout: &Rollout, acks: &BTreeSet<Ack>) -> Result<(), Rejection> {

@@ -1,8 +1,7 @@
 //! The arguments of `slotkeeper apply`, the command that plans a change to a cluster and runs it.
 //!
-//! [`ApplyArgs::request`] turns the flags into the *request* that the controller plans, such as "add this server" or
-//! "make the cluster match this file". To *drain* a node is to move its slots or its role away, so that it can be
-//! removed. The doc comments of the fields are the command's help text.
+//! [`ApplyArgs::request`] turns the flags into the request that the controller plans, such as "add this server" or
+//! "make the cluster match this file". The doc comments of the fields are the command's help text.
 
 use clap::{Args, ValueEnum as _};
 use slotkeeper_core::domain::{Ack, Address, DriverKind, Invalid, Pace, is_redis_id};
@@ -212,7 +211,7 @@ impl ApplyArgs {
         flags.concat()
     }
 
-    /// Returns the pace, which is a preset of the limits that decide how fast slots move.
+    /// Returns the pace that the flags select.
     pub fn pace(&self) -> Pace {
         self.limits.pace.unwrap_or_default()
     }

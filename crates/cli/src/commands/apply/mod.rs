@@ -1,18 +1,16 @@
 //! `slotkeeper apply`: plans a change, shows it, asks for confirmation and runs it.
 //!
-//! The command is a client of the controller's HTTP API. That controller is either a *group* of long-running processes
-//! or, with `--seed`, a *local* controller that runs in this process and keeps its state in a directory.
+//! The command is a client of the HTTP API, either of a group or, with `--seed`, of a local controller.
 //!
-//! `Apply::run` lists the steps, and the submodules add them to `Apply` as methods:
+//! `Apply::run` lists the steps, which are methods of `Apply` in this file and its submodules:
 //!
-//! 1. If an earlier *rollout*, the execution of a plan, is unfinished, decide what goes first (`precedence`): that
-//!    rollout (`unfinished`) or the new request (`urgent`).
-//! 2. With a local controller, wait for what a killed run has left going on (`leftovers`), and read the topology from
-//!    the servers (`import`).
-//! 3. Send the request (`proposal`), show its plan (`review`) and get it approved (`approval`).
-//! 4. Start the plan and follow its rollout (`execution`).
-//! 5. Run further plans until the controller confirms that the cluster is as requested (`verification`).
-//! 6. Print the problems that remain, and choose the exit code (`summary`).
+//! 1. If an earlier rollout is unfinished, decide whether it or the new request goes first (`unfinished`).
+//! 2. With a local controller, wait for what a killed run has left going on (`unfinished`), and read the topology from
+//!    the servers.
+//! 3. Send the request, show its plan and get it approved (`review`).
+//! 4. Start the plan and follow its rollout (`rollout`).
+//! 5. Run further plans until the controller confirms that the cluster is as requested (`rollout`).
+//! 6. Print the problems that remain, and choose the exit code.
 
 mod args;
 mod review;
@@ -102,7 +100,7 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     match result {
         // `NotEmpty` is the exit code 10. It reports a change, not a failure, so it has no message.
         Ok(()) if args.detailed_exitcode && report.changed => Err(CliError::Exit(Exit::NotEmpty, String::new())),
-        // Other commands exit with 0 when their output is closed. Here, that would claim that the change was made.
+        // Other commands exit with 0 when their output is closed. Here, that would report that the change was made.
         Err(CliError::ClosedPipe) if !args.dry_run => Err(CliError::Exit(Exit::Interrupted, String::new())),
         result => result,
     }
@@ -193,7 +191,7 @@ impl Apply<'_> {
     }
 
     /// Copies the speed settings of this run into the policy of a local controller, because a plan cannot exceed the
-    /// policy's limits. The *pace* is a preset of such limits. The policy of a group is left alone.
+    /// policy's limits. The policy of a group is left alone.
     fn set_local_policy(&self) -> Result<(), CliError> {
         let Self { api, args, session, .. } = *self;
         if !session.is_local() {
@@ -215,11 +213,7 @@ impl Apply<'_> {
     }
 }
 
-// JOINED summary:
-// The end of `slotkeeper apply`: prints the result with the problems that remain, and chooses the exit code.
-//
-// A *failure* is the controller's reason why the request is not fulfilled.
-
+/// The end of the command: the result, the problems that remain, and the exit code.
 impl Apply<'_> {
     /// Prints what has changed and the problems that remain. Fails if the result is not what the user has asked for.
     fn summarize(&self, no_plan_reason: Option<&str>) -> Result<(), CliError> {
@@ -300,10 +294,7 @@ impl Apply<'_> {
     }
 }
 
-// JOINED import:
-// Makes the *local* controller of `slotkeeper apply --seed` read the topology from the servers. It begins at the
-// *seed*, the Redis server that the user has named.
-
+/// The import of the topology into a local controller.
 impl Apply<'_> {
     /// Makes a local controller read the topology from the servers. Does nothing for a group.
     ///

@@ -1,4 +1,4 @@
-//! The step of `slotkeeper apply` that sends the user's request to the controller, which answers with a plan.
+//! The steps of `slotkeeper apply` that send the user's request, show the resulting plan and get it approved.
 //!
 //! The request is normally sent twice: as a dry run, whose plan the user confirms, and then to store the plan.
 
@@ -143,11 +143,7 @@ fn format_addresses(addresses: &[Address]) -> String {
     names.join(", ")
 }
 
-// JOINED review:
-// The step of `slotkeeper apply` that shows a plan and asks the user to confirm it.
-//
-// A plan carries *checks*, which are safety tests that pass, warn or fail. A failed check ends the command.
-
+/// Shows a plan and asks the user to confirm it. A failed check ends the command.
 impl Apply<'_> {
     /// Like [`Self::review`], but does not ask again if `plan` matches the preview that the user has `confirmed`.
     fn review_unless_confirmed(&self, plan: PlanView, confirmed: Option<PlanView>) -> Result<PlanView, CliError> {
@@ -251,16 +247,11 @@ fn required_acks(plan: &PlanView) -> impl Iterator<Item = Ack> {
     plan.checks.iter().filter(|check| check.needs_ack).map(|check| check.code.into())
 }
 
-// JOINED approval:
-// The step of `slotkeeper apply` that gets a stored plan approved, and waits until it may start.
-//
-// With a *local* controller, which runs in this process, the command approves the plan itself. With a controller
-// *group*, it prints a link and waits for the group's approvers. Some warnings need an *acknowledgement*, such as
-// `--ack big-key`, by which the approver accepts that risk.
-//
-// Only one plan is executed (has a *rollout*) at a time, so a plan may have to wait for its *turn*. If the cluster
-// changes meanwhile, the controller replaces the plan by a new one for the same request, its *refresh*.
-
+/// Gets a stored plan approved, and waits until it may start.
+///
+/// With a local controller, the command approves the plan itself. With a group, it prints a link and waits for the
+/// group's approvers. The plan may then have to wait in the queue. If the cluster changes meanwhile, the controller
+/// replaces it with a refreshed plan.
 impl Apply<'_> {
     /// Gets a stored plan approved, and runs it. `confirmed` is the preview that the user has agreed to, if any. Unless
     /// the plan matches it, the plan is first shown for confirmation.
@@ -322,7 +313,7 @@ impl Apply<'_> {
         for ack in missing {
             confirm(settings, &format!("Accept the risk that the warning {ack} describes?"))?;
         }
-        // The digest is the hash of the plan, and ensures that the approval is for the plan that the user has seen.
+        // The digest ensures that the approval is for the plan that the user has seen.
         api.call(handle.approve(&ApprovalRequest { digest: plan.digest, acks, reason: None })).map(drop)
     }
 
@@ -339,7 +330,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Waits until the group has approved the plan and its turn has come, and follows its rollout.
+    /// Waits until the group has approved the plan and started it, and follows its rollout.
     fn run_in_group(&self, plan: &PlanView, start: &ReasonRequest, has_other_rollout: bool) -> Result<(), CliError> {
         let Self { api, settings, .. } = *self;
         let handle = api.cluster.plan(&plan.id);

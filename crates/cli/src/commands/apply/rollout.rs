@@ -1,9 +1,7 @@
-//! The step of `slotkeeper apply` that starts an approved plan and follows its execution, the *rollout*.
+//! The steps of `slotkeeper apply` that start an approved plan, follow its rollout and wait for the verdict.
 //!
-//! With a *group* of long-running controllers, the command only watches, and the rollout goes on after Ctrl-C. With
-//! `--seed`, a *local* controller runs the rollout in this process: see `local_rollout`.
-//!
-//! A *blocked* rollout has stopped at an obstacle, and starts no new action.
+//! With a group, the command only watches, and the rollout goes on after Ctrl-C. A local controller runs the rollout in
+//! this process, so the command must handle signals.
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
@@ -125,13 +123,11 @@ impl Apply<'_> {
     }
 }
 
-// JOINED local_rollout:
-// Runs a *rollout*, the execution of a plan, inside the process of `slotkeeper apply --seed`.
-//
-// An exit in the middle of a move would leave slots *open* (marked `MIGRATING` or `IMPORTING`). So if a signal arrives
-// or the rollout is *blocked* by an obstacle, the command first waits for the moves in flight. Then it restores the
-// server settings that the rollout has changed, and lists what remains.
-
+/// Runs a rollout on a local controller.
+///
+/// An exit in the middle of a move would leave slots open. So if a signal arrives or the rollout is blocked, the
+/// command first waits for the moves in flight. Then it restores the server settings that the rollout has changed, and
+/// lists what remains.
 impl Apply<'_> {
     /// Runs the rollout as far as it gets, and returns it once the process can exit.
     fn execute_locally(
@@ -293,15 +289,12 @@ fn format_changes(heading: &str, changes: &[String], settings: &Settings) -> Str
     format!("{heading}\n  {}", lines.join("\n  "))
 }
 
-// JOINED interrupts:
-// Signal handling for `slotkeeper apply`.
-//
-// With `--seed`, this process moves the slots itself, and an immediate exit would leave them half moved. While the
-// command follows a rollout, it therefore holds [`DeferredSignals`]. A signal is then only recorded, so that the
-// command can pause the rollout and finish the moves in flight. At any other time, a signal ends the process at once.
-
 /// Receives SIGINT, SIGTERM and SIGHUP on a thread of its own, because a prompt blocks the main thread. A signal ends
 /// the process at once, unless it is deferred.
+///
+/// With `--seed`, this process moves the slots itself, and an immediate exit would leave them half moved. While the
+/// command follows a rollout, it therefore holds `DeferredSignals`. A signal is then only recorded, so that the command
+/// can pause the rollout and finish the moves in flight.
 pub struct Interrupts {
     /// Whether a `DeferredSignals` exists.
     is_deferred: Arc<AtomicBool>,
@@ -385,15 +378,13 @@ async fn wait_for(signal: Option<&mut Signal>) {
     }
 }
 
-// JOINED verification:
-// The last step of `slotkeeper apply`: waits until the cluster is in the state that the user has requested.
-//
-// A plan can succeed and still leave work, for example because a replica has followed another primary meanwhile. After
-// each plan, the controller therefore looks at the servers again, and does one of two things:
-//
-// - It proposes a *follow-up* plan. The command shows, confirms and runs it like the first plan.
-// - It ends the request as done or failed, for example because a listed node is down.
-
+/// The last step: waits until the cluster is in the state that the user has requested.
+///
+/// A plan can succeed and still leave work, for example because a replica has followed another primary meanwhile. After
+/// each plan, the controller therefore looks at the servers again, and does one of two things:
+///
+/// - It proposes a follow-up plan. The command shows, confirms and runs it like the first plan.
+/// - It ends the request as done or failed, for example because a listed node is down.
 impl Apply<'_> {
     /// Runs follow-up plans until the request has ended, and records why it has failed.
     pub(super) fn finish_request(&self) -> Result<(), CliError> {

@@ -1,7 +1,8 @@
-//! Brings an unfinished *rollout*, the execution of an earlier plan, to its end for `slotkeeper apply`.
+//! What `slotkeeper apply` does about earlier work: it brings an unfinished rollout to its end or sets it aside, and
+//! waits for what a killed run has left going on.
 //!
-//! In a controller *group*, that rollout is still running and may belong to another user. A *local* controller
-//! (`--seed`) runs inside this command, so its rollout was left by an interrupted run, and nothing is executing it.
+//! In a group, that rollout is still running and may belong to another user. With a local controller, it was left by an
+//! interrupted run, and nothing is executing it.
 //!
 //! For example, `apply --add X` is killed after half of its moves. Repeating the command offers to continue, abort or
 //! roll back those moves. `apply --yes --drain Y` fails instead, because no operator has agreed to continue the
@@ -72,8 +73,7 @@ impl Apply<'_> {
         let Some(local) = &self.session.local else {
             // The rollout may belong to another user, so the command only watches it.
             self.require_success(&self.follow(&handle, || Ok(()))?)?;
-            // After a rollout, the controller checks whether the cluster is as requested (the *verdict*), and may
-            // propose a follow-up plan for the rest. Wait for either.
+            // After a rollout, the controller gives its verdict or proposes a follow-up plan. Wait for either.
             return rollout::wait_for_verdict(api, &handle).map(drop);
         };
         self.finish_local_rollout(&handle, &rollout, request, &local.seed().address)
@@ -169,7 +169,7 @@ impl Apply<'_> {
         ))
     }
 
-    /// Tells the user if `--pace` has no effect. The pace, a preset of speed limits, is part of the approved plan.
+    /// Tells the user if `--pace` has no effect. The pace is part of the approved plan.
     fn note_ignored_pace(&self, handle: &PlanHandle, request: &PlanRequest) -> Result<(), CliError> {
         let pace = self.api.call(handle.show())?.limits.pace;
         let requested_pace = request.limits.as_ref().and_then(|limits| limits.pace);
@@ -181,14 +181,10 @@ impl Apply<'_> {
     }
 }
 
-// JOINED precedence:
-// Decides what `slotkeeper apply` does first if the cluster has an unfinished *rollout*, the execution of an earlier
-// plan: finish that rollout, or send the new request.
-//
-// A controller *group* keeps running, so it can queue the new plan behind the rollout. A *local* controller (`--seed`)
-// exits with this command. It therefore takes only an *urgent* plan, such as one that adds a missing replica, which
-// runs before the rest of the rollout.
-
+/// What goes first if the cluster has an unfinished rollout: that rollout, or the new request.
+///
+/// A group keeps running, so it can queue the new plan behind the rollout. A local controller exits with this command.
+/// It therefore takes only an urgent plan, which runs before the rest of the rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FirstStep {
     FinishRollout,
@@ -282,11 +278,7 @@ impl Apply<'_> {
     }
 }
 
-// JOINED obstacles:
-// Tells `slotkeeper apply` what holds up an unfinished *rollout*, the execution of an earlier plan.
-//
-// A rollout that waits or has stopped has a `cause`. Its `remedy` lists the steps that the user can take.
-
+/// Finds out what holds up an unfinished rollout.
 impl Apply<'_> {
     /// Returns whether an `--ack` of this command answers what has blocked the rollout.
     ///
@@ -331,10 +323,7 @@ fn only_joins(rollout: &RolloutView) -> bool {
     in_flight.all(|action| matches!(action.action.kind, ActionKindView::Join { .. }))
 }
 
-// JOINED conflicting_drift:
-// Checks whether an interrupted *rollout* (the execution of a plan) still fits the servers, before `slotkeeper apply`
-// continues it. The evidence is *drift*: the differences between the servers and the recorded topology.
-
+/// Checks whether an interrupted rollout still fits the servers, before the command continues it.
 impl Apply<'_> {
     /// Returns the first drift that keeps the rollout from finishing. That is a change to the slots that the rollout
     /// has not made, or with `--lost`, a dead node that the rollout still counts on.
@@ -390,10 +379,6 @@ fn is_within(finding: &FindingView, slots: &SlotSet) -> bool {
     finding.ranges.iter().flat_map(|range| range.slots()).all(|slot| slots.contains(slot))
 }
 
-// JOINED steering:
-// Shows the user of `slotkeeper apply` an unfinished *rollout* (the execution of an earlier plan), and continues,
-// aborts or rolls it back. A `Steer` is one of the controller's commands pause, resume, abort and rollback.
-
 /// What the user wants to do with the rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
@@ -402,6 +387,7 @@ pub(super) enum Decision {
     RollBack,
 }
 
+/// Shows an unfinished rollout to the user, and continues, aborts or rolls it back.
 impl Apply<'_> {
     /// Prints the status of the rollout, and returns the rollout.
     fn show_unfinished(&self, handle: &PlanHandle) -> Result<RolloutView, CliError> {
@@ -478,13 +464,10 @@ fn explain_missing_acks(error: ClientError) -> CliError {
     }
 }
 
-// JOINED urgent:
-// Sets an unfinished *rollout* (the execution of an earlier plan) aside while `slotkeeper apply --seed` runs an urgent
-// request, and returns to it afterwards.
-//
-// For example, `apply --add X` is interrupted, and then a replica dies. The command that replaces the replica pauses
-// the addition, does its own work, and then offers to continue the addition.
-
+/// Sets an unfinished rollout aside while a local controller runs an urgent request, and returns to it afterwards.
+///
+/// For example, `apply --add X` is interrupted, and then a replica dies. The command that replaces the replica pauses
+/// the addition, does its own work, and then offers to continue the addition.
 impl Apply<'_> {
     /// Pauses a local rollout, which would otherwise go on by itself after the urgent request. Returns its plan, or
     /// `None` for a group or a dry run.
@@ -530,17 +513,12 @@ const fn has_only_obsolete_actions_left(rollout: &RolloutView) -> bool {
     progress.actions_skipped > 0 && progress.actions_done + progress.actions_skipped == progress.actions_total
 }
 
-// JOINED leftovers:
-// The steps of `slotkeeper apply` that deal with the aftermath of an interrupted run.
-//
-// With `--seed`, a *local* controller runs inside the command, and dies with it. What it has set in motion can go on:
-// an atomic slot migration, or the gossip about a server that it has reset. A plan made meanwhile would start from a
-// state that is about to change, so `Apply::run` calls the waits in this file before it plans. None of them applies to
-// a controller group, which keeps running between commands.
-//
-// A *rollout* is the execution of a plan. `HealthSummary` has the *findings* of `slotkeeper check`, which compares the
-// servers with the controller's recorded topology. A finding can have a *remedy*, whose steps say what to do.
-
+/// Waits for the aftermath of an interrupted run.
+///
+/// A local controller dies with its command. What it has set in motion can go on: an atomic slot migration, or the
+/// gossip about a server that it has reset. A plan made meanwhile would start from a state that is about to change, so
+/// `Apply::run` calls these waits before it plans. None of them applies to a group, which keeps running between
+/// commands.
 impl Apply<'_> {
     /// Waits for the atomic migrations that are running. They outlive the process that has started them.
     pub(super) fn wait_for_atomic_migrations(&self) {

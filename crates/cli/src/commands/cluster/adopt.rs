@@ -1,6 +1,7 @@
 //! `slotkeeper cluster adopt`: makes a controller group manage a cluster that already exists.
 //!
-//! The controller reads the topology from a running server (the *seed*), or from a file. It changes no server.
+//! The controller reads the topology from a seed or from a file. It changes no server. The command then says what was
+//! imported and what to do next. After an import from a seed, it also lists the drift.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -185,13 +186,10 @@ fn read_apply_state(
     }
 }
 
-// JOINED placement:
-// Collects the zones of nodes and the weights of shards for `cluster adopt --seed`.
-//
-// Redis stores neither. A user who has worked without a controller group, with `apply --seed`, has them in a cluster
-// file or in the state directory of that command.
-
 /// The zones and weights that an adoption takes over.
+///
+/// Redis stores neither. A user who has worked without a group, with `apply --seed`, has them in a cluster file or in
+/// the state directory of that command.
 #[derive(Default)]
 pub struct ZonesAndWeights {
     /// By node ID.
@@ -272,12 +270,6 @@ fn find_node<'a>(nodes: &'a [NodeView], address: &Address) -> Option<&'a NodeVie
     let mut resolved = (address.host.as_str(), address.port).to_socket_addrs().ok()?;
     resolved.find_map(|resolved| find(&resolved.to_string().parse().ok()?))
 }
-
-// JOINED adoption_report:
-// The output of `slotkeeper cluster adopt`, the command that imports an existing cluster into a controller group.
-//
-// It says what was imported and what to do next. After an import from a running server, it also lists the *drift*: the
-// problems that the controller finds when it compares the servers with the imported topology.
 
 /// What an import has read.
 #[derive(Clone, Copy, PartialEq, Eq)]

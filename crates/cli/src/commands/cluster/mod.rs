@@ -1,4 +1,4 @@
-//! `slotkeeper cluster`: creates, inspects and configures the clusters that a controller group manages.
+//! `slotkeeper cluster`: creates, inspects, configures and exports the clusters that a controller group manages.
 
 mod adopt;
 mod stats;
@@ -157,11 +157,6 @@ fn delete(args: &DeleteArgs, api: &Api, settings: &Settings) -> Result<(), CliEr
     ))
 }
 
-// JOINED list:
-// The table of clusters that `slotkeeper cluster list` and `slotkeeper status` print, with their problems.
-//
-// The *epoch* is the version of a cluster's topology. A *rollout* is the execution of a plan.
-
 /// Formats the cluster table, followed by node problems and stalled rollouts.
 #[must_use]
 pub fn list(clusters: &[ClusterView], status: &StatusView, settings: &Settings) -> String {
@@ -236,8 +231,8 @@ fn format_stall(cluster: &ClusterView, settings: &Settings) -> String {
 }
 
 /// Returns `settings` with the node addresses of `clusters`, so that the output shows `10.0.0.1:6379` in place of a
-/// 40-digit node ID. Such IDs occur in a stalled rollout's *cause*, the message that says what it waits for. The
-/// addresses take one request per cluster, so clusters whose cause has no ID are skipped.
+/// 40-digit node ID. Such IDs occur in a stalled rollout's cause. The addresses take one request per cluster, so
+/// clusters whose cause has no ID are skipped.
 pub fn add_node_addresses(api: &Api, clusters: &[ClusterView], settings: &Settings) -> Settings {
     let mut settings = settings.clone();
     for cluster in clusters {
@@ -249,13 +244,7 @@ pub fn add_node_addresses(api: &Api, clusters: &[ClusterView], settings: &Settin
     settings
 }
 
-// JOINED show:
-// The output of `slotkeeper cluster show`: a cluster's size and its *policy*, which has its review rules, its limits
-// for moving slots, and its health checks (*probes*).
-//
-// The cluster's *driver* says who moves its data: the servers (`redis`), the clients of a cache (`cache`), the user's
-// own program (`manual`) or no component (`none`).
-
+/// Prints a cluster's size and its policy.
 fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(cluster);
@@ -359,11 +348,8 @@ fn driver_settings(cluster: &ClusterView) -> (&'static str, String) {
     }
 }
 
-// JOINED set:
-// `slotkeeper cluster set`: changes a cluster's *driver*, which says who moves its data, or its policy.
-//
-// The update names the cluster's *revision*. It is refused if another user has changed the cluster meanwhile.
-
+/// Changes a cluster's driver or its policy. The update names the cluster's revision, so it is refused if another user
+/// has changed the cluster meanwhile.
 fn set(args: &ClusterSetArgs, cluster: &ClusterClient, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let patch = ClusterPatch {
         driver: args.driver.map(DriverArg::kind),
@@ -394,9 +380,6 @@ fn empties_cache(before: &ClusterView, patch: &ClusterPatch) -> bool {
     let loses_numbers = !before.policy.plain_keys && patch.driver.is_some_and(|driver| driver != DriverKind::Cache);
     before.driver == DriverKind::Cache && before.nodes > 0 && (changes_keys || loses_numbers)
 }
-
-// JOINED export:
-// `slotkeeper cluster export`: prints a cluster's nodes and shards in a form that other commands can read.
 
 /// Prints the topology as a file for `apply -f`, as `CLUSTER NODES` output, or as JSON.
 fn export(args: &ExportArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {

@@ -1,10 +1,9 @@
-//! `slotkeeper compare`: simulates what adding, draining or reweighting nodes costs under different *hash families*,
-//! which are ways to place keys on nodes, such as a ring, rendezvous hashing or slots.
+//! `slotkeeper compare`: simulates what adding, draining or reweighting nodes costs under different hash families.
 //!
-//! 1. Build the *scenario*: the nodes before and after the change, which is called the *event* (`scenario`).
+//! 1. Build the *scenario*: the nodes before and after the scaling event (`scenario`).
 //! 2. Read or generate a sample of keys (`keys`).
 //! 3. Let `slotkeeper_hashing` evaluate each family, in parallel.
-//! 4. Print tables (`show`), JSON (`json`) or a chart.
+//! 4. Print tables or JSON (`output`), or a chart.
 //!
 //! Only `--current`, which starts from a real cluster, needs a controller.
 

@@ -1,5 +1,4 @@
-//! The text output of `slotkeeper compare`, which simulates one change of the node list (the *event*) under several
-//! *hash families*: algorithms that map keys to nodes, such as a ring or fixed slots.
+//! The output of `slotkeeper compare`, as two tables with one row per hash family, or as JSON.
 
 use serde_json::{Value, json};
 use slotkeeper_hashing::{Comparison, FamilyMetrics, FamilyOutcome, Millionths, PlacedNode};
@@ -72,18 +71,6 @@ fn describe_hot_keys(comparison: &Comparison) -> String {
     )
 }
 
-// JOINED tables:
-// The two tables of `slotkeeper compare`. Each has one row per *hash family*, an algorithm that maps keys to nodes.
-//
-// For example, a fifth node joins four that hold 100,000 keys. Each node's *share* is now 20,000 keys, so at least
-// 20,000 must move. This made-up family moves 1.10 times as many, and none between two old nodes. Its fullest node
-// ends up with 23,000 keys, and its emptiest with 18,000:
-//
-// ```text
-// MOVED  /MIN  STRAY  HEAVY  LIGHT
-// 22000  1.10      0   1.15   0.90
-// ```
-
 /// Column legend for `--help`.
 pub(super) const LEGEND: &str = "\
 Scaling event:
@@ -107,6 +94,15 @@ Clients:
 type Column = (&'static str, fn(&FamilyMetrics) -> String);
 
 /// Renders what the change of nodes costs with each family.
+///
+/// For example, a fifth node joins four that hold 100,000 keys. Each node's share is now 20,000 keys, so at least
+/// 20,000 must move. This made-up family moves 1.10 times as many, and none between two old nodes. Its fullest node
+/// ends up with 23,000 keys, and its emptiest with 18,000:
+///
+/// ```text
+/// MOVED  /MIN  STRAY  HEAVY  LIGHT
+/// 22000  1.10      0   1.15   0.90
+/// ```
 fn event_table(comparison: &Comparison) -> String {
     let imbalance: Column = if comparison.requests_are_uneven() {
         ("BUSY", |metrics| metrics.heaviest_requests.to_string())
@@ -191,13 +187,10 @@ fn format_bytes(count: u64) -> String {
     format!("{}.{} {unit}", tenths / 10, tenths % 10)
 }
 
-// JOINED json:
-// The JSON output of `slotkeeper compare`.
-//
-// That command simulates a change of nodes under several *hash families*, which are ways to place keys on nodes, such
-// as a ring or slots. The `slotkeeper_hashing` crate computes and documents the figures. It keeps ratios as integer
-// millionths and times as picoseconds, which this file converts to plain numbers and nanoseconds.
-
+/// Converts a comparison to JSON.
+///
+/// The `slotkeeper_hashing` crate computes and documents the figures. It keeps ratios as integer millionths and times
+/// as picoseconds, which become plain numbers and nanoseconds here.
 pub fn comparison(comparison: &Comparison) -> Value {
     let hot = &comparison.hot;
     json!({

@@ -1,5 +1,5 @@
-//! Turns the flags of `slotkeeper compare` into the *scenario* to simulate: the nodes before and after a change, which
-//! is called the *event*. For example, `--nodes a,b --add c` gives `a,b` before and `a,b,c` after.
+//! Turns the flags of `slotkeeper compare` into the scenario to simulate. For example, `--nodes a,b --add c` gives
+//! `a,b` before and `a,b,c` after.
 
 use slotkeeper_core::domain::{Invalid, NodeId, ShardState, SlotTable, Weight, Zone};
 use slotkeeper_hashing as hashing;
@@ -11,10 +11,11 @@ use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::term::output::resolve_prefix;
 
-/// The cluster before the event.
+/// The cluster before the scaling event.
 struct StartingPoint {
     nodes: Vec<PlacedNode>,
-    /// `nodes` without the shards of a real cluster that are draining already. Those leave in addition to the event.
+    /// `nodes` without the shards of a real cluster that are draining already. Those leave in addition to the scaling
+    /// event.
     active: Vec<PlacedNode>,
     /// Only a real cluster has a slot table.
     table: Option<SlotTable>,

@@ -1,9 +1,7 @@
 //! The progress of `slotkeeper maintenance roll`, kept in a file so that the command continues when it is run again.
 //!
-//! A *roll* restarts every node of a cluster with a shell command that the user supplies. Each *step* reserves one node
-//! or host at the controller (a *maintenance*), runs the command, and waits until the servers are back. The controller
-//! does not know which steps are done, so the command records that here. A lock file keeps a second roll of the same
-//! cluster from using the journal.
+//! The controller does not know which steps are done, so the command records that here. A lock file keeps a second roll
+//! of the same cluster from using the journal.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -21,8 +19,8 @@ use crate::error::CliError;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Progress {
     pub started_at: Timestamp,
-    /// The name of the roll, which it sends with each request. Before a primary restarts, a *switchover* promotes its
-    /// replica. Once a reviewer has approved the first switchover with this name, the others need no approval.
+    /// The name of the roll, which it sends with each request. Once a reviewer has approved the first switchover with
+    /// this name, the others need no approval.
     pub id: String,
     /// The SHA-256 of the shell command. The command itself is not stored, because it may contain a password.
     pub command_sha256: String,

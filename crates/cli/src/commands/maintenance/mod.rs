@@ -1,18 +1,11 @@
 //! `slotkeeper maintenance`: asks whether servers may be stopped, and restarts them in a safe order.
 //!
-//! A *maintenance* is the controller's record that a node, or all nodes of a host or zone (its *target*), may be
-//! stopped.
-//!
-//! - `begin` asks the controller for one. The controller first switches the target's primaries over to replicas
-//!   elsewhere, and grants the maintenance only if stopping the nodes is safe.
+//! - `begin` asks the controller for a maintenance of a node, a host or a zone. The controller first switches the
+//!   primaries there over to replicas elsewhere, and grants the maintenance only if stopping the nodes is safe.
 //! - `end` waits until the nodes are synchronized again, and releases them.
-//! - `roll` does both around a shell command, for every node in turn.
+//! - `roll` does both around a shell command, for every node, one after another.
 //!
 //! This file has the arguments and the output. `requests` repeats a request until the controller is ready for it.
-//!
-//! A `Session` is the connection to the controller, which normally runs as a separate service. With `--seed`,
-//! `StartLocal` instead starts a temporary controller inside this command, and `StateUse` says whether the command may
-//! change the state that this controller stores on disk. `Session::name_log` adds the path of its log file to an error.
 
 mod journal;
 mod requests;
@@ -254,11 +247,10 @@ fn format_command(verb: &str, maintenance: &MaintenanceView, settings: &Settings
     }
 }
 
-// JOINED wait_reporter:
-// Decides when a command that waits for a maintenance tells the user why: not at all for a short wait, and then only
-// if the reason has changed or the wait makes no progress.
-
 /// Limits how often the reason for a wait is printed.
+///
+/// Nothing is printed for a short wait. After that, the reason is printed only if it has changed or the wait makes no
+/// progress.
 struct WaitReporter {
     /// Nothing is printed before this time.
     due_at: Instant,

@@ -1,12 +1,11 @@
 //! Repeats a request to begin or end a maintenance until it succeeds. `maintenance begin`, `end` and `roll` use this.
 //!
-//! A *maintenance* reserves nodes so that they may be stopped. Before the controller grants one, it must replace their
-//! primaries by replicas. It proposes a plan for these *switchovers*, and answers `maintenance-pending` until the plan
-//! has run. It also refuses while something else is in the way, such as another rollout. The request is safe to repeat,
-//! so the command polls with it.
+//! Before the controller grants a maintenance, it must switch the primaries among its nodes over to replicas. It
+//! proposes a plan for these switchovers, and answers `maintenance-pending` until the plan has run. It also refuses
+//! while something else is in the way, such as another rollout. The request is safe to repeat, so the command polls
+//! with it.
 //!
-//! The command talks to one of two kinds of controller. With a deployed *group* of controllers, other people review the
-//! plan. A *local* controller (`--seed`) runs inside this command, which therefore approves the plan itself.
+//! With a group, other people review the plan. With a local controller, the command approves the plan itself.
 
 use std::time::{Duration, Instant};
 
@@ -65,8 +64,8 @@ impl<'a> SwitchoverSession<'a> {
     /// Makes a local controller read the cluster and execute plans. A group needs no preparation.
     ///
     /// # Errors
-    /// Fails if the seed, the server that the user has named, belongs to no cluster with slots. Also fails if `apply`
-    /// has left a rollout, because the user must decide how that ends.
+    /// Fails if the seed belongs to no cluster with slots. Also fails if `apply` has left a rollout, because the user
+    /// must decide how that ends.
     pub fn prepare(session: &'a Session, acks: &'a [Ack]) -> Result<Self, CliError> {
         let Session { api, local: Some(local), .. } = session else { return Ok(Self { session, acks }) };
         if !local.seed().has_slots {
@@ -215,7 +214,7 @@ impl<'a> SwitchoverSession<'a> {
         match plan.state {
             PlanState::Proposed if local.is_some() => {
                 self.require_acks(plan.checks.iter().filter(|check| check.needs_ack))?;
-                // The digest is the hash of the plan, and ensures that the approval is for the plan that was read.
+                // The digest ensures that the approval is for the plan that was read.
                 let approval = ApprovalRequest { digest: plan.digest, acks: plan.required_acks.clone(), reason: None };
                 api.call(handle.approve(&approval))?;
                 Ok(Review::JustApproved)

@@ -1,8 +1,7 @@
 //! `slotkeeper maintenance roll`: restarts every node of a cluster with the user's shell command, without an outage.
 //!
-//! A *step* restarts one node, or one host if the command cannot tell the nodes of a host apart. `order` chooses the
-//! next step, and `restart` runs it. Meanwhile, the nodes are in *maintenance*: the controller has reserved them, and
-//! has switched their primaries over to replicas.
+//! A *step* restarts one node, or one host if the command cannot tell the nodes of a host apart. Each step has its own
+//! maintenance.
 //!
 //! The progress is written to a journal file, so that the same command continues an interrupted roll.
 
@@ -193,12 +192,8 @@ impl Roll<'_> {
     }
 }
 
-// JOINED order:
-// Chooses the steps of `slotkeeper maintenance roll`, and their order.
-//
-// A *step* restarts one node or host during a *maintenance*, in which the controller has reserved those nodes (the
-// maintenance's `target`). `self.progress` has the nodes that are `done`, and the `current` step if one has begun.
-
+/// Chooses the steps and their order. `self.progress` has the nodes that are `done`, and the `current` step if one has
+/// begun.
 impl Roll<'_> {
     /// Returns the remaining steps: first one that has begun, and then those with the fewest primaries.
     ///
@@ -304,9 +299,6 @@ fn require_no_other_maintenance(
     Ok(())
 }
 
-// JOINED step:
-// One step of `slotkeeper maintenance roll`, which restarts a cluster's nodes with the user's shell command.
-
 /// The nodes that one run of the shell command restarts: one node, or all nodes of one host.
 struct RollStep {
     /// What the step reserves at the controller while the nodes restart.
@@ -344,16 +336,12 @@ impl RollStep {
     }
 }
 
-// JOINED restart:
-// Runs one step of `slotkeeper maintenance roll`, which restarts one node or host:
-//
-// 1. Begin a *maintenance*, in which the controller reserves the nodes and switches their primaries over to replicas.
-// 2. Record each server's `run_id`, which changes in a restart, and run the user's shell command.
-// 3. End the maintenance. The controller waits until the servers have new run IDs and are synchronized, and makes the
-//    former primaries primaries again.
-//
-// The progress is written to a journal file, so that an interrupted step can continue.
-
+/// Runs one step:
+///
+/// 1. Begin a maintenance.
+/// 2. Record each server's `run_id`, which changes in a restart, and run the user's shell command.
+/// 3. End the maintenance. The controller waits until the servers have new run IDs and are synchronized, and makes the
+///    former primaries primaries again.
 impl Roll<'_> {
     /// Begins the maintenance of `step`, restarts its servers, and ends the maintenance.
     fn run_step(&mut self, requests: &SwitchoverSession<'_>, step: &RollStep, label: &str) -> Result<(), CliError> {
@@ -447,11 +435,9 @@ impl Roll<'_> {
     }
 }
 
-// JOINED errors:
-// Adds advice to the error that stops `slotkeeper maintenance roll` in the middle of a *step*, the restart of one node
-// or host. Those nodes may then still be reserved at the controller, *in maintenance*.
-
 /// Adds where the roll has stopped, and how to go on.
+///
+/// The step's nodes may still be reserved.
 fn explain_stop(error: CliError, step: &RollStep, api: &Api, settings: &Settings) -> CliError {
     let CliError::Exit(exit, message) = error else { return error };
     let begun = api.call(api.cluster.show()).map(|cluster| cluster.maintenance).unwrap_or_default();

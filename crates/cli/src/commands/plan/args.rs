@@ -1,8 +1,4 @@
 //! The arguments of `slotkeeper plan`. Their doc comments are the command's help text.
-//!
-//! A *plan* is the list of actions, such as slot moves, that the controller computes for a requested change. It has no
-//! effect until someone approves it by its *digest*, a hash of its content, and starts it. Its execution is a
-//! *rollout*. To *drain* a node or shard is to move its work away, and a shard's *weight* sets its share of the slots.
 
 use clap::{Args, Subcommand};
 use slotkeeper_core::domain::Ack;

@@ -1,8 +1,7 @@
 //! Loads the cluster for `slotkeeper plan create --offline`, which plans without a controller or any server.
 //!
 //! The file is either the output of `CLUSTER NODES` or the JSON of `topology show`. Both become a [`ClusterFile`],
-//! which also resolves the names by which the user's flags refer to nodes and shards. A *shard* is a primary with its
-//! replicas.
+//! which also resolves the names by which the user's flags refer to nodes and shards.
 
 use std::collections::BTreeMap;
 

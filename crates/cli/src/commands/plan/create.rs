@@ -1,8 +1,7 @@
 //! `slotkeeper plan create` and `plan refresh`, with a controller.
 //!
-//! `create` sends a *request*, such as "add this node". The controller answers with a plan, the list of actions that
-//! fulfills it. A change that needs no action applies at once, without a plan. `refresh` plans the same request again,
-//! after the cluster has changed. A *failure* is the controller's reason why a request cannot be fulfilled.
+//! `create` sends a request, and the controller answers with a plan unless the change applies at once. `refresh` plans
+//! the same request again, after the cluster has changed.
 
 use std::collections::BTreeMap;
 

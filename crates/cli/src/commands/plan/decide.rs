@@ -1,7 +1,4 @@
 //! `slotkeeper plan approve`, `reject`, `withdraw` and `start`, which decide what becomes of a stored plan.
-//!
-//! An approver names the plan by its *digest*, a hash of its content, and accepts its warnings with `--ack`. `start`
-//! begins the plan's execution, the *rollout*, or queues it behind other work.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! `slotkeeper plan list` and `plan show`, which print the plans that a controller has stored.
+//! `slotkeeper plan list`, `plan show` and `plan diff`, which print and compare the plans that a controller has stored.
 
 use std::fmt::Write as _;
 
@@ -100,12 +100,10 @@ fn find_shard(plan: &PlanView, text: &str) -> Result<ShardId, CliError> {
     resolve_prefix("shard", text, ids, Exit::NotFound)?.parse().map_err(CliError::from)
 }
 
-// JOINED diff:
-// `slotkeeper plan diff`: compares two plans, for example a plan and the refresh that has replaced it.
-//
-// The controller computes the difference. This file prints its three parts: the properties that differ, the slot moves
-// that only one plan has, and the number of slots that each plan leaves on each shard.
-
+/// Compares two plans, for example a plan and the refresh that has replaced it.
+///
+/// The controller computes the difference. The command prints its three parts: the properties that differ, the slot
+/// moves that only one plan has, and the number of slots that each plan leaves on each shard.
 pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
     let (one, other) = (PlanId::new(&args.plan)?, PlanId::new(&args.other)?);
     let settings = &select_cluster(settings)?;

@@ -1,9 +1,8 @@
 //! `slotkeeper plan`: proposes, reviews and starts plans one step at a time, where `apply` does all steps in one
 //! command.
 //!
-//! A *plan* is the list of actions, such as slot moves, that fulfills a requested change. This file dispatches the
-//! subcommands and prints a plan. Only `offline` needs no controller: it runs the planner in this process, on a
-//! cluster that it reads from a file.
+//! This file dispatches the subcommands and prints a plan. Only `offline` needs no controller: it runs the planner in
+//! this process, on a cluster that it reads from a file.
 
 mod args;
 mod create;

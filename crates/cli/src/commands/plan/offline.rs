@@ -1,7 +1,7 @@
 //! `slotkeeper plan create --offline`: shows what a change would do to a cluster, without a controller or any server.
 //!
-//! It reads the cluster from a file, applies the flags to that copy (`changes`), and computes a plan (`planning`).
-//! Nothing stores or runs that plan.
+//! It reads the cluster from a file, applies the flags to that copy, and computes a plan. Nothing stores or runs that
+//! plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -101,14 +101,10 @@ fn limits(args: &PlanCreateArgs) -> Result<Limits, CliError> {
     Ok(limits)
 }
 
-// JOINED changes:
-// Applies the flags of `plan create --offline` to a cluster that was read from a file: adds shards, marks nodes and
-// shards as *draining* (to be emptied), and changes the *weights* that set each shard's share of the slots.
-//
-// A *shard* is a primary with its replicas. Draining a shard moves its slots away. Draining only its primary promotes
-// a replica instead, and moves no slot.
-
 /// The cluster with the requested changes applied, and a record of those changes.
+///
+/// The flags add shards, mark nodes and shards as draining, and change weights. Draining a shard moves its slots away.
+/// Draining only its primary promotes a replica instead, and moves no slot.
 struct DesiredCluster {
     /// The cluster from the file, which the methods below change in place. The owners of the slots stay as they are.
     pub source: ClusterFile,
@@ -284,10 +280,8 @@ fn parse_weight(flag: &str, value: &str, weight: &str) -> Result<Weight, CliErro
         .ok_or_else(|| CliError::invalid(format!("{flag} {value}: weight must be an integer in 0..=10000")))
 }
 
-// JOINED planning:
-// Runs the same planner and review checks as a controller on the cluster of `plan create --offline`. The result is
-// wrapped in a [`Plan`], so that it can be printed like any other.
-
+/// Runs the same planner and review checks as a controller. The result is wrapped in a [`Plan`], so that it can be
+/// printed like any other.
 impl DesiredCluster {
     /// Plans the changes. The plan moves the slots in `move_slots` if there are any, or else rebalances all shards to
     /// reach `goal`. With neither, it moves only the slots that the changes need.

@@ -1,4 +1,4 @@
-//! Shows the progress of a *rollout*, the execution of a plan, while a command watches it.
+//! Shows the progress of a rollout while a command watches it.
 //!
 //! - A terminal gets a progress bar, with a status line above it whenever the rollout stops or waits for a new reason.
 //! - Other text output gets one status line per change, and at most one per [`LINE_INTERVAL`] for progress alone.

@@ -1,7 +1,4 @@
-//! `slotkeeper rollout`: shows and controls rollouts.
-//!
-//! A *rollout* is the execution of an approved plan by the controller. It consists of *actions*, such as joining a
-//! server or moving a batch of slots. To *steer* it is to pause, resume, abort or roll it back.
+//! `slotkeeper rollout`: shows rollouts, and steers them with a pause, a resumption, an abort or a rollback.
 
 mod display;
 mod show;

@@ -1,4 +1,4 @@
-//! Formats the report on a *rollout*, the execution of a plan: its status, its warnings and its actions.
+//! Formats the report on a rollout: its status, its warnings and its actions.
 //!
 //! A line about a problem is followed by a `hint:` line if the problem has a known `remedy`. To avoid repeating one,
 //! the code compares `hint()`, which is the same advice as text.
@@ -155,13 +155,9 @@ pub fn describe_running_servers(rollout: &RolloutView, settings: &Settings) -> S
     text.render(settings)
 }
 
-// JOINED status:
-// Formats the one-line status of a *rollout*, the execution of a plan, such as
-// `running, 960/4096 slots, 128 in flight, 100 slots/s`.
-//
-// An action or a slot is *in flight* from the start of its work until the end.
-
 /// Formats a one-line summary of the rollout: its state, its progress and, if it is waiting or stopped, the reason.
+///
+/// For example: `running, 960/4096 slots, 128 in flight, 100 slots/s`.
 pub fn status_line(rollout: &RolloutView) -> String {
     let ProgressCounts { unit, done, total, .. } = ProgressCounts::of(rollout);
     let text = format!("{}, {done}/{total} {unit}{}", rollout.state, describe_progress(rollout));
@@ -226,8 +222,7 @@ fn describe_work_in_flight(rollout: &RolloutView) -> Option<String> {
     {
         return Some(activity);
     }
-    // In a cluster of standalone cache servers, a slot changes its owner at once. Its action stays in flight during the
-    // *overlap*, in which clients can still read from the previous owner.
+    // In a cache, a slot changes its owner at once, but its action stays in flight during the overlap.
     let phase = if rollout.overlap_ends_at.is_some() { "moved and in their overlap" } else { "in flight" };
     Some(format!("{in_flight} {phase}"))
 }
@@ -301,9 +296,6 @@ fn describe_eta(rollout: &RolloutView) -> Option<String> {
 pub(super) const fn has_stopped(state: PlanState) -> bool {
     state.is_final() || state.is_blocked()
 }
-
-// JOINED action:
-// Formats one *action*, a step of a running plan, as a line of text.
 
 /// Formats an action with its state and its error, such as `a-3 join 10.0.0.5:6379: failed, attempt 2: timeout`.
 pub(super) fn action_line(action: &RolloutAction, addresses: &Addresses) -> String {

@@ -1,5 +1,7 @@
-//! `slotkeeper rollout pause`, `resume`, `abort` and `rollback`, for one *rollout* (the execution of a plan). A `Steer`
-//! names one of these four commands.
+//! `slotkeeper rollout pause`, `resume`, `abort` and `rollback`, for one rollout. A `Steer` names one of these four
+//! commands.
+//!
+//! All four are safe to repeat. `pause --all` pauses the rollout of every cluster in the group.
 
 use serde::Serialize;
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
@@ -60,8 +62,8 @@ fn confirm_abort_or_rollback(api: &Api, handle: &PlanHandle, verb: Steer, settin
     Ok(())
 }
 
-/// Says what a rollback of the plan would undo, for the confirmation prompt. An *assignment* gives slots an owner
-/// without moving keys, and a *repair* corrects an inconsistent node or slot.
+/// Says what a rollback of the plan would undo, for the confirmation prompt. An assignment gives slots an owner without
+/// moving keys.
 const fn describe_rollback(rollback: Rollback) -> &'static str {
     match rollback {
         Rollback::Full => "Moved slots return to their sources.",
@@ -100,19 +102,14 @@ fn steer_error(error: ClientError, verb: Steer, plan: &PlanId, settings: &Settin
     })
 }
 
-// JOINED retry:
-// Makes `slotkeeper rollout pause`, `resume`, `abort` and `rollback` safe to repeat.
-//
-// A *rollout* is the execution of an approved plan by the controller. `Steer` names one of these four commands.
-//
-// Suppose that a script pauses a rollout, the response is lost, and the script sends the command again. The rollout is
-// now paused already, so the controller refuses the second command with the error `invalid-plan-state`. The CLI
-// reports that refusal as a success, so that the script does not fail.
-
 /// Decides whether the `error` of the command `verb` only says that the rollout of `plan` is in the requested state.
 ///
 /// If so, prints a note and returns the rollout, which the caller shows as a success. `Ok(None)` means that `error` is
 /// a real failure, which the caller must report.
+///
+/// Suppose that a script pauses a rollout, the response is lost, and the script sends the command again. The rollout is
+/// now paused already, so the controller refuses the second command with the error `invalid-plan-state`. The CLI
+/// reports that refusal as a success, so that the script does not fail.
 ///
 /// # Errors
 /// Fails if the rollout cannot be read after the refusal.
@@ -159,11 +156,6 @@ fn note_unchanged(rollout: &RolloutView, settings: &Settings) {
     settings.output.note(&format!("the rollout of {plan} is already {state}; nothing changed"));
 }
 
-// JOINED pause:
-// `slotkeeper rollout pause --all`: pauses the running plan, or *rollout*, of every cluster in the controller group.
-//
-// A failure in one cluster does not keep the command from trying the others. It prints one result per cluster.
-
 /// What happened in one cluster. This is the JSON output.
 #[derive(Serialize)]
 struct PauseResult {
@@ -178,6 +170,8 @@ struct PauseResult {
 
 /// Tries to pause every active rollout. Exits with the code of the first failure. `body` has the user's `--reason` and
 /// `--ack` flags.
+///
+/// A failure in one cluster does not keep the command from trying the others. It prints one result per cluster.
 pub fn all(api: &Api, body: &SteerRequest, settings: &Settings) -> Result<(), CliError> {
     let mut results = Vec::new();
     let mut first_failure = None;

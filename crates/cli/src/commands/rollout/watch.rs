@@ -1,5 +1,5 @@
-//! `slotkeeper rollout watch`: polls a *rollout*, the execution of a plan, and shows its progress until it ends or is
-//! blocked by an obstacle. `apply` and `plan start --watch` watch in the same way.
+//! Polls the controller until a plan has started, until its rollout ends or is blocked, or until its verdict is known.
+//! `slotkeeper rollout watch`, `plan start` and `apply` wait here.
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
@@ -105,19 +105,10 @@ pub fn stopped_watching(handle: &PlanHandle, settings: &Settings) -> CliError {
     CliError::Exit(Exit::Interrupted, message)
 }
 
-// JOINED verdict:
-// Polls the controller until a plan has started, or until its result is known. `apply`, `plan start` and `rollout
-// watch` wait here.
-//
-// A *request* is what the user has asked for, such as "remove this node". A *plan* lists the actions for it, and its
-// execution is a *rollout*. An approved plan waits in a queue while other work runs on the cluster.
-//
-// A request can outlive its first plan. If the cluster changes while the plan waits in the queue, the controller
-// replaces it by a *refresh*. If work remains after the plan has run, it proposes a *follow-up*. The *outcome* of a
-// plan therefore names the newest plan of the same request. In the end it holds the *verdict*: the request is
-// fulfilled, or each *failure* gives a reason why it is not.
-
 /// Returns the first outcome for which `is_waiting` is false. The polls become less frequent as the wait goes on.
+///
+/// A request can outlive its first plan, which a refresh can replace and a follow-up can continue. The outcome of a
+/// plan therefore names the newest plan of the same request. In the end it holds the verdict.
 pub async fn poll_outcome(
     handle: &PlanHandle,
     is_waiting: impl Fn(&OutcomeView) -> bool,

@@ -1,6 +1,6 @@
-//! Who does something: a person who has signed in, a program that holds a token, or slotkeeper itself.
+//! Principals: who does something. Besides a person or a program, that can be slotkeeper itself.
 //!
-//! Such a party is called a *principal*. Plans, approvals and audit records store the principal that made them.
+//! Plans, approvals and audit records store the principal that made them.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
 //! Decides whose approval of a plan counts.
 //!
-//! A cluster's policy can require several approvals, exclude the plan's author, and accept only people. A *principal*
-//! is a person who has signed in, or a program that holds a *token*. One person must not count twice by using a token
-//! or a second account.
+//! A cluster's policy can require several approvals, exclude the plan's author, and accept only people. One person must
+//! not count twice by using a token or a second account.
 
 use super::Principal;
 

@@ -2,9 +2,6 @@
 //!
 //! Every API route requires a [`Permission`]. A token has one [`Role`], and a person who has signed in can have
 //! several.
-//!
-//! A *plan* is a proposed change of a cluster, and a *rollout* executes its steps, the *actions*. With the `manual`
-//! driver, the user's own program executes them instead of the controller.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,9 +1,7 @@
-//! The kinds of *driver*, and what each can do.
+//! The kinds of driver, and what each can do.
 //!
-//! A *plan* is a list of *actions*, such as "move slots 0-99 from shard a to shard b", and a *rollout* executes it.
-//! Each cluster has a driver, which carries out the actions and determines who moves the data. Planning, review and
-//! scheduling are the same for all drivers. Where the code must differ, it reads a flag of [`Capabilities`] instead of
-//! naming a driver.
+//! Planning, review and scheduling are the same for all drivers. Where the code must differ, it reads a flag of
+//! [`Capabilities`] instead of naming a driver.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
@@ -40,8 +38,8 @@ pub struct Capabilities {
     pub runs_at_once: bool,
     /// The nodes are memcached or Redis servers, which keep the values of the slots that they have lost.
     pub caches_values: bool,
-    /// Each slot has a counter, its *ownership number*, which rises whenever another node serves the slot. The nodes
-    /// can use it as a fencing token: their database refuses a write that has an older number.
+    /// Each slot has an ownership number, which rises whenever another node serves the slot. The nodes can use it as a
+    /// fencing token: their database refuses a write that has an older number.
     pub fences_owners: bool,
     /// External programs start and finish the actions, so the controller cannot enforce [`Limits::slots_per_second`].
     pub external_movers: bool,

@@ -1,7 +1,7 @@
-//! The version of a *topology*, which is the slot table and the node addresses that clients see.
+//! The version of a topology.
 //!
-//! A version is written `GENERATION.EPOCH`. The epoch rises with each change. A restore from a backup can take the
-//! epoch back, so it starts a new generation. Clients can therefore always tell which of two topologies is newer.
+//! A restore from a backup can take the epoch back, so it starts a new generation. Clients can therefore always tell
+//! which of two topologies is newer.
 
 use std::fmt;
 use std::str::FromStr;

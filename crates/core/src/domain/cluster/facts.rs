@@ -1,8 +1,8 @@
 //! What slotkeeper has read from one Redis server, mostly with `INFO` and `CONFIG GET`. The planner uses it to tell
 //! whether a plan is safe.
 //!
-//! A *survey* is one reading of all nodes. *Stray keys* are keys in slots that their node does not own, so clients
-//! cannot read them. They remain, for example, after a `CLUSTER SETSLOT STABLE` in the middle of a migration.
+//! Clients cannot read stray keys. Such keys remain, for example, after a `CLUSTER SETSLOT STABLE` in the middle of a
+//! migration.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,8 +1,8 @@
 //! The settings for health checks and failover, in clusters that cannot fail over automatically.
 //!
-//! Redis Cluster detects failures on its own. For every other driver, such as a fleet of caches, the leader of the
-//! controllers sends each node a *probe* at a fixed interval. A node that fails several in a row is unhealthy, and the
-//! leader fails it over. [`HealthPolicy`] configures that for one cluster.
+//! Redis Cluster detects failures on its own. For every other driver, such as a fleet of caches, the leader sends each
+//! node a probe at a fixed interval. A node that fails several in a row is unhealthy, and the leader fails it over.
+//! [`HealthPolicy`] configures that for one cluster.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
@@ -46,9 +46,9 @@ pub struct HealthPolicy {
     /// How long an unhealthy node must pass every probe to become healthy. Each further outage doubles this time, up to
     /// five times.
     pub recovery_ms: u64,
-    /// Failover (*ejection* of a node) is suspended while more than this percentage of the nodes fail at once, because
-    /// the leader itself may be cut off. The default of 50 covers the loss of one of three zones, even if that has 2 of
-    /// 4 nodes. If only one node is affected, failover proceeds regardless of the percentage.
+    /// Ejection is suspended while more than this percentage of the nodes fail at once, because the leader itself may
+    /// be cut off. The default of 50 covers the loss of one of three zones, even if that has 2 of 4 nodes. If only one
+    /// node is affected, failover proceeds regardless of the percentage.
     pub max_ejected_percent: u8,
     /// Whether the leader deletes all cached values on a recovered node before returning it to service after a
     /// failover.

@@ -1,15 +1,12 @@
-//! A *maintenance*: a period in which an operator may stop some nodes, for example to upgrade them.
+//! The stored record of a maintenance.
 //!
-//! A *plan* is a list of changes that the controller makes to a cluster. For a host that runs the primary A, whose
-//! replica B runs elsewhere, a maintenance has these steps:
+//! For a host that runs the primary A, whose replica B runs elsewhere, a maintenance has these steps:
 //!
-//! 1. `Requested`: the operator runs `slotkeeper maintenance begin --host HOST`. A is now *reserved*, so no plan may
-//!    rely on it staying up. A plan promotes B.
+//! 1. `Requested`: the operator runs `slotkeeper maintenance begin --host HOST`. A is now reserved. A plan promotes B.
 //! 2. `Granted`: B is the primary, and the operator may stop A.
 //! 3. `Restoring`: the operator has run `slotkeeper maintenance end`, and a plan makes A the primary again.
 //!
-//! The record is deleted after that, or at once if there is nothing to restore. A *principal* is a person or a program
-//! that uses the API.
+//! The record is deleted after that, or at once if there is nothing to restore.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -4,7 +4,8 @@
 //! to warn about a plan, the executor before it begins each move, and the driver while it sends keys. They are in one
 //! place so that all three agree.
 //!
-//! `full_cache` has the exception for servers that evict by design.
+//! A full cache is the exception. Clients keep it at its `maxmemory`, so its free memory says nothing about whether a
+//! move is safe.
 
 use serde::{Deserialize, Serialize};
 
@@ -181,10 +182,6 @@ pub struct TargetMemory {
     /// because a restart resets it on the server, and must not end the block.
     pub evicted_keys: u64,
 }
-
-// JOINED full_cache:
-// Recognizes a *full cache*: a Redis server that clients keep at its `maxmemory`, so that it evicts all the time by
-// design. Its free memory says nothing about whether a move is safe.
 
 /// How many slots the two shards of a move own.
 #[derive(Clone, Copy, Debug)]

@@ -1,8 +1,5 @@
-//! The types that describe a cluster.
-//!
-//! A *node* is a data server. A *shard* is a primary node with its replicas, and owns slots. The *topology* is the slot
-//! table with the shards and their nodes. Other modules here hold the settings of a cluster, and what has been read
-//! from its servers.
+//! The types that describe a cluster: its nodes, shards and topology, its settings, and what has been read from its
+//! servers.
 
 mod address;
 mod comparison;

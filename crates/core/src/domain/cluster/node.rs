@@ -1,6 +1,6 @@
 //! A data node as the topology records it: its ID, address, zone and desired state.
 //!
-//! A *node* is a server that holds data, such as a Redis instance. What a node reports about itself is in `facts`.
+//! What a node reports about itself is in `facts`.
 
 use std::fmt;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! The *policy* of a cluster: who must approve its plans, how fast they may run, and what the leader does by itself
-//! about a problem such as a dead node. The cluster's driver determines the defaults.
+//! The policy of a cluster: who must approve its plans, how fast they may run, and what the leader does by itself about
+//! a problem such as a dead node. The cluster's driver determines the defaults.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
@@ -36,11 +36,10 @@ pub struct Policy {
     /// Whether clients hash only the hash tag of a key. Only a cache cluster can turn this off.
     pub hash_tags: bool,
     /// Whether the clients of a cache store the key `user` as it is, for compatibility with other clients and proxies.
-    /// By default they store it as `7:user`, where 7 is a number that rises whenever the slot gets a new owner. Without
-    /// that number, a slot that returns to a node exposes the node's old values.
+    /// By default they store it as `7:user`, where 7 is the slot's ownership number. Without that number, a slot that
+    /// returns to a node exposes the node's old values.
     pub plain_keys: bool,
-    /// With the `manual` driver, a program of the user reserves an action before it executes it. This is how long the
-    /// reservation lasts unless the program renews it, 1 s ..= 1 day.
+    /// With the `manual` driver, how long a mover's lease lasts unless the mover renews it, 1 s ..= 1 day.
     pub lease_timeout_ms: u64,
 }
 

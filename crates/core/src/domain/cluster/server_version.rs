@@ -64,8 +64,8 @@ impl ServerVersion {
         }
     }
 
-    /// Returns whether a replica can delete its *stray keys*, those in slots that its shard does not own, when it is
-    /// promoted. Valkey 9.1 does and 8.0 does not, so all releases from 9 on are assumed to.
+    /// Returns whether a replica can delete its stray keys when it is promoted. Valkey 9.1 does and 8.0 does not, so
+    /// all releases from 9 on are assumed to.
     #[must_use]
     pub const fn deletes_stray_keys_on_promotion(self) -> bool {
         self.is_valkey && self.major() >= 9

@@ -1,8 +1,8 @@
 //! Shards: a primary, its replicas and their desired share of the slots.
 //!
-//! A [`Shard`] holds what the operator wants: its weight, limits on its slot count, the slots that are *pinned* to it,
-//! and whether it is *draining* (being emptied). Which slots it owns now is in the slot table. The planner computes the
-//! moves that bring the two together.
+//! A [`Shard`] holds what the operator wants: its weight, limits on its slot count, the slots that are pinned to it,
+//! and whether it is draining. Which slots it owns now is in the slot table. The planner computes the moves that bring
+//! the two together.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,8 @@
-//! The *topology*: the part of a cluster's state that clients see, which is its shards, their nodes and the slot table.
+//! The part of a cluster's state that clients see: its shards, their nodes and the slot table.
 //!
-//! The controller (the slotkeeper server) publishes it with a version that rises with every change. Redis Cluster
-//! clients learn the slot owners from Redis itself, but two other kinds of cluster route their keys by this topology: a
-//! *cache*, which is a set of standalone memcached or Redis servers, and a user's own sharded service.
+//! The controller publishes it with a version that rises with every change. Redis Cluster clients learn the slot owners
+//! from Redis itself, but two other kinds of cluster route their keys by this topology: a cache and a user's own
+//! sharded service.
 
 use std::collections::BTreeMap;
 
@@ -30,18 +30,17 @@ pub struct Topology {
 
 /// How clients hash and store keys. `docs/reference/cache-protocol.md` has the whole protocol.
 ///
-/// A cache client stores `user:7` as `1798637743:user:7`. The prefix is the *ownership number* of the key's slot, which
-/// rises when the slot gets a new owner. If a slot moves from server A to B and much later back to A, clients therefore
-/// do not find the outdated values that A still has. *Plain* keys have no such prefix.
+/// A cache client stores `user:7` as `1798637743:user:7`. The prefix is the ownership number of the key's slot. If a
+/// slot moves from server A to B and much later back to A, clients therefore do not find the outdated values that A
+/// still has. Plain keys have no such prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyLayout {
     /// Whether only the hash tag of a key is hashed.
     pub hash_tags: bool,
     /// The ownership number of every slot. Empty if clients store plain keys.
     pub numbers: SlotNumbers,
-    /// For each range that has just moved, the number under which its previous owner stored it. For a limited time
-    /// after a move, called the *overlap*, a client that misses on the new owner tries the previous one with this
-    /// number.
+    /// For each range that has just moved, the number under which its previous owner stored it. During the overlap, a
+    /// client that misses on the new owner tries the previous one with this number.
     pub previous: SlotNumbers,
     /// The ownership number of each cache node on which clients keep a copy of its shard. It rises when the node
     /// returns after an outage.

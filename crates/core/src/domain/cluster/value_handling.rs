@@ -1,15 +1,15 @@
 //! Decides whether the values of a cache move with their slots.
 //!
 //! A cache cluster consists of memcached or standalone Redis servers, and its clients route each key by its slot. When
-//! a slot moves from server A to server B, B becomes the owner at once. For a set time, the *overlap*, a client that
-//! misses on B moves the value there from A, and a client that writes to B deletes the key on A. The controller moves
-//! the values that no client has asked for, if three conditions hold:
+//! a slot moves from server A to server B, B becomes the owner at once. During the overlap, a client that misses on B
+//! moves the value there from A, and a client that writes to B deletes the key on A. The controller moves the values
+//! that no client has asked for, if three conditions hold:
 //!
 //! - There is an overlap.
-//! - The clients follow this protocol. Such clients put a number into each key that changes with the slot's owner.
-//!   *Plain keys* lack that number, and are the setting for clusters that also have ordinary cache clients.
-//! - The controller can send commands to the servers. It concludes that from the configured *probe*, its periodic
-//!   health check: a probe that speaks the memcached or Redis protocol is evidence, and a TCP or HTTP probe is not.
+//! - The clients follow this protocol. That cannot be assumed with plain keys, the setting for clusters that also have
+//!   ordinary cache clients.
+//! - The controller can send commands to the servers. It concludes that from the configured probe: a probe that speaks
+//!   the memcached or Redis protocol is evidence, and a TCP or HTTP probe is not.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
@@ -44,7 +44,7 @@ impl ValueHandling {
         }
     }
 
-    /// Returns whether the controller *fills* a new replica, by copying the values of its primary to it.
+    /// Returns whether the controller fills a new replica.
     ///
     /// Only memcached needs that, because it has no replication: clients write to each node of a shard. Redis servers
     /// synchronize automatically.

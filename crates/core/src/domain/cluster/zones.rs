@@ -81,13 +81,9 @@ fn list_lookup_keys(node: &Node, announced: Option<&Host>) -> Vec<String> {
     keys
 }
 
-// JOINED zone_pattern:
-// Patterns that extract a zone from a host name.
-//
-// Redis does not know in which zone a node runs, but host names often contain it. An operator can therefore give one
-// pattern instead of listing every node's zone.
-
 /// A host name pattern with one `{zone}` placeholder and optional `*` wildcards, such as `*.{zone}.example.com`.
+///
+/// Host names often contain the zone, so an operator can give one pattern instead of listing every node's zone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ZonePattern {

@@ -1,6 +1,7 @@
-//! Decides which *drift*, a difference between the Redis nodes and the recorded topology, prevents which operation.
+//! Decides which drift prevents which operation.
 //!
-//! Each operation has a file with its rules. [`FindingCode`](super::FindingCode) explains the kinds of drift.
+//! The operations are the start of a plan, its final check, and a maintenance. [`FindingCode`](super::FindingCode)
+//! explains the kinds of drift.
 
 use std::collections::BTreeSet;
 
@@ -36,12 +37,10 @@ impl Drift {
     }
 }
 
-// JOINED start:
-// Decides whether drift prevents the start of a plan.
-//
-// Drift never blocks the plan that repairs it, or else it could never be repaired. The rules therefore read what the
-// plan fixes and which nodes it relies on.
-
+/// Decides whether drift prevents the start of a plan.
+///
+/// Drift never blocks the plan that repairs it, or else it could never be repaired. The rules therefore read what the
+/// plan fixes and which nodes it relies on.
 impl Drift {
     fn blocks_start(&self, plan: &PlanEffects<'_>) -> bool {
         let reconnects_nodes = !plan.met.is_empty();
@@ -164,12 +163,10 @@ impl<'a> PlanEffects<'a> {
     }
 }
 
-// JOINED completion:
-// Decides whether drift fails the final check of a plan, after all its actions have run.
-//
-// That check asks whether the primaries serve their slots. It ignores most drift of replicas, which serve none, and of
-// primaries that have been declared dead (`Lost`), which are not expected to.
-
+/// Decides whether drift fails the final check of a plan, after all its actions have run.
+///
+/// That check asks whether the primaries serve their slots. It ignores most drift of replicas, which serve none, and of
+/// lost primaries, which are not expected to.
 impl Drift {
     fn blocks_completion(&self, topology: &Topology) -> bool {
         let mut live_shards = topology.shards.iter().filter(|shard| shard.primary.state != NodeState::Lost);
@@ -199,9 +196,7 @@ impl Drift {
     }
 }
 
-// JOINED maintenance:
-// Decides whether drift prevents a maintenance, during which nodes may be stopped.
-
+/// Decides whether drift prevents a maintenance.
 impl Drift {
     fn blocks_maintenance(&self, topology: &Topology) -> bool {
         match self.code() {

@@ -1,7 +1,7 @@
 //! The table that gives each [`Finding`] its code, which users see, and its severity, which says whether a plan may
 //! start. Several variants can share a code.
 //!
-//! A variant that has the severity `Ack` and depends on the state of the servers also needs a row in `covered_risks`.
+//! A variant that has the severity `Ack` and depends on the state of the servers also needs a row in `Finding::risks`.
 
 use super::{Absence, Finding, FindingCode as Code};
 use crate::domain::{CheckLevel, Exposure, ValueHandling};
@@ -15,8 +15,8 @@ pub enum Severity {
     Warn,
     /// The plan can start once a reviewer has acknowledged the finding.
     Ack,
-    /// The plan cannot start. Every difference between the servers and the recorded topology (*drift*) has this
-    /// severity too, but [`Drift::blocks`](super::Drift::blocks) decides which plans it really stops.
+    /// The plan cannot start. All drift has this severity too, but [`Drift::blocks`](super::Drift::blocks) decides
+    /// which plans it really stops.
     Fail,
 }
 
@@ -160,7 +160,7 @@ impl Finding {
             Self::OrphanedPrimaries(_) => (Code::ReplicaMigration, Warn),
             Self::EmptiedNodesFollow { .. } => (Code::ReplicaMigration, Note),
 
-            // Repairs, and *stray keys*: keys on a node that does not own their slot.
+            // Repairs and stray keys.
             Self::StrayKeysOnSources(_) | Self::CollectedKeys(_) => (Code::StrayKeys, Ack),
             Self::Forgotten(_) => (Code::MissingNode, Warn),
             Self::Fault(_) | Self::Restarted(_) | Self::GivenUp(_) => (Code::Fault, Note),

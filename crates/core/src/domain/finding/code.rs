@@ -1,21 +1,6 @@
-//! The stable names of findings. A *finding* is a fact that slotkeeper reports about a cluster or about a *plan*, which
-//! is a reviewed list of slot moves and other actions.
+//! The stable names of findings.
 //!
-//! The comments in the table are written for users, because `docs/reference/findings.md` is generated from them. They
-//! use these terms:
-//!
-//! - A *check* tests a plan before it runs. It passes, *warns*, or *fails*, which keeps the plan from running. If it
-//!   *needs an acknowledgement*, the user must accept the risk by name, as in `--ack big-key`.
-//! - *Drift* is a difference between the servers and the *topology*, the nodes and slot owners that slotkeeper has
-//!   recorded. The command `slotkeeper check` lists it, and a *repair* is a plan that fixes it.
-//! - A *rollout* is the execution of a plan. The *leader*, which is the elected controller process, runs it through the
-//!   cluster's *driver*: the code for one kind of server, such as Redis Cluster or a cache.
-//! - The *source* of a move gives up a slot, and the *target* receives it. A *classic* migration uses `MIGRATE`, and
-//!   its *pace* sets the size of the batches.
-//! - A shard's *share* is the part of the slots or load that its weight calls for. A *draining* shard is being emptied.
-//! - A *switchover* is a planned promotion of a replica, and a *roll* is a restart of every node in turn.
-//! - A *lost* node is one that the operator has declared gone for good.
-//! - *Plain keys* are cache keys that do not change when their slot gets a new owner.
+//! The comments in the table are written for users, because `docs/reference/findings.md` is generated from them.
 
 use std::cmp::Ordering;
 use std::fmt;

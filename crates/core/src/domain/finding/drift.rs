@@ -1,4 +1,4 @@
-//! *Drift*: a difference between the Redis nodes and the topology that slotkeeper has recorded.
+//! The record of one item of drift.
 //!
 //! Redis also changes without slotkeeper, for example through a manual migration or a restart. The driver compares what
 //! the nodes report with the topology, and returns one [`Drift`] per difference. Operators see the list, and `blocking`

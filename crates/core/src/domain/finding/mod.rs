@@ -1,14 +1,7 @@
 //! Findings: the facts that slotkeeper reports about a plan or a cluster.
 //!
-//! [`Finding`] is a catalog in independent groups, so read only the group that you need. The last two groups are
-//! *drift*: differences between the servers and the recorded topology. The variants hold only data. The tables in
-//! `classes`, `sentences`, `subjects`, `remedies` and `covered_risks` interpret them.
-//!
-//! Slots move from a *source* to a *target*, and are *open* while they are marked `MIGRATING` or `IMPORTING`. A node is
-//! *lost* once an operator has declared it dead. *Stray keys* are keys in slots that their node does not own.
-//!
-//! An *ownership number* is a counter of a slot that rises when the slot gets a new owner. Cache clients put it in
-//! front of their keys, so that they never read an earlier owner's values.
+//! [`Finding`] is a catalog in independent groups, so read only the group that you need. The last two groups are drift.
+//! The variants hold only data. The tables in `classes`, `sentences`, `subjects`, `remedies` and `risk` interpret them.
 
 mod blocking;
 mod classes;
@@ -84,7 +77,7 @@ pub enum Finding {
     AllSlotsOwned,
     /// These slots have no owner after the plan.
     Unassigned(Vec<SlotRange>),
-    /// A shard stays noticeably far from its share, which is the slot count that its weight calls for.
+    /// A shard stays noticeably far from its share.
     ShareMissed {
         /// The distance from the share.
         slots: u64,
@@ -179,7 +172,7 @@ pub enum Finding {
     },
     /// Tells the reviewer what an abort does with the slots that are being moved.
     AbortEffects,
-    /// An approval of this plan also covers the later switchovers of a roll, which restarts every node in turn.
+    /// An approval of this plan also covers the later switchovers of a roll.
     CoversRoll {
         /// Who may make those switchovers.
         author: Box<Principal>,
@@ -452,7 +445,7 @@ pub enum Finding {
         /// The size above which a key counts as big.
         limit_bytes: u64,
     },
-    /// No key was found to sample. A reviewer can acknowledge this finding to allow big keys that turn up later.
+    /// No key was found to sample. A reviewer can acknowledge this finding to allow big keys that appear later.
     NoKeysSampled {
         /// The size above which a key counts as big.
         limit_bytes: u64,

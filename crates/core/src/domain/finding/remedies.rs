@@ -4,8 +4,8 @@ use super::Finding;
 use crate::domain::{Condition, Remedy};
 
 impl Finding {
-    /// Returns what resolves the finding. Returns `None` for *drift*, which is a difference between the servers and the
-    /// topology. Its remedy depends on the rest of the cluster, and is in [`Drift`](super::Drift).
+    /// Returns what resolves the finding. Returns `None` for drift, whose remedy depends on the rest of the cluster,
+    /// and is in [`Drift`](super::Drift).
     #[must_use]
     pub fn remedy(&self) -> Option<Remedy> {
         match self {

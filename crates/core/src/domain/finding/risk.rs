@@ -1,13 +1,9 @@
-//! What exactly a reviewer accepts when they *acknowledge* a warning about a plan.
+//! What exactly a reviewer accepts when they acknowledge a warning about a plan.
 //!
-//! A *check* examines the servers for one kind of problem with a plan. The reviewer acknowledges it by name, such as
-//! `less-durable`. But the checks run again when the plan starts, and may then find something else. Suppose that the
-//! reviewer accepted that shard A has no replica, and shard B loses its replica before the start. Both are
-//! `less-durable`, but no reviewer has accepted the second. Each check therefore stores its [`Risk`]s, and the
-//! acknowledgement covers only those that the reviewer saw.
-//!
-//! A *source* is a shard that gives up slots, and a *target* one that receives them. A replica *takes over* when the
-//! plan promotes it. *Stray keys* are keys that a node holds in slots that it does not own, so clients cannot see them.
+//! The reviewer acknowledges a check by name, such as `less-durable`. But the checks run again when the plan starts,
+//! and may then find something else. Suppose that the reviewer accepted that shard A has no replica, and shard B loses
+//! its replica before the start. Both are `less-durable`, but no reviewer has accepted the second. Each check therefore
+//! stores its [`Risk`]s, and the acknowledgement covers only those that the reviewer saw.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -132,12 +128,6 @@ impl fmt::Display for Risk {
         }
     }
 }
-
-// JOINED covered_risks:
-// What a reviewer accepts by acknowledging a [`Finding`].
-//
-// For example, a reviewer accepts that shard A has no replica. If shard B loses its replica before the start, that
-// finding has the same code but another [`Risk`], so the start is refused.
 
 impl Finding {
     /// Returns what an acknowledgement of this finding covers. It is empty if the finding needs no acknowledgement, or

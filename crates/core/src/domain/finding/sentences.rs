@@ -593,7 +593,7 @@ impl Display for Finding {
             Self::WrongPort(fault) => f.write_str(fault),
             Self::LeftoverSetting(change) => write!(f, "{change}; the next rollout restores it"),
 
-            // Drift (differences between the servers and the recorded topology) of slots.
+            // Drift of slots.
             Self::Uncovered { slots, owner } => {
                 write!(f, "{}: not owned by any node; {}", name_slots(slots), describe_recorded_owner(owner.as_ref()))
             }
@@ -734,8 +734,8 @@ fn describe_absence(node: &str, absence: &Absence) -> String {
 /// Returns advice on how to make the first of these unavailable nodes available again.
 fn describe_treatment(nodes: &[(Name, Diagnosis)]) -> String {
     match nodes.first().and_then(|(_, diagnosis)| diagnosis.condition.remedy()) {
-        // A *remedy* is advice, and can have steps that the CLI shows as commands and the console as buttons. This text
-        // is stored with the plan and shown by both, so it can only quote a remedy that has no steps.
+        // A remedy can have steps that the CLI shows as commands and the console as buttons. This text is stored with
+        // the plan and shown by both, so it can only quote a remedy that has no steps.
         Some(remedy) if remedy.steps().is_empty() => remedy.to_string(),
         _ => "check the cluster".to_owned(),
     }

@@ -1,4 +1,4 @@
-//! Combines findings into the *checks* that the reviewer of a plan reads.
+//! Combines findings into the checks that the reviewer of a plan reads.
 //!
 //! A [`Finding`] is one fact, such as "this target has no replica". A [`Check`] is the stored text of one or more
 //! adjacent findings of the same kind. For example, two `NoReplica` findings become "one failure can lose all keys that
@@ -62,7 +62,7 @@ fn combine(first: &Finding, group: &[Finding]) -> Check {
         // What exactly such an acknowledgement accepts, such as the missing replica of one particular shard.
         risks: group.iter().flat_map(Finding::risks).collect(),
         nodes: group.iter().flat_map(Finding::nodes).collect(),
-        // A remedy is what the operator can do, shown as a hint. A check has room for one, so the first is used.
+        // A check has room for one remedy, so the first is used.
         remedy: group.iter().find_map(Finding::remedy).map(Box::new),
     }
 }

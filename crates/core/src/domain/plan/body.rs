@@ -102,7 +102,7 @@ pub struct Summary {
     pub ranges_after: u32,
     /// Any plan that reaches the same goal must move at least this many slots.
     pub lower_bound: u32,
-    /// Number of waves, which are groups of actions that may run concurrently.
+    /// Number of waves.
     pub waves: u32,
     /// Any schedule of these actions within the concurrency limits needs at least this many waves.
     pub waves_lower_bound: u32,

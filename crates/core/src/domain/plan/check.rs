@@ -1,9 +1,8 @@
-//! The *checks* of a plan, and the *acknowledgements* with which operators accept a risk.
+//! The checks of a plan, and acknowledgements.
 //!
-//! Each check is one line of the plan's review, and passes, warns or fails. Some warnings must be acknowledged by name.
-//! For example, if the check `big-key` needs an acknowledgement, the approver must pass `--ack big-key`. A *rollout*,
-//! which is the execution of a plan, can also stop and ask for an acknowledgement before it gives up data. An [`Ack`]
-//! is the parsed form of what the operator passes to `--ack`.
+//! Each check is one line of the plan's review. Some warnings must be acknowledged by name. For example, if the check
+//! `big-key` needs an acknowledgement, the approver must pass `--ack big-key`. A rollout can also stop and ask for an
+//! acknowledgement before it gives up data. An [`Ack`] is the parsed form of what the operator passes to `--ack`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,8 +25,7 @@ pub enum CheckLevel {
     Fail,
 }
 
-/// One line of a review. It sums up one or more [findings](crate::domain::Finding) with the same code. A finding is a
-/// single fact about the plan or the cluster, such as that one source has a big key.
+/// One line of a review. It sums up one or more [findings](crate::domain::Finding) with the same code.
 ///
 /// A plan stores this and not the findings, so that every release shows the text that was approved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

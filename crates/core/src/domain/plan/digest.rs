@@ -1,4 +1,4 @@
-//! Computes the *digest* of a plan: a SHA-256 hash of everything that determines what the plan does.
+//! Computes the digest of a plan: a SHA-256 hash of everything that determines what the plan does.
 //!
 //! An approval names the digest, so what runs is what the reviewer saw. The plan is written field by field into a fixed
 //! byte encoding, in which each list starts with its length. That encoding must not change between releases, or stored

@@ -9,7 +9,7 @@ use crate::domain::{
 
 impl Plan {
     /// Whether the plan is meant to bring the shards to their desired state. That is false for a plan that only repairs
-    /// drift, only removes nodes, or only swaps running primaries with their replicas (a *switchover*).
+    /// drift, only removes nodes, or only has switchovers.
     #[must_use]
     pub fn implements_desired_state(&self) -> bool {
         !self.body.is_repair() && !self.body.is_removal() && !self.intent.switchover

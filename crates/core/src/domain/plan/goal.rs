@@ -1,8 +1,8 @@
 //! What a plan is meant to achieve.
 //!
-//! A [`Goal`] tells the planner how to distribute the slots, for example evenly by count or by memory. A shard's
-//! *share* is the part that its weight calls for. An [`Intent`] is the goal together with the changes that the user has
-//! asked for, such as the shards to add or to *drain* (empty). The plan stores it for its reviewers.
+//! A [`Goal`] tells the planner how to distribute the slots, for example evenly by count or by memory. An [`Intent`] is
+//! the goal together with the changes that the user has asked for, such as the shards to add or to drain. The plan
+//! stores it for its reviewers.
 //!
 //! A user's request need not have a goal. "Rebalance" has one, and may move slots between any shards. "Add this server"
 //! has none, so its plan moves only the slots that the new shard needs. [`Resize`] describes such requests.
@@ -193,8 +193,8 @@ pub struct Intent {
     /// Whether the plan only promotes replicas in place of their primaries. It then ignores `goal`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub switchover: bool,
-    /// The *roll* that this switchover belongs to. A roll restarts every node in turn, and switches each primary over
-    /// before its restart. An approval of this plan also covers the roll's later switchovers.
+    /// The roll that this switchover belongs to. A roll switches each primary over before its restart. An approval of
+    /// this plan also covers the roll's later switchovers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roll: Option<String>,
 }

@@ -165,9 +165,9 @@ impl Limits {
 
 /// The trade-off between the speed of a classic migration and its effect on clients, from the slowest to the fastest.
 ///
-/// A classic migration opens a few slots at a time (a *turn*), and moves their keys with `MIGRATE`. The keys of one
-/// command are a *batch*, which blocks the servers while it runs. A failover of the target can lose the moved keys that
-/// its replicas have not confirmed, so their number is limited to a *window*, as in TCP.
+/// A classic migration moves the keys of each turn with `MIGRATE`. The keys of one command are a *batch*, which blocks
+/// the servers while it runs. A failover of the target can lose the moved keys that its replicas have not confirmed, so
+/// their number is limited to a window, as in TCP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]

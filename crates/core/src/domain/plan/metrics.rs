@@ -1,4 +1,4 @@
-//! The report of a plan that balances *load*, which is the keys, bytes or operations of the slots.
+//! The report of a plan that balances load.
 //!
 //! It has each shard's load before and after the plan, the range that the tolerance allows, and how close the plan
 //! comes. The values only inform the reviewer, so the plan's digest does not cover them. The verifier recomputes them.

@@ -1,4 +1,4 @@
-//! The types of a *plan*: an immutable list of actions that takes a cluster to a requested state.
+//! The types of a plan.
 //!
 //! - The plan itself is in `body`. Its parts are in `goal`, `action`, `certificate`, `shard_change` and `limits`.
 //! - `effects`, `review`, `check`, `metrics` and `rollback` inform its reviewers, who approve it by its `digest`.

@@ -8,7 +8,7 @@ use strum::{IntoStaticStr, VariantArray};
 use super::ShortfallCode;
 use crate::domain::RolloutDirection;
 
-/// Where a plan stands. The variant is the *state* that users see, and its value is the *reason*.
+/// Where a plan stands. The variant is the state that users see, and its value is the reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
@@ -189,7 +189,7 @@ impl PlanState {
             (Running(Aborting), PlanVerb::EndRollout) => Self::Aborted,
             (Running(RollingBack), PlanVerb::EndRollout) => Self::RolledBack,
             (Running(Verifying), PlanVerb::Continue) => Self::Continued,
-            // An open plan ends in this way if its request turns out to need no plan any more.
+            // An open plan ends in this way if its request no longer needs a plan.
             (Proposed | Approved | Running(Verifying), PlanVerb::Fulfill) => Self::Done,
             (Proposed | Approved | Running(Verifying), PlanVerb::Fail(code)) => Self::Failed(code),
             _ => return None,

@@ -1,20 +1,12 @@
-//! The advice that accompanies a problem, such as "free memory on the target or raise its maxmemory". Each piece of
-//! advice is a *remedy*. It is only shown to the operator, and nothing here executes it.
+//! Remedies, such as "free memory on the target or raise its maxmemory". A remedy is only shown to the operator, and
+//! nothing here executes it.
 //!
 //! Code that detects a problem chooses a [`Remedy`]. `wording.rs` turns it into a sentence, so a new variant needs an
 //! entry there. The operations that the sentence names are [`RemedyStep`]s, which each user interface shows as its own
 //! command or button.
 //!
-//! The variants use these terms:
-//!
-//! - A *finding* is one result of checking a plan or a cluster, such as "a slot has no owner".
-//! - A *rollout* executes the *actions* of a plan. A move takes slots from its *source* to its *target*.
-//! - The *topology* is the controller's record of the nodes and slot owners. A *repair plan* makes it and the servers
-//!   agree again.
-//! - To *give up* a node is to declare it lost, with the keys that only it has.
-//! - *Stray keys* are keys in slots that their node does not own.
-//! - A *fix* removes the obstacle of a waiting action, which then continues. A *decision* is needed if there is nothing
-//!   to fix: the operator must abort, or resume with an *acknowledgement* (`Ack`) that accepts a risk or a loss.
+//! To *give up* a node is to declare it lost. A *fix* removes the obstacle of a waiting action, which then continues. A
+//! *decision* is needed if there is nothing to fix: the operator must abort, or resume with an acknowledgement.
 
 mod step;
 mod wording;
@@ -258,7 +250,7 @@ pub enum Remedy {
         /// Whether the move belongs to a rollback, which continues by itself.
         is_reverting: bool,
     },
-    /// Start a *mover*: the external program that executes the actions of a cluster with the `manual` driver.
+    /// Start a mover.
     StartMover,
     /// Check the cluster after the controller's state was restored from a backup, and resume or abort.
     ReviewRestore,

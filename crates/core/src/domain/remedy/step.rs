@@ -1,15 +1,10 @@
 //! The operations of slotkeeper that a remedy can name.
 //!
-//! A *remedy* tells an operator what to do about a problem. Where that is an operation such as proposing a repair, the
-//! remedy holds a [`RemedyStep`] instead of text. The CLI can then show a command, the web console a button, and the
-//! API a request.
+//! Where a remedy is an operation such as proposing a repair, it holds a [`RemedyStep`] instead of text. The CLI can
+//! then show a command, the web console a button, and the API a request.
 //!
-//! slotkeeper changes a cluster through *plans*: lists of actions that are proposed, approved and then executed. The
-//! execution is the plan's *rollout*. To *drain* a node is to empty and remove it. To drain it as *lost*, or *give it
-//! up*, removes a dead node without saving its keys.
-//!
-//! Most CLI commands talk to a running *controller group* (slotkeeper's servers), as in `slotkeeper plan create
-//! --repair`. The command `apply` needs no such group, and takes the same flags: `slotkeeper apply --repair`.
+//! Most CLI commands talk to a group, as in `slotkeeper plan create --repair`. The command `apply` needs no group, and
+//! takes the same flags: `slotkeeper apply --repair`.
 
 use std::fmt;
 
@@ -18,11 +13,11 @@ use crate::domain::{Ack, Address, NodeId, PlanId};
 /// An operation that a [`Remedy`](super::Remedy) names. It becomes a command, a button or a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RemedyStep {
-    /// List the *drift*, which is where the Redis servers differ from slotkeeper's record of the cluster.
+    /// List the drift.
     Check,
     /// Propose a repair plan, which resolves drift such as a slot that is left in the migrating state.
     Repair,
-    /// Propose a repair plan that deletes *stray keys*: keys on a server that does not own their slot.
+    /// Propose a repair plan that deletes stray keys.
     DiscardStrayKeys,
     /// Propose a repair plan that gives up nodes.
     GiveUp {

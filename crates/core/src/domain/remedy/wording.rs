@@ -1,4 +1,4 @@
-//! The sentence for each *remedy*, which tells an operator what to do about a problem.
+//! The sentence for each remedy.
 //!
 //! The same advice must suit the CLI, the web console and the API. A sentence is therefore a list of [`Phrase`]s. Most
 //! are prose, but an operation of slotkeeper stays a typed step, which each interface shows as its own command, button

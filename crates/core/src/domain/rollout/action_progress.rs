@@ -1,7 +1,6 @@
 //! How far each action of a rollout has come.
 //!
-//! An action has no record while it is *pending*, that is, until it begins. It is *in flight* while a driver executes
-//! or reverts it.
+//! An action has no record until it begins. It is in flight while a driver executes or reverts it.
 
 use std::ops::Deref;
 
@@ -31,9 +30,9 @@ pub struct ActionProgress {
     /// to. Set only while in flight. Combined actions finish or fail together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub merged_into: Option<ActionId>,
-    /// With the `manual` driver, a program of the user leases the action and moves the data. Each lease creates a new
-    /// topology version, which is stored here as a fencing token: a database can refuse the writes of a program whose
-    /// lease has a lower one. Set only while in flight.
+    /// With the `manual` driver, a mover leases the action and moves the data. Each lease creates a new topology
+    /// version, which is stored here as a fencing token: a database can refuse the writes of a mover whose lease has a
+    /// lower one. Set only while in flight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Version>,
     /// For a move that has stopped part of the way, the slots that were on its target at that time. Empty once the move

@@ -1,7 +1,7 @@
 //! Answers where each action of a rollout stands: whether it can begin or be reverted, and which of its slots are done.
 //!
 //! A move can stop part of the way. Suppose that a move of slots 0-63 is paused after slot 15. Its *completed part* is
-//! then 0-15. Its *active part* is 16-63 if the rollout resumes, and 0-15 if it is rolled back.
+//! then 0-15. Its active part is 16-63 if the rollout resumes, and 0-15 if it is rolled back.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
 //! Limits on the health of nodes that make a rollout wait.
 //!
-//! A *rollout* executes a plan's slot moves while applications keep running. To spare servers that are already under
-//! strain, it begins no move while the source or the target exceeds one of these limits.
+//! Applications keep running during a rollout. To spare servers that are already under strain, the rollout begins no
+//! move while the source or the target exceeds one of these limits.
 
 use serde::{Deserialize, Serialize};
 

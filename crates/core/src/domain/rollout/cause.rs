@@ -1,11 +1,7 @@
 //! Typed explanations of why a rollout or an action is waiting, has failed, or needs attention.
 //!
-//! A *rollout* executes a plan, and an *action* is one step of it, such as moving a batch of slots from a source shard
-//! to a target shard. On the Raft leader, the *executor* schedules the actions, and a *driver* sends their commands to
-//! the servers. Both report a [`Cause`], which is stored with the rollout and shown to the operator. It has a stable
-//! code for programs and a message for people, and can carry a *remedy*, which says what to do.
-//!
-//! To *acknowledge* a risk such as `memory`, the operator names it when resuming the rollout, and thereby accepts it.
+//! The executor and the drivers report a [`Cause`], which is stored with the rollout and shown to the operator. It has
+//! a stable code for programs and a message for people, and can carry a remedy.
 
 use std::fmt;
 
@@ -61,7 +57,7 @@ pub enum CauseCode {
     UnsafeToContinue,
     /// The external program that moves data for the `manual` driver reported that its action failed.
     MoverFailed,
-    /// An action of the `manual` driver could begin, but no external program (a *mover*) has asked to execute it.
+    /// An action of the `manual` driver could begin, but no mover has asked to execute it.
     NoMover,
     /// The driver could not keep former Raft leaders or another slotkeeper from changing the data nodes.
     FencingFailed,
@@ -174,9 +170,6 @@ impl fmt::Display for Cause {
         f.write_str(&self.message)
     }
 }
-
-// JOINED effective_cause:
-// Chooses the one explanation that an operator sees for a rollout.
 
 impl Rollout {
     /// Returns the explanation to show to the operator of why the rollout is waiting, is blocked or needs attention.

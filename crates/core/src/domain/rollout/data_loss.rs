@@ -3,6 +3,10 @@
 //! A driver files a [`DataLossReport`] if it cannot show that the moved keys still exist, for example after a failover
 //! of a target. The rollout is then blocked until an operator acknowledges the loss, and can no longer end as a
 //! success. Two other kinds of report are only recorded; see [`LossKind`].
+//!
+//! The keys of an action survive if the shard's current primary has all writes up to the checkpoint of their arrival.
+//! An arrival for which the [`Evidence`] does not prove this is *unproven*. The driver then counts its keys, and can
+//! report a loss.
 
 use std::fmt;
 
@@ -175,12 +179,7 @@ impl DataLoss {
     }
 }
 
-// JOINED survival:
-// Concludes from a rollout's [`Evidence`] whether the keys that it has moved to a shard are still there.
-//
-// The keys of an action survive if the shard's current primary has all writes up to the checkpoint of their arrival.
-// An arrival for which nothing proves this is *unproven*. The driver then counts its keys, and can report a loss.
-
+/// Concludes whether the keys that a rollout has moved to a shard are still there.
 impl Evidence {
     /// Returns the actions whose keys cannot be shown to be on `current`, the latest checkpoint of `shard`.
     #[must_use]

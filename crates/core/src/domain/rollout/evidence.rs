@@ -4,7 +4,7 @@
 //! their source. A server's writes form one sequence, and a replica or a file on disk holds a prefix of it. A
 //! [`Checkpoint`] names a position in that sequence, and an [`Arrival`] records the one after an action's last key.
 //!
-//! This file stores them. `checkpoint_order` compares two checkpoints, and `survival` draws the conclusions. See
+//! This file stores them and compares checkpoints, and `data_loss` draws the conclusions. See
 //! `docs/decisions/0010-data-safety.md`.
 
 use std::sync::Arc;
@@ -89,9 +89,9 @@ pub struct Evidence {
     /// The arrivals of each action, oldest first. A move that has stopped has one for each part, because a restart
     /// between two parts can lose the first and keep the second.
     pub arrivals: SharedMap<ActionId, Arc<Vec<Arrival>>>,
-    /// For each unfinished move, the slots that its target has *claimed* (announced as its own) or is about to claim,
-    /// including empty ones. If a failover gives such a slot back to the source, the target deletes its keys, and this
-    /// record lets any leader notice that.
+    /// For each unfinished move, the slots that its target has claimed or is about to claim, including empty ones. If a
+    /// failover gives such a slot back to the source, the target deletes its keys, and this record lets any leader
+    /// notice that.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub claims: SharedMap<ActionId, Arc<Arrival>>,
     /// For each shard that receives slots, a checkpoint from before its first move and one after each restart or
@@ -190,15 +190,13 @@ fn find_redundant_checkpoint(checkpoints: &[(Instant, Checkpoint)]) -> Option<us
     None
 }
 
-// JOINED checkpoint_order:
-// Tells whether a Redis server still has the writes that preceded an earlier [`Checkpoint`] of its shard.
-//
-// A promoted replica begins a new replication stream, and remembers as its *fork* how much of the old one it had. See
-// `shiftReplicationId` in Redis 7.0.
-//
-// For example, an action's last key reaches the target at offset 5000 of stream X, and the target then fails over. If
-// the promoted replica has the fork (X, 5200), it has all the keys. With the fork (X, 4800), it may lack some.
-
+/// Tells whether a Redis server still has the writes that preceded an earlier [`Checkpoint`] of its shard.
+///
+/// A promoted replica begins a new replication stream, and remembers as its *fork* how much of the old one it had. See
+/// `shiftReplicationId` in Redis 7.0.
+///
+/// For example, an action's last key reaches the target at offset 5000 of stream X, and the target then fails over. If
+/// the promoted replica has the fork (X, 5200), it has all the keys. With the fork (X, 4800), it may lack some.
 impl Checkpoint {
     /// Returns whether the server provably has every write that precedes `earlier`.
     #[must_use]

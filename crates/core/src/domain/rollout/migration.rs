@@ -1,7 +1,7 @@
 //! The two methods by which Redis servers migrate slots, and what the driver has found out about them for a plan.
 //!
-//! A *route* is a pair of a source and a target shard. The driver chooses a method for each route of a plan, or reports
-//! why none works. The plan's checks and its estimated duration use the results.
+//! The driver chooses a method for each route of a plan, or reports why none works. The plan's checks and its estimated
+//! duration use the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,9 @@
-//! The types of a *rollout*, which is the execution of an approved plan.
+//! The types of a rollout.
 //!
 //! - How far it has come: `progress` stores it.
 //! - The state of each action: `action_progress` stores it, and `actions` reads it.
-//! - Why and when a rollout waits: `cause`, `effective_cause`, `window` and `backoff`.
-//! - Lost keys: `evidence`, `checkpoint_order` and `survival` detect them, and `data_loss` records them.
+//! - Why and when a rollout waits: `cause`, `window` and `backoff`.
+//! - Lost keys: `evidence` stores the facts, and `data_loss` detects and records a loss.
 //! - How keys move between Redis servers: `migration` and `key_size`.
 
 mod action_progress;

@@ -1,4 +1,4 @@
-//! The stored state of a *rollout*, which is the execution of an approved plan.
+//! The stored state of a rollout.
 //!
 //! It is part of the replicated state, so a new leader continues where the old one stopped.
 
@@ -71,13 +71,12 @@ pub struct Rollout {
     /// The data sent, without what a failed leader had not yet committed. [`Self::total_migrated`] adds that.
     #[serde(default, skip_serializing_if = "Migrated::is_empty")]
     pub migrated: Migrated,
-    /// The actions whose nodes or slots an *urgent* plan has changed, such as a failover that interrupted this rollout.
+    /// The actions whose nodes or slots an urgent plan has changed, such as a failover that interrupted this rollout.
     /// They do not run, and a rollback leaves them out. The value says whether the action had been completed by then.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub obsolete: SharedMap<ActionId, bool>,
-    /// Caches only: the rollout does not complete before this time. A move normally stays in flight while clients can
-    /// fetch values from the previous owner (the *overlap*), but finishes early if an urgent plan must begin. This is
-    /// when the last overlap of such moves ends.
+    /// Caches only: the rollout does not complete before this time. A move normally stays in flight during its overlap,
+    /// but finishes early if an urgent plan must begin. This is when the last overlap of such moves ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlap_ends_at: Option<Instant>,
     /// Caches only: the slots whose values the leader has yet to move from their previous owner. Their overlap and the

@@ -1,8 +1,7 @@
 //! Weekly time windows, in UTC, during which a rollout may start actions.
 //!
-//! A *rollout* executes a plan. An operator can restrict it to quiet hours with windows such as `mon-fri 22:00-06:00`.
-//! This module parses and prints them, and tells from a given time whether one is open. It calculates in minutes since
-//! Monday 00:00.
+//! An operator can restrict a rollout to quiet hours with windows such as `mon-fri 22:00-06:00`. This module parses and
+//! prints them, and tells from a given time whether one is open. It calculates in minutes since Monday 00:00.
 
 use std::fmt;
 use std::str::FromStr;

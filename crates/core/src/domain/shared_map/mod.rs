@@ -302,10 +302,6 @@ impl<'de, K: Deserialize<'de> + Ord + Clone, V: Deserialize<'de> + Clone> Visito
     }
 }
 
-// JOINED differences:
-// Lists the entries in which two [`SharedMap`]s differ, without reading the chunks of entries (*leaves*) that they
-// share.
-
 impl<K: Ord, V> SharedMap<K, V> {
     /// Yields `(key, old, new)` for each entry that differs between `self` and `after`, in key order. `same` tests two
     /// values for equality. It is not called for entries whose storage the two maps share.

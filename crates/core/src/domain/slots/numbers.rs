@@ -1,8 +1,6 @@
-//! A map from each slot to a number, stored as *runs* of consecutive slots with the same number.
+//! A map from each slot to a number, stored as runs of consecutive slots with the same number.
 //!
-//! A topology uses it for *ownership numbers*. Such a number rises whenever its slot gets a new owner. Cache clients
-//! put it into their keys, so that they never find a value from an earlier owner. Slots move in ranges, so there are
-//! few runs.
+//! A topology uses it for ownership numbers. Slots move in ranges, so there are few runs.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};

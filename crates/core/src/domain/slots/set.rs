@@ -1,7 +1,7 @@
 //! Sets of slots, stored as 2 KiB bitmaps.
 //!
-//! There are only 16,384 slots, so one bit for each makes membership tests and comparisons cheap. It holds,
-//! for example, the slots that a plan moves, or those that an operator has *pinned* to a shard.
+//! There are only 16,384 slots, so one bit for each makes membership tests and comparisons cheap. It holds, for
+//! example, the slots that a plan moves, or those that an operator has pinned to a shard.
 
 use std::fmt;
 

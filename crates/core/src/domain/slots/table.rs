@@ -1,10 +1,10 @@
-//! The *slot table*: which shard owns each of the 16,384 slots. A slot can also be unassigned.
+//! The slot table, in which each slot has one owner or is unassigned.
 //!
 //! It is the central state of a cluster. The planner reads it, rollouts change it, and clients route their keys by it.
 //! Owners are stored as indexes into a sorted list of shard ids, which keeps the table small and cheap to compare.
 //! Clones are copy-on-write.
 //!
-//! A *shard* is a primary with its replicas. A *run* is a longest range of consecutive slots with the same owner.
+//! A *run* is a longest range of consecutive slots with the same owner.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,7 +1,7 @@
 //! Compares two plans, so that a reviewer who knows one need only read what differs in the other.
 //!
-//! Slot moves are compared slot by slot, and `diff_fields` compares everything else as text. The result must show every
-//! difference that changes a plan's *digest*, the hash by which an approver names it.
+//! Slot moves are compared slot by slot, and everything else as named fields with text values, such as `pace: gentle`.
+//! The result must show every difference that changes a plan's digest.
 //!
 //! The doc comments of the JSON types become descriptions in the `OpenAPI` document.
 
@@ -132,8 +132,7 @@ fn compare_slot_counts(first: &PlanBody, second: &PlanBody) -> Vec<ShardCount> {
     counts.into_values().filter(|count| count.first != count.second).collect()
 }
 
-/// Returns the first action or wave in which two plans with the same moves differ. A *wave* is a set of actions that
-/// can run concurrently.
+/// Returns the first action or wave in which two plans with the same moves differ.
 fn compare_schedules(first: &PlanBody, second: &PlanBody) -> Option<FieldDiff> {
     let actions = find_difference(&first.actions, &second.actions).map(|index| {
         let [first, second] = [first, second].map(|body| {
@@ -155,10 +154,6 @@ fn compare_schedules(first: &PlanBody, second: &PlanBody) -> Option<FieldDiff> {
 fn find_difference<T: PartialEq>(first: &[T], second: &[T]) -> Option<usize> {
     (0..first.len().max(second.len())).find(|&index| first.get(index) != second.get(index))
 }
-
-// JOINED diff_fields:
-// Flattens a plan into named fields with text values, such as `pace: gentle`, so that two plans can be compared. The
-// fields have everything that the plan's digest covers, except its slot moves and their order.
 
 /// The groups of fields, in the order in which a diff lists them. `Intent` is what the user has asked for, `Checks` are
 /// the safety checks, `Review` has the rules for approval, and `Base` is the cluster state that the plan was made for.
@@ -321,7 +316,7 @@ impl Fields {
         self.add(Group::Intent, "reason", Some(reason).filter(|reason| !reason.is_empty()));
         self.add(Group::Intent, "switchover", switchover.then_some("only promotes replicas"));
         self.add(Group::Intent, "shutdown", shutdown.then_some("stops the removed servers"));
-        // A *roll* restarts every node in turn. This names the roll for which the plan changes primaries.
+        // This names the roll for which the plan changes primaries.
         self.add(Group::Intent, "roll", roll);
     }
 
@@ -341,7 +336,6 @@ impl Fields {
         self.add(Group::Limits, "slots per move", [slots_per_move]);
         self.add(Group::Limits, "slots per second", slots_per_second);
         self.add(Group::Limits, "bytes per second", bytes_per_second);
-        // The *overlap* is how long clients of a cache may still read from a slot's previous owner.
         self.add(Group::Limits, "overlap", [format_millis(*overlap_ms)]);
         self.add(Group::Limits, "pace", [pace.as_str()]);
         self.add(Group::Limits, "windows", windows);

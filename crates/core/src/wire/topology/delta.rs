@@ -1,11 +1,7 @@
-//! Topology deltas: the changes since a version that the client has cached.
+//! Topology deltas, which start from a version that the client has cached.
 //!
-//! A *topology* is the slot table with the addresses of the nodes, and its *epoch* rises with each change. A large
-//! cluster changes many times during a rollout, so a client can ask for only what is new. The server builds that with
-//! [`TopologyDelta::new`], and the client uses [`TopologyDelta::apply`].
-//!
-//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
-//! to hide values which may be outdated.
+//! A large cluster changes many times during a rollout, so a client can ask for only what is new. The server builds
+//! that with [`TopologyDelta::new`], and the client uses [`TopologyDelta::apply`].
 
 use std::collections::BTreeSet;
 

@@ -2,9 +2,6 @@
 //!
 //! A `Topology` collects the ownership numbers in its field `keys`. The JSON has each next to the slot range, the node
 //! or the move to which it belongs.
-//!
-//! An *ownership number* is a counter of a slot or node that cache clients put in front of their keys, and that rises
-//! to hide values which may be outdated.
 
 use super::{
     HASH_TAG, KEY_HASH, MovingBody, ShardChangeBody, TopologyBody, TopologyKind, TopologyNodeBody, TopologyShardBody,

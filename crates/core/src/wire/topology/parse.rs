@@ -1,16 +1,13 @@
 //! Converts the JSON form of a topology, and checks that it describes a complete and consistent slot table.
 //!
-//! An *ownership number* is a counter that a cache client puts in front of each key: it stores `user:7` as `10:user:7`.
-//! Raising the number hides the values stored so far. A slot's number rises when the slot gets a new owner, so a server
-//! that regains the slot does not serve outdated values. A node has a number too, because it can miss writes while its
-//! slots stay in place. That number rises when the node returns after an outage. A cluster has *plain keys* if its
-//! clients add no prefix. Its slots then have no numbers.
+//! Nodes have ownership numbers as slots do, because a node can miss writes while its slots stay in place. Its number
+//! rises when it returns after an outage. With plain keys, the slots have no numbers.
 //!
 //! The JSON has each number next to its slot range, node or move. A `Topology` collects them in its `KeyLayout`, which
 //! describes how clients form the stored keys: `numbers` for slots, `nodes` for nodes, and `previous` for the numbers
 //! that moved slots had on their former owner.
 //!
-//! A *delta* lists only what has changed since an earlier topology. The module `delta` shares the parsers here.
+//! The module `delta` shares the parsers here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

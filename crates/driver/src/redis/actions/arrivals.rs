@@ -1,14 +1,12 @@
-//! Detects that a shard has lost slots or keys after they were moved to it. The executor, which runs the actions of a
-//! plan on the Raft leader, calls [`check_shards`] while the plan runs.
+//! Detects that a shard has lost slots or keys after they were moved to it. The executor calls [`check_shards`] while
+//! the plan runs.
 //!
 //! For example, an action moves 500 keys to primary T, whose replication offset is then 9000. T fails, and its replica
 //! is promoted. If the replica had reached offset 9000, it has the keys. If it had reached only 8000, this file counts
 //! the keys of those slots and reports that some may be lost.
 //!
-//! To allow that comparison, the executor commits an *arrival* to the Raft log when an action ends. It has the key
-//! count of each moved slot, and a *checkpoint*: the primary's `run_id`, replication ID and offset from `INFO`.
-//! `query.evidence` holds all arrivals and checkpoints. Any later leader can compare them with a fresh reading of the
-//! primary (a *probe*), and report:
+//! To allow that comparison, the executor commits an arrival when an action ends. `query.evidence` holds all arrivals
+//! and checkpoints. Any later leader can compare them with a probe of the primary, and report:
 //!
 //! - slots that the shard no longer serves;
 //! - keys that a restart or a failover has lost, or may have lost.
@@ -52,9 +50,8 @@ pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) 
                     report.checkpoints.push((shard.id.clone(), read_checkpoint(pool, shard, &primary).await));
                 }
                 let unserved: Vec<Slot> = finished.filter(|slot| !primary.owns(*slot)).collect();
-                // A slotkeeper reserves the cluster through a named connection to each server, its *hold*. If this one
-                // has lost its hold, another slotkeeper may have moved the slots with their keys. That is no loss, and
-                // the executor reports the change.
+                // If this slotkeeper has lost its hold, another slotkeeper may have moved the slots with their keys.
+                // That is no loss, and the executor reports the change.
                 let address = primary.node.to_string();
                 if !unserved.is_empty() && !pool.holds.is_lost(&query.topology.cluster_id, &address).await {
                     report_taken(query, shard, &primary, &unserved);

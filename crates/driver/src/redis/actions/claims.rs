@@ -1,7 +1,7 @@
 //! Records in the Raft log which slots the target of an unfinished move has taken, and reports those that it loses
 //! again.
 //!
-//! The target *claims* a slot when it makes itself the owner. It can then lose the slot:
+//! The target can lose a slot that it has claimed:
 //!
 //! 1. Slot 7 and its 100 keys move from A to B, and B claims the slot with `CLUSTER SETSLOT 7 NODE B`.
 //! 2. A crashes before its replica has heard of that. The replica is promoted with a higher config epoch, and wins slot
@@ -11,9 +11,8 @@
 //! The servers now look as if the move of an empty slot had never begun. Only the record "B has claimed slot 7 with 100
 //! keys" shows the loss.
 //!
-//! Key-by-key and atomic migration therefore both call [`record`]. It commits an `Arrival`: the slots, their key
-//! counts, and a *checkpoint*, which is the target's process ID and replication offset. They call [`check`] with each
-//! later reading (*probe*) of the two nodes.
+//! Classic and atomic migration therefore both call [`record`], which commits an arrival. They call [`check`] with each
+//! later probe of the two nodes.
 //!
 //! Two comparisons of checkpoints decide what a probe proves. `a.continues(b)` means that the same process has been the
 //! primary since `b`, without a restart or a promotion. `a.contains(b)` means that the server provably has every write
@@ -73,9 +72,9 @@ pub(crate) async fn check(
     }
     let shard = job.topology.shards.iter().find(|shard| shard.id == claim.shard);
     let target_shard = shard.map(member_ids).unwrap_or_default();
-    // Decide whose view of the slots' owners to trust. The process that made the claim (the *claimant*) knows whether
-    // it has lost a slot. A promoted replica or a restarted target may just never have heard of the claim, so in that
-    // case the source is asked.
+    // Decide whose view of the slots' owners to trust. The process that made the claim knows whether it has lost a
+    // slot. A promoted replica or a restarted target may just never have heard of the claim, so in that case the source
+    // is asked.
     let is_claimant = target.checkpoint.continues(&claim.checkpoint);
     let witness = if is_claimant { target } else { source };
 

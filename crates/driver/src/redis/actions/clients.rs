@@ -9,10 +9,6 @@
 //! 2. After the reset, [`shut_down`] stops the server if the user has asked for that.
 //! 3. Otherwise [`report_stranded`] warns of the clients that remain, and [`imitate_outage`] disconnects them for a few
 //!    seconds, which makes some libraries reload their map.
-//!
-//! A `Job` is the action with its context. `job.is_ending()` means that the plan is being aborted or rolled back.
-//! `job.lease.held()` waits until a quorum has recently confirmed this Raft leader, so that a deposed leader disturbs
-//! no server.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,18 +1,18 @@
 //! The last step of a slot move or a slot repair: confirms that the result survives a failover.
 //!
-//! The new owner has already taken (*claimed*) the slots with `SETSLOT NODE`, but that is not yet safe. If it fails
-//! now, its replica may lack the keys or the slots. If the former owner fails, a replica that has missed the change
-//! claims the slots again when it is promoted, and the new owner deletes their keys.
+//! The new owner has already claimed the slots with `SETSLOT NODE`, but that is not yet safe. If it fails now, its
+//! replica may lack the keys or the slots. If the former owner fails, a replica that has missed the change claims the
+//! slots again when it is promoted, and the new owner deletes their keys.
 //!
-//! Each attempt therefore reads the new owner afresh (a *probe*), and checks that:
+//! Each attempt therefore probes the new owner, and checks that:
 //!
 //! 1. it still owns the slots;
 //! 2. its replicas have the keys, and they and most primaries know the new owner;
 //! 3. the nodes of the former shard know it too. One that does not is a *straggler*, and could win the slots back;
 //! 4. no keys are missing.
 //!
-//! It then records an *arrival*: the slots' key counts and the owner's replication ID and offset (its *checkpoint*).
-//! After a restart or a failover, any leader can compare the shard with that record and detect lost keys.
+//! It then records an arrival. After a restart or a failover, any leader can compare the shard with that record and
+//! detect lost keys.
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Decides whether a slot repair may finish an interrupted move before it returns the slot to its recorded owner.
 //!
-//! Suppose that a move of slot 7 from A (the *owner*) to B (the *receiver*) stopped halfway. Both have keys of this
-//! *half-moved* slot, and A answers `ASK` for those on B. The repair must get all keys back to A. But A accepts them
-//! only once it has left the `MIGRATING` state, and from then on, clients read nil for each key that has not arrived
-//! yet. The repair therefore first moves the rest of the slot to B, and then the whole slot back to A by an ordinary
-//! migration. This *detour* keeps every key readable.
+//! Suppose that a move of slot 7 from its owner A to the receiver B stopped halfway. A answers `ASK` for the keys that
+//! are on B. The repair must get all keys back to A. But A accepts them only once it has left the `MIGRATING` state,
+//! and from then on, clients read nil for each key that has not arrived yet. The repair therefore first moves the rest
+//! of the slot to B, and then the whole slot back to A by an ordinary migration. This *detour* keeps every key
+//! readable.
 //!
 //! The repair simply tries the detour. This file checks only for harm that the servers would not refuse: a receiver
 //! that runs out of memory or evicts keys, and a key so large that its `MIGRATE` blocks both servers.

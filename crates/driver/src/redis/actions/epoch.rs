@@ -1,6 +1,6 @@
-//! Raises the config epoch of the node that receives slots (the *target*), and tells the other nodes of it.
+//! Raises the config epoch of a move's target, and tells the other nodes of it.
 //!
-//! This guards the end of a key-by-key migration. Suppose that the target takes a slot with `CLUSTER SETSLOT NODE`, and
+//! This guards the end of a classic migration. Suppose that the target takes a slot with `CLUSTER SETSLOT NODE`, and
 //! the source fails before its replica hears of that. If the replica is elected, it claims the slot with a higher
 //! epoch, and the target deletes the slot's keys.
 //!

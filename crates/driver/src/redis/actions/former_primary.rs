@@ -11,7 +11,7 @@
 //!
 //! Moves and slot repairs check for this case before they begin: [`Recovery::find`] looks for such a node,
 //! [`Recovery::prepare`] corrects the slots' flags, the caller migrates the slots, and [`Recovery::reattach`] makes the
-//! former primary a replica. A *probe* is a fresh reading of one node.
+//! former primary a replica.
 
 use std::time::Duration;
 

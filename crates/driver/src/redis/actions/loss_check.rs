@@ -10,10 +10,9 @@
 //! - The slots hold fewer keys than before, and expiry, eviction and client commands cannot account for the difference.
 //!
 //! The counters are useless after a restart or a failover. The modules `transit` and `arrivals` detect those losses, by
-//! comparing *checkpoints*: a server's process ID and replication offset at two times.
+//! comparing checkpoints.
 //!
-//! A report says `Loss::Shown` if the loss is certain, and `Loss::Possible` if it cannot be excluded. A *probe* is a
-//! fresh reading of one node.
+//! A report says `Loss::Shown` if the loss is certain, and `Loss::Possible` if it cannot be excluded.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -224,14 +223,6 @@ impl Baseline {
     }
 }
 
-// JOINED counters:
-// Reads a server's statistics, and derives from them how many keys clients, expiry and eviction may have removed.
-//
-// The servers count deletions per node, not per slot, so this gives only a lower bound on the lost keys.
-// Suppose that two slots have shrunk by 100 and by 5 keys, while the servers have counted one `DEL` and 2 expired
-// keys. One `DEL` can name any number of keys of one slot, so it may explain the 100. Expiry explains 2 more. At least
-// 3 keys are lost.
-
 /// Write commands that do not reduce the number of keys in the cluster. The check assumes that every other write
 /// command can delete keys.
 const NON_DELETING_WRITES: &str = "append decr decrby function|restore geoadd getset hincrby hincrbyfloat hmset hset \
@@ -310,6 +301,11 @@ fn has_write_flag(reply: &Value) -> Option<bool> {
 
 /// An upper bound on the keys that expiry, eviction and client commands removed. Missing keys within this bound do not
 /// count as lost.
+///
+/// The servers count deletions per node, not per slot, so this gives only a lower bound on the lost keys. Suppose that
+/// two slots have shrunk by 100 and by 5 keys, while the servers have counted one `DEL` and 2 expired keys. One `DEL`
+/// can name any number of keys of one slot, so it may explain the 100. Expiry explains 2 more. At least 3 keys are
+/// lost.
 #[derive(Clone, Copy, Debug, Default)]
 struct RemovalBound {
     /// The number of keys that may have been removed individually, for example by expiry, from any slot.

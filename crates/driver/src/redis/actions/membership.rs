@@ -4,13 +4,9 @@
 //! `Servers` sends the commands, such as `CLUSTER MEET`, `CLUSTER RESET` and `CLUSTER FORGET`. This file adds what a
 //! rollout needs around them: retries, the wait for a replica's data or for a node's clients, and the choice of the
 //! error. [`DriverError::Failed`] ends the action and means that it changed nothing. [`DriverError::Incomplete`] keeps
-//! it *in flight*: it is partly done, and gets another attempt. `DriverError::Retry` is a temporary error, such as a
-//! timeout.
+//! it in flight, for another attempt. `DriverError::Retry` is a temporary error, such as a timeout.
 //!
-//! A `Job` is one action with its context. `job.topology` has the cluster's present nodes, and `job.planned` also those
-//! that the plan adds. `job.is_ending()` means that the rollout is being aborted or rolled back. `job.acks` has the
-//! risks that the operator has accepted with `--ack`. A node is *lost* if an operator has declared that it will not
-//! return.
+//! `job.topology` has the cluster's present nodes, and `job.planned` also those that the plan adds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -249,9 +245,9 @@ async fn reset_and_forget(
     // This resets the server. `removal.forget()` below sends `CLUSTER FORGET` to the others.
     let removal = start_removal(servers, &guard, topology, node).await?;
     let server = find_running(topology, node);
-    // Some clients are still connected to the reset server (*stranded*), and reload their slot map only if it goes
-    // down. Unless `job.shutdown` stops it anyway, `imitate_outage` disconnects them for a few seconds. The other nodes
-    // forget the node meanwhile, so that the new map does not list it.
+    // The stranded clients of the reset server reload their slot map only if it goes down. Unless `job.shutdown` stops
+    // it anyway, `imitate_outage` disconnects them for a few seconds. The other nodes forget the node meanwhile, so
+    // that the new map does not list it.
     //
     // Look for those clients before `CLUSTER FORGET`. Once the node is forgotten, the removal counts as done, so an
     // interrupted action would not be repeated and the clients would stay stranded.

@@ -11,6 +11,9 @@
 //!
 //! `loss_check` looks for lost keys within one action, and `arrivals` after it. `replica_migration` keeps the servers
 //! from reassigning replicas automatically meanwhile.
+//!
+//! Each action gets a `Job`. `job.lease.held()` waits until a quorum has recently confirmed this Raft leader, so that a
+//! deposed leader disturbs no server. `job.is_ending()` means that the rollout is being aborted or rolled back.
 
 pub(super) mod arrivals;
 pub(super) mod assign;

@@ -1,9 +1,9 @@
 //! Executes the plan action `Promote`, which makes a replica the primary of its shard.
 //!
-//! [`promote`] polls the nodes, and derives each step from a *probe*, a fresh reading, of the replica:
+//! [`promote`] polls the nodes, and derives each step from a probe of the replica:
 //!
-//! 1. If it is still a replica, wait until nothing stands in the way: see `switchover` for a running primary, and
-//!    `failover` for one that does not reply.
+//! 1. If it is still a replica, wait until nothing stands in the way: see `find_switchover_obstacle` for a running
+//!    primary, and `choose_failover` for one that does not reply.
 //! 2. Send `CLUSTER FAILOVER`. It pauses the shard's writes until the replica has won its election, or for five seconds
 //!    if it does not.
 //! 3. Once it is a primary, wait until the other nodes know that (`confirm`).
@@ -230,8 +230,8 @@ impl Promotion<'_> {
     }
 }
 
-/// Returns whether `replica` may have *stray keys*, keys in slots that its shard does not own, which its version
-/// deletes when it is promoted. A plan cannot promote such a replica without the `discard-keys` acknowledgement.
+/// Returns whether `replica` may have stray keys, which its version deletes when it is promoted. A plan cannot promote
+/// such a replica without the `discard-keys` acknowledgement.
 fn may_delete_keys_on_promotion(job: &Job, replica: &NodeProbe) -> bool {
     replica.facts.release().is_some_and(ServerVersion::deletes_stray_keys_on_promotion)
         && job.has_ack(&FindingCode::DiscardKeys.into())
@@ -257,12 +257,9 @@ async fn other_primaries(pool: &ConnectionPool, job: &Job, shard: &TopologyShard
     probe_primaries(pool, job.into(), other_primaries, &[]).await.into_iter().filter_map(Result::ok).collect()
 }
 
-// JOINED switchover:
-// Checks that a replica would take over from its running primary at once. `CLUSTER FAILOVER` pauses the shard's
-// writes, so it is sent only if the replica has caught up and would win its election.
-
 impl Promotion<'_> {
-    /// Returns why the replica would not take over from its running primary at once.
+    /// Returns why the replica would not take over from its running primary at once. `CLUSTER FAILOVER` pauses the
+    /// shard's writes, so it is sent only if the replica has caught up and would win its election.
     async fn find_switchover_obstacle(
         &self,
         replica: &NodeProbe,
@@ -324,15 +321,11 @@ fn are_linked(one: &NodeProbe, other: &NodeProbe) -> bool {
     one.has_link_to(&other.id) && other.has_link_to(&one.id)
 }
 
-// JOINED failover:
-// Decides whether, and how, a replica may replace a primary that does not reply.
-//
-// `CLUSTER FAILOVER FORCE` still needs an election, which the replica wins only if the other primaries have marked its
-// primary as failed. `CLUSTER FAILOVER TAKEOVER` needs no votes. A node is *lost* if an operator has declared that it
-// will not return.
-
 impl Promotion<'_> {
     /// Returns how to replace a primary that does not reply, or `None` if the other primaries do not allow that yet.
+    ///
+    /// `CLUSTER FAILOVER FORCE` still needs an election, which the replica wins only if the other primaries have marked
+    /// its primary as failed. `CLUSTER FAILOVER TAKEOVER` needs no votes.
     async fn choose_failover(&self, replica: &NodeProbe) -> Option<Mode> {
         let Self { pool, job, shard, to, .. } = *self;
         // The servers hold no election for a primary without slots, and there is nothing to win.
@@ -419,9 +412,6 @@ fn stale_replica_reason(primary: &Node, to: &Node, missed_s: u64) -> Reason {
     let remedy = Remedy::RestartPrimary(primary.into()).or(Remedy::GiveUpPrimaryWithLoss(primary.into()));
     Reason::new(reason, remedy)
 }
-
-// JOINED confirm:
-// The last step of a promotion: waits until the other nodes have accepted the new primary.
 
 impl Promotion<'_> {
     /// Checks that the promotion is final: the other primaries attribute the slots to `new`, and the rest of the shard

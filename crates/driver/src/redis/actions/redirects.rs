@@ -1,9 +1,9 @@
 //! Restores the `ASK` redirects of half-moved slots after a failover of their source.
 //!
-//! A *half-moved* slot has some keys on the source and some on the target. Redis does not replicate `MIGRATING`, so a
-//! promoted replica of the source reports the moved keys as missing, and clients write them again. The action can be
-//! waiting for a timeout or a rate limit just then. It therefore records its open slots in [`Redirects`], and
-//! [`Redirects::watch`] runs beside it: it polls the source's replicas, and sets `MIGRATING` on one that was promoted.
+//! Redis does not replicate `MIGRATING`, so a promoted replica of the source reports the moved keys as missing, and
+//! clients write them again. The action can be waiting for a timeout or a rate limit just then. It therefore records
+//! its open slots in [`Redirects`], and [`Redirects::watch`] runs beside it: it polls the source's replicas, and sets
+//! `MIGRATING` on one that was promoted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

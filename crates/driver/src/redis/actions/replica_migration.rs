@@ -144,7 +144,7 @@ impl Suspensions {
         }
         job.lease.held().await;
         // Set the present value first. If the user may not change settings, this fails before the mark is written. The
-        // mark in turn precedes the change, so that a later process can undo it after a crash.
+        // mark itself precedes the change, so that a later process can undo it after a crash.
         conn.call(&command(&["CONFIG", "SET", SETTING, "yes"])).await?;
         marks::write_suspension(pool, node, true)
             .await

@@ -1,7 +1,7 @@
 //! Brings back replicas that Redis has moved to another shard by itself.
 //!
 //! With `cluster-allow-replica-migration yes`, which is the default, one of several replicas of a primary moves to a
-//! primary that has none (an *orphan*). `job.topology` says where each replica belongs.
+//! primary that has none. `job.topology` says where each replica belongs.
 
 use futures::future::join_all;
 use slotkeeper_core::domain::{Node, NodeId, NodeState, TopologyShard};

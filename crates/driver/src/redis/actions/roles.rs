@@ -1,8 +1,7 @@
 //! Makes a node a replica of a shard, for the plan action `SetReplicaOf` and for joins, promotions and repairs.
 //!
 //! `CLUSTER REPLICATE` discards the node's data. It is therefore not sent while the node has slots or keys of its own,
-//! or may be the last copy of its former shard. `job.lease.held()` precedes each change, and waits until this
-//! controller is sure to be the leader.
+//! or may be the last copy of its former shard.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Executes the repairs `CollectKeys` and `DiscardKeys`, which take the stray keys off one node.
 //!
-//! A *stray key* is stored on a node, the *holder*, that does not own its slot, so clients cannot read it. Such keys
-//! remain, for example, if someone sends `SETSLOT STABLE` in the middle of a migration. The plan says whether they move
-//! to the slot's owner or are deleted. It runs these repairs when no slot is `MIGRATING` or `IMPORTING` any more.
+//! Clients cannot read the stray keys of that node, the *holder*. Such keys remain, for example, if someone sends
+//! `SETSLOT STABLE` in the middle of a migration. The plan says whether they move to the slot's owner or are deleted.
+//! It runs these repairs when no slot is `MIGRATING` or `IMPORTING` any more.
 //!
 //! The holder refuses commands for slots that it does not own, so `KeyCollection` repeats these steps for a few slots
 //! at a time:
@@ -12,8 +12,7 @@
 //! 3. Send `SETSLOT <slot> STABLE` to the holder.
 //!
 //! The owner is not marked as `MIGRATING` and redirects no client to the holder, so clients see a key only once it has
-//! arrived. A `Job` is the running action with its plan's settings. A `NodeProbe` is one reading of a node's
-//! `CLUSTER NODES` output and key counts.
+//! arrived.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

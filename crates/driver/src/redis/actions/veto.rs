@@ -1,6 +1,6 @@
 //! Keeps a replica of a migration's source from winning back the slots that have just moved.
 //!
-//! A key-by-key migration ends when the target *claims* the slots, by running `CLUSTER SETSLOT <slot> NODE <target>`.
+//! A classic migration ends when the target claims the slots, by running `CLUSTER SETSLOT <slot> NODE <target>`.
 //! Suppose that slot 5 moves from primary S to primary T, and that R is a replica of S:
 //!
 //! 1. T claims slot 5, but R misses the news.
@@ -20,6 +20,8 @@
 //! 1. [`Veto::prepare`] chooses the voters.
 //! 2. [`Veto::place_early`] and [`Veto::accompany`] place the veto before and during the claim.
 //! 3. [`Veto::lift`] takes it back if the claim has failed.
+//!
+//! Before the move ends, `completion` waits for each [`Straggler`] that has missed the claim.
 
 use std::time::Duration;
 
@@ -245,13 +247,6 @@ pub(in crate::redis) const fn count_needed(primaries: usize, harmless: usize) ->
     primaries.div_ceil(2).saturating_sub(harmless)
 }
 
-// JOINED voters:
-// Chooses the *voters* of a veto: the primaries that are told of a slot's next owner in advance, so that they refuse
-// to elect a replica of the source that has missed the hand-over.
-//
-// A primary refuses only if it knows that the target's config epoch exceeds the source's, and only if it has not voted
-// yet.
-
 /// A primary as it was read before the veto.
 struct Voter<'a> {
     node: &'a Node,
@@ -273,6 +268,9 @@ enum Expiry {
 
 impl<'a> Veto<'a> {
     /// Reads other primaries until enough of them are ready for the veto.
+    ///
+    /// A primary refuses its vote only if it knows that the target's config epoch exceeds the source's, and only if it
+    /// has not voted yet.
     async fn choose_voters(&self) -> Result<Vec<Voter<'a>>, Unready> {
         let all: Vec<&NodeEntry> = self.source.slot_owners().collect();
         let (harmless, mut others): (Vec<&NodeEntry>, Vec<&NodeEntry>) =
@@ -349,9 +347,6 @@ fn parse_votes_cast(state: &str) -> u64 {
     field(state, "cluster_stats_messages_auth-ack_sent").and_then(|count| count.parse().ok()).unwrap_or(0)
 }
 
-// JOINED query:
-// Sends the commands of a veto to single nodes, with the time limits that suit it.
-
 /// Returns the node's parsed `CLUSTER NODES` reply, or `None` if there is none within `time_limit`.
 async fn read_view(pool: &ConnectionPool, job: &Job, node: &Node, time_limit: Duration) -> Option<Reading> {
     let query = send(pool, job, node, vec![command(&["CLUSTER", "NODES"])]);
@@ -366,14 +361,10 @@ async fn send(pool: &ConnectionPool, job: &Job, node: &Node, commands: Vec<Cmd>)
     values.map_err(|reply| NodeError::Transient(NodeError::from(conn.reply_error(reply)).reason().clone()))
 }
 
-// JOINED straggler:
-// Finds the nodes of a migration's source shard that have missed the target's *claim*, with which it has made itself
-// the owner of the slots.
-//
-// If such a node is promoted, it announces the slots with a higher config epoch, and the target deletes their keys. A
-// move therefore waits for these nodes before it ends.
-
 /// A node of the source's shard that has not learned of a claim.
+///
+/// If such a node is promoted, it announces the slots with a higher config epoch, and the target deletes their keys. A
+/// move therefore waits for these nodes before it ends.
 pub(crate) struct Straggler<'a> {
     pub(crate) node: &'a Node,
     /// Whether it is a primary with at least the target's config epoch, and could thus win the slots back by gossip.
@@ -386,7 +377,7 @@ impl<'a> Straggler<'a> {
     /// Returns the nodes of the source's shard `from` that do not yet see `target` as the owner of all `slots`.
     ///
     /// A shard without replicas cannot fail over, and has no stragglers. A node that does not reply is left out,
-    /// because the veto (see the parent module) keeps it from being elected.
+    /// because the veto keeps it from being elected.
     pub(super) async fn find_all(
         pool: &ConnectionPool,
         job: &Job,

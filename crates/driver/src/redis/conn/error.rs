@@ -174,8 +174,7 @@ pub enum ConnectionError {
         /// The other leader's term.
         term: u64,
     },
-    /// This process cannot confirm that it has the *hold*, a lock that keeps two independent slotkeeper deployments
-    /// from changing the same cluster. No command was sent.
+    /// This process cannot confirm that it has the hold. No command was sent.
     #[error("{address} does not confirm that this slotkeeper holds the cluster")]
     NotHeld {
         /// The server's `host:port`.

@@ -4,10 +4,9 @@
 //! only on a connection that was named before the next leader was elected. The next leader closes those connections
 //! before it uses a server, which also discards the commands that the server has not read yet.
 //!
-//! The *term* is the Raft term of a leader. Its *lease* is the period in which it can be sure that no other leader has
-//! been elected. The name is `slotkeeper:CLUSTER_ID:TERM`, and others see it in `CLIENT LIST`. The pool calls
-//! [`Fence::apply`] on each new connection. This fences only the leaders of one Raft group. The `hold` module keeps
-//! separate slotkeeper installations from changing the same cluster.
+//! The name is `slotkeeper:CLUSTER_ID:TERM`, and others see it in `CLIENT LIST`. The pool calls [`Fence::apply`] on
+//! each new connection. This fences only the leaders of one Raft group. The `hold` module keeps separate slotkeeper
+//! installations from changing the same cluster.
 
 use std::time::Duration;
 

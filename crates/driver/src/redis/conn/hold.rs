@@ -1,14 +1,13 @@
-//! Takes and keeps the *hold*: the right of one slotkeeper to change a cluster.
+//! Takes and keeps the hold.
 //!
-//! Two slotkeepers that move slots at once delete each other's keys. Each is a controller group or a CLI process such
-//! as `slotkeeper apply` (a *command*), and they share nothing but the servers. A lock in a key would not do, because
-//! its slot can move or be down, and a failover can lose it. The hold therefore consists of one named connection to
-//! each server, called a *link*, which any other slotkeeper (a *rival*) sees in `CLIENT LIST`.
+//! Two slotkeepers that move slots at once delete each other's keys. They share nothing but the servers. A lock in a
+//! key would not do, because its slot can move or be down, and a failover can lose it. The hold therefore consists of
+//! one named connection to each server, called a *link*, which any other slotkeeper (a *rival*) sees in `CLIENT LIST`.
 //!
 //! 1. A *bidder* sends `CLIENT SETNAME slotkeeper-bid:...` and then `CLIENT LIST`, so of two bidders at least one sees
 //!    the other. A bidder that sees a rival withdraws and tries again after a random delay.
-//! 2. The winner renames its connections to `slotkeeper-hold:...`. It then *fences* all other slotkeepers, which means
-//!    that it closes their connections with `CLIENT KILL`.
+//! 2. The winner renames its connections to `slotkeeper-hold:...`. It then fences all other slotkeepers by closing
+//!    their connections with `CLIENT KILL`.
 //! 3. The holder sends a heartbeat on each link every second. Rivals ignore a holder that is silent for more than
 //!    `SILENCE_MAX_S` (10 s).
 //!
@@ -17,7 +16,17 @@
 //! links has replied. None does, so A stops, without reliance on a clock. One link is enough, and no majority is
 //! needed, because a repair may have to work while most servers are down.
 //!
-//! The connection pool calls [`Holds`], which runs one `Keeper` task per cluster. `name` has the format of the names.
+//! The connection pool calls [`Holds`], which runs one `Keeper` task per cluster.
+//!
+//! A connection's name is `slotkeeper-bid:CLUSTER:PLAN:PROCESS` or `slotkeeper-hold:CLUSTER:PLAN:PROCESS`:
+//!
+//! - `CLUSTER` is the cluster ID in the slotkeeper's own state. Redis has no such ID, so two slotkeepers usually have
+//!   different IDs for the same servers.
+//! - `PLAN` is the ID of the running plan. It is empty if the cluster is held for the maintenance of a node.
+//! - `PROCESS` identifies a command, such as `slotkeeper apply`, and ends with a random part, as in
+//!   `ann@ci/7#1f3a9c07`. It is empty for a group.
+//!
+//! Different releases must recognize each other, so the format may only gain fields at its end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -147,24 +156,6 @@ async fn remove_when_released(
     }
 }
 
-// JOINED name:
-// Formats and parses the connection names by which two slotkeepers find each other on a Redis server.
-//
-// Only one slotkeeper may change a cluster at a time. A slotkeeper is either a Raft group of controllers or a CLI
-// process such as `slotkeeper apply --seed`. It asks for that right (it *bids*) by naming one connection to each
-// server. If `CLIENT LIST` shows no other slotkeeper (no *rival*), it renames the connections and now *holds* the
-// cluster.
-//
-// A name is `slotkeeper-bid:CLUSTER:PLAN:PROCESS` or `slotkeeper-hold:CLUSTER:PLAN:PROCESS`:
-//
-// - `CLUSTER` is the cluster ID in the slotkeeper's own state. Redis has no such ID, so two slotkeepers usually have
-//   different IDs for the same servers.
-// - `PLAN` is the ID of the running plan. It is empty if the cluster is held for the maintenance of a node.
-// - `PROCESS` identifies a CLI process and ends with a random part, as in `ann@ci/7#1f3a9c07`. It is empty for a
-//   group.
-//
-// Different releases must recognize each other, so the format may only gain fields at its end.
-
 /// How far a slotkeeper has come. The order matters: a hold outranks a bid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
@@ -263,8 +254,8 @@ impl HolderIdentity<'_> {
         self.find_rival(clients).filter(|(stage, _)| *stage == Stage::Hold).map(|(_, holder)| holder)
     }
 
-    /// Returns the client IDs that a new holder closes with `CLIENT KILL` (it *fences* them), so that a stalled former
-    /// holder can neither go on nor believe that it still holds the cluster.
+    /// Returns the client IDs that a new holder closes with `CLIENT KILL`, so that a stalled former holder can neither
+    /// go on nor believe that it still holds the cluster.
     fn list_fenced(self, clients: &str) -> Vec<&str> {
         let parse_hold = |line| self.parse_rival(line).filter(|entry| entry.stage == Stage::Hold);
         // Besides its hold, a slotkeeper has working connections for `MIGRATE` and the like, named
@@ -296,14 +287,7 @@ impl HolderIdentity<'_> {
     }
 }
 
-// JOINED keeper:
-// The task that bids for the hold of one cluster, and keeps it with heartbeats. The parent module describes the
-// protocol.
-//
-// A *link* is a named connection that carries the hold, and a *rival* is another slotkeeper that bids for the same
-// cluster or holds it.
-
-/// Takes and keeps the hold of one cluster.
+/// The task that bids for the hold of one cluster, and keeps it with heartbeats.
 #[derive(Debug)]
 struct Keeper {
     settings: Arc<ArcSwap<RedisSettings>>,

@@ -9,13 +9,13 @@
 //! `appendfsync everysec`, it may have lost the last second, so the rollout would have to report a possible loss. If
 //! the target still has `y` and `z`, that report is unnecessary.
 //!
-//! Classic (key-by-key) migration calls [`LastKeys::record`] after each batch. Each *probe*, a fresh reading of a
-//! shard's primary, calls [`LastKeys::examine`]. Key names are user data, so they stay in the leader's memory.
+//! Classic migration calls [`LastKeys::record`] after each batch. Each probe of a shard's primary calls
+//! [`LastKeys::examine`]. Key names are user data, so they stay in the leader's memory.
 //!
-//! A [`Checkpoint`] is a server's replication ID and offset, with the `run_id` that changes at each restart. Its `fork`
-//! has nothing to do with `fork(2)`. It says "this server also has the earlier replication stream X up to offset N",
-//! and the checks for lost keys accept every write that it covers. Redis reports a fork after a promotion or the
-//! loading of a snapshot, but not after loading an append-only file. This module supplies one if it finds the keys.
+//! The `fork` of a [`Checkpoint`] has nothing to do with `fork(2)`. It says "this server also has the earlier
+//! replication stream X up to offset N", and the checks for lost keys accept every write that it covers. Redis reports
+//! a fork after a promotion or the loading of a snapshot, but not after loading an append-only file. This module
+//! supplies one if it finds the keys.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -8,12 +8,11 @@
 //! Before a leader changes a cluster, it calls `fence`. From then on, each new connection for that cluster passes two
 //! checks before it is used:
 //!
-//! - The *fence* stops former leaders of this controller group. The leader of term 8 names its connection
+//! - The fence stops former leaders of this controller group. The leader of term 8 names its connection
 //!   `slotkeeper:CLUSTER_ID:8`, reads `CLIENT LIST`, and kills the connections of earlier terms. A delayed command from
 //!   the leader of term 7 thus cannot run afterwards.
-//! - The *hold* stops other controller groups and CLI commands, because two that move slots at once delete each other's
-//!   keys. It is a lock on the cluster, made of one named connection to each server. A new connection is refused if
-//!   another slotkeeper has taken that lock over.
+//! - The hold stops other controller groups and CLI commands. A new connection is refused if another slotkeeper has
+//!   taken the hold over.
 //!
 //! Connections without a cluster name skip both checks, and are meant for queries.
 

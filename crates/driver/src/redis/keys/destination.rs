@@ -6,9 +6,9 @@
 //!
 //! [`Destination::find`] therefore distinguishes two cases:
 //!
-//! - The *peers* (the other servers) reach the target at another IP address than the controller. For example, the
-//!   controller connects to `127.0.0.1:7001`, which Docker forwards to `172.18.0.2:6379`. `MIGRATE` then gets the
-//!   peers' address, and the port that the target announces or listens on (`find_peer_port`).
+//! - The peers reach the target at another IP address than the controller. For example, the controller connects to
+//!   `127.0.0.1:7001`, which Docker forwards to `172.18.0.2:6379`. `MIGRATE` then gets the peers' address, and the port
+//!   that the target announces or listens on (`find_peer_port`).
 //! - Both use the same IP address. `MIGRATE` then gets the controller's address and port for the target. If only one
 //!   side uses TLS, it gets the target's port for the other protocol instead (`find_protocol_port`).
 //!

@@ -4,12 +4,13 @@
 //! but the target may have a copy too, or may receive it later. A client now deletes K on the source. The source no
 //! longer has K, so it sends the next client to the target with `ASK`, where K is back. These steps prevent that:
 //!
-//! 1. `guard` runs `MIGRATE` in a Lua script. On such an error, the script at once sets the slot to `MIGRATING` to a
-//!    third primary, which has no part in the move. The slot is now *in doubt*.
+//! 1. `MIGRATE` runs in a Lua script, the *guard*. On such an error, the script at once sets the slot to `MIGRATING` to
+//!    a third primary, which has no part in the move. The slot is now *in doubt*.
 //! 2. The source still serves the keys that it has. For other keys, it sends clients to the third primary, which sends
 //!    them back. These requests fail in a redirect loop, but never see a stale copy.
-//! 3. `find` recognizes the slot by that flag, after the driver has read the servers again.
-//! 4. `stale_copies` deletes the copies on the target, after `pending_restores` has made sure that no more arrive.
+//! 3. [`find_in_doubt`] recognizes the slot by that flag, after the driver has read the servers again.
+//! 4. [`resolve_in_doubt`] deletes the copies on the target, after `discard_pending_restores` has made sure that no
+//!    more arrive.
 //! 5. The driver sets the slot to `MIGRATING` to the target again.
 //!
 //! The names of the affected keys are only in the memory of the Raft leader. A new leader finds such slots, but can
@@ -56,16 +57,14 @@ const CLIENT_SCANS: usize = 2;
 /// The maximum number of keys that one pipeline deletes.
 const DELETES_MAX: usize = 200;
 
-// JOINED guard:
-// The *guard*, a Lua script around `MIGRATE` that keeps clients away from the copies that a failure leaves on the
-// target.
-//
-// After an I/O error, both nodes may have the keys. That is also possible if the source reuses a connection and the
-// target rejects its `AUTH` or `SELECT`. In both cases, the script sets the slot to `MIGRATING` to a third primary
-// before any client command can run, and reports which keys the source still has.
-
-/// The guard script. `ARGV` holds the slot, the ID of the third primary, the index of the first key, the index of the
-/// command and the deadline, followed by optional padding and the `MIGRATE` command.
+/// The guard, which keeps clients away from the copies that a failed `MIGRATE` leaves on the target.
+///
+/// After an I/O error, both nodes may have the keys. That is also possible if the source reuses a connection and the
+/// target rejects its `AUTH` or `SELECT`. In both cases, the script sets the slot to `MIGRATING` to a third primary
+/// before any client command can run, and reports which keys the source still has.
+///
+/// `ARGV` holds the slot, the ID of the third primary, the index of the first key, the index of the command and the
+/// deadline, followed by optional padding and the `MIGRATE` command.
 ///
 /// If `MIGRATE` fails with an I/O error or a rejected `AUTH` or `SELECT`, the script appends two fields to the error.
 /// `held=1` means that it has redirected the slot. `left=` has one digit per key, which is 1 if the source still has
@@ -212,15 +211,11 @@ fn parse_remaining(message: &str) -> Option<&str> {
     message.split_once(STATUS_MARKER)?.1.strip_prefix("1 left=")
 }
 
-// JOINED find:
-// Finds the slots that are *in doubt*: a `MIGRATE` had an unknown outcome, and the driver has therefore set the slot
-// to `MIGRATING` to a third primary, which has no part in the move.
-//
-// Another tool that migrates the slot to a third node leaves the same flag on the owner. But that node then has a flag
-// or keys too.
-
 /// Returns those of `slots` that are in doubt on `owner`. `other` is the second primary of the move, and `shards` has
 /// the node IDs of their two shards, in any order.
+///
+/// Another tool that migrates the slot to a third node leaves the same flag on the owner. But that node then has a flag
+/// or keys too.
 pub(in crate::redis) async fn find_in_doubt(
     pool: &ConnectionPool,
     records: &InDoubtSlots,
@@ -280,13 +275,10 @@ async fn probe_node(pool: &ConnectionPool, job: &Job, id: &NodeId, slots: &[Slot
     NodeProbe::fetch(&conn, node, slots).await.ok()
 }
 
-// JOINED pending_restores:
-// Keeps the target of a timed-out `MIGRATE` from storing its keys later.
-//
-// `MIGRATE` sends the keys as `RESTORE-ASKING` commands, on a connection from the source to the target. After a
-// timeout, those can still wait there unread. `CLIENT KILL` on the target discards them.
-
 /// Ensures that the target executes no further commands from earlier `MIGRATE` calls.
+///
+/// `MIGRATE` sends the keys as `RESTORE-ASKING` commands, on a connection from the source to the target. After a
+/// timeout, those can still wait there unread. `CLIENT KILL` on the target discards them.
 async fn discard_pending_restores(
     pool: &ConnectionPool,
     job: &Job,
@@ -345,17 +337,13 @@ fn is_restore_client(line: &str) -> bool {
     last == "restore-asking" || is_starting && client_field(line, "qbuf").is_some_and(|bytes| bytes != "0")
 }
 
-// JOINED stale_copies:
-// Deletes the copies of keys that a `MIGRATE` with an unknown outcome may have left on the target.
-//
-// The source has such a slot `MIGRATING` to a third primary, so that no client reaches the copies meanwhile. The slot
-// is *in doubt*, and its record ([`InDoubtSlot`]) names the keys.
-
 /// Deletes the stale copies that a failed `MIGRATE` left on the target. Affects only those `slots` that the source now
 /// redirects to a third node. Must run before clients are sent to the target again, and before a rollback moves keys
 /// back.
 ///
 /// The caller sets `MIGRATING` to the target again afterwards.
+///
+/// The [`InDoubtSlot`] of each slot names the keys.
 pub(in crate::redis) async fn resolve_in_doubt(
     pool: &ConnectionPool,
     records: &InDoubtSlots,

@@ -1,14 +1,14 @@
 //! Lists the keys of slots with their sizes and splits them into batches.
 //!
-//! Classic migration works in *rounds*: it lists the first keys of each slot with `CLUSTER GETKEYSINSLOT`, measures
-//! them with `MEMORY USAGE`, and moves them. It repeats that until a listing is complete. The sizes keep each `MIGRATE`
+//! Classic migration works in rounds: it lists the first keys of each slot with `CLUSTER GETKEYSINSLOT`, measures them
+//! with `MEMORY USAGE`, and moves them. It repeats that until a listing is complete. The sizes keep each `MIGRATE`
 //! short, and reveal a big key before it blocks the servers.
 //!
 //! The listing itself also blocks the server, so its commands are split into pipelines that take about `max_block_time`
 //! each. The constants for key counts apply to the default speed. If the user chooses `--pace fast`,
 //! `BatchLimits::widen` multiplies them by 10.
 //!
-//! A key's *weight* estimates the cost of migrating it: 1, plus 1 for each 2 KiB of its size.
+//! The weight of a key, which `throttle` defines, estimates the cost of migrating it.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Key-level operations of classic (key-by-key) migration and repair.
+//! Key-level operations of classic migration and repair. A *batch* is the keys of one `MIGRATE`, which are all in one
+//! slot.
 //!
 //! `listing` finds the keys of slots, `destination` finds the target's address, and `migrate` sends the keys there.
 //! Three modules handle failures: `in_doubt` a `MIGRATE` with an unknown outcome, `compare` a key that exists on both

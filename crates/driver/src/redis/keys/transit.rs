@@ -1,21 +1,19 @@
 //! Reports the keys that a slot move may have lost because the receiving primary has restarted or failed over.
 //!
 //! `MIGRATE` deletes keys on the source before the target's replicas have them. Suppose that the replicas have
-//! *confirmed* the target's replication offset 1000, 50 more keys are sent, and the target fails over:
+//! confirmed the target's replication offset 1000, 50 more keys are sent, and the target fails over:
 //!
 //! - If the new primary has the stream up to offset 1000, only those 50 *unconfirmed* keys can be missing. They are now
 //!   *doubtful*, and are looked up by name. The sender limits the number of unconfirmed keys, so their names can be
 //!   kept.
 //! - If it does not, any moved key can be missing, and all slots that have received keys are reported.
 //!
-//! A `Checkpoint` is such an offset, with the server's run ID and replication ID. `new.continues(old)` means that the
-//! server has neither restarted nor been promoted in between. `new.contains(old)` means that it provably has every
-//! write up to `old`.
+//! For two checkpoints, `new.continues(old)` means that the server has neither restarted nor been promoted in between.
+//! `new.contains(old)` means that it provably has every write up to `old`.
 //!
 //! An action makes these calls:
 //!
-//! 1. [`Transit::follow`] with each probe (a fresh reading) of the receiving primary, to detect a restart or a
-//!    failover.
+//! 1. [`Transit::follow`] with each probe of the receiving primary, to detect a restart or a failover.
 //! 2. [`Transit::record`] before it sends a pipeline of `MIGRATE` commands, each with one batch of keys.
 //! 3. [`Transit::record_answer`] once that pipeline has returned, and [`Transit::record_reply`] for each `MIGRATE` in
 //!    it that has succeeded.
@@ -73,8 +71,8 @@ impl Transit {
         self.0.lock().is_empty()
     }
 
-    /// Avoids a false report when a new Raft leader takes over (*resumes*) an action whose target has failed over
-    /// without a loss. Must precede the first [`Self::follow`].
+    /// Avoids a false report when a new Raft leader takes over an action whose target has failed over without a loss.
+    /// Must precede the first [`Self::follow`].
     ///
     /// `follow` starts from `job.checkpoint`, the target's position when the action began. It cannot know what a former
     /// leader has sent since, so it would report any failover. If the former primary is still running and shows that

@@ -1,13 +1,12 @@
 //! Decides whether and how data can move between two servers.
 //!
-//! There are two *methods*. In *atomic* migration, the servers transfer whole slots themselves. In *classic* migration,
-//! the driver moves the keys with `MIGRATE`. Neither works if, for example, the target cannot read the source's data
+//! The *method* is atomic or classic migration. Neither works if, for example, the target cannot read the source's data
 //! format.
 //!
 //! `probe` reads each server's *capabilities*, such as its version and the commands that it permits. `select` has the
 //! pure rules that compare them. This file combines the two for each caller:
 //!
-//! - `select_for_routes`, while a plan is checked. A *route* is a pair of a source shard and a target shard.
+//! - `select_for_routes`, while a plan is checked.
 //! - `select_for_action`, just before a move starts.
 //! - `check_repair`, for a plan that sends misplaced keys to the owner of their slot.
 //! - `check_join`, for a server that is to be added.
@@ -119,8 +118,7 @@ pub(super) async fn check_repair(
 ) -> Vec<String> {
     let servers = probe_primaries(pool, topology, shards).await;
     // A repair counts and migrates keys only in database 0, so one primary with several databases rules out the whole
-    // repair. The operator must finish the slots by hand, and then *adopt* the cluster again, which means to record the
-    // servers' present slot owners as the topology.
+    // repair. The operator must finish the slots by hand, and then adopt the cluster again.
     for server in servers.values() {
         let server = match server {
             Ok(server) => &server.capabilities,

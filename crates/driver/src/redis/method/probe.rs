@@ -1,12 +1,11 @@
-//! Asks a server what it can do in a slot migration: its data format, its commands and its databases.
-//! `select` compares the resulting [`Capabilities`] of two servers. No query changes data or
-//! configuration.
+//! Asks a server what it can do in a slot migration: its data format, its commands and its databases. `select` compares
+//! the resulting [`Capabilities`] of two servers. Further queries test whether a server accepts writes, and whether a
+//! new replica could log in to its primary. No query changes data or configuration.
 //!
 //! Operators can deny, rename or disable almost any command. Several facts therefore have a second, indirect query, and
 //! a fact that neither reveals stays unknown (`None`).
 //!
-//! A *classic* migration moves key by key with `MIGRATE`. In an *atomic* one, the source streams whole slots to the
-//! target as write commands. Its *dialect* is `CLUSTER MIGRATESLOTS` on Valkey and `CLUSTER MIGRATION` on Redis.
+//! In an atomic migration, the source streams whole slots to the target as write commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +33,7 @@ async fn query(conn: &Connection, words: &[&str]) -> Result<Reply, ConnectionErr
     conn.request(&command(words), conn.timeout()).await
 }
 
-/// Reads all capabilities except those that need `writes::probe_writes`.
+/// Reads all capabilities except those that need `probe_writes`.
 pub(super) async fn capabilities(conn: &Connection, cache: &CapabilityCache) -> Result<Capabilities, ConnectionError> {
     let info = conn.call(&command(&["INFO"])).await?;
     let info = text(&info).ok_or_else(|| conn.unexpected("INFO"))?;
@@ -166,9 +165,6 @@ async fn optional_setting(conn: &Connection, name: &str) -> Result<Option<String
     Ok((!value.is_empty()).then(|| value.to_owned()))
 }
 
-// JOINED login:
-// Checks that a new replica could log in to its primary and replicate from it. Changes nothing on the servers.
-
 /// Returns why `primary` would not let `replica` replicate, or `None` if no reason is known.
 ///
 /// This reads `masteruser` and `masterauth` through `conn`, which is a connection to `replica`, and tries them on
@@ -217,9 +213,6 @@ async fn replication_credentials(conn: &Connection) -> Result<Option<Credentials
     let Some(password) = optional_setting(conn, "masterauth").await? else { return Ok(None) };
     Ok(Some(Credentials { username: optional_setting(conn, "masteruser").await?, password: Secret::new(&password) }))
 }
-
-// JOINED writes:
-// Tests whether a server accepts writes, without writing anything.
 
 /// Tests whether the server accepts writes, and sets `server.write_error` if not. `MIGRATE` without keys passes the
 /// same checks as any write and then does nothing. It blocks while writes are paused, so `conn` must not be shared.

@@ -1,9 +1,7 @@
 //! Pure rules that select a migration method from the [`Capabilities`] of a source and a target.
 //!
-//! *Atomic* migration, in which the servers transfer whole slots, is preferred. It needs a common *dialect* (the
-//! protocol of Valkey or of Redis) and a target that accepts every write of the source. *Classic* migration moves key
-//! by key with `MIGRATE`. Both need a target that can store the source's data. Each error is a sentence for the
-//! operator.
+//! Atomic migration is preferred. It needs a common dialect and a target that accepts every write of the source. Both
+//! methods need a target that can store the source's data. Each error is a sentence for the operator.
 //!
 //! `docs/decisions/0008-migration.md` records the server behavior that the rules are based on.
 
@@ -13,9 +11,9 @@ use crate::redis::capabilities::Capabilities;
 use crate::redis::config::MethodSetting;
 use crate::redis::protocol::atomic::Dialect;
 
-/// Commands that the source of a key-by-key migration must support.
+/// Commands that the source of a classic migration must support.
 pub(super) const CLASSIC_SOURCE_COMMANDS: [&str; 1] = ["migrate"];
-/// Commands that the target of a key-by-key migration must support.
+/// Commands that the target of a classic migration must support.
 pub(super) const CLASSIC_TARGET_COMMANDS: [&str; 3] = ["restore-asking", "select", "asking"];
 
 /// Commands that a source can send to the target as part of a snapshot or replication stream, even if its own clients

@@ -1,7 +1,7 @@
 //! Checks that a server, the *candidate*, is empty, unused and compatible, so that it can join a cluster.
 //!
 //! [`inspect`] runs when a user asks to add the server. [`check`] runs for the checks of the plan, and once more before
-//! the join. A server *knows* the nodes that its `CLUSTER NODES` output lists.
+//! the join.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,8 @@
 //! Administrative queries and commands for one Redis or Valkey server, addressed by host and port.
 //!
-//! This file has the connection of a [`NodeClient`] and its simple queries. `report` reads a server's whole state, and
-//! `commands` changes it. Errors become a [`NodesError`], whose variant tells the caller whether a retry can help.
+//! A [`NodeClient`] has simple queries, reads a server's whole state into a [`Reading`], and sends the commands that
+//! change it. A fact that the server does not reveal stays unknown. Errors become a [`NodesError`], whose variant tells
+//! the caller whether a retry can help.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -228,12 +229,10 @@ pub(super) fn to_nodes_error(error: &ConnectionError) -> NodesError {
     }
 }
 
-// JOINED commands:
-// The commands that change a server, and the queries that only they need.
-//
-// A command is sent only after a [`LeaseGuard`] has confirmed that this controller is still the leader. Its
-// `failpoint` names a place at which tests can pause the driver.
-
+/// The commands that change a server, and the queries that only they need.
+///
+/// A command is sent only after a [`LeaseGuard`] has confirmed that this controller is still the leader. Its
+/// `failpoint` names a place at which tests can pause the driver.
 impl NodeClient<'_> {
     /// Runs a command that changes the server, after confirming that this controller is still the leader.
     pub async fn execute(
@@ -245,9 +244,9 @@ impl NodeClient<'_> {
         self.check_reply(Ok(self.send(guard, &command(args), failpoint).await?), args)
     }
 
-    /// Sends a command that changes the server, on a *fenced* connection: one that the next leader closes with
-    /// `CLIENT KILL` before it uses the server, so that no late command of this leader can run. The lease must be
-    /// confirmed after connecting. Otherwise, this connection could open after that `CLIENT KILL`.
+    /// Sends a command that changes the server, on a fenced connection, so that no late command of this leader can run.
+    /// The lease must be confirmed after connecting. Otherwise, this connection could open after the next leader's
+    /// `CLIENT KILL`.
     async fn send(&self, guard: &LeaseGuard, command: &Cmd, failpoint: &'static str) -> Result<Reply, NodesError> {
         let mut may_retry = true;
         loop {
@@ -352,10 +351,6 @@ impl NodeClient<'_> {
         }
     }
 }
-
-// JOINED report:
-// Reads the state of one server into a [`Reading`]: its `CLUSTER NODES` output, with facts from `INFO`, `CONFIG GET`
-// and `ACL`. A fact that the server does not reveal stays unknown.
 
 impl NodeClient<'_> {
     /// Reads as much of the server's state as `depth` asks for:

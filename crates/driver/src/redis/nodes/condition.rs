@@ -2,8 +2,8 @@
 //!
 //! A [`Condition`] is a state that needs attention, such as loading or being out of memory, and a [`Diagnosis`] adds
 //! the evidence as a sentence. A node keeps only its most urgent one, which is the one that sorts first. [`diagnose`]
-//! judges one server by its `INFO`. When all nodes have replied to a poll (a *survey*), [`complete`] adds what only a
-//! comparison of the nodes shows.
+//! judges one server by its `INFO`. When all nodes have replied to a survey, [`complete`] adds what only a comparison
+//! of the nodes shows.
 //!
 //! [`NodesError::condition`]: crate::nodes::NodesError::condition
 

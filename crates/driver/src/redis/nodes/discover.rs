@@ -1,4 +1,4 @@
-//! Discovers a running cluster from a *seed*, which is any one of its nodes. Changes nothing on the servers.
+//! Discovers a running cluster from a seed. Changes nothing on the servers.
 //!
 //! The commands `cluster adopt` and `apply --seed` record the result as the cluster's nodes, shards and slot table. The
 //! cluster may be damaged, so the seed's `CLUSTER NODES` output alone is not enough. One round ([`read_cluster`]) has
@@ -9,8 +9,7 @@
 //! 3. Look for missing nodes at the other addresses that the user gave, and among the connected replicas.
 //! 4. Merge the outputs into shards and a slot table, and add notes for the operator.
 //!
-//! Discovery accepts most damage. *Drift detection* later reports where the servers differ from the record, and a
-//! *repair* is the plan that makes them match it.
+//! Discovery accepts most damage. Drift detection reports it later, and a repair ends it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -220,18 +219,14 @@ async fn read_status(servers: &Servers, at: Address) -> Option<(Vec<u8>, NodeSta
     Some((text, NodeStatus { at, reading: reading.with_facts(facts) }))
 }
 
-// JOINED missing:
-// Looks for the nodes of a cluster to which the `CLUSTER NODES` output of the seed and its peers has not led.
-//
-// A server *knows* the nodes that this output lists. It has *no peers* if it lists only itself, as after
-// `CLUSTER RESET` or the loss of `nodes.conf`.
-
 /// Looks at `addresses` for the nodes to which the `seed` has not led. Returns each with its `CLUSTER NODES`
 /// output. There are three kinds:
 ///
 /// - nodes that the seed lists, but that are not among those `reached`;
 /// - slot owners that the seed has forgotten;
 /// - servers without peers that own only slots which the seed lacks, as after a restore from a backup.
+///
+/// A server has no peers if it lists only itself, as after `CLUSTER RESET` or the loss of `nodes.conf`.
 ///
 /// # Errors
 /// Fails if slots are missing, and a server without peers owns a slot that has another owner.
@@ -349,14 +344,11 @@ async fn find_forgotten_replicas(servers: &Servers, reached: &[&Reading]) -> Vec
     found
 }
 
-// JOINED one_way:
-// Finds the half-moved slots of a discovered cluster whose keys cannot return to their source.
-//
-// A repair normally returns those keys. That is impossible if the target has a newer data format, for example because
-// a move from an older to a newer Redis was interrupted. Discovery then records the target as the owner, so that the
-// repair finishes the move instead.
-
-/// Returns each target with the slots whose keys cannot return from it.
+/// Returns each target with the half-moved slots whose keys cannot return from it.
+///
+/// A repair normally returns those keys. That is impossible if the target has a newer data format, for example because
+/// a move from an older to a newer Redis was interrupted. Discovery then records the target as the owner, so that the
+/// repair finishes the move instead.
 async fn find_one_way_moves<'a>(servers: &Servers, primaries: &'a [NodeStatus]) -> Vec<(&'a NodeStatus, SlotSet)> {
     let has_open_slots = |node: &&NodeStatus| node.reading.has_open_slots();
     let involved: Vec<&NodeStatus> = primaries.iter().filter(has_open_slots).collect();
@@ -394,9 +386,6 @@ fn record_move(imported: &mut ImportedCluster, target: &NodeStatus, slots: &Slot
         target.at
     ));
 }
-
-// JOINED notes:
-// Writes the notes about a discovered cluster's configuration and versions, which the operator sees.
 
 /// Returns notes for the operator about the servers' configuration and versions.
 fn operator_notes(primaries: &[NodeStatus]) -> Vec<String> {

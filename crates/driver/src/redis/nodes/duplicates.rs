@@ -1,9 +1,9 @@
 //! Finds servers that have the node ID of another running server, for example because they were made from its disk
 //! image. The peers of such a node keep switching between the two addresses.
 //!
-//! This is the last query of each *survey*, the poll of all nodes. Suppose that node X runs at 10.0.0.1, but a
-//! primary's `CLUSTER NODES` lists X at 10.0.0.9. That address is a *suspect*, and is queried. If it replies with the
-//! node ID of X and another `run_id`, it is a duplicate.
+//! This is the last query of each survey. Suppose that node X runs at 10.0.0.1, but a primary's `CLUSTER NODES` lists X
+//! at 10.0.0.9. That address is a *suspect*, and is queried. If it replies with the node ID of X and another `run_id`,
+//! it is a duplicate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,11 +1,8 @@
 //! Reads the addresses that a server announces, and corrects with `CLUSTER MEET` what its peers know about it.
 //!
 //! A server can be reached at different addresses by the controller, by clients and by its peers on the cluster bus.
-//! [`parse`] derives the last two during each *survey*, which is the poll of all nodes. The methods of [`Servers`]
-//! below use them when a repair reconnects a node that has moved, or a migration finds a bus link stalled.
-//!
-//! `Depth::Views` makes a survey read `CLUSTER NODES` from each node. The `LeaseGuard` is checked before each command
-//! that changes a node, so that only the Raft leader sends one.
+//! [`parse`] derives the last two during each survey. The methods of [`Servers`] below use them when a repair
+//! reconnects a node that has moved, or a migration finds a bus link stalled.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

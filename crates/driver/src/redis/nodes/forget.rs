@@ -52,8 +52,7 @@ pub(super) async fn forget_everywhere(
 }
 
 impl Servers {
-    /// Sends `CLUSTER FORGET` for a *ghost*: a dead node that the servers still list but the topology does not. Fails
-    /// if the node is running again or still in use.
+    /// Sends `CLUSTER FORGET` for a ghost. Fails if the node is running again or still in use.
     pub(crate) async fn forget_ghost(
         &self,
         guard: &LeaseGuard,

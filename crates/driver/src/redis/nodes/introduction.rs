@@ -1,19 +1,15 @@
-//! Makes a joining server and all members of the cluster know each other. `candidate` has validated the server, which
-//! is the *candidate*. [`Introduction::run`] has these steps:
+//! Makes a joining server and all members of the cluster know each other. `candidate` has validated the server.
+//! [`Introduction::run`] has these steps:
 //!
 //! 1. Copy the cluster's functions to a new primary.
 //! 2. Send `CLUSTER MEET` until the server and each member list each other.
 //! 3. Wait until their handshakes have ended.
 //! 4. For a replica, send `CLUSTER REPLICATE`, and wait until all members know the new role.
 //!
-//! A `Reading` (or *report*) is one node's parsed `CLUSTER NODES` output, and its *own entry* is the `myself` line. A
-//! `Survey` has the readings of all nodes, so its cost grows with the square of the cluster's size. The polling loops
-//! therefore ask only about the new server, and only the members that have not heard of it. One survey confirms the
-//! result.
+//! The cost of a survey grows with the square of the cluster's size. The polling loops therefore ask only about the new
+//! server, and only the members that have not heard of it. One survey confirms the result.
 //!
-//! A `Topology` is slotkeeper's own record of the shards and nodes. A *member* is a node of that record which replies
-//! with its recorded ID and still knows the cluster. A node is *lost* if an operator has declared that it will not
-//! return.
+//! A node's *own entry* is the `myself` line of its reading.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

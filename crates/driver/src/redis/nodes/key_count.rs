@@ -1,6 +1,5 @@
-//! Counts the *stray keys* of a server: keys that no client can reach, because their slots belong to another shard. A
-//! migration that ends with `CLUSTER SETSLOT NODE` before all keys have moved can leave such keys. The caller,
-//! `stray_keys`, passes these *foreign* slots. All other slots are called the server's *own* here.
+//! Counts the stray keys of a server. A migration that ends with `CLUSTER SETSLOT NODE` before all keys have moved can
+//! leave such keys. The caller, `stray_keys`, passes the server's foreign slots. All others count as its own here.
 //!
 //! No command returns that number, so the first of three methods that works is used:
 //!
@@ -98,8 +97,7 @@ impl Servers {
         }
 
         // Open a separate connection, because a server under `CLIENT PAUSE WRITE` holds a script back, which would
-        // stall the shared one. It only reads, so it needs no *fencing*, the protection against commands of a former
-        // leader.
+        // stall the shared one. It only reads, so it needs no fencing.
         let link = self.links.dial_unfenced(&node.address.host, node.address.port).await.ok()?;
         let running_trims = field(cluster_info.unwrap_or_default(), "cluster_slot_migration_active_trim_running");
         // Only Redis 8.4 and later have that field. They report no keys for a slot that they do not own.

@@ -4,8 +4,7 @@
 //! 2. [`Removal::forget`] sends `CLUSTER FORGET` to all other nodes.
 //! 3. [`Removal::confirm`] checks that the server has not met the cluster again under its new ID.
 //!
-//! Every step can be repeated after a crash. A *survey* has the `INFO` and `CLUSTER NODES` replies (*reports*) of all
-//! recorded nodes. The `guard` confirms before each command that this controller is still the leader.
+//! Every step can be repeated after a crash.
 
 use std::collections::BTreeSet;
 

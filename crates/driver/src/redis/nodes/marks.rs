@@ -17,7 +17,7 @@
 //!
 //! A resize mark takes the counter modulo 5 (see [`STATES`]). For example, script 1 marks a shard as growing, scripts 2
 //! to 5 clear the mark, and script 6 sets it again. The mark for replica migration is set while its counter is odd, and
-//! a removal mark is 1. A *holder* is a server that stores a mark.
+//! a removal mark is 1. The `holder` of a mark is the server that stores it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +46,7 @@ const STATES: [Option<Resize>; 5] =
 const OTHER_HOLDERS: usize = 2;
 /// How many scripts one `SCRIPT EXISTS` asks for.
 const SCRIPTS_PER_QUERY: usize = 12;
-/// Ends the queries to a server that claims to have every script.
+/// Ends the queries to a server that reports having every script.
 const COUNTER_MAX: usize = 12_000;
 const CONCURRENT_SHARDS: usize = 16;
 /// The word that names a kind of mark in its scripts. The third kind uses `REPLICA_MIGRATION`, the name of the setting.

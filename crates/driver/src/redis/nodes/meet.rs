@@ -5,8 +5,6 @@
 //! and votes of up to 100 ms are lost (see `setClusterNodeToInboundClusterLink` in Redis). A `MEET` also names an
 //! address instead of a node ID. If the server at that address is removed and reset before the handshake completes, the
 //! `MEET` brings it back into the cluster. Two nodes with a working link are therefore never instructed to meet.
-//!
-//! A [`Reading`] holds what one server has reported about itself and its peers, including its `CLUSTER NODES`.
 
 use std::net::IpAddr;
 

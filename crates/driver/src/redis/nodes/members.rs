@@ -1,9 +1,8 @@
 //! Checks that are shared by the modules that add a server to a Redis cluster (`join`), remove one (`leave`) or take
 //! one back (`rejoin`).
 //!
-//! They compare the *topology*, which is the controller's record of the nodes, with a *survey*, which has the reply or
-//! the error of each of those nodes. One reply is a `Reading`: the node's `CLUSTER NODES` output, with facts from
-//! `INFO`. `Survey::report` returns it, or `None` if the node did not reply.
+//! They compare the topology with a survey. `Survey::report` returns a node's reading, or `None` if the node did not
+//! reply.
 
 use slotkeeper_core::domain::{Address, NodeId, ReplicationRole, Topology, plural};
 

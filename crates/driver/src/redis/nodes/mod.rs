@@ -1,7 +1,14 @@
 //! Node administration for Redis and Valkey: what the controller asks of the servers besides moving slots.
 //!
 //! [`Servers`] implements [`NodeAdmin`], mostly by calling one submodule for each task, such as `discover`, `join`,
-//! `leave` and `sample`. The trait documents those methods.
+//! `leave` and `sample`. The trait documents those methods. The submodules share these terms:
+//!
+//! - A *cluster member* is a recorded node that replies with its recorded ID and still knows the cluster. Where a
+//!   server joins or leaves, "member" means this and not a controller.
+//! - A slot is *foreign* to a node that should have no keys in it. A slot that the node is still importing from its
+//!   owner is not foreign.
+//! - A `report` is a node's reading in a survey.
+//! - A `guard` confirms before each command that this controller is still the leader.
 
 mod announced_port;
 mod candidate;

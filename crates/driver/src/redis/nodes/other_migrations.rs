@@ -4,7 +4,7 @@
 //! A `MIGRATING` flag does not show whether a tool is still moving the slot, and no slot has the flag between two
 //! moves. The evidence is therefore one of these:
 //!
-//! - another slotkeeper, the *holder*, that reserves the cluster by keeping a named connection open to each server;
+//! - another slotkeeper that has the hold;
 //! - a client that keeps sending migration commands, such as `redis-cli --cluster reshard`;
 //! - an atomic migration task that has not ended.
 //!

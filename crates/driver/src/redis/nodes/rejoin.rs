@@ -8,10 +8,7 @@
 //! - `confirm_reattachment`: a replica has been pointed at its primary again, which may not know that yet.
 //!   `wait_until_role_is_known` then waits for the other members.
 //!
-//! `topology` is slotkeeper's own record of the shards and nodes. A `Reading` (or *report*) is one node's parsed
-//! `CLUSTER NODES` output, and a *survey* has those of all nodes. A *member* is a recorded node that replies with its
-//! recorded ID and still knows the cluster. The `guard` confirms before each command that this controller is still the
-//! leader. The string `before-meet` names a failpoint for tests.
+//! The string `before-meet` names a failpoint for tests.
 
 use std::time::Duration;
 
@@ -27,8 +24,8 @@ use crate::redis::wait::{Interval, PollTimer};
 
 /// The time between two polls while a member has not heard of a replica's role.
 const GOSSIP_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(300));
-/// After this time, `confirm_reattachment` ends without an error. The regular comparison of the servers with the
-/// topology (*drift detection*) then reports that the primary has the wrong role for its replica.
+/// After this time, `confirm_reattachment` ends without an error. Drift detection then reports that the primary has the
+/// wrong role for its replica.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long `confirm_reattachment` waits for the members to agree on the primary's slots. A longer dispute needs
 /// another repair, which this wait would hold up.

@@ -1,6 +1,6 @@
 //! Checks that a node can leave its cluster, and waits until it can. The checks of a plan use the same rules.
 //!
-//! The inputs are the recorded topology, and a *survey*, which has the `CLUSTER NODES` output (*report*) of each node.
+//! The inputs are the recorded topology and a survey.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const GOSSIP_TIMEOUT: Duration = Duration::from_secs(10);
 /// would see that slot as unserved, and answer `CLUSTERDOWN`.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns a survey in which nothing depends on the node. Some nodes may be *lagging*: they have not heard yet of the
+/// Returns a survey in which nothing depends on the node. Some nodes may be lagging: they have not heard yet of the
 /// move or the promotion that came just before the removal.
 pub(super) async fn wait_until_removable(
     servers: &Servers,

@@ -12,7 +12,8 @@
 //!
 //! For example, a server reports 1,000 MB of data, but its sampled keys extrapolate to only 600 MB. The other 400 MB
 //! are *unexplained*. They could be one huge key in a slot that is about to move, so step 4 looks for them. What
-//! remains unexplained is reported beside the slot sizes, and the memory check of a move allows for it.
+//! remains unexplained is reported beside the slot sizes, and the memory check of a move allows for it. The key counts
+//! also give a lower bound on a server's stray keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -174,13 +175,6 @@ async fn sample_node(
     }
     Ok((sample, sampler.stray_keys))
 }
-
-// JOINED sampler:
-// Measures the keys of one server with `MEMORY USAGE`, in pipelines that each block it for about a millisecond.
-//
-// [`Sampler::start`] counts the keys of each slot, and measures the first keys of some. [`Sampler::measure_further`]
-// then measures entire slots. A [`Tally`] has a slot's number of measured keys, their bytes, and its number of
-// unmeasured keys.
 
 impl Effort {
     /// Returns the count for `CLUSTER GETKEYSINSLOT` and the `SAMPLES` for `MEMORY USAGE` for entire slots. Neither
@@ -434,9 +428,6 @@ fn keep_largest(keys: &mut Vec<LargeKey>) {
     keys.dedup();
     keys.truncate(LARGEST_MAX);
 }
-
-// JOINED stray_bound:
-// Gives a lower bound on the *stray keys* of a server, which are in slots that it does not own.
 
 /// Returns a lower bound on the keys that a server holds in slots that it does not own. `owned` is the key count of all
 /// of its own slots, which was read between the `INFO` replies `before` and `after`.

@@ -3,13 +3,12 @@
 //!
 //! A sample can miss a few very large keys, or contain one and overrate all others. The server's used memory reveals
 //! both. An estimate above it is scaled down. A gap below it is attributed first to the overhead of hash tables. The
-//! rest is *unexplained*: it is spread over the slots, and also returned separately, because all of it could be in one
-//! slot.
+//! unexplained rest is spread over the slots, and also returned separately, because all of it could be in one slot.
 //!
 //! The file has two entry points. [`estimate`] returns the most likely size of each slot. [`bound_hidden_data`] is for
 //! a quick sample of a few hundred keys, and returns how much data such a sample may have missed.
 //!
-//! The *requested* slots are those that the caller wants to move. `tallies` has one entry for each, by slot number.
+//! The requested slots are those that the caller wants to move. `tallies` has one entry for each, by slot number.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,9 @@
-//! Counts the *stray keys* of each node, which are keys that no client can read. Changes nothing on the servers.
+//! Counts the stray keys of each node. Changes nothing on the servers.
 //!
 //! Suppose that a migration of slot 5 from A to B was abandoned with `CLUSTER SETSLOT 5 STABLE`. Clients are sent to A,
-//! so the keys that had reached B are stray keys. A slot in which a node should have no keys is *foreign* to that node.
-//! A slot that the node is still importing from its owner is not foreign.
+//! so the keys that had reached B are stray keys.
 //!
-//! `survey_keys` takes a *survey*, which has the `CLUSTER NODES` and `INFO` replies of all nodes, and adds the counts:
+//! `survey_keys` takes a survey, and adds the counts:
 //!
 //! 1. Derive each node's foreign slots, and count its keys in them.
 //! 2. If there are any, wait and count again, because a migration by another tool can make keys look stray for a

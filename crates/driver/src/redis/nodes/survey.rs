@@ -1,11 +1,9 @@
-//! Takes a *survey*: queries all recorded nodes, and returns the parsed reply (the *report*) or the error of each. The
-//! [`Depth`] says how much each node is asked:
+//! Takes a survey of all recorded nodes. The [`Depth`] says how much each node is asked:
 //!
-//! - `Status` reads `INFO` and `CLUSTER INFO`, and `Views` adds `CLUSTER NODES`. The controller that leads the Raft
-//!   group polls the nodes at these depths.
+//! - `Status` reads `INFO` and `CLUSTER INFO`, and `Views` adds `CLUSTER NODES`. The leader polls the nodes at these
+//!   depths.
 //! - `Full` adds all other facts that the checks of a plan need.
-//! - `Keys` and `ChangedKeys` also count the keys in slots that their server does not own. The latter reuses the count
-//!   of a server that shows no change.
+//! - `Keys` and `ChangedKeys` also count the stray keys. The latter reuses the count of a server that shows no change.
 //!
 //! Queries use pooled connections, which keep working when a server no longer accepts new ones, for example at
 //! `maxclients`. Some surveys therefore also try a new connection to each node.

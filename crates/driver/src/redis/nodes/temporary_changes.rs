@@ -2,8 +2,8 @@
 //! interrupted rollout has left behind. `docs/guarantees.md` lists them all.
 //!
 //! These changes are slots that are `MIGRATING` or `IMPORTING`, running atomic migrations,
-//! `cluster-allow-replica-migration no`, and *vetoes*. A veto tells the other primaries of a slot's new owner just
-//! before it takes the slot, so it shows as a disagreement about the owner.
+//! `cluster-allow-replica-migration no`, and vetoes (see `actions::veto`). A veto shows as a disagreement about a
+//! slot's owner.
 
 use futures::future::join_all;
 use slotkeeper_core::domain::{Address, FindingCode, Node, Topology};

@@ -1,15 +1,15 @@
-//! The classic (key-by-key) migration protocol for one slot, as pure functions from observed state to the next step.
+//! The classic migration protocol for one slot, as pure functions from observed state to the next step.
 //!
-//! `actions::classic` reads (*probes*) the source and the target, calls [`forward`], or [`back`] in a rollback, and
-//! executes the resulting [`SlotStep`]. An undisturbed migration has these steps:
+//! `actions::classic` probes the source and the target, calls [`forward`], or [`back`] in a rollback, and executes the
+//! resulting [`SlotStep`]. An undisturbed migration has these steps:
 //!
 //! 1. `Import`: `CLUSTER SETSLOT IMPORTING` on the target.
 //! 2. `Migrate`: `CLUSTER SETSLOT MIGRATING` on the source.
 //! 3. `MoveKeys`: `MIGRATE` until the source has no keys in the slot.
-//! 4. `Own`: `CLUSTER SETSLOT NODE <target>` on the target. It thereby *claims* the slot, which is the *hand-over*.
+//! 4. `Own`: `CLUSTER SETSLOT NODE <target>` on the target. It thereby claims the slot.
 //! 5. `Release`: the same command on the source.
 //!
-//! A slot is *open* on a node while it has the flag `MIGRATING` or `IMPORTING`. To *close* it is to clear that flag.
+//! To *close* an open slot is to clear its flag.
 //!
 //! The controller stores only the slot, the source shard and the target shard, not the current step. After any crash,
 //! the driver probes both nodes and continues from their state.

@@ -49,7 +49,7 @@ async fn assert_no_mutations(cluster: &Cluster, settings: RedisSettings, job: &J
     assert_eq!(before.get(), Some(&mutation_counts(cluster)), "{:?}", job.action.kind);
 }
 
-/// Lets the lease expire at each failpoint in turn, migrating a different slot each time.
+/// Lets the lease expire at one failpoint after another, migrating a different slot each time.
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_lease_stops_migration_at_every_step() {
     let cluster = Arc::new(Cluster::start(2, 1, 0, &[]));

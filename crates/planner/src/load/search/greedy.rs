@@ -1,7 +1,7 @@
 //! Balances load by moving one slot at a time.
 //!
-//! A shard's *band* is the range of loads that it may have. No move here takes a shard out of its band. For example,
-//! with bands of `90..=110`, a shard at 130 can give a slot of at most 25 to a shard at 85.
+//! No move here takes a shard out of its band. For example, with bands of `90..=110`, a shard at 130 can give a slot of
+//! at most 25 to a shard at 85.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

@@ -1,7 +1,10 @@
 //! Shortens a plan that balances load, by letting one move do the work of two.
 //!
-//! - `paths`: if only A needs A→B and only D needs C→D, the move A→D can replace both.
-//! - `pairs`: one larger slot can replace two slots that leave the same shard, or that go to the same shard.
+//! - Along a path: if only A needs A→B and only D needs C→D, the move A→D can replace both.
+//! - In a pair: one larger slot can replace two slots that leave the same shard, or that go to the same shard.
+//!
+//! As an example of a pair, A sends a load of 10 to B and 15 to C, but B would be fine without its slot. If A has a
+//! slot of 25 and C has room for it, the move to B is *dropped*, and the move to C is *kept* with the larger slot.
 
 use std::collections::VecDeque;
 
@@ -24,18 +27,12 @@ pub(super) fn merge_moves(assignment: &mut Assignment<'_>) {
     }
 }
 
-// JOINED pairs:
-// Replaces two planned moves that have the same donor, or the same receiver, with one move of a larger slot.
-//
-// For example, A sends a load of 10 to B and 15 to C, but B would be fine without its slot. If A has a slot of 25 and
-// C has room for it, the move to B is *dropped*, and the move to C is *kept* with the larger slot.
-
-/// Returns whether any pair was merged.
+/// Merges pairs of moves that have the same donor. Returns whether there were any.
 fn merge_same_donor(assignment: &mut Assignment<'_>, comparisons_left: &mut u32) -> bool {
     merge_pairs(assignment, comparisons_left, find_slot_for_same_donor)
 }
 
-/// Returns whether any pair was merged.
+/// Merges pairs of moves that have the same receiver. Returns whether there were any.
 fn merge_same_receiver(assignment: &mut Assignment<'_>, comparisons_left: &mut u32) -> bool {
     merge_pairs(assignment, comparisons_left, find_slot_for_same_receiver)
 }
@@ -117,13 +114,11 @@ fn merge_pairs(
     has_merged
 }
 
-// JOINED moves:
-// Describes each planned move by what its two shards need from it, so that another move can take its place.
-//
-// A shard's *band* is the range of loads that it may have. The [`Assignment`] already includes all planned moves, so
-// the needs are computed from the loads that the shards would have without the move.
-
-/// A planned move. The description holds only while the other moves of its two shards stay as they are.
+/// A planned move, described by what its two shards need from it, so that another move can take its place. The
+/// description holds only while the other moves of its two shards stay as they are.
+///
+/// The [`Assignment`] already includes all planned moves, so the needs are computed from the loads that the shards
+/// would have without the move.
 struct Move {
     pub slot: u16,
     pub load: u64,
@@ -235,13 +230,6 @@ impl Window {
     }
 }
 
-// JOINED paths:
-// Saves a move by letting each donor in a chain of planned moves serve the receiver of the next one.
-//
-// Take the moves A→B, C→D and E→F, where B and E would be fine without theirs. The moves A→D and C→F then serve the
-// other four shards. Such a *path* starts at a move that its receiver does not need, and ends at a move that its donor
-// does not need. Paths are found breadth-first, like the augmenting paths of a matching.
-
 /// How the search has reached a move: the donor of the move at index `previous` can send `slot` to its receiver.
 #[derive(Clone, Copy)]
 struct Link {
@@ -250,6 +238,11 @@ struct Link {
 }
 
 /// Finds and applies paths that have no shard in common. Returns whether there were any.
+///
+/// A path saves a move by letting each donor in a chain of planned moves serve the receiver of the next one. Take the
+/// moves A→B, C→D and E→F, where B and E would be fine without theirs. The moves A→D and C→F then serve the other four
+/// shards. Such a path starts at a move that its receiver does not need, and ends at a move that its donor does not
+/// need. Paths are found breadth-first, like the augmenting paths of a matching.
 fn merge_along_paths(assignment: &mut Assignment<'_>, comparisons_left: &mut u32) -> bool {
     let moves = list_moves(assignment);
     let can_start = |index: usize| !moves[index].receiver_needs_it;
@@ -285,7 +278,7 @@ fn merge_along_paths(assignment: &mut Assignment<'_>, comparisons_left: &mut u32
             if !can_end(next) {
                 // The donor of `next` must now find another receiver.
                 queue.push_back(next);
-            } else if claim_shards(&moves, &links, next, &mut is_changed_shard) {
+            } else if mark_shards_changed(&moves, &links, next, &mut is_changed_shard) {
                 apply_path(assignment, &moves, &links, next);
                 is_used_start[start] = true;
             } else {
@@ -311,7 +304,7 @@ fn find_linking_slot(assignment: &Assignment<'_>, current: &Move, next: &Move) -
 
 /// Marks the shards of the path that ends at the move `end` as changed. Returns false and marks nothing if a shard
 /// would be changed twice, because the description of a [`Move`] holds only for the first change.
-fn claim_shards(moves: &[Move], links: &[Option<Link>], end: usize, is_changed: &mut [bool]) -> bool {
+fn mark_shards_changed(moves: &[Move], links: &[Option<Link>], end: usize, is_changed: &mut [bool]) -> bool {
     let mut shards: Vec<usize> = moves[end].shards().collect();
     let mut current = end;
     while let Some(Link { previous, .. }) = links[current] {

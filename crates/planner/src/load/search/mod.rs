@@ -1,7 +1,6 @@
 //! Searches heuristically for a slot assignment that brings every shard into its band in few moves.
 //!
-//! A slot's *load* is its number of keys, bytes or operations. A shard's *band* is the range of total load that it may
-//! have, such as `225..=275`. The search ignores how many slot ranges it leaves, which later steps reduce.
+//! The search ignores how many slot ranges it leaves, which later steps reduce.
 
 use super::assignment::Assignment;
 use super::bands::LoadBands;

@@ -7,8 +7,8 @@ use std::collections::BinaryHeap;
 use crate::load::assignment::Assignment;
 use crate::load::ranking::Ranking;
 
-/// Moves each *hot* slot, whose load alone is too much for any shard, to the shard that was chosen for it. That shard
-/// may become overloaded here. Later steps move its other slots away.
+/// Moves each hot slot to the shard that was chosen for it. That shard may become overloaded here. Later steps move its
+/// other slots away.
 pub(super) fn place_hot_slots(assignment: &mut Assignment<'_>) {
     let bands = assignment.bands;
     for &(slot, holder) in &bands.hot {

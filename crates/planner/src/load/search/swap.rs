@@ -1,7 +1,7 @@
 //! Balances load by swapping two slots, where every single slot is too large to move.
 //!
-//! A shard's *band* is the range of loads that it may have. For example, a shard at 115 with the band `90..=110` cannot
-//! give away a slot of 30, but it can swap that slot for one of 20.
+//! For example, a shard at 115 with the band `90..=110` cannot give away a slot of 30, but it can swap that slot for
+//! one of 20.
 
 use crate::load::assignment::{Assignment, SlotLoad};
 

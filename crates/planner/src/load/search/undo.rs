@@ -1,4 +1,4 @@
-//! Takes back moves of a plan that balances load, by returning slots to their *origin*, the owner before the plan.
+//! Takes back moves of a plan that balances load, by returning slots to their origin.
 
 use std::cmp::Reverse;
 

@@ -1,4 +1,5 @@
-//! Preflight checks that the nodes have enough memory for the keys that they get.
+//! Preflight checks that the nodes have enough memory for the keys that they get, and that no key is too big to migrate
+//! safely.
 //!
 //! The sizes come from a sample of the keys, which can miss large ones. If a source reports 10 GB of data and its
 //! measured keys suggest 8 GB, then 2 GB are *unexplained*. The expected size of a move has only a part of those 2 GB,
@@ -164,10 +165,8 @@ pub(super) fn unsampled(facts: &Facts) -> impl Iterator<Item = Finding> {
     errors.into_iter().chain(if_any(unexplained, Finding::UnexplainedMemory))
 }
 
-// JOINED key_sizes:
-// The preflight check for keys that are too big to migrate safely. It judges by a sample of the moving keys.
-
-/// Finds keys that exceed `big_key_bytes` or could block a node for half of its `cluster-node-timeout`.
+/// Finds keys that exceed `big_key_bytes` or could block a node for half of its `cluster-node-timeout`. Judges by a
+/// sample of the moving keys.
 pub(super) fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
     // `MIGRATE` blocks both servers, so the shortest timeout among the sources and targets decides.
     let node_timeout_ms =

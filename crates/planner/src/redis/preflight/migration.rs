@@ -1,7 +1,6 @@
 //! Preflight checks of the migration method, its effects on clients, rollback support and known server bugs.
 //!
-//! A *route* is a pair of a source shard and a target shard. For each route, the driver has chosen a method (atomic, or
-//! key by key) or reported why none works.
+//! For each route, the driver has chosen a method (atomic or classic) or reported why none works.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,13 +4,12 @@
 //! run for the review of a new plan. They run again when the plan starts, through [`obstacles`] and [`unacknowledged`],
 //! because the nodes may have changed since the approval.
 //!
-//! Each check is a function in a submodule, and returns *findings*. A finding passes, warns, fails, or names a risk
-//! that a reviewer must *acknowledge* (accept) before the plan can start. The type `Check` is the form in which a plan
-//! stores findings for the reviewer. `Check::list` converts them, and combines those that say the same about different
-//! nodes.
+//! Each check is a function in a submodule, and returns findings. Some of them need an acknowledgement before the plan
+//! can start. The type `Check` is the form in which a plan stores findings for the reviewer. `Check::list` converts
+//! them, and combines those that say the same about different nodes.
 //!
-//! A node is *unavailable* if it does not run the controller's commands. In all functions, `body` has the plan's
-//! actions, and `shards` has every shard of the cluster.
+//! A node is *unavailable*, or has an outage, if it does not run the controller's commands. In all functions, `body`
+//! has the plan's actions, and `shards` has every shard of the cluster.
 
 mod capacity;
 mod migration;

@@ -1,7 +1,6 @@
-//! Preflight checks of the replicas that a plan promotes to primaries.
+//! Preflight checks of the replicas that a plan promotes to primaries, including who could no longer log in afterwards.
 //!
-//! A promotion is either a switchover from a running primary, or replaces a *lost* primary, which has been declared
-//! dead.
+//! A promotion is either a switchover from a running primary, or replaces a lost primary.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -139,10 +138,6 @@ fn find_unready_reason(replica: &NodeFacts, primary: &NodeFacts) -> Option<Unrea
     (is_primary_up && !replica.is_linked_replica()).then_some(Unready::Unlinked)
 }
 
-// JOINED lockout:
-// Finds who could not log in to a replica once it has replaced its primary. The servers replicate neither ACL users
-// nor settings, so a replica can lack some that its primary has.
-
 /// How a replica comes to replace its primary.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Succession {
@@ -154,7 +149,8 @@ pub(crate) enum Succession {
     Failover,
 }
 
-/// Reports the users of `primary` that `replica` lacks, and whether it would refuse `primary` as its own replica.
+/// Reports the users of `primary` that `replica` lacks, and whether it would refuse `primary` as its own replica. The
+/// servers replicate neither ACL users nor settings, so a replica can lack some that its primary has.
 pub(crate) fn find_lockout(
     primary: &NodeFacts,
     (id, replica): (&NodeId, &NodeFacts),

@@ -1,7 +1,4 @@
 //! Preflight checks that the servers are up, agree with the slot table and accept the plan's commands.
-//!
-//! A node is *unavailable*, or has an *outage*, if it does not run the controller's commands. A *lost* node has been
-//! declared dead. *Stray keys* are keys in slots that their node does not own, so clients cannot read them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! Preflight checks of whether a plan that repairs a cluster could lose keys, or bring back deleted ones.
 //!
-//! *Stray keys* are keys in slots that their node, the *holder*, does not own, so clients cannot read them. The action
-//! `RepairSlot` returns a slot to its recorded owner, with its keys. `RepairNode` does one of these:
+//! A node with stray keys is their *holder*. The action `RepairSlot` returns a slot to its recorded owner, with its
+//! keys. `RepairNode` does one of these:
 //!
 //! - `Meet` introduces a node to the other nodes, and `Forget` makes them drop it.
 //! - `Reattach` makes it replicate its shard's primary again. It then replaces its data with the primary's.

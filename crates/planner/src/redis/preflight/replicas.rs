@@ -1,7 +1,4 @@
 //! Preflight checks of how well replicas and persistence protect the keys that a plan moves.
-//!
-//! A *source* is a shard that gives up slots, and a *target* is one that receives them. A *lost* node has been declared
-//! dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,10 +1,10 @@
 //! Compares the versions, modules and settings of the servers between which keys move.
 //!
-//! A *target*, which receives slots, or a replica that is promoted, must be able to load the keys of its *source* and
-//! should serve clients as that did.
+//! A target, or a replica that is promoted, must be able to load the keys of its source and should serve clients as
+//! that did.
 //!
-//! A node is *available* if it runs the controller's commands, and *lost* if it has been declared dead. A *release* is
-//! a server's product (Redis or Valkey) and version, and its *series* is the major and the minor version.
+//! A *release* is a server's product (Redis or Valkey) and version, and its *series* is the major and the minor
+//! version.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -178,7 +178,7 @@ fn plan_with_shard_sized_slot_is_near_optimal() {
 }
 
 /// If their load could be split freely, the two unassigned slots would balance the shards. Slots cannot be split, so
-/// one assigned slot must move too. The lower bound does not prove that, so the plan must not claim to be minimal.
+/// one assigned slot must move too. The lower bound does not prove that, so the plan must not state that it is minimal.
 #[test]
 fn indivisible_unassigned_slots_can_force_a_move() {
     let mut cluster = few(2, 0, &[(0, 800), (1, 400), (9000, 800), (9001, 300), (16382, 500), (16383, 200)]);

@@ -1,8 +1,8 @@
-//! Recomputes each shard's *band*: its share of the load by weight, plus or minus the tolerance.
+//! Recomputes each shard's band of load.
 //!
 //! For example, three equal shards with 900 keys and a tolerance of 10% each have the band `270..=330`. If one slot has
-//! 500 of those keys, it is *hot*. Its shard is then *clamped*: it keeps that load, and the other two divide 400 keys,
-//! with the band `180..=220`. A shard is also clamped if its pinned slots exceed its band.
+//! 500 of those keys, it is hot. Its shard is then clamped: it keeps that load, and the other two divide 400 keys, with
+//! the band `180..=220`. A shard is also clamped if its pinned slots exceed its band.
 
 use slotkeeper_core::domain::{HotSlot, SLOT_COUNT};
 
@@ -53,7 +53,7 @@ pub(super) fn compute(problem: &LoadInput<'_>, tolerance_ppm: u32, listed: &[Hot
     }
 }
 
-/// The shards that are clamped so far. A shard must *keep* its pinned slots, and a hot slot that it holds.
+/// The shards that are clamped so far. A shard must keep its pinned slots, and a hot slot that it holds.
 struct Clamping<'a> {
     problem: &'a LoadInput<'a>,
     tolerance_ppm: u128,
@@ -148,12 +148,12 @@ fn check_holder(
     listed: Option<&HotSlot>,
     candidates: &[usize],
 ) -> Result<usize, String> {
-    let claimed = match listed {
-        Some(claimed) if claimed.slot.index() == slot && claimed.load == problem.loads[slot] => claimed,
+    let stated = match listed {
+        Some(stated) if stated.slot.index() == slot && stated.load == problem.loads[slot] => stated,
         _ => return Err(format!("load: hot slot {slot} is missing, out of order or has the wrong load")),
     };
-    match problem.input.table.index_of(&claimed.shard).map(usize::from) {
+    match problem.input.table.index_of(&stated.shard).map(usize::from) {
         Some(holder) if candidates.contains(&holder) => Ok(holder),
-        _ => Err(format!("load: hot slot {slot} cannot be placed on {}", claimed.shard)),
+        _ => Err(format!("load: hot slot {slot} cannot be placed on {}", stated.shard)),
     }
 }

@@ -1,9 +1,8 @@
 //! Recomputes the lower bound on the moves of a plan that balances load, directly from its definition.
 //!
-//! This is part of the verifier, which checks each plan without calling planner code. A plan reports the bound, so that
-//! a reviewer can see how many moves a better plan could save at most.
+//! A plan reports the bound, so that a reviewer can see how many moves a better plan could save at most.
 //!
-//! A shard's *band* is the range of loads that the goal accepts for it. With a band of 90 to 110:
+//! With a band of 90 to 110:
 //!
 //! - A shard with load 150 has an `excess` of 40, which it must give away, and a `spare_load` of 60, which it may.
 //! - A shard with load 70 has a `deficit` of 20, which it must take, and a `capacity` of 40, which it may.

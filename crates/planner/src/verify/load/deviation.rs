@@ -1,8 +1,8 @@
 //! Recomputes how far the shards are from their shares of the load, and how close any plan could get.
 //!
-//! A shard's *share* is `total load * weight / total weight`, and deviations are in parts per million (`ppm`) of it. To
-//! stay with integers, the code multiplies loads by the total weight instead of dividing. A difference of less than
-//! the total weight is then less than a load of 1, which cannot be avoided and counts as none.
+//! Deviations are in parts per million (`ppm`) of `total load * weight / total weight`. To stay with integers, the code
+//! multiplies loads by the total weight instead of dividing. A difference of less than the total weight is then less
+//! than a load of 1, which cannot be avoided and counts as none.
 
 use slotkeeper_core::domain::SLOT_COUNT;
 

@@ -1,13 +1,11 @@
 //! Executes the two plan actions that fix the ownership of slots.
 //!
-//! - `AssignSlots` gives a shard slots that are unassigned, or whose owner an operator has declared lost. See
-//!   `unserved`.
+//! - `AssignSlots` gives a shard slots that are unassigned, or whose owner is lost. See `unserved`.
 //! - `RepairSlot` brings a slot in any state back to one owner that has all its keys. See `repair`.
 //!
-//! This file has the loop that runs both. Each step begins with a *probe* of every primary, which reads its
-//! `CLUSTER NODES` and counts its keys. A step that has changed something returns `NodeError::Transient`, so that the
-//! loop probes again. The *target* is the primary that is to own the slots, and it *claims* them when it makes itself
-//! their owner.
+//! This file has the loop that runs both. In both, the target is the primary that is to own the slots. Each step begins
+//! with a probe of every primary. A step that has changed something returns `NodeError::Transient`, which is no
+//! failure: it makes the loop probe again.
 
 mod propagation;
 mod repair;

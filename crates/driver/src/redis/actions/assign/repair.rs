@@ -1,14 +1,12 @@
-//! The steps of `RepairSlot`, which brings a slot in any state back to one owner, the *target*, that has all its keys.
+//! The steps of `RepairSlot`, which brings a slot in any state back to one owner, the target, that has all its keys.
 //!
-//! The parent module calls `repair_once` until it succeeds. Each call takes a *survey* of the slot on every primary,
-//! and then the first step that applies:
+//! `SlotAssignment::run` calls `repair_once` until it succeeds. Each call surveys the slot on every primary, and then
+//! takes the first step that applies:
 //!
-//! 1. If two nodes *claim* the slot, that is, list themselves as its owner, the older claim is withdrawn.
+//! 1. If two nodes claim the slot, the older claim is withdrawn.
 //! 2. If another node has keys of the slot, they move to the target.
 //! 3. If another node owns the slot, it stops accepting new keys, and the target then claims the slot.
 //! 4. All `MIGRATING` and `IMPORTING` flags are cleared.
-//!
-//! A step that has changed something returns a transient error, which is no failure: it asks for another survey.
 
 use std::sync::atomic::Ordering;
 
@@ -103,8 +101,8 @@ impl SlotAssignment<'_> {
         Ok(())
     }
 
-    /// Deletes a batch of *stray* keys, which are on a node that does not own the slot, if the plan says to discard
-    /// them instead of moving them. Returns a transient error if there was a batch.
+    /// Deletes a batch of stray keys if the plan says to discard them instead of moving them. Returns a transient error
+    /// if there was a batch.
     async fn discard_stray_keys(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
         let slot = survey.slot;
         let mut holders = survey.others.iter().filter(|other| !other.owns(slot) && other.slot_state(slot).keys > 0);
@@ -248,12 +246,10 @@ impl SlotAssignment<'_> {
     }
 }
 
-// JOINED repair_claim:
-// The steps of a slot repair that change who *claims* the slot, that is, lists itself as its owner.
-//
-// Of two claims, the one with the higher config epoch wins through gossip, and the loser deletes its keys in the slot.
-// Both steps return a transient error even if they succeed, which makes the repair read the primaries again.
-
+/// The steps that change who claims the slot.
+///
+/// Of two claims, the one with the higher config epoch wins through gossip, and the loser deletes its keys in the slot.
+/// Both steps return a transient error even if they succeed, which makes the repair read the primaries again.
 impl SlotAssignment<'_> {
     /// Executes [`RepairStep::Claim`] while holding a lock that lets only one repair per cluster claim a slot at a
     /// time.
@@ -357,19 +353,17 @@ impl SlotAssignment<'_> {
     }
 }
 
-// JOINED repair_keys:
-// The step of a slot repair that moves keys from one primary to another.
-//
-// The flags that `MIGRATE` needs depend on who owns the slot:
-//
-// | Owner | Flag of the sender `from` | Flag of the receiver `to` |
-// |---|---|---|
-// | `from`, as in an ordinary move | `MIGRATING` | `IMPORTING` |
-// | `to` | `IMPORTING` | None |
-// | A third node | `IMPORTING` | `IMPORTING` |
-//
-// The two nodes can disagree about the owner, so each gets the flag that fits its own view.
-
+/// The step that moves keys from one primary to another.
+///
+/// The flags that `MIGRATE` needs depend on who owns the slot:
+///
+/// | Owner | Flag of the sender `from` | Flag of the receiver `to` |
+/// |---|---|---|
+/// | `from`, as in an ordinary move | `MIGRATING` | `IMPORTING` |
+/// | `to` | `IMPORTING` | None |
+/// | A third node | `IMPORTING` | `IMPORTING` |
+///
+/// The two nodes can disagree about the owner, so each gets the flag that fits its own view.
 impl SlotAssignment<'_> {
     /// Moves the slot's keys from the primary `from` to the target `to`. If `from` does not own the slot, even keys
     /// above the key size limit are moved, because clients may be unable to reach them where they are.

@@ -1,11 +1,11 @@
-//! Selects the next step of a slot's repair from the slot's state on all primaries.
+//! Reads the state of one slot on all primaries, and selects the next step of its repair.
 //!
-//! A repair gives a slot one owner, the *target*, and moves all of the slot's keys there. It stores no progress. Before
-//! each step, `repair_survey` reads every primary afresh, and [`SlotSurvey::next_step`] is a pure function of the
-//! result.
+//! A repair stores no progress. Before each step, `survey_slot` reads every primary afresh, and
+//! [`SlotSurvey::next_step`] is a pure function of the result.
 //!
-//! A node *claims* a slot if it lists itself as the owner. A node that hears of a newer claim to one of its slots
-//! deletes its keys in that slot.
+//! A node that hears of a newer claim to one of its slots deletes its keys in that slot. The survey therefore fails if
+//! a node that it has not read might hold such keys. This file also finds the keys that a node has although it reports
+//! a count of zero.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -25,11 +25,8 @@ use crate::redis::setslot::{SetSlot, set_slot};
 /// The state of one slot as reported by its next owner (`target`) and by all other primaries.
 pub(super) struct SlotSurvey {
     pub slot: Slot,
-    /// Whether `target` is the receiver of an interrupted move, instead of the recorded owner.
-    ///
-    /// Suppose that A owns the slot and has moved half of its keys to B. A accepts them back only after it has stopped
-    /// sending clients to B, and until they arrive they read as missing. The repair avoids that with a *detour*: it
-    /// finishes the move to B, and an ordinary move returns the slot to A later.
+    /// Whether `target` is the receiver of an interrupted move, instead of the recorded owner. The repair then finishes
+    /// that move, and an ordinary move returns the slot later. The module `detour` explains why.
     pub is_detour: bool,
     pub target: NodeProbe,
     pub others: Vec<NodeProbe>,
@@ -118,12 +115,6 @@ impl SlotSurvey {
         newer.find_map(|other| Some((other.owned().find(|slot| claimed.contains(*slot))?, other)))
     }
 }
-
-// JOINED repair_survey:
-// Reads the state of one slot on all primaries, before each step of its repair.
-//
-// When a repair gives the slot an owner, any other node that owned it deletes its keys in the slot. The survey
-// therefore fails if a node that it has not read might hold such keys.
 
 impl SlotAssignment<'_> {
     /// Reads the slot's state from all primaries. Fails if a node that was not queried might hold keys of the slot.
@@ -272,16 +263,13 @@ impl SlotAssignment<'_> {
     }
 }
 
-// JOINED uncounted_keys:
-// Finds keys that a node has in a slot although it reports a count of zero.
-//
-// Redis 8.4 and later count keys only in slots that they own or import. Keys can remain in other slots after a
-// failover during a migration, or after `SETSLOT STABLE` was sent manually. Such a slot must be set to `IMPORTING` to
-// be counted.
-
 impl SlotAssignment<'_> {
-    /// Returns one of `others` that has such keys in one of `slots`, and leaves that slot `IMPORTING` there. `target`
-    /// is the primary that is to own the slots.
+    /// Returns one of `others` that has keys in one of `slots` although it reports a count of zero, and leaves that
+    /// slot `IMPORTING` there. `target` is the primary that is to own the slots.
+    ///
+    /// Redis 8.4 and later count keys only in slots that they own or import. Keys can remain in other slots after a
+    /// failover during a migration, or after `SETSLOT STABLE` was sent manually. Such a slot must be set to `IMPORTING`
+    /// to be counted.
     pub(super) async fn find_uncounted_keys<'s>(
         &self,
         others: &'s [NodeProbe],

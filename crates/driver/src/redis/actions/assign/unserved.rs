@@ -1,12 +1,10 @@
 //! The steps of `AssignSlots`, which gives slots that no running node serves to a shard. No keys move.
 //!
-//! The slots are either unassigned, as in a new cluster, or belong to a *lost* shard, whose nodes an operator has given
-//! up as dead. The *target* is the primary that is to own them. The parent module calls `assign_once` until it
-//! succeeds. Each call takes a *probe* of all primaries (`CLUSTER NODES` and the slots' key counts), and then does one
-//! of two things:
+//! The slots are either unassigned, as in a new cluster, or belong to a lost shard, which must not have come back.
+//! `SlotAssignment::run` calls `assign_once` until it succeeds. Each call probes all primaries, and then does one of
+//! two things:
 //!
-//! 1. If the target lacks some slots, it *claims* them, which means that it makes itself their owner. The call then
-//!    returns a transient error, which is no failure: it makes the parent module call again.
+//! 1. If the target lacks some slots, it claims them.
 //! 2. Otherwise the call checks that the other primaries know of that.
 //!
 //! For example, the target takes the empty slots 0-2 of a lost shard with these `CLUSTER` commands:
@@ -94,9 +92,8 @@ impl SlotAssignment<'_> {
         let mut commands: Vec<Cmd> = claims.into_iter().flatten().collect();
         commands.extend(bulk_commands("DELSLOTS", &released));
         if !unassigned.is_empty() {
-            // *Stray* keys are keys on a node that does not own their slot. If a shard is lost, look for them only in
-            // the slots for which no node lists an owner. Those in the lost shard's slots were out of the clients'
-            // reach before, so the assignment does not hide them.
+            // If a shard is lost, look for stray keys only in the slots for which no node lists an owner. Those in the
+            // lost shard's slots were out of the clients' reach before, so the assignment does not hide them.
             let is_ownerless = |slot: &Slot| others.iter().all(|other| other.owner(*slot).is_none());
             let ownerless: Vec<Slot> =
                 unassigned.iter().copied().filter(|slot| self.lost.is_none() || is_ownerless(slot)).collect();
@@ -167,9 +164,6 @@ fn find_receiver<'p>(slot: Slot, primaries: impl Iterator<Item = &'p NodeProbe>)
     let receives = |probe: &&NodeProbe| probe.owns(slot) || probe.imports_slot(slot);
     primaries.filter(receives).max_by_key(|probe| (probe.owns(slot), probe.slot_state(slot).keys))
 }
-
-// JOINED returned_node:
-// Notices that a shard which an operator has declared lost is running again, before its slots go to another shard.
 
 impl SlotAssignment<'_> {
     /// Checks whether a node of the shard that was declared lost is running again, and returns its address if so.

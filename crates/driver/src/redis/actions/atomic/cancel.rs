@@ -1,12 +1,8 @@
-//! Cancels atomic slot migrations that are running on the servers, so that the slots of a stopped or failed action do
-//! not move later.
+//! Cancels the tasks of a stopped or failed action, so that its slots do not move later, and reports the slots that a
+//! target has taken although the source had given up.
 //!
-//! A server runs such a migration as a *task*, which is an *export* on the source and an *import* on the target. The
-//! two protocols (*dialects*) differ: Redis cancels one task by its ID, normally on the target, and Valkey can only
-//! cancel all exports of a source. No task is cancelled during its *hand-over*, in which the ownership changes.
-//!
-//! A `Job` is the plan action that the driver is executing. `job.lease.held()` waits until this controller's lease as
-//! Raft leader is valid, so that a deposed leader stops sending commands.
+//! Redis cancels one task by its ID, normally on the target, and Valkey can only cancel all exports of a source. No
+//! task is cancelled during its hand-over.
 
 use std::slice;
 use std::sync::Arc;
@@ -160,12 +156,9 @@ fn unknown_status(node: &Node, reason: &str) -> String {
     format!("cannot determine whether {node} is still migrating the slots: {reason}")
 }
 
-// JOINED clean_up:
-// Cancels the leftover *tasks*, the servers' own transfer jobs, when a move ends without all its slots. A Redis target
-// would otherwise retry indefinitely and could move the slots much later.
-
 impl DialectCache {
-    /// Cancels all tasks for `slots`.
+    /// Cancels all tasks for `slots`, when a move ends without all its slots. A Redis target would otherwise retry
+    /// indefinitely and could move the slots much later.
     ///
     /// # Errors
     /// Returns the reason why the slots may still move.
@@ -211,25 +204,17 @@ impl DialectCache {
     }
 }
 
-// JOINED late_hand_over:
-// Reports slots that the target of an atomic migration took although the source had already given up.
-//
-// In an *atomic* migration, the servers copy whole slots automatically, as a *task*. There are two `Dialect`s: Valkey
-// starts a task with `CLUSTER MIGRATESLOTS` on the source, and Redis with `CLUSTER MIGRATION IMPORT` on the target.
-// Both servers list the task, the source as an *export* and the target as an *import*.
-//
-// A task ends with the *hand-over*: the source pauses writes, and the target takes the slots. This can lose writes:
-//
-// 1. The source pauses writes, but the target stalls.
-// 2. The source's task fails with a timeout, and the source accepts writes again.
-// 3. The target continues and takes the slots.
-// 4. The source learns of the new owner and deletes its keys, including the writes since step 2.
-//
-// After each atomic move, the driver therefore looks for a failed export whose slots have moved nevertheless, and
-// reports a possible data loss. It reports through the `Job`, which stands for the action that it is executing.
-
 /// Reports a possible data loss for those of `slots` whose export from `source` has failed. `target` must own all of
 /// `slots`.
+///
+/// A late hand-over can lose writes:
+///
+/// 1. The source pauses writes, but the target stalls.
+/// 2. The source's task fails with a timeout, and the source accepts writes again.
+/// 3. The target continues and takes the slots.
+/// 4. The source learns of the new owner and deletes its keys, including the writes since step 2.
+///
+/// The driver therefore calls this after each atomic move.
 pub(super) async fn report(
     dialect: Dialect,
     pool: &ConnectionPool,
@@ -295,8 +280,8 @@ fn warn_unchecked(job: &Job, slots: &SlotSet, error: &NodeError) {
 }
 
 impl DialectCache {
-    /// Runs the check after a key-by-key migration has finished `slots`. An earlier attempt at the same move, for
-    /// example by a former leader, may have migrated some of them atomically and stopped before its check.
+    /// Runs the check after a classic migration has finished `slots`. An earlier attempt at the same move, for example
+    /// by a former leader, may have migrated some of them atomically and stopped before its check.
     pub(in crate::redis) async fn check_earlier_hand_over(
         &self,
         pool: &ConnectionPool,

@@ -1,12 +1,8 @@
-//! Detects which atomic migration protocol, or *dialect*, two shards have in common: that of Valkey 9, that of Redis
-//! 8.4, or none.
+//! Detects which dialect of atomic migration two shards have in common: that of Valkey 9, that of Redis 8.4, or none.
 //!
-//! An atomic migration is one that the servers run themselves, with `CLUSTER MIGRATESLOTS` on Valkey or
-//! `CLUSTER MIGRATION IMPORT` on Redis. Each attempt to move slots calls `DialectCache::dialect` first. With a common
-//! dialect, it goes on to `AtomicMigration`, which also adopts a migration that an earlier Raft leader has started.
-//! Without one, it uses *classic* migration: `CLUSTER SETSLOT`, and `MIGRATE` for the keys.
-//!
-//! A *probe* is a fresh reading of one server, and a `Job` is the action that is being executed.
+//! Each attempt to move slots calls `DialectCache::dialect` first. With a common dialect, it goes on to
+//! `AtomicMigration`, which also adopts a migration that an earlier Raft leader has started. Without one, it uses
+//! classic migration.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,7 @@
-//! Falls back to classic (key-by-key) migration when atomic migration between two shards keeps failing or stalls.
+//! Falls back to classic migration when atomic migration between two shards keeps failing or stalls.
 //!
-//! The switch applies to the *route*, which is the pair of source and target shard, for the rest of the plan. Before
-//! classic migration may begin, the target must have discarded the keys of the failed *task*, the servers' own transfer
-//! job.
+//! The switch applies to the route, for the rest of the plan. Before classic migration may begin, the target must have
+//! discarded the keys of the failed task.
 
 use std::collections::BTreeSet;
 

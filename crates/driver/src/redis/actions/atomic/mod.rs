@@ -1,15 +1,17 @@
-//! Atomic slot migration, in which the servers transfer whole slots themselves, as a *task*.
+//! Atomic slot migration.
 //!
-//! There are two protocols, or *dialects*:
+//! There are two protocols, each a `Dialect`:
 //!
-//! - On Valkey 9, the source runs the task, an *export*: `CLUSTER MIGRATESLOTS SLOTSRANGE 0 63 NODE <target>`.
-//! - On Redis 8.4, the target runs the task, an *import*: `CLUSTER MIGRATION IMPORT 0 63`.
+//! - On Valkey 9, the source runs the task: `CLUSTER MIGRATESLOTS SLOTSRANGE 0 63 NODE <target>`.
+//! - On Redis 8.4, the target runs the task: `CLUSTER MIGRATION IMPORT 0 63`.
 //!
-//! In both, the source forks a child process that sends a snapshot of the slots, and then streams the later writes. The
-//! task ends with the hand-over, in which the source pauses writes and the target becomes the owner.
+//! In both, the source lists the task as an *export*, and the target as an import. The source forks a child process
+//! that sends a snapshot of the slots, and then streams the later writes. It pauses writes for the hand-over, which
+//! ends the task.
 //!
-//! This file has the loop that polls the servers until then. Each poll reads them (`observe`) and takes one step
-//! (`advance`). The step follows from what the servers report, so a new Raft leader adopts a running task.
+//! This file has the loop that polls the servers until then, and the state that it keeps between polls. Each poll reads
+//! them (`observe`) and takes one step (`advance`). The step follows from what the servers report, so a new Raft leader
+//! adopts a running task.
 
 mod cancel;
 pub(crate) mod capability;
@@ -41,7 +43,7 @@ use crate::redis::wait::{Interval, PollTimer};
 use crate::redis::{hints, nodes};
 use crate::{DriverError, Job, Reason, StopMode};
 
-/// The shortest poll interval of an action that has reserved its shards, for which other actions may be waiting.
+/// The shortest poll interval of an action that has locked its shards, for which other actions may be waiting.
 const QUICK_POLL_INTERVAL: Duration = Duration::from_millis(4);
 
 /// One attempt to migrate an action's slots atomically.
@@ -52,7 +54,7 @@ pub(crate) struct AtomicMigration<'a> {
     pub(crate) to: &'a TopologyShard,
     pub(crate) dialect: Dialect,
     pub(crate) limiter: Arc<ByteRateLimiter>,
-    /// The shards that concurrent actions have reserved for their tasks.
+    /// The shards that concurrent actions have locked for their tasks.
     pub(crate) busy: &'a Arc<BusyShards>,
     /// The pairs of shards that have switched to classic migration.
     pub(crate) failed_routes: Arc<FailedRoutes>,
@@ -69,7 +71,7 @@ pub(crate) enum AtomicOutcome {
     Migrated,
     /// The executor has asked for a stop, as for a pause. No task is running, and the source keeps `unmoved`.
     Stopped { unmoved: SlotSet },
-    /// The caller must fall back to classic migration, which moves key by key with `MIGRATE`.
+    /// The caller must fall back to classic migration.
     Classic,
 }
 
@@ -221,11 +223,7 @@ fn is_about_open_slots(reason: &str) -> bool {
     ["being manually", "must be STABLE"].iter().any(|phrase| reason.contains(phrase))
 }
 
-// JOINED state:
-// What an atomic migration remembers between its polls of the servers. A *task* is the servers' job of transferring
-// the slots.
-
-/// The state of one attempt. Its fields are grouped by the module that mainly uses them.
+/// What one attempt remembers between its polls. The fields are grouped by the code that mainly uses them.
 struct PollState {
     // `observe`
     /// The primary of the source shard at the last poll.
@@ -249,7 +247,7 @@ struct PollState {
     /// Whether the target is known to hold no keys that an import would delete.
     target_is_empty: bool,
     rate: RateCharge,
-    /// Keeps other actions from starting a task on the reserved shards.
+    /// Keeps other actions from starting a task on the locked shards.
     permit: Option<ShardPermit>,
     /// Checks that the slots fit into the target's memory.
     sizer: TransferSizer,
@@ -271,14 +269,14 @@ struct PollState {
     /// Whether the attempt has cancelled a task because it stalled.
     has_cancelled_stall: bool,
 
-    // `fork`
+    // `never_forks`
     /// What the source's child process was doing when it was last read.
     child: Option<Child>,
     /// When the source was last seen with another child process, such as a `BGSAVE`, which keeps it from forking for
     /// the task. That time does not count as a stall.
     fork_blocked_at: Option<Instant>,
 
-    // `progress`
+    // `report_wait`
     /// The number of slots that had not fully moved at the last poll.
     pending_count: usize,
     /// When a slot last moved or data was last sent. Reports of a wait count from this time.
@@ -364,14 +362,10 @@ impl PollState {
     }
 }
 
-// JOINED advance:
-// Takes the step that follows from one poll of an atomic migration. A *task* is the servers' job of transferring the
-// slots.
-//
-// A step returns `Ok` to ask for another poll. It ends the attempt with an [`Interrupt`], even after a success.
-
 impl AtomicMigration<'_> {
-    /// Selects the next step and executes it.
+    /// Selects the step that follows from one poll, and executes it.
+    ///
+    /// A step returns `Ok` to ask for another poll. It ends the attempt with an [`Interrupt`], even after a success.
     async fn advance(
         &self,
         observed: &Observation,

@@ -1,5 +1,5 @@
-//! Reads the source and the target for one poll of an atomic migration: who owns the slots, and which *tasks*, the
-//! servers' own transfer jobs, are running.
+//! Reads the source and the target for one poll of an atomic migration: who owns the slots, and which tasks are
+//! running.
 
 use slotkeeper_core::domain::{Node, Slot, SlotSet};
 

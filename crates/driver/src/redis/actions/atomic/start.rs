@@ -1,4 +1,4 @@
-//! Starts the *task* of an atomic migration, in which the servers move whole slots themselves.
+//! Starts the task of an atomic migration, once the target, the plan's byte rate and the other actions allow it.
 //!
 //! The polling loop calls `try_start` whenever slots remain and no task is running. A long wait outdates the loop's
 //! [`Observation`] of the servers, so the function then asks for another poll, and begins again after it.
@@ -299,16 +299,13 @@ impl AtomicMigration<'_> {
     }
 }
 
-// JOINED target_keys:
-// Checks that an atomic migration would delete no keys that the target already has in its slots.
-//
-// If both nodes fail over during a classic migration, the `MIGRATING` and `IMPORTING` flags are lost and the target
-// may hold the only copy of some keys. Redis deletes those before an import starts (`asmStartImportTask` in 8.4), and
-// Valkey deletes them if the import fails.
-
 impl AtomicMigration<'_> {
     /// Returns whether the target already holds keys in the slots that have not moved yet. A Redis target must set the
     /// slots to `IMPORTING` to count their keys, and they stay in that state if it finds any.
+    ///
+    /// An atomic migration would delete such keys. If both nodes fail over during a classic migration, the `MIGRATING`
+    /// and `IMPORTING` flags are lost and the target may hold the only copy of some keys. Redis deletes those before an
+    /// import starts (`asmStartImportTask` in 8.4), and Valkey deletes them if the import fails.
     async fn target_has_keys(&self, observed: &Observation) -> Result<bool, NodeError> {
         // Redis counts keys only in slots that it owns or imports.
         let must_open = self.dialect == Dialect::Redis;
@@ -358,14 +355,11 @@ impl AtomicMigration<'_> {
     }
 }
 
-// JOINED busy_shards:
-// Lets the concurrent moves of a rollout take turns on the shards that they share.
-//
-// A Redis server runs one atomic migration *task* at a time. A Valkey target can import several at once, but would
-// lose them all in a failover. Before an action starts a task, it therefore reserves the shards here, and it keeps the
-// [`ShardPermit`] while the task runs.
-
-/// The shards on which this controller is running a task. Redis rejects or fails a second task.
+/// The shards on which this controller is running a task. Concurrent moves use a shard one at a time.
+///
+/// Redis rejects or fails a second task. A Valkey target can import several at once, but would lose them all in a
+/// failover. Before an action starts a task, it therefore locks the shards here, and it keeps the [`ShardPermit`] while
+/// the task runs.
 #[derive(Debug, Default)]
 pub(crate) struct BusyShards {
     shards: Mutex<BTreeSet<(ClusterName, ShardId)>>,
@@ -373,7 +367,7 @@ pub(crate) struct BusyShards {
     freed: Notify,
 }
 
-/// Reserves two shards until it is dropped.
+/// Locks two shards until it is dropped.
 #[derive(Debug)]
 pub(super) struct ShardPermit {
     busy: Arc<BusyShards>,
@@ -381,7 +375,7 @@ pub(super) struct ShardPermit {
 }
 
 impl BusyShards {
-    /// Reserves both shards, unless one of them is reserved already. To reserve a single shard, name it twice.
+    /// Locks both shards, unless one of them is locked already. To lock a single shard, name it twice.
     fn try_acquire(self: &Arc<Self>, pair: [(ClusterName, ShardId); 2]) -> Option<ShardPermit> {
         let mut shards = self.shards.lock();
         if pair.iter().any(|shard| shards.contains(shard)) {
@@ -401,12 +395,10 @@ impl Drop for ShardPermit {
     }
 }
 
-// JOINED rate_limit:
-// Keeps atomic migrations within the plan's byte rate.
-//
-// The servers cannot slow down a *task*, their own job of transferring slots. The driver therefore charges each task's
-// bytes to the rate limiter, and delays the next task instead.
-
+/// Keeps atomic migrations within the plan's byte rate.
+///
+/// The servers cannot slow down a task. The driver therefore charges each task's bytes to the rate limiter, and delays
+/// the next task instead.
 impl AtomicMigration<'_> {
     /// Returns `true` if the rate limit allows the task now. Otherwise waits and returns `false`, so that the caller
     /// polls again.

@@ -1,5 +1,5 @@
-//! Looks after the running *task* of an atomic migration, in which the servers transfer the slots themselves. Cancels
-//! it if the move must stop, if the target's replicas fall behind, or if it has stalled.
+//! Looks after the running task of an atomic migration. Cancels it if the move must stop, if the target's replicas fall
+//! behind, or if it has stalled. Tells the executor why the migration waits, and at the end how much it has moved.
 
 use std::time::Duration;
 
@@ -115,16 +115,13 @@ impl AtomicMigration<'_> {
     }
 }
 
-// JOINED fork:
-// Recognizes an atomic migration whose source never forks the child process that sends the keys.
-//
-// A server has only one child process at a time. The *task*, which is the servers' job of transferring the slots,
-// therefore rightly waits during a `BGSAVE`. But Valkey 9.1 with I/O threads can also wait forever without a child, or
-// behind the child of a failed export, which blocks on its pipe.
-
 impl AtomicMigration<'_> {
     /// Returns whether the source has failed to fork for the task within the `fork` timeout. The task has been in the
     /// state `status` since `since`.
+    ///
+    /// A server has only one child process at a time, so the task rightly waits during a `BGSAVE`. But Valkey 9.1 with
+    /// I/O threads can also wait forever without a child, or behind the child of a failed export, which blocks on its
+    /// pipe.
     async fn never_forks(&self, observed: &Observation, status: &str, since: Instant, state: &mut PollState) -> bool {
         let limit = self.pool.settings().action_timeouts.fork;
         // Most tasks fork at once, so do not query the source during the first tenth of the limit.
@@ -171,9 +168,6 @@ fn describe_stall(status: &str, child: Option<Child>) -> String {
     }
     reason
 }
-
-// JOINED progress:
-// Tells the executor how an atomic migration is going: why it waits, and at the end how much it has moved.
 
 impl AtomicMigration<'_> {
     /// Tells the executor why the action is waiting, or clears that reason if the migration has made progress. The step

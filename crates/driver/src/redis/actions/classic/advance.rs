@@ -1,10 +1,11 @@
-//! Executes the steps that one iteration of a classic (key-by-key) migration has selected for its slots.
+//! Executes the steps that one iteration of a classic migration has selected for its slots: sends `CLUSTER SETSLOT`,
+//! and moves the keys.
 //!
-//! The slots are at different steps, because only a few of them, a *turn*, are `MIGRATING` at a time. With slots 0-3
-//! emptied and 4-63 waiting, `advance` hands 0-3 over to the target, and moves the keys of 4-7.
+//! The slots are at different steps, because they move in turns. With slots 0-3 emptied and 4-63 waiting, `advance`
+//! hands 0-3 over to the target, and moves the keys of 4-7.
 //!
 //! A step that is skipped or refused needs no retry here. It leaves a reason in `problems`, and the next iteration
-//! selects it again from a new *probe*, a fresh reading of both nodes.
+//! selects it again from a new probe.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -233,19 +234,6 @@ impl ClassicMigration<'_> {
     }
 }
 
-// JOINED send:
-// Sends `CLUSTER SETSLOT` for the steps of a classic (key-by-key) migration.
-//
-// Each function takes a *probe* of the receiving server: its `CLUSTER NODES` output and its clock, as read shortly
-// before. The commands are sent in two ways:
-//
-// - `SETSLOT <slot> NODE <its own ID>` makes the server the owner, and raises its config epoch. If a stalled server
-//   ran this after its replica had been promoted, it could win the slots back and lose the replica's writes. The probe
-//   must therefore be recent, and the command carries a deadline after which the server rejects it.
-// - All other commands go in ordinary pipelines.
-//
-// A *failpoint* is a named place at which tests can pause the driver.
-
 /// A step that sends `SETSLOT`. It only selects the names of the two failpoints around the command.
 #[derive(Clone, Copy)]
 pub(super) enum SetSlotStep {
@@ -317,6 +305,11 @@ pub(super) async fn send_step(
 
 /// Sends `SETSLOT` for `slots`. Returns one entry per slot, in order: `None` if the server accepted the command, or
 /// else the error message.
+///
+/// `SETSLOT <slot> NODE <its own ID>` makes the server the owner, and raises its config epoch. If a stalled server ran
+/// this after its replica had been promoted, it could win the slots back and lose the replica's writes. The server's
+/// probe must therefore be recent, and the command carries a deadline after which the server rejects it. All other
+/// commands go in ordinary pipelines.
 pub(super) async fn send_setslot(
     context: Context<'_>,
     server: &NodeProbe,
@@ -365,14 +358,8 @@ pub(super) async fn send_setslot(
     Ok(errors)
 }
 
-// JOINED move_keys:
-// Moves the keys of the slots that a classic migration has set to `MIGRATING` and `IMPORTING`.
-//
-// Slots move in *turns* of a few at a time, and `advance` calls [`KeyMover::run`] for each. The `MIGRATE` commands
-// themselves are sent by [`KeyMigrator`]. This file gives it the state that outlasts a turn, such as the batch size
-// that was learned for the two nodes, and records which slots still have keys.
-
-/// Runs a [`KeyMigrator`] for each turn.
+/// Runs a [`KeyMigrator`], which sends the `MIGRATE` commands, for each turn. Gives it the state that outlasts a turn,
+/// such as the batch size that was learned for the two nodes.
 pub(super) struct KeyMover<'a> {
     context: Context<'a>,
     limiter: Arc<ByteRateLimiter>,

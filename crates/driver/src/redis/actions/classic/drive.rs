@@ -1,7 +1,8 @@
-//! The loop of a classic (key-by-key) migration: read both nodes, select the next step of each slot, and execute it.
+//! The loop of a classic migration: probe both nodes, select the next step of each slot, and execute it.
 //!
-//! The steps follow only from that reading, the *probe*. A new attempt can therefore continue wherever an earlier one
-//! has ended. If the iterations make no progress for too long, the loop ends with a [`Stall`].
+//! The steps follow only from the probe. A new attempt can therefore continue wherever an earlier one has ended. If the
+//! iterations make no progress for too long, the loop ends with a [`Stall`]. If the executor asks for a stop, the loop
+//! finishes the present turn and leaves the other slots on the source.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -216,21 +217,6 @@ impl ClassicMigration<'_> {
     }
 }
 
-// JOINED decide:
-// Selects the next step of each slot of a classic (key-by-key) migration. Performs no I/O.
-//
-// The migration loop reads the state of the source and the target (a *probe*), calls [`decide`], executes the
-// resulting steps, and probes again. A slot normally goes through these steps, whose rules are in [`protocol`]:
-//
-// 1. `Import`: `CLUSTER SETSLOT IMPORTING` on the target.
-// 2. `Migrate`: `CLUSTER SETSLOT MIGRATING` on the source.
-// 3. `MoveKeys`: `MIGRATE`, until the source has no key left.
-// 4. `Own` and `Release`: `CLUSTER SETSLOT NODE <target>`, first on the target and then on the source.
-//
-// The rules return an *obstacle* if no step is safe, for example because another tool has given the slot to a third
-// node. Each slot also has a [`Mode`]. `Forward` is the normal move. A rollback uses `ReturnKeys` if the source still
-// owns the slot, and `Reverse`, a move with the roles swapped, if the target already owns it.
-
 /// Slots grouped by their next step.
 pub(super) type StepGroups = BTreeMap<(Mode, SlotStep), Vec<Slot>>;
 
@@ -244,8 +230,17 @@ pub(super) struct Decision {
     done: SlotSet,
 }
 
-/// Computes each slot's next step and removes finished slots from `remaining`. A slot without a safe step gets an
-/// obstacle in `problems`.
+/// Computes each slot's next step and removes finished slots from `remaining`. A slot normally goes through these
+/// steps, whose rules are in [`protocol`]:
+///
+/// 1. `Import`: `CLUSTER SETSLOT IMPORTING` on the target.
+/// 2. `Migrate`: `CLUSTER SETSLOT MIGRATING` on the source.
+/// 3. `MoveKeys`: `MIGRATE`, until the source has no key left.
+/// 4. `Own` and `Release`: `CLUSTER SETSLOT NODE <target>`, first on the target and then on the source.
+///
+/// A slot without a safe step gets an obstacle in `problems`, for example because another tool has given it to a third
+/// node. Each slot also has a [`Mode`]. `Forward` is the normal move. A rollback uses `ReturnKeys` if the source still
+/// owns the slot, and `Reverse`, a move with the roles swapped, if the target already owns it.
 ///
 /// `destination` is `Target` for a move and `Source` for its rollback. "Source" and "target" always refer to the
 /// original move.
@@ -297,9 +292,8 @@ pub(super) fn decide(
     Decision { steps, waiting, done }
 }
 
-/// Prepares the states of a slot that is *in doubt*: a `MIGRATE` has timed out, and the driver has set the slot to
-/// `MIGRATING` to a third primary, so that no client reaches a stale copy. The rules would take that flag for the work
-/// of another tool.
+/// Prepares the states of a slot that is in doubt (see `keys::in_doubt`). The rules would take its `MIGRATING` flag,
+/// which names a third primary, for the work of another tool.
 fn replace_third_node_flag(source: &mut SlotState<NodeId>, target: &mut SlotState<NodeId>, destination: Destination) {
     // If the owner is to send the keys, it gets no flag. The rules then select `Migrate` again, which deletes the stale
     // copies before it points the flag back at the receiver.
@@ -345,17 +339,11 @@ const fn is_foreign(obstacle: &Obstacle<NodeId>) -> bool {
     matches!(obstacle, Obstacle::OwnedElsewhere { .. } | Obstacle::Unowned { .. })
 }
 
-// JOINED step_history:
-// Tells whether a classic (key-by-key) migration makes progress or goes round in a cycle.
-//
-// Each iteration of the migration loop reads the source and the target, and chooses the next *steps*: the commands
-// that the slots need, such as `CLUSTER SETSLOT IMPORTING` or `MIGRATE`. The loop gives up after a timeout, which it
-// restarts on progress. Other steps than last time usually mean progress.
-//
-// But if the loop chooses A, B, A, B and so on while no key moves, the timeout must run out. A and B therefore each
-// count as progress only three times.
-
 /// The steps that a migration has taken since keys last moved. A `T` holds all steps of one iteration.
+///
+/// The loop gives up after a timeout, which it restarts on progress. Other steps than last time usually mean progress.
+/// But if the loop chooses A, B, A, B and so on while no key moves, the timeout must run out. A and B therefore each
+/// count as progress only [`VISITS_MAX`] times.
 #[derive(Default)]
 pub(super) struct StepHistory<T> {
     /// The number of key batches that had been migrated at the last call of `record`.
@@ -382,17 +370,12 @@ impl<T: Clone + PartialEq> StepHistory<T> {
     }
 }
 
-// JOINED stop:
-// Ends a classic (key-by-key) migration early, when the rollout is paused, aborted or interrupted.
-//
-// A migration first sends `SETSLOT IMPORTING` to the target for all its slots, and then moves them a few at a time.
-// Suppose that a pause arrives while slots 0-9 of 0-99 are moving. Those ten finish their move. Slots 10-99 are still
-// *waiting*, so they are *closed* with `SETSLOT STABLE` on the target, and stay on the source.
-//
-// The migration is a loop. It reads both nodes (a *probe*), makes a [`Decision`], which has the next command for each
-// slot, and sends those commands. After a stop request, it passes each decision through [`UnmovedSlots::withhold`].
-
-/// The slots that a stop leaves on the source.
+/// The slots that a stop leaves on the source, when the rollout is paused, aborted or interrupted.
+///
+/// A migration first sends `SETSLOT IMPORTING` to the target for all its slots, and then moves them in turns. Suppose
+/// that a pause arrives while slots 0-9 of 0-99 are moving. Those ten finish their move. Slots 10-99 are still waiting,
+/// so they are closed on the target, and stay on the source. For that, the loop passes each [`Decision`] after a stop
+/// request through [`Self::withhold`].
 #[derive(Default)]
 pub(super) struct UnmovedSlots {
     /// The waiting slots that a probe has shown as `IMPORTING` and without keys on the target.
@@ -408,8 +391,7 @@ impl UnmovedSlots {
     /// A slot takes two calls. The first adds the step that closes it, and one after the next probe finds it without a
     /// flag and adds it to `closed`. A waiting slot has no keys on the target, as far as the probe shows.
     fn withhold(&mut self, job: &Job, target: &NodeProbe, changes: &Changes, decision: &mut Decision) {
-        // Before the driver sends `SETSLOT NODE` to the target, it commits the slots and their key counts to the Raft
-        // log. That record is the *claim*.
+        // The driver commits each claim to the Raft log before it sends `SETSLOT NODE` to the target.
         let claimed = job.progress.claim(job.action.id).map(|claim| claim.keys).unwrap_or_default();
         let claimed: SlotSet = claimed.into_iter().map(|(slot, _)| slot).collect();
         // Redis 8.4 reports 0 keys for a slot that it neither owns nor imports. An earlier attempt may have moved keys

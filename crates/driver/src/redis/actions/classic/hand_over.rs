@@ -1,20 +1,13 @@
-//! The last part of a classic (key-by-key) migration, the *hand-over*: the keys have moved with `MIGRATE`, and the
-//! target now becomes the owner of the slots. The steps are:
+//! The hand-over of a classic migration, and the checks that precede it. The keys have moved, and the steps are:
 //!
 //! 1. Check that no other node has keys in the slots, because it would delete them.
 //! 2. Take the target's *claim lock*, which lets one action at a time do steps 3 and 4 for that target.
-//! 3. Place the *veto*: send `CLUSTER SETSLOT slot NODE target` for one of the slots to other primaries.
-//! 4. *Claim* the slots: send that command for each slot to the target.
+//! 3. Place the veto (see `veto`): send `CLUSTER SETSLOT slot NODE target` for one of the slots to other primaries.
+//! 4. Claim the slots: send that command for each slot to the target.
 //! 5. *Release* them: send the same commands to the source.
 //!
-//! The veto prevents this loss: the source dies just after step 4, and a replica that has missed the claim is elected.
-//! It announces all slots of the source with a higher config epoch, and the target deletes the keys that it has just
-//! received. A primary refuses its vote if the replica asks for a slot whose owner has a higher epoch than the source.
-//! It must therefore know both the new owner and its epoch.
-//!
-//! A claim needs a *probe*, a reading of both nodes, that is at most `MAX_PROBE_AGE` (1 s) old, so that no failover can
-//! have happened since. If a step is not possible yet, the slots are postponed, and the migration probes and calls
-//! again.
+//! A claim needs a probe of both nodes that is at most `MAX_PROBE_AGE` (1 s) old, so that no failover can have happened
+//! since. If a step is not possible yet, the slots are postponed, and the migration probes and calls again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -226,14 +219,11 @@ impl<'a> HandOver<'a> {
     }
 }
 
-// JOINED hand_over_turn:
-// Hands the emptied slots of a classic (key-by-key) migration over to the target, and uses that time for the next
-// *turn*, the few slots that move next.
-//
-// Two things must be safe before the target *claims* slots, that is, makes itself their owner. Its replicas must have
-// the keys. And the Raft log must have the claim, so that any later leader can notice if the target loses the slots
-// again. [`HandOver`] then sends the commands.
-
+/// Hands the emptied slots over to the target, and uses that time for the next turn.
+///
+/// Two things must be safe before the target claims slots. Its replicas must have the keys. And the Raft log must have
+/// the claim, so that any later leader can notice if the target loses the slots again. [`HandOver`] then sends the
+/// commands.
 impl ClassicMigration<'_> {
     /// Hands `emptied` over while the keys of the next turn, which is chosen from `next`, are listed. The source also
     /// gives up `unreleased`, which the target has claimed earlier. Returns how many slots the target has claimed now.
@@ -319,14 +309,10 @@ impl ClassicMigration<'_> {
     }
 }
 
-// JOINED claim_checks:
-// Decides which emptied slots the target of a classic (key-by-key) migration may *claim*, that is, assign to itself
-// with `SETSLOT NODE`.
-//
-// If two nodes claim one slot, the higher config epoch wins, and the loser deletes its keys. A slot that must wait
-// gets a reason in [`Rejections`], and is considered again after the next reading (*probe*) of both nodes.
-
-/// The checks for one probe. The keys move from `source` to `target`.
+/// Decides from one probe which emptied slots the target may claim. The keys move from `source` to `target`.
+///
+/// If two nodes claim one slot, the higher config epoch wins, and the loser deletes its keys. A slot that must wait
+/// gets a reason in [`Rejections`], and is considered again after the next probe.
 ///
 /// [`Mode::Reverse`] is the rollback of slots that have already changed their owner. If the action was to move them
 /// from A to B, `source` is then B and `target` is A.
@@ -457,17 +443,13 @@ const fn is_import(open: &Open) -> bool {
     matches!(open.flag, Flag::Importing(_))
 }
 
-// JOINED early_lock:
-// Takes the target's claim lock before a probe, if the last claim waited too long for it.
-//
-// A target *claims* slots by making itself their owner. Several actions can move slots to one target, and its *claim
-// lock* lets only one of them claim at a time. A claim also needs a *probe*, a reading of both nodes, that is less
-// than a second old. An action that always probed first and then waited for the lock might never claim. After such a
-// wait, `hand_over` therefore requests the lock, and the migration loop takes it before its next probe.
-
 pub(super) type ClaimGuard = OwnedMutexGuard<Option<EpochWait>>;
 
 /// A claim lock that is taken before the probe instead of just before the claim.
+///
+/// A claim needs a probe that is less than a second old, so an action that always probed first and then waited for the
+/// lock might never claim. After such a wait, the hand-over therefore requests the lock, and the migration loop takes
+/// it before its next probe.
 #[derive(Default)]
 pub(super) struct EarlyLock {
     /// The lock for which the last claim waited until its probe was too old. The next probe is made under that lock.

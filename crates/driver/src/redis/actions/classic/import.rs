@@ -1,9 +1,10 @@
-//! Sets slots to `IMPORTING` on the target, which is the first step of a classic (key-by-key) migration.
+//! Sets slots to `IMPORTING` on the target, which is the first step of a classic migration, unless the target has stray
+//! keys in them.
 //!
-//! From then until the hand-over, a slot is *open*, which affects clients. Before it opens the first slot, a migration
-//! therefore waits for two things that later steps need:
+//! An open slot affects clients. Before it opens the first slot, a migration therefore waits for two things that later
+//! steps need:
 //!
-//! - The other primaries must know that the target's config epoch exceeds the source's. See `hand_over`.
+//! - The other primaries must know that the target's config epoch exceeds the source's. See `veto`.
 //! - The target's replicas must be in sync, because they must confirm the keys that `MIGRATE` deletes on the source.
 
 use slotkeeper_core::domain::{Remedy, Slot, plural};
@@ -91,7 +92,7 @@ impl<'a> Importer<'a> {
         if changes.has_opened() || !changes.is_clean() {
             return false;
         }
-        // A target that is cut off from most primaries cannot spread its epoch. `claim_checks` reports that.
+        // A target that is cut off from most primaries cannot spread its epoch. `ClaimChecks` reports that.
         target.partition_reason().is_none()
     }
 
@@ -159,9 +160,9 @@ impl<'a> Importer<'a> {
         Ok(slots)
     }
 
-    /// Looks for *stray keys*, which the target held before the action and which the move would show to clients again.
-    /// Redis 8.4 counts such keys only in slots that it imports, so `slots` must have been set to `IMPORTING`. If
-    /// there are keys, closes the slots again, marks them as needing an operator, and returns `true`.
+    /// Looks for the stray keys that a probe of closed slots does not show. Redis 8.4 counts such keys only in slots
+    /// that it imports, so `slots` must have been set to `IMPORTING`. If there are keys, closes the slots again, marks
+    /// them as needing an operator, and returns `true`.
     async fn reject_hidden_keys(
         &self,
         slots: &[Slot],
@@ -184,20 +185,13 @@ impl<'a> Importer<'a> {
     }
 }
 
-// JOINED stray_keys:
-// Finds *stray keys* on the target of a classic (key-by-key) migration: keys in a slot that the target neither owns
-// nor imports.
-//
-// Suppose that an abandoned move has left `user:1` on the target, and a client has since deleted that key on the
-// source. If slot migration began again, the source would redirect `GET user:1` to the target with `ASK`, and the
-// deleted value would be back. The driver therefore looks for stray keys before it first sends `CLUSTER SETSLOT ...
-// IMPORTING` for a batch of slots, and fails the move if it finds any.
-//
-// A `NodeProbe` is a fresh reading of one node: each slot's owner, `MIGRATING` or `IMPORTING` flag, and key count.
-
 /// Returns the reason to refuse the move of `slots` if the target has stray keys in them.
 ///
 /// `None` means that there are none, or that a migration of `slots` has already begun.
+///
+/// Suppose that an abandoned move has left `user:1` on the target, and a client has since deleted that key on the
+/// source. If slot migration began again, the source would redirect `GET user:1` to the target with `ASK`, and the
+/// deleted value would be back. The driver therefore calls this before it first sets a batch of slots to `IMPORTING`.
 pub(super) fn find_stray_keys(slots: &[Slot], source: &NodeProbe, target: &NodeProbe) -> Option<Reason> {
     // If the source has flagged a slot or no longer owns it, a migration has begun. The keys on the target may then be
     // the moved ones, which are valid.

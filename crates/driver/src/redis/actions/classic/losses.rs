@@ -1,5 +1,7 @@
-//! Reports the keys that a classic (key-by-key) migration has lost, or hidden from clients, as far as a *probe* shows.
-//! A probe is a fresh reading of one primary. "Source" and "target" are those of the planned move, even in a rollback.
+//! Reports the keys that a classic migration has lost, or hidden from clients, as far as a probe shows. Also tracks
+//! which slots an attempt may have changed.
+//!
+//! "Source" and "target" are those of the planned move, even in a rollback.
 
 use std::collections::BTreeSet;
 
@@ -89,22 +91,19 @@ async fn report_keys_left_behind(
     job.progress.commit_conflict(report).await.map_err(NodeError::Transient)
 }
 
-// JOINED changes:
-// Tracks which slots one attempt at a classic (key-by-key) migration may have changed.
-//
-// A slot is *clean* if it is neither `MIGRATING` nor `IMPORTING`, and all its keys are on the source. If the migration
-// stalls while all slots are clean, the action can simply fail. Otherwise it must be retried or rolled back, because
-// clients depend on a half-moved slot.
-//
-// The migration updates the record in this order:
-//
-// 1. It begins with `assume_unclean`, because an earlier attempt may have left any slot half-moved.
-// 2. Each time it has read the slots on both the source and the target (a *probe*), it calls `mark_probed_both`, and
-//    `set_clean` for each slot. If it can read only one of the nodes, it calls `presume_clean` instead.
-// 3. It calls `mark_opened` before it sends `CLUSTER SETSLOT IMPORTING` or `MIGRATING`, because the command can take
-//    effect even if its reply is lost.
-
 /// What one attempt may have changed on the nodes.
+///
+/// A slot is *clean* if it is not open, and all its keys are on the source. If the migration stalls while all slots are
+/// clean, the action can simply fail. Otherwise it must be retried or rolled back, because clients depend on a
+/// half-moved slot.
+///
+/// The migration updates the record in this order:
+///
+/// 1. It begins with `assume_unclean`, because an earlier attempt may have left any slot half-moved.
+/// 2. Each time it has probed both the source and the target, it calls `mark_probed_both`, and `set_clean` for each
+///    slot. If it can read only one of the nodes, it calls `presume_clean` instead.
+/// 3. It calls `mark_opened` before it sends `CLUSTER SETSLOT IMPORTING` or `MIGRATING`, because the command can take
+///    effect even if its reply is lost.
 #[derive(Default)]
 pub(super) struct Changes {
     /// Whether this attempt may have set a slot to `IMPORTING` or `MIGRATING`.

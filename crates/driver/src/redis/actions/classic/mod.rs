@@ -1,14 +1,18 @@
-//! Classic, key-by-key slot migration.
+//! Classic slot migration.
 //!
 //! Each slot goes through these commands:
 //!
 //! 1. `CLUSTER SETSLOT <slot> IMPORTING <source>` on the target.
 //! 2. `CLUSTER SETSLOT <slot> MIGRATING <target>` on the source.
 //! 3. `CLUSTER GETKEYSINSLOT` and `MIGRATE` on the source, until it has no key left.
-//! 4. `CLUSTER SETSLOT <slot> NODE <target>` on the target, which thereby *claims* the slot, and then on the source.
+//! 4. `CLUSTER SETSLOT <slot> NODE <target>` on the target, which thereby claims the slot, and then on the source.
 //!
-//! The loop in `drive` sends them until the slots have arrived or the move stalls. This file decides what follows a
-//! stall: the action fails, waits for another attempt, or is *rolled back*, which returns its slots to the source.
+//! A slot is *waiting* until its turn begins, and the source serves it as usual meanwhile. To *close* a slot on a node
+//! is to clear its flag with `CLUSTER SETSLOT <slot> STABLE`.
+//!
+//! The loop in `drive` sends the commands until the slots have arrived or the move stalls. This file has the
+//! [`Context`] that all steps share, and decides what follows a stall: the action fails, waits for another attempt, or
+//! returns its slots to the source in a rollback.
 
 mod advance;
 mod drive;
@@ -256,13 +260,7 @@ impl<'a> ClassicMigration<'a> {
     }
 }
 
-// JOINED context:
-// What all steps of a classic (key-by-key) migration share: the connections, the action and its two shards.
-//
-// The migration loop in the parent module creates one [`Context`] for each attempt, and each step keeps a copy. A
-// `NodeProbe` is a fresh reading of one node.
-
-/// The action, its two shards, and the driver's state.
+/// The action, its two shards, and the driver's state. Each attempt creates one, and each step keeps a copy.
 #[derive(Clone, Copy)]
 struct Context<'a> {
     pool: &'a Arc<ConnectionPool>,
@@ -278,8 +276,8 @@ struct Context<'a> {
 impl Context<'_> {
     /// Waits until the replicas of `primary` have everything that it has received.
     ///
-    /// The keys that this action has sent to `primary` then no longer count as at risk in a failover, and the *window*,
-    /// which limits the unreplicated keys of all actions on that node, has room again.
+    /// The keys that this action has sent to `primary` then no longer count as at risk in a failover, and the node's
+    /// window has room again.
     async fn confirm_keys(&self, primary: &NodeProbe) -> Result<(), NodeError> {
         let replicas = Replicas::of(self.pool, self.job, primary);
         if !replicas.is_empty() {

@@ -1,8 +1,7 @@
-//! Reads the source and the target at the start of each iteration of a classic (key-by-key) migration.
+//! Probes the source and the target at the start of each iteration of a classic migration.
 //!
-//! Such a reading of one primary is a *probe*, and has its slot flags and key counts. [`Observer`] also remembers what
-//! later probes can no longer show, such as which node has the newer copy of a key. "Source" and "target" are those of
-//! the planned move, even in a rollback.
+//! [`Observer`] also remembers what later probes can no longer show, such as which node has the newer copy of a key.
+//! "Source" and "target" are those of the planned move, even in a rollback.
 
 use std::collections::BTreeSet;
 
@@ -79,7 +78,7 @@ impl<'a> Observer<'a> {
         self.require_valid_pair(slots, &source, &target, changes)?;
         // The first call stores the key counts against which the end of the action checks for lost keys.
         loss_check.record(pool, job, &[&source.node, &target.node], slots).await?;
-        // Stray keys are on the target although this action has sent none. Opening their slot could bring back keys
+        // This action has sent no keys yet, so any on the target are stray. Opening their slot could bring back keys
         // that clients have deleted, so the action fails before it changes anything.
         if changes.is_first_attempt(job)
             && let Some(reason) = find_stray_keys(slots, &source, &target)

@@ -1,12 +1,10 @@
-//! Records why slots of a classic (key-by-key) migration do not move, and describes that to the operator.
+//! Records why slots of a classic migration do not move, and describes that to the operator.
 //!
 //! There are three kinds of reason:
 //!
 //! - A *rejection* is a command that failed or was postponed. The next iteration tries again.
 //! - An *obstacle* is a slot state for which no step is safe, such as an unexpected owner. Gossip may resolve it.
-//! - A slot is *blocked* if it needs an operator, or if its obstacle has lasted for [`OBSTACLE_TIMEOUT`].
-//!
-//! Each `Reason` has a message, and can have a *remedy*, which tells the operator what to do about it.
+//! - A *blocked slot* needs an operator, or has had an obstacle for [`OBSTACLE_TIMEOUT`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,16 +1,11 @@
-//! The steps that only the rollback of a classic (key-by-key) migration needs.
+//! The steps that only the rollback of a classic migration needs.
 //!
-//! A *half-moved* slot has keys on both nodes. To undo its move, the driver *closes* it on the source, which clears the
-//! `MIGRATING` flag, and migrates the keys back from the target. [`close_for_return`] does the first part, and
-//! [`check_returned`] checks the result when the action has ended. A *probe* is a fresh reading of one node.
+//! To undo the move of a half-moved slot, the driver closes it on the source, and migrates the keys back from the
+//! target. [`close_for_return`] does the first part, and [`check_returned`] checks the result when the action has
+//! ended.
 //!
-//! A rollback must also undo the *veto*, a precaution at the end of a move. There, the target takes the slot with
-//! `SETSLOT NODE`. If a replica of the source missed that and won an election, it would take the slot back, and the
-//! target would delete the keys. The driver therefore first tells other primaries that the target owns the slot, which
-//! makes them refuse their votes to such a replica.
-//!
-//! If the slot stays on the source after all, those primaries would refuse a legitimate failover too. The driver
-//! *lifts* the veto by telling them that the source is the owner.
+//! A rollback must also lift the veto (see `veto`). If the slot stays on the source after all, the voters would
+//! otherwise refuse a legitimate failover too.
 
 use slotkeeper_cluster_nodes::Flag;
 use slotkeeper_core::domain::{Slot, TopologyShard};

@@ -1,10 +1,10 @@
-//! Chooses the slots that are `MIGRATING` together, and lists their keys in advance.
+//! Chooses the slots of each turn, and lists their keys in advance.
 //!
-//! A multi-key command can fail with `TRYAGAIN` while its slot is `MIGRATING`. An action therefore moves its slots a
-//! few at a time, in *turns*. The other slots are *waiting*: the source serves them as usual.
+//! A multi-key command can fail with `TRYAGAIN` while its slot is `MIGRATING`. An action therefore moves its slots in
+//! turns.
 //!
 //! Two things save time. The names and sizes of the next turn's first keys (its *listing*) are read in advance. And the
-//! next turn may *overlap* this one: its keys move while this one is handed over to the target.
+//! keys of the next turn may move while this one is handed over to the target.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -102,7 +102,7 @@ impl<'a> Turns<'a> {
     }
 
     /// Lists the first keys of the next turn while the keys of the slots `moving` are migrated, so that `can_overlap`
-    /// knows their sizes in time. Yields `None` if no overlap is expected.
+    /// knows their sizes in time. Yields `None` if the turns are not expected to overlap.
     pub(super) fn list_during_move<'p>(
         &self,
         source: &'p NodeProbe,
@@ -113,7 +113,7 @@ impl<'a> Turns<'a> {
             && mode == Mode::Forward
             && !moving.is_empty()
             && self.are_small(source, moving);
-        // Without an overlap, the listing is made later, during the hand-over.
+        // If the turns do not overlap, the listing is made later, during the hand-over.
         let candidates = if expects_overlap { self.waiting.iter().copied().collect() } else { Vec::new() };
         self.list_next_turn(source, candidates)
     }

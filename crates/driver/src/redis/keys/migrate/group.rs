@@ -1,5 +1,4 @@
-//! Chooses the keys for the next pipeline of `MIGRATE` commands. A *batch* is the keys of one command, which are all in
-//! one slot, and a *group* is the batches of one pipeline.
+//! Chooses the keys for the next pipeline of `MIGRATE` commands.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,7 +13,7 @@ use crate::redis::window::window_share;
 ///
 /// The group stays within three limits, but its first batch is taken regardless, so that the migration advances:
 ///
-/// - The *weight*, or estimated blocking time, that `sizer` allows for its number of commands.
+/// - The weight that `sizer` allows for its number of commands.
 /// - `window_keys_max` of the target's window, which limits the keys that its replicas lack.
 /// - `bytes_max`.
 pub(super) fn next_group(

@@ -2,7 +2,7 @@
 //! `CLUSTER SETSLOT NODE` afterwards.
 //!
 //! [`KeyMigrator::run`] works in rounds until no slot has keys left. Each round lists some keys of each slot, and
-//! passes them to `send`.
+//! passes them to `send`. The batches of one pipeline form a *group of batches*, which `group` chooses.
 
 mod duplicates;
 mod group;

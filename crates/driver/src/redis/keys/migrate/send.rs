@@ -1,7 +1,6 @@
 //! Sends the keys of one round with `MIGRATE`, and decides what follows from each reply.
 //!
-//! A *batch* is the keys of one `MIGRATE`, and a *group* is the batches of one pipeline. The handling of error replies
-//! follows `migrateCommand` in Redis 7.0.
+//! The handling of error replies follows `migrateCommand` in Redis 7.0.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

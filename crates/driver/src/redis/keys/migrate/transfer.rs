@@ -1,6 +1,4 @@
 //! Runs `MIGRATE` on the source, within the limits that protect the servers and the keys.
-//!
-//! A *batch* is the keys of one `MIGRATE`, and a *group* is the batches of one pipeline.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -95,10 +93,9 @@ impl KeyMigrator<'_> {
         Ok((replies, started.elapsed().saturating_sub(rtt)))
     }
 
-    /// Waits until the target's *window* has room for `batches`, and records their keys in `transit`.
+    /// Waits until the target's window has room for `batches`, and records their keys in `transit`.
     ///
-    /// The window limits the keys that the target has received and its replicas have not. `MIGRATE` has deleted those
-    /// on the source, so a failover of the target would lose them. A target without replicas needs no window.
+    /// A target without replicas needs no window.
     async fn reserve_window(&self, batches: &[KeyBatch]) -> Result<Option<Reservation<'_>>, NodeError> {
         let replicas = self.replicas();
         let pace = self.job.limits.pace;

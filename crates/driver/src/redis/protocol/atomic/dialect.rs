@@ -1,6 +1,4 @@
 //! Interprets the states of an atomic migration task, which Valkey and Redis name differently.
-//!
-//! The *hand-over* is the last phase of a task, in which the source pauses writes and the target becomes the owner.
 
 use slotkeeper_core::domain::SlotSet;
 
@@ -74,7 +72,7 @@ impl Dialect {
         tasks.iter().any(|task| states.contains(&task.state.as_str()))
     }
 
-    /// Returns whether `status` means that data is being transferred. A *status* is the text in
+    /// Returns whether `status` means that data is being transferred. `status` is the text in
     /// [`Next::Wait`](super::Next::Wait): the task's state, followed by its last error if it has one. A status with an
     /// error therefore never matches.
     #[must_use]

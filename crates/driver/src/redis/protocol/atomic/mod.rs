@@ -1,8 +1,7 @@
 //! The next step of an atomic slot migration, as a pure function of task lists and slot ownership.
 //!
-//! In an atomic migration, the servers move whole slots themselves, as a *task* that the driver starts and polls.
-//! `actions::atomic` does the I/O, and calls [`MigrationRequest::next`] after each poll. The *hand-over* is the last
-//! phase of a task, in which the source pauses writes and the target becomes the owner.
+//! The driver starts a task and polls it. `actions::atomic` does the I/O, and calls [`MigrationRequest::next`] after
+//! each poll. The hand-over is the last phase of a task, in which the source pauses writes.
 //!
 //! A migration is complete only when the target owns the slots. Until then, the servers' task lists determine whether
 //! to start a task, wait for one or cancel one.

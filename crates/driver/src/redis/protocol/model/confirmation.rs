@@ -1,14 +1,14 @@
 //! Checks that a failover of the target loses only a bounded number of keys during the move of a slot, and none after
 //! it.
 //!
-//! The model has one target primary, its replica, and the *leader*, which is the controller that drives the move. The
-//! replica can lag by any number of writes and gossip messages. The target can fail over at any time, and another
-//! controller can become the leader at any time.
+//! The model has one target primary, its replica, and the leader that drives the move. The replica can lag by any
+//! number of writes and gossip messages. The target can fail over at any time, and another controller can become the
+//! leader at any time.
 //!
 //! `MIGRATE` deletes a key on the source at once, so a failover of the target loses the keys that its replica lacks.
 //! The leader therefore moves at most `WINDOW` keys, and then *confirms* them: it reads the target's replication
-//! offset, and waits until the replica has reached it. The move, called an *action*, ends only when all keys are
-//! confirmed and the replica also knows that the target owns the slot.
+//! offset, and waits until the replica has reached it. The action ends only when all keys are confirmed and the replica
+//! also knows that the target owns the slot.
 //!
 //! This is test code for the model checker `stateright`, which tries every order of the events.
 

@@ -5,15 +5,15 @@
 //! Without a precaution, keys are lost like this:
 //!
 //! 1. All keys have moved, and the controller sends `CLUSTER SETSLOT <slot> NODE <target>` to the target. This is the
-//!    target's *claim*, also called the *hand-over*.
+//!    target's claim.
 //! 2. The source fails before its replica has heard of the claim.
 //! 3. The replica is elected, and announces the slot as its own with a new, higher config epoch.
 //! 4. The target gives up the slot and deletes its keys.
 //!
 //! A primary refuses its vote to a replica that asks for a slot whose owner has a higher config epoch. Before step 1,
 //! the controller therefore sends the same `SETSLOT` command to so many other primaries (*voters*) that the rest are no
-//! majority. This is the *veto*, and `actions::veto` implements it. It works only on a voter that knows that the
-//! target's epoch is above the source's.
+//! majority. This is the veto, and `actions::veto` implements it. It works only on a voter that knows that the target's
+//! epoch is above the source's.
 //!
 //! This is test code for the model checker `stateright`, which tries every order of the events. A step returns `None`
 //! if it cannot happen in a state, so `condition.then_some(())?` is a precondition.

@@ -1,11 +1,10 @@
 //! A model of fencing on one server. The former leader can stall between any two of its steps, and reconnects whenever
 //! its connection is closed.
 //!
-//! *Fencing* keeps the command of a former Raft leader from running after its successor has begun. A leader's *lease*
-//! is the time in which no other can have been elected. Each leader names its connection, and only then checks its
-//! lease and sends the command. The successor lists the server's clients and kills the named connections of earlier
-//! leaders, which discards their unread commands. A connection that it misses was named after the lease had expired, so
-//! its lease check fails.
+//! *Fencing* keeps the command of a former Raft leader from running after its successor has begun. Each leader names
+//! its connection, and only then checks its lease and sends the command. The successor lists the server's clients and
+//! kills the named connections of earlier leaders, which discards their unread commands. A connection that it misses
+//! was named after the lease had expired, so its lease check fails.
 //!
 //! This is test code for the model checker `stateright`, which lets the three actors take steps in every order.
 

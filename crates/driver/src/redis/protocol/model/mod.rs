@@ -1,14 +1,14 @@
-//! A model of the classic (key-by-key) migration of one slot with two keys. It is checked under every interleaving of
-//! two successive Raft leaders (called coordinators), client writes, gossip, crashes and failovers.
+//! A model of the classic migration of one slot with two keys. It is checked under every interleaving of two successive
+//! Raft leaders (called coordinators), client writes, gossip, crashes and failovers.
 //!
-//! A coordinator reads the slot's state from both primaries (a *probe*), sends the one `SlotStep` that follows from it,
-//! and probes again. An undisturbed migration has these steps:
+//! A coordinator probes both primaries, sends the one `SlotStep` that follows from it, and probes again. An undisturbed
+//! migration has these steps:
 //!
 //! 1. `Import`: `SETSLOT IMPORTING` on the target.
 //! 2. `Migrate`: `SETSLOT MIGRATING` on the source.
 //! 3. `MoveKeys`: `MIGRATE`, until the source has no keys left.
-//! 4. `Own`: `SETSLOT NODE <target>` on the target, which thereby *claims* the slot.
-//! 5. `Release`: the same command on the source. Steps 4 and 5 are the *hand-over*.
+//! 4. `Own`: `SETSLOT NODE <target>` on the target, which thereby claims the slot.
+//! 5. `Release`: the same command on the source. Steps 4 and 5 are the hand-over.
 //!
 //! A rollback before the hand-over returns the keys, and clears the flags with `SETSLOT STABLE` (`CloseSource` and
 //! `CloseTarget`). After the hand-over, it is a migration in the opposite direction.

@@ -1,9 +1,8 @@
-//! The servers' side of a model of a key-by-key slot migration, following `cluster.c` in Redis 7.0. This is test code:
-//! the model checker in the parent module calls these functions in every possible order.
+//! The servers' side of a model of a classic slot migration, following `cluster.c` in Redis 7.0. This is test code: the
+//! model checker in the parent module calls these functions in every possible order.
 //!
 //! The model migrates one slot with two keys. `Move` is its configuration, whose `flaw` turns on a deliberate bug that
-//! the checker must find. A *coordinator* is a Raft leader that runs the migration with the project's Redis client, the
-//! *driver*. Its commands run on `node`, and `peer` is the other primary of the move.
+//! the checker must find. A coordinator's commands run on `node`, and `peer` is the other primary of the move.
 //!
 //! `State::servers` has four servers: the source, its replica, the target and its replica. Each has its own view of the
 //! slot: the `owner`, that owner's config epoch (`claim`), and a `MIGRATING` or `IMPORTING` `flag`. `values` has the

@@ -1,6 +1,6 @@
 //! Atomic migration against two scripted nodes, for behavior that cannot be triggered reliably on real servers.
 //!
-//! The replies follow those observed from Valkey 9.1 and Redis 8.8. See `atomic_real.rs` for tests on real servers.
+//! The replies follow those observed from Valkey 9.1 and Redis 8.8. See `atomic_real` for tests on real servers.
 
 mod termination;
 mod existing_state;

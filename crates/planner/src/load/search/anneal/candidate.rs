@@ -1,8 +1,7 @@
 //! The assignment that simulated annealing changes, in a form that rates a change quickly.
 //!
-//! Only *large* slots change their owner here: those that have already moved, and those above a threshold of load. The
-//! cost of a candidate is its number of moved slots, plus an estimate of the small slots that must follow to bring each
-//! shard into its *band* of allowed loads. Only differences of that cost are ever computed.
+//! Only large slots change their owner here. The cost of a candidate is its number of moved slots, plus an estimate of
+//! the small slots that must follow to bring each shard into its band. Only differences of that cost are ever computed.
 
 use super::estimate::{ImbalanceCost, MOVE_COST, SmallSlots};
 use crate::load::assignment::Assignment;

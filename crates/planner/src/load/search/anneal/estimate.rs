@@ -1,5 +1,5 @@
-//! Estimates how many small slots must move to bring the shards into their *bands*, the ranges of load that they may
-//! have. Simulated annealing places only the large slots, and uses this estimate for the rest of the plan.
+//! Estimates how many small slots must move to bring the shards into their bands. Simulated annealing places only the
+//! large slots, and uses this estimate for the rest of the plan.
 //!
 //! For example, a shard is 10 above its band, and its largest small slots have loads of 8 and 4. That counts as 1.5
 //! moves: the first slot and half of the second.

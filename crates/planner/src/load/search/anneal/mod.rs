@@ -1,8 +1,9 @@
 //! Improves a plan that balances load by simulated annealing (Kirkpatrick, Gelatt and Vecchi, 1983).
 //!
-//! Only the *large* slots are hard to place, because moving one can carry a shard past its band, the range of loads
-//! that it may have. Annealing therefore tries random moves and swaps of large slots, and only estimates how many small
-//! slots must follow. The seed and the step counts are fixed, so the result is deterministic.
+//! The *large* slots are those that have already moved, and those above a threshold of load. Only they are hard to
+//! place, because moving one can carry a shard past its band. Annealing therefore tries random moves and swaps of large
+//! slots, and only estimates how many small slots must follow. The seed and the step counts are fixed, so the result is
+//! deterministic.
 
 mod candidate;
 mod estimate;
@@ -130,13 +131,10 @@ fn accepts(cost_delta: i64, temperature: i64, random: &mut Random) -> bool {
     cost_delta <= 0 || cost_delta * LOG_SCALE < temperature * random.negative_log2()
 }
 
-// JOINED rounds:
-// Decides which rounds of simulated annealing run, and how many.
-//
-// The numbers are tuning values. They decide how short the plan is and how long planning takes. A poor value cannot
-// make the plan worse than the greedy one, because a round that does so is undone.
-
 /// The parameters of one annealing round.
+///
+/// The numbers are tuning values. They decide how short the plan is and how long planning takes. A poor value cannot
+/// make the plan worse than the greedy one, because a round that does so is undone.
 struct Round {
     /// How many random moves or swaps the round tries. 100,000 steps take about 10 ms.
     pub steps: usize,
@@ -153,8 +151,7 @@ struct Round {
 
 /// Returns the rounds that suit the cluster, in order. [`limit`] can end them early.
 fn choose(assignment: &Assignment<'_>) -> &'static [Round] {
-    // With a hot slot, whose load is too much for any shard, the lower bound on moves is too far below the optimum to
-    // show whether a second round would help.
+    // With a hot slot, the lower bound on moves is too far below the optimum to show whether a second round would help.
     let has_hot_slot = !assignment.bands.hot.is_empty();
     match (assignment.has_many_shards(), has_hot_slot) {
         (false, false) => &FULL_SEARCH,
@@ -181,9 +178,7 @@ fn limit(assignment: &Assignment<'_>, lower_bound: u32) -> usize {
     if assignment.has_many_shards() { 1 } else { ROUNDS_WHEN_NEAR }
 }
 
-// JOINED random:
-// The pseudo-random numbers of simulated annealing (xorshift*). Every plan draws the same sequence.
-
+/// The pseudo-random numbers of simulated annealing (xorshift*). Every plan draws the same sequence.
 struct Random {
     state: u64,
 }

@@ -1,7 +1,6 @@
 //! Proposes the random changes that simulated annealing tries.
 //!
-//! A shard's *band* is the range of loads that it may have, and a slot's *origin* is its owner before the plan. A
-//! function returns `None` if its random choice is not possible. The step then changes nothing.
+//! A function returns `None` if its random choice is not possible. The step then changes nothing.
 
 use std::ops::RangeInclusive;
 
@@ -11,7 +10,7 @@ use super::candidate::{Candidate, Change};
 /// How many random slots [`find_moved_partner`] examines.
 const PARTNERS_TRIED: usize = 4;
 
-/// Proposes the change for the step with this number. The kinds of change take turns.
+/// Proposes the change for the step with this number. The kinds of change alternate.
 pub(super) fn propose(candidate: &Candidate, step: usize, random: &mut Random) -> Option<Change> {
     if step.is_multiple_of(2)
         && let Some(change) = swap_into_band(candidate, random)
