@@ -169,7 +169,7 @@ def reconcile_owner(topology, node, unserved, obsolete):
         ticket = owner.take_ticket()
         if ticket is None:
             return
-        # This number is above that of each lease that has ended, and below that of each later lease.
+        # This number is above the fencing numbers of the leases that have ended, and below those of later ones.
         fence = [*topology.version, ticket]
         for _, _, _, group in owner.group_slots(sorted(unserved)):
             log.info("returning %d slots to service on %s", len(group), node)

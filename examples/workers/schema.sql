@@ -40,11 +40,11 @@ $$;
 
 -- The jobs that have begun. A row without `finished_at` whose worker has died needs a decision: the job may or may not
 -- have had its effect.
-CREATE TABLE jobs (name text PRIMARY KEY, claimed_at timestamptz NOT NULL DEFAULT now(), finished_at timestamptz);
+CREATE TABLE jobs (name text PRIMARY KEY, taken_at timestamptz NOT NULL DEFAULT now(), finished_at timestamptz);
 
 -- Returns true to the first caller only, who may then run the job. Owning the job's slot is not enough, because the
 -- former owner can still be at work, and fencing cannot take back an effect outside this database.
-CREATE FUNCTION claim_job(job text) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE FUNCTION take_job(job text) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     INSERT INTO jobs (name) VALUES (job) ON CONFLICT DO NOTHING;
     RETURN FOUND;

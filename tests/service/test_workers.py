@@ -93,7 +93,7 @@ class WorkersTest(unittest.TestCase):
         with service.former_owner(former, name):
             self.assertEqual(send(former, "PUT", f"/jobs/{name}"), (200, b"ran\n"))
             owner = str(service.cache.route(name))
-            eventually(lambda: send(owner, "PUT", f"/jobs/{name}") == (200, b"already claimed\n"))
+            eventually(lambda: send(owner, "PUT", f"/jobs/{name}") == (200, b"already taken\n"))
         self.assertEqual(sum(worker.log.read_text().count("running job") for worker in service.workers.values()), 1)
 
     def test_outage_of_the_controller_moves_no_slots(self):

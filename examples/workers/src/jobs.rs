@@ -1,17 +1,17 @@
 //! Runs a job whose effect lies outside the database, such as sending an invoice, at most once.
 //!
 //! Whenever a slot changes its owner, two workers can believe for a moment that they own it. Both would run its jobs,
-//! so each first claims the job in the database.
+//! so each first takes the job in the database.
 
 use anyhow::Result;
 use deadpool_postgres::Pool;
 
-/// Runs the job `name`, unless some worker has claimed it before. Returns whether this call has run it.
+/// Runs the job `name`, unless some worker has taken it before. Returns whether this call has run it.
 pub async fn run_once(database: &Pool, name: &str) -> Result<bool> {
     let connection = database.get().await?;
-    // The claim commits before the job begins. In one transaction with the job, a crash would release it.
-    let is_claimed: bool = connection.query_one("SELECT claim_job($1)", &[&name]).await?.try_get(0)?;
-    if !is_claimed {
+    // The row commits before the job begins. In one transaction with the job, a crash would roll it back.
+    let has_taken: bool = connection.query_one("SELECT take_job($1)", &[&name]).await?.try_get(0)?;
+    if !has_taken {
         return Ok(false);
     }
     eprintln!("running job {name:?}");

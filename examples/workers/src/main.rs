@@ -110,10 +110,10 @@ async fn run_job(State(app): State<Arc<App>>, Path(name): Path<String>) -> Reply
     if app.worker.find_ownership(name.as_bytes()).is_none() {
         return Err((StatusCode::MISDIRECTED_REQUEST, "this worker does not own the job\n".to_owned()));
     }
-    // The job gets its own task, because a client that disconnects would otherwise cancel it after its claim.
+    // The job gets its own task, because a client that disconnects would otherwise cancel a job that is taken.
     let job = tokio::spawn(async move { jobs::run_once(&app.database, &name).await });
     let has_run = job.await.map_err(refuse)?.map_err(refuse)?;
-    Ok(if has_run { "ran\n" } else { "already claimed\n" }.to_owned())
+    Ok(if has_run { "ran\n" } else { "already taken\n" }.to_owned())
 }
 
 async fn check_health(State(app): State<Arc<App>>, headers: HeaderMap) -> Reply {

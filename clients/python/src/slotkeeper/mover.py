@@ -1,4 +1,4 @@
-"""Leases, renews and reports the actions of the `manual` driver. See docs/reference/mover-protocol.md."""
+"""Executes the actions of the `manual` driver under leases. See docs/reference/mover-protocol.md."""
 
 import logging
 import re
@@ -34,7 +34,7 @@ _LEASEABLE_STATES = {"running": "pending", "rolling_back": "done"}
 
 
 class LeaseLostError(SlotkeeperError):
-    """The lease has ended, and another mover may have its action."""
+    """The lease has ended, and another mover may be executing its action."""
 
 
 class _Controllers:
@@ -163,7 +163,7 @@ class Mover:
         endpoints: URLs of the members of one controller group, as a sequence or separated by commas.
         cluster: The cluster name.
         handlers: A function for each supported kind of action, such as `move_slots`. The action is done when the
-            function returns. After an exception, the rollout shows its text, and the action is leased again. An
+            function returns. After an exception, the rollout shows its text, and the action is tried again. An
             action of another kind fails and waits for an operator.
         reconcile: Called between actions, about once a second, with the current topology. An abort or a restore can
             leave an action half done, and no handler is called for it again.
