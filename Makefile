@@ -359,7 +359,7 @@ audit: cargo-deny ## Check for known vulnerabilities (downloads the advisory dat
 
 .PHONY: bless
 bless: ## Regenerate snapshots, script output and the OpenAPI document; review the diff
-	SLOTKEEPER_BLESS=1 INSTA_UPDATE=always scripts/run-tests fast '^(?!simulation::)'
+	SLOTKEEPER_BLESS=1 INSTA_UPDATE=always scripts/run-tests fast '^(?!simulation::)|::recorded_runs_'
 
 .PHONY: bench
 bench: redis-server ## Run the Rust benchmarks of docs/benchmarks.md

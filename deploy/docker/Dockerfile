@@ -1,4 +1,4 @@
-# Build from the repository root: docker build -f deploy/docker/Dockerfile -t slotkeeper:0.2.0 .
+# Build from the repository root: docker build -f deploy/docker/Dockerfile -t slotkeeper:0.3.0 .
 
 FROM rust:1.95-bookworm AS build
 WORKDIR /src

@@ -31,6 +31,13 @@ groups:
           summary: "{{ $labels.instance }} has no leader"
           runbook: docs/troubleshooting.md#the-group-is-unhealthy
 
+      - alert: SlotkeeperMemberDiverged
+        expr: max without (instance, pod) (slotkeeper_raft_member_diverged) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The state of member {{ $labels.member }} differs from that of other members"
+          runbook: docs/troubleshooting.md#the-state-of-a-member-differs
+
       - alert: SlotkeeperFrequentElections
         expr: max without (instance, pod) (changes(slotkeeper_raft_term[15m])) > 3
         labels: {severity: warning}

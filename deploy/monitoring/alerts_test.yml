@@ -472,3 +472,21 @@ tests:
             exp_annotations:
               summary: A shard of cluster other will soon refuse writes for lack of memory
               runbook: docs/troubleshooting.md#a-shard-is-nearly-full
+
+  - interval: 1m
+    input_series:
+      - series: slotkeeper_raft_member_diverged{job="slotkeeper",instance="a",member="2"}
+        values: 0x5
+      - series: slotkeeper_raft_member_diverged{job="slotkeeper",instance="a",member="3"}
+        values: 0 0 1x3
+      - series: slotkeeper_raft_member_diverged{job="slotkeeper",instance="b",member="3"}
+        values: 0 0 1x3
+    alert_rule_test:
+      - {alertname: SlotkeeperMemberDiverged, eval_time: 1m, exp_alerts: []}
+      - alertname: SlotkeeperMemberDiverged
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: slotkeeper, member: "3"}
+            exp_annotations:
+              summary: The state of member 3 differs from that of other members
+              runbook: docs/troubleshooting.md#the-state-of-a-member-differs

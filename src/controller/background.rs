@@ -3,14 +3,14 @@
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::redis::takeover;
+use super::redis::leader_transfer;
 use super::request::queue;
 use super::rollouts::eta;
-use super::{Controller, clock, events, expiry, members, publishing};
+use super::{Controller, clock, divergence, events, expiry, members, publishing};
 
 impl Controller {
-    /// Publishes topologies, follows the group time, expires old records and finishes interrupted membership changes,
-    /// until `stop` becomes true or its sender is dropped.
+    /// Publishes topologies, follows the group time, expires old records and looks after the group's members, until
+    /// `stop` becomes true or its sender is dropped.
     #[must_use = "the handle is awaited at shutdown"]
     pub fn spawn_background(&self, stop: watch::Receiver<bool>) -> JoinHandle<()> {
         let controller = self.clone();
@@ -25,7 +25,8 @@ impl Controller {
                 () = eta::measure_loop(&controller) => {}
                 () = expiry::expiry_loop(&controller) => {}
                 () = queue::queue_loop(&controller) => {}
-                () = takeover::takeover_loop(&controller) => {}
+                () = leader_transfer::transfer_loop(&controller) => {}
+                () = divergence::compare_loop(&controller) => {}
                 () = members::finish_member_changes(&controller) => {}
             }
         })

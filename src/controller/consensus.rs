@@ -4,14 +4,16 @@
 //! the implementation below only forwards each call. Tests substitute `InMemoryGroup`, which needs no disk and no
 //! network. The methods return boxed futures, so that the controller can hold a `dyn Group`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use slotkeeper_core::domain::MemberId;
 use tokio::sync::watch;
 
 use crate::raft::{
     Backup, ClockFn, Committed, Freshness, GroupChange, GroupError, LeaderCallFn, LeaderStatus, MemberStatus, Raft,
-    RaftError, Status, VoterClocks,
+    RaftError, StateHashes, Status, VoterClocks,
 };
 use crate::state::{AuditRecord, Command, State};
 
@@ -51,11 +53,15 @@ pub trait Group: Send + Sync {
     fn audit(&self, after: u64, limit: usize) -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>>;
     /// Returns the applied index and the state's SHA-256 in hex.
     fn state_hash(&self) -> (u64, String);
+    /// Returns hashes of the state of each member that replies.
+    fn collect_state_hashes(&self) -> BoxFuture<'_, BTreeMap<MemberId, StateHashes>>;
+    /// Returns the highest command version that all members support, as far as this member knows.
+    fn feature_level(&self) -> u16;
     /// Writes a snapshot of the applied state and returns its index.
     fn take_snapshot(&self) -> BoxFuture<'_, Result<u64, RaftError>>;
     /// Exports a snapshot of the applied state.
     fn backup(&self) -> BoxFuture<'_, Result<Backup, RaftError>>;
-    /// Stops this member.
+    /// Writes a snapshot, and stops this member.
     fn shutdown(&self) -> BoxFuture<'_, ()>;
 }
 
@@ -128,6 +134,14 @@ impl Group for Raft {
         Self::state_hash(self)
     }
 
+    fn collect_state_hashes(&self) -> BoxFuture<'_, BTreeMap<MemberId, StateHashes>> {
+        Box::pin(Self::collect_state_hashes(self))
+    }
+
+    fn feature_level(&self) -> u16 {
+        Self::feature_level(self)
+    }
+
     fn take_snapshot(&self) -> BoxFuture<'_, Result<u64, RaftError>> {
         Box::pin(Self::take_snapshot(self))
     }
@@ -137,6 +151,6 @@ impl Group for Raft {
     }
 
     fn shutdown(&self) -> BoxFuture<'_, ()> {
-        Box::pin(Self::shutdown(self))
+        Box::pin(Self::stop_with_snapshot(self))
     }
 }

@@ -17,7 +17,7 @@ use slotkeeper_core::domain::{Actor, Instant, MemberId, Rejection, TokenId};
 use tokio::time::{self, sleep};
 use tracing::{info, warn};
 
-use super::{Caller, ControlError, Controller, Op, ids, tokens};
+use super::{Caller, ControlError, Controller, Divergence, Op, ids, tokens};
 use crate::raft::{GroupChange, GroupError};
 use crate::state::{AuditOnlyOp, Invited, MemberChange, Members};
 
@@ -147,6 +147,12 @@ impl MemberAdmin<'_> {
     #[must_use]
     pub fn list_silent(self) -> BTreeMap<MemberId, String> {
         self.controller.read(|state| state.members.silent.clone())
+    }
+
+    /// Returns the members whose state the leader has found to differ from that of others.
+    #[must_use]
+    pub fn list_diverged(self) -> BTreeMap<MemberId, Divergence> {
+        self.controller.read(|state| state.members.diverged.clone())
     }
 
     /// Allocates an id and a join token for a new member.

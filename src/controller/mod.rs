@@ -28,6 +28,7 @@ mod background;
 mod bootstrap;
 mod clock;
 mod consensus;
+mod divergence;
 mod error;
 mod events;
 mod expiry;
@@ -86,10 +87,10 @@ use crate::raft::RaftError;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 pub use crate::state::{
     Addition, Approval, AuditRecord, BoundsChange, Change, Cluster, CommandReceipt, Credential, Departure, Derivation,
-    DesiredNodes, Edit, Expectation, Failover, FollowUp, Idempotency, LastingProblem, Layout, LeaseReport, Op, Patch,
-    Place, PlanRecord, Precedence, Precondition, Previous, ProblemSubject, Proposal, Repair, ReplicaMigration, Request,
-    RequestKind, RequestedShard, Resource, Source, StateChange, SteerVerb, Switchover, Token, Transition,
-    UnresolvedRequest, Versioned,
+    DesiredNodes, Divergence, Edit, Expectation, Failover, FollowUp, Idempotency, LastingProblem, Layout, LeaseReport,
+    Op, Patch, Place, PlanRecord, Precedence, Precondition, Previous, ProblemSubject, Proposal, Repair,
+    ReplicaMigration, Request, RequestKind, RequestedShard, Resource, Source, StateChange, SteerVerb, Switchover,
+    Token, Transition, UnresolvedRequest, Versioned,
 };
 use crate::state::{Command, State};
 
@@ -309,7 +310,7 @@ impl Controller {
     /// Turns an operation into a command, by adding the time and who asks for it.
     fn stamp(&self, caller: &Caller, op: Op) -> Command {
         Command {
-            version: op.version(),
+            version: op.version_in(self.inner.group.feature_level()),
             // Use the group time, not `self.now()`. Suppose that wrong clocks have pushed the state's time an hour
             // ahead, and the leader corrects it with `Op::SetTimeBack`. `self.now()` is still an hour ahead until that
             // is applied, so a command that carried it would undo the correction.

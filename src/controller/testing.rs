@@ -4,20 +4,22 @@
 //! network. A test can also make it simulate what a real group does: lose its leader, commit a concurrent write first,
 //! or lag behind.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use slotkeeper_core::domain::MemberId;
 use tokio::sync::watch;
 
 use super::consensus::Group;
 use crate::raft::{
     Backup, ClockFn, CommitLatency, Committed, Freshness, GroupChange, GroupError, LeaderCallFn, LeaderStatus,
-    MemberStatus, RaftError, Status, VoterClocks,
+    MemberStatus, RaftError, StateHashes, Status, VoterClocks,
 };
-use crate::state::{AuditRecord, Command, State};
+use crate::state::{AuditRecord, COMMAND_VERSION, Command, State};
 
 /// A group that applies commands immediately and persists nothing. Clones share the same state.
 #[derive(Clone)]
@@ -260,6 +262,14 @@ impl Group for InMemoryGroup {
     fn state_hash(&self) -> (u64, String) {
         let machine = self.inner.machine.lock();
         (machine.log.len() as u64, machine.state.hash())
+    }
+
+    fn collect_state_hashes(&self) -> BoxFuture<'_, BTreeMap<MemberId, StateHashes>> {
+        Box::pin(std::future::ready(BTreeMap::new()))
+    }
+
+    fn feature_level(&self) -> u16 {
+        COMMAND_VERSION
     }
 
     fn take_snapshot(&self) -> BoxFuture<'_, Result<u64, RaftError>> {

@@ -12,7 +12,7 @@ use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
-use super::leadership::run_while_leader;
+use super::while_leader::run_while_leader;
 use crate::controller::{Caller, Controller, Healer, Membership, Op};
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,13 +63,16 @@ async fn run_term(controller: &Controller, term: u64) {
 /// Commits a change of the members that have not replied for a long time. `led_for` is the age of this term.
 async fn report_silent_members(controller: &Controller, term: u64, led_for: Duration) {
     let recorded = controller.member_admin().list_silent();
+    let diverged = controller.member_admin().list_diverged();
     let mut silent = BTreeMap::new();
     for member in controller.member_admin().list().await {
         let is_silent = match member.last_contact_ms {
             Some(silent_ms) => Duration::from_millis(silent_ms) >= MEMBER_GRACE_PERIOD,
             None => recorded.contains_key(&member.id) || led_for >= MEMBER_GRACE_PERIOD,
         };
-        if is_silent && member.standing == Membership::Voter && !member.leader {
+        // Such a member has had its own message, and starting it again would not help.
+        let has_stopped = diverged.get(&member.id).is_some_and(|divergence| divergence.is_minority);
+        if is_silent && member.standing == Membership::Voter && !member.leader && !has_stopped {
             silent.insert(member.id, member.address);
         }
     }

@@ -216,8 +216,9 @@ impl Reservations {
     /// Decides whether the target has room for `job`. The cases that depend on the size of the move are left to
     /// `Candidate`. `running` lists the actions that are in flight or were just admitted.
     ///
-    /// A full cache has evicted keys and is still close to its `maxmemory`. Clients keep it full, so its free memory
-    /// means nothing. A move *relieves* a full cache if its source is one, and the plan gives the target at least as
+    /// Clients keep a full cache close to its `maxmemory`, so its free memory means nothing.
+    ///
+    /// A move *relieves* a full cache if its source is one, and the plan gives the target at least as
     /// much `maxmemory` per slot. Such a move causes no evictions that would not happen anyway, so it needs no room.
     /// Any other move must fit, even if its target is a full cache.
     async fn check_room(

@@ -25,7 +25,6 @@ mod evictions;
 mod healing;
 mod in_flight;
 mod interrupted;
-mod leadership;
 mod memory;
 mod movers;
 mod observer;
@@ -37,6 +36,7 @@ mod runner;
 mod scheduler;
 mod shards;
 mod values;
+mod while_leader;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,11 +51,11 @@ use tracing::{debug, warn};
 
 pub use self::backoff::LoadLimits;
 pub use self::healing::heal;
-pub use self::leadership::run_while_leader;
 pub use self::observer::observe;
 pub use self::probes::check_health;
 use self::runner::RolloutRunner;
 pub use self::values::move_values;
+pub use self::while_leader::run_while_leader;
 use crate::controller::{Caller, ControlError, Controller, Drivers, Op, keep_holds};
 
 /// Minimum time between two scans for new rollouts.

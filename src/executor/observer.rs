@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
-use super::leadership::run_while_leader;
+use super::while_leader::run_while_leader;
 use crate::controller::Controller;
 
 /// The maximum number of nodes that are queried at once across all clusters, to bound memory use. A cluster with more

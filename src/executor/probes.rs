@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tokio::time::sleep;
 
-use super::leadership::run_while_leader;
+use super::while_leader::run_while_leader;
 use crate::controller::{Controller, HealthChecker};
 
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);

@@ -16,7 +16,9 @@ use slotkeeper_core::wire::{CauseView, FailureView, StateView, Timestamp};
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::html::stored_plan_title;
 
-use crate::controller::{Cluster, LastingProblem, PlanRecord, ProblemSubject, StateChange, Transition, Treatment};
+use crate::controller::{
+    Cluster, Divergence, LastingProblem, PlanRecord, ProblemSubject, StateChange, Transition, Treatment,
+};
 
 /// One webhook message.
 pub(super) struct Notification {
@@ -66,6 +68,7 @@ impl Notification {
             StateChange::ProblemStuck(problem) => announce_obstacle(problem, cluster),
             StateChange::KeysLost { shard, primary } => announce_loss(shard, primary),
             StateChange::Member { id, address, is_silent } => announce_member(*id, address, *is_silent),
+            StateChange::MemberDiverged { id, divergence } => announce_divergence(*id, divergence),
             StateChange::Failover { shard, from, to } => Message {
                 kind: "failover",
                 lines: vec![format!("Failover: {to} has replaced {from} as the primary of its shard")],
@@ -378,6 +381,17 @@ fn announce_member(id: MemberId, address: &str, is_silent: bool) -> Message {
         "Hint: start that member or replace it, because the group stops if it loses its majority".to_owned(),
     ];
     Message { kind: "member.silent", lines, data, plan: None }
+}
+
+fn announce_divergence(id: MemberId, divergence: &Divergence) -> Message {
+    let hint = if divergence.is_minority {
+        "Hint: interrupt any upgrade, and replace that member"
+    } else {
+        "Hint: interrupt any upgrade, and start the members that are down, so that a majority can decide"
+    };
+    let lines = vec![format!("Problem: {}", divergence.describe(id)), hint.to_owned()];
+    let data = json!({"member": id, "address": divergence.address, "stopped": divergence.is_minority});
+    Message { kind: "member.diverged", lines, data, plan: None }
 }
 
 const fn is_line_break(character: char) -> bool {

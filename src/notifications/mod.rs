@@ -105,6 +105,7 @@ fn log_transition(transition: &Transition) {
         StateChange::KeysLost { shard, primary } => warn!(%cluster, %shard, %primary, seq, "shard has lost its keys"),
         StateChange::Member { id, address, is_silent: true } => warn!(member = id, address, seq, "member is silent"),
         StateChange::Member { id, address, .. } => info!(member = id, address, seq, "member is no longer silent"),
+        StateChange::MemberDiverged { id, divergence } => warn!(member = id, seq, "{}", divergence.describe(*id)),
         // The code that gives up on a start or an action, or that notices a failover, has logged it on the leader.
         StateChange::StartRefused { .. } | StateChange::EndBlocked { .. } | StateChange::Failover { .. } => {}
     }

@@ -23,16 +23,6 @@ pub enum OpenError {
         /// The directory.
         path: PathBuf,
     },
-    /// The store was written by a newer version of slotkeeper.
-    #[error("{} has schema version {found}; this version supports up to {known}", path.display())]
-    NewerSchema {
-        /// The database.
-        path: PathBuf,
-        /// The stored schema version.
-        found: i64,
-        /// The newest supported version.
-        known: usize,
-    },
     /// The store or backup is in a format that this build cannot read. Nothing was written to it.
     #[error(
         "{} was written by an incompatible version of slotkeeper and is unchanged; run that version, or start a new \
@@ -88,11 +78,7 @@ impl OpenError {
         match self {
             Self::Directory { cause, .. } if cause.kind() == std::io::ErrorKind::StorageFull => 10,
             Self::Config(_) | Self::Directory { .. } | Self::Locked { .. } => 2,
-            Self::NewerSchema { .. }
-            | Self::OtherFormat { .. }
-            | Self::OtherIdentity { .. }
-            | Self::Corrupt { .. }
-            | Self::Start(_) => 10,
+            Self::OtherFormat { .. } | Self::OtherIdentity { .. } | Self::Corrupt { .. } | Self::Start(_) => 10,
             Self::Refused { .. } => 11,
         }
     }

@@ -180,6 +180,12 @@ impl Raft {
         self.inner.applied_state.state_hash()
     }
 
+    /// Returns the highest command version that all members support, as far as this member knows.
+    #[must_use]
+    pub fn feature_level(&self) -> u16 {
+        self.inner.peers.levels.group_level(&self.inner.core)
+    }
+
     /// Starts a leadership transfer. Does nothing if this member is not the leader.
     ///
     /// # Errors
@@ -188,8 +194,27 @@ impl Raft {
         start_transfer(&self.inner.core, to).await.map_err(|error| RaftError::Fatal(error.to_string()))
     }
 
+    /// Stops this member for a planned restart: like [`Self::shutdown`], but first writes a snapshot. The next start
+    /// may use another release, which then need not apply any entry again.
+    pub async fn stop_with_snapshot(&self) {
+        let last_snapshot = self.metrics().snapshot;
+        self.stop_core().await;
+        let (meta, state) = self.inner.applied_state.snapshot();
+        if meta.last_log_id > last_snapshot
+            && let Err(error) = self.inner.store.save_snapshot(meta, state).await
+        {
+            tracing::warn!("failed to write a snapshot at shutdown: {error}");
+        }
+        self.inner.store.close().await;
+    }
+
     /// Stops Raft, flushes pending writes and closes the store.
     pub async fn shutdown(&self) {
+        self.stop_core().await;
+        self.inner.store.close().await;
+    }
+
+    async fn stop_core(&self) {
         self.inner.stopping.store(true, Ordering::Release);
         for task in self.inner.tasks.lock().drain(..) {
             task.abort();
@@ -198,7 +223,6 @@ impl Raft {
         if let Err(error) = self.inner.core.shutdown().await {
             tracing::warn!("Raft shutdown failed: {error}");
         }
-        self.inner.store.close().await;
     }
 
     /// Spawns a task that runs until [`Self::shutdown`].

@@ -77,10 +77,16 @@ async fn initialize_group(core: Core, bootstrap_members: BTreeMap<MemberId, Basi
     }
 }
 
-/// Requests shutdown once this member's removal is committed.
+/// Requests shutdown once this member's removal is committed, or the finding that its state is in the minority.
 async fn watch_removal(id: MemberId, applied_state: Arc<AppliedState>, core: Core, auth: Arc<PeerAuthenticator>) {
     let mut applied = applied_state.applied();
     loop {
+        let divergence = applied_state.read(|state, _| state.members.diverged.get(&id).cloned());
+        if let Some(divergence) = divergence
+            && divergence.is_minority
+        {
+            return auth.on_removed(&divergence.describe(id)).await;
+        }
         // Two log entries record a removal: a command marks the member in the replicated state, and a membership entry
         // takes it out of Raft. Until both are committed, the group may need its vote.
         let is_marked_removed = applied_state.read(|state, _| state.members.removed.contains(&id));

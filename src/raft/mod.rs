@@ -34,6 +34,7 @@ mod runtime;
 #[cfg(feature = "test-util")]
 mod seeding;
 mod settings;
+mod state_hashes;
 mod state_machine;
 mod status;
 mod store;
@@ -60,6 +61,7 @@ pub use recovery::restore::{RestoreContext, RestoreReport, force_new_group, rest
 pub use runtime::{off_thread, run_blocking};
 #[cfg(feature = "test-util")]
 pub use seeding::seeded;
+pub use state_hashes::StateHashes;
 pub use status::MemberStatus;
 #[cfg(feature = "test-util")]
 pub use store::Disk;

@@ -10,7 +10,7 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
-use std::sync::{Arc, RwLock, RwLockReadGuard};
+use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard};
 
 use futures::{Stream, TryStreamExt};
 use openraft::entry::RaftPayload;
@@ -30,6 +30,9 @@ use crate::state::{Applied, State};
 /// apply.
 const LARGE_CLUSTER_NODES: usize = 1024;
 
+/// The distance between milestones. Members that keep up are rarely this many entries apart.
+const MILESTONE_ENTRIES: u64 = 256;
+
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotContent>;
 /// The handle of the openraft library.
 pub(crate) type Core = openraft::Raft<Types, StateMachine>;
@@ -42,6 +45,21 @@ pub(crate) struct AppliedState {
     applied_index: watch::Sender<u64>,
     /// The cached result of `state_hash`: the applied log index and the hash of the state at that index.
     hash: Mutex<Option<(u64, String)>>,
+    milestone: Mutex<Option<Arc<Milestone>>>,
+}
+
+/// An earlier state, which is kept for the comparison in `state_hashes`.
+pub(super) struct Milestone {
+    index: u64,
+    state: State,
+    hash: OnceLock<String>,
+}
+
+impl Milestone {
+    /// Returns the log index and the hash of the state. The first call is slow.
+    pub(super) fn hash(&self) -> (u64, String) {
+        (self.index, self.hash.get_or_init(|| self.state.hash()).clone())
+    }
 }
 
 struct Inner {
@@ -56,7 +74,8 @@ impl AppliedState {
         let (meta, state) = snapshot.cloned().unwrap_or_default();
         let applied = meta.last_log_id.map_or(0, |id| id.index);
         let inner = Inner { state, last: meta.last_log_id, membership: meta.last_membership };
-        Self { inner: RwLock::new(inner), applied_index: watch::Sender::new(applied), hash: Mutex::new(None) }
+        let applied_index = watch::Sender::new(applied);
+        Self { inner: RwLock::new(inner), applied_index, hash: Mutex::new(None), milestone: Mutex::new(None) }
     }
 
     /// Calls `read` with the state and its applied index.
@@ -82,6 +101,16 @@ impl AppliedState {
         }
         let (state, index) = self.read(|state, index| (state.clone(), index));
         cache.insert((index, state.hash())).clone()
+    }
+
+    /// Returns the last milestone that this process has passed.
+    pub(super) fn milestone(&self) -> Option<Arc<Milestone>> {
+        self.milestone.lock().clone()
+    }
+
+    fn keep_milestone(&self) {
+        let (state, index) = self.read(|state, index| (state.clone(), index));
+        *self.milestone.lock() = Some(Arc::new(Milestone { index, state, hash: OnceLock::new() }));
     }
 
     /// Index of the last applied entry.
@@ -202,6 +231,9 @@ impl RaftStateMachine<Types> for StateMachine {
                 self.on_fatal.call(&reason);
                 return Err(io::Error::other(reason));
             };
+            if entry.log_id.index.is_multiple_of(MILESTONE_ENTRIES) {
+                self.applied_state.keep_milestone();
+            }
             // Queue the audit record before responding, so that a client that reads the audit log next finds its own
             // command.
             self.store.add_audit(applied.as_mut().and_then(|applied| applied.audit.take()))?;

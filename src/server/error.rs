@@ -63,7 +63,7 @@ pub const CODES: &[(&str, u16, &str, &str)] = &[
         "rollout-active",
         409,
         "Rollout in progress",
-        "The change needs no plan, so it cannot wait for its turn. Repeat it after the rollout of `plan`.",
+        "The change needs no plan, so it cannot wait in the queue. Repeat it after the rollout of `plan`.",
     ),
     ("sign-in-failed", 409, "Sign-in failed", "Sign in again once the provider and the group's leader are available."),
     ("revision-mismatch", 412, "Revision mismatch", "Read the resource again and retry with its `ETag`."),

@@ -16,10 +16,10 @@ use slotkeeper_core::domain::{
     TargetMemory, TokenId, Version, Weight, Zone, double_option,
 };
 
-use super::{Credential, Derivation, KeyCount, Precondition, ProblemSubject, Proposal, Request, Source};
+use super::{Credential, Derivation, Divergence, KeyCount, Precondition, ProblemSubject, Proposal, Request, Source};
 
-/// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
-/// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
+/// The command version of slotkeeper 0.3.0, which every later build supports. It also numbers the format of stores and
+/// backups, and the peer protocol, and never changes.
 pub const BASE_VERSION: u16 = 17;
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
@@ -38,7 +38,7 @@ impl Default for StateVersion {
 /// One entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// The command version that a member must support to apply `op`; see [`Op::version`].
+    /// The version whose rules apply to `op`, and that a member must support; see [`Op::version_in`].
     pub version: u16,
     /// When the command was submitted. Applying the command advances `State::now` to this time. An earlier time does
     /// not move it back, because the command may have been delayed.
@@ -521,6 +521,11 @@ pub enum Op {
         /// Those members, each with its peer address.
         silent: Vec<(MemberId, String)>,
     },
+    /// Record which members of the group have a state that differs from that of others.
+    ReportDivergence {
+        /// Those members.
+        members: Vec<(MemberId, Divergence)>,
+    },
     /// Fail over unhealthy cache nodes, as far as the cluster's policy allows. Withdraws the leader's earlier proposal.
     /// A running rollout stops at a safe point, so that the new plan goes first.
     Eject {
@@ -919,15 +924,30 @@ pub enum Place {
 
 impl Op {
     /// Returns the first command version that has this operation and every field that it sets.
-    ///
-    /// Commands carry this version instead of [`COMMAND_VERSION`], so that a partly upgraded group can still commit the
-    /// operations of the earlier release.
     #[must_use]
     pub fn version(&self) -> u16 {
         match self {
             Self::InTerm { what, .. } => what.version(),
             _ => BASE_VERSION,
         }
+    }
+
+    /// Returns the last command version that has changed a rule which this operation can reach. Such a rule keeps its
+    /// old behavior for the commands of earlier versions.
+    fn last_rule_change(&self) -> u16 {
+        match self {
+            Self::InTerm { what, .. } => what.last_rule_change(),
+            _ => BASE_VERSION,
+        }
+    }
+
+    /// Returns the version for a new command in a group whose members all support `group_level`.
+    ///
+    /// It is the lowest version that has the operation, with the newest rules that the group can apply to it. A partly
+    /// upgraded group therefore works as the earlier release did, and can return to it until something new is used.
+    #[must_use]
+    pub fn version_in(&self, group_level: u16) -> u16 {
+        self.version().max(self.last_rule_change().min(group_level))
     }
 
     /// Returns the name used in audit records and rejections, such as `plan.approve`.
@@ -988,6 +1008,7 @@ impl Op {
             Self::ReportHealth { .. } => "node.health",
             Self::ReportProblems { .. } | Self::ExplainProblem { .. } => "cluster.problems",
             Self::ReportMembers { .. } => "member.health",
+            Self::ReportDivergence { .. } => "member.divergence",
             Self::Eject { .. } => "node.eject",
             Self::Readmit { .. } | Self::ReturnReplicas { .. } => "node.readmit",
             Self::Expire => "expire",
@@ -1075,6 +1096,7 @@ impl Op {
             | Self::SignOut { .. }
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. }
+            | Self::ReportDivergence { .. }
             | Self::ReportMembers { .. }
             | Self::AdvanceWebhook { .. } => None,
         }
@@ -1142,6 +1164,7 @@ impl Op {
             | Self::ReportHealth { .. }
             | Self::ReportProblems { .. }
             | Self::ExplainProblem { .. }
+            | Self::ReportDivergence { .. }
             | Self::ReportMembers { .. }
             | Self::ObserveKeys { .. }
             | Self::Eject { .. }

@@ -21,6 +21,35 @@ pub struct Members {
     /// The members whose silence the leader has announced, each with its peer address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub silent: BTreeMap<MemberId, String>,
+    /// The members whose state the leader has found to differ from that of other members.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub diverged: BTreeMap<MemberId, Divergence>,
+}
+
+/// The evidence that a member's state differs from that of other members.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Divergence {
+    /// The member's peer address.
+    pub address: String,
+    /// The log index at which the states were compared.
+    pub index: u64,
+    /// Whether a majority of the voters agreed on another state. Such a member stops for good. Otherwise it is unknown
+    /// which member is wrong.
+    pub is_minority: bool,
+}
+
+impl Divergence {
+    /// Returns the sentence for the status, the log and the webhook. `id` is the member that this is about.
+    #[must_use]
+    pub fn describe(&self, id: MemberId) -> String {
+        let Self { address, index, is_minority } = self;
+        let others = if *is_minority {
+            "the majority, so it has stopped"
+        } else {
+            "another member, and no majority shows which one is right"
+        };
+        format!("the state of member {id} at {address} differs at log index {index} from that of {others}")
+    }
 }
 
 /// An invitation to join the group.

@@ -55,7 +55,7 @@ pub use command::{
 pub use effects::{Effects, Excess, Exposures};
 pub use event::{Applied, CommandReceipt, Event};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};
-pub use members::{Invited, Members};
+pub use members::{Divergence, Invited, Members};
 pub use ownership::{Overlap, Ownership};
 pub use precondition::{Precondition, Resource};
 pub use problem::{LastingProblem, PROBLEMS_MAX, ProblemSubject};

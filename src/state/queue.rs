@@ -6,6 +6,9 @@
 //!   rebalancing is not. The undo log shows which nodes and shards a plan adds or changes.
 //! - A maintenance, if the rollout has yet to change the shards of its nodes.
 //!
+//! An urgent plan that ends an outage, by giving unserved slots an owner, also goes before other urgent work. A queued
+//! plan may have to wait for its time window.
+//!
 //! This file has only queries. After every command, `apply::queue` asks [`Cluster::find_precedence`] again and acts on
 //! the answer, so a leader can fail between any two steps.
 
@@ -21,8 +24,8 @@ use slotkeeper_core::domain::{
 
 use super::{Cluster, Edit, PlanRecord, UndoLog};
 
-/// Maximum number of interrupted rollouts. A second one occurs only if an urgent rollout is paused or blocked, and
-/// yields to another urgent plan. At the limit, the active rollout no longer yields.
+/// Maximum number of interrupted rollouts. A second one occurs if an urgent rollout yields, because it is paused or
+/// blocked, or another plan ends an outage. At the limit, the active rollout no longer yields.
 const INTERRUPTIONS_MAX: usize = 8;
 
 /// A rollout that has yielded. It has no action in flight.
@@ -140,7 +143,7 @@ impl Cluster {
     }
 
     /// Returns whether later plans may start while the leader tries to start this one. They would make it stale, but a
-    /// plan that waits for a worker must not block all changes of a plain table.
+    /// plan whose new worker fails its probes must not block all other changes of the workers.
     #[must_use]
     pub fn lets_others_pass(&self, record: &PlanRecord) -> bool {
         self.driver.capabilities().runs_at_once && record.start_delay.is_some()
@@ -188,7 +191,7 @@ impl Cluster {
         if let Some(ready) = self.list_ready_urgent_plans().min_by_key(|ready| ready.sequence) {
             return Some(Precedence::Plan(ready));
         }
-        // The end of an outage keeps its place during a second review. More moves would make it stale once more.
+        // A plan that ends an outage keeps its place during a second review. More moves would make it stale again.
         let is_reviewed_again =
             |open: &&Arc<PlanRecord>| open.ends_outage && open.excess.is_some() && open.starts_on_approval();
         if is_interrupted && let Some(open) = self.open_plans().find(is_reviewed_again) {
@@ -233,7 +236,7 @@ impl Cluster {
     fn find_holding_maintenance(&self, record: &PlanRecord) -> Option<&Maintenance> {
         let started_at = record.rollout.as_ref()?.started_at;
         for maintenance in &self.maintenance {
-            // Nothing is stopped before the grant, and the caller may never ask for that again.
+            // No node is stopped before the maintenance permits that, and its caller may never ask again.
             let may_stop_nodes = maintenance.state != MaintenanceState::Requested;
             let is_own = maintenance.plan.as_ref() == Some(&record.plan.id);
             if maintenance.began_at < started_at || !may_stop_nodes || is_own {

@@ -45,6 +45,7 @@ impl State {
         // The new group may reuse the IDs of members that the old group has removed, so they no longer count as
         // removed.
         self.register_initial_members(restoration.members);
+        self.members.diverged.clear();
         for cluster in self.clusters.values_mut() {
             let cluster = Arc::make_mut(cluster);
             // Adding 1 is not enough: the old group, or an earlier restore of the same backup, may have used that

@@ -14,7 +14,7 @@ use slotkeeper_core::domain::{
     Rollout, ShardId, SharedMap, Shortfall,
 };
 
-use super::{Cluster, LastingProblem, PlanRecord};
+use super::{Cluster, Divergence, LastingProblem, PlanRecord};
 
 /// Number of recent transitions to keep. A typical plan produces five between its proposal and its end.
 const RETAINED: u64 = 1024;
@@ -90,6 +90,13 @@ pub enum StateChange {
         address: String,
         /// Whether it is silent now.
         is_silent: bool,
+    },
+    /// The state of a member differs from that of others.
+    MemberDiverged {
+        /// The member.
+        id: MemberId,
+        /// The evidence.
+        divergence: Divergence,
     },
     /// The servers have replaced a primary without a plan.
     Failover {
@@ -180,6 +187,22 @@ impl Transitions {
             let is_silent = after.contains_key(id);
             if is_silent != before.contains_key(id) {
                 let change = StateChange::Member { id: *id, address: address.clone(), is_silent };
+                self.push(Transition { seq: self.last_seq + 1, at, by: by.clone(), cluster: None, change });
+            }
+        }
+    }
+
+    /// Queues a transition for each member whose record in `after` is new or has changed.
+    pub(super) fn record_divergence(
+        &mut self,
+        before: &BTreeMap<MemberId, Divergence>,
+        after: &BTreeMap<MemberId, Divergence>,
+        at: Instant,
+        by: &Principal,
+    ) {
+        for (id, divergence) in after {
+            if before.get(id) != Some(divergence) {
+                let change = StateChange::MemberDiverged { id: *id, divergence: divergence.clone() };
                 self.push(Transition { seq: self.last_seq + 1, at, by: by.clone(), cluster: None, change });
             }
         }

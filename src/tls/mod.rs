@@ -6,25 +6,35 @@
 mod load;
 
 use std::io;
+use std::num::NonZero;
 use std::sync::Arc;
+use std::thread::available_parallelism;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
+use tokio_rustls::rustls::server::Acceptor;
+use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client, server};
 use tracing::{error, info};
 
 use self::load::{Credentials, PemFiles, check_key_permissions, check_peer_certificate};
 pub use self::load::{TlsConfig, TlsError};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// A client that has waited this long for its signature is disconnected, because it is about to give up.
+const SIGNATURE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Performs TLS handshakes using the files named in a [`TlsConfig`]. If a reload fails, the previously loaded
 /// certificate and key stay in use.
 pub struct ReloadableTls {
     config: TlsConfig,
     current: ArcSwap<Credentials>,
+    /// Limits the handshakes that compute their signature at the same time.
+    signers: Arc<Semaphore>,
 }
 
 impl ReloadableTls {
@@ -35,7 +45,9 @@ impl ReloadableTls {
     /// its validity period, or a peer with the same settings would reject it.
     pub fn load(config: TlsConfig) -> Result<Arc<Self>, TlsError> {
         let current = ArcSwap::from_pointee(Credentials::new(&config, PemFiles::read(&config)?, 0)?);
-        Ok(Arc::new(Self { config, current }))
+        let cores = available_parallelism().map_or(1, NonZero::get);
+        let signers = Arc::new(Semaphore::new((cores / 2).max(1)));
+        Ok(Arc::new(Self { config, current, signers }))
     }
 
     /// Returns whether clients must present a peer certificate.
@@ -61,10 +73,22 @@ impl ReloadableTls {
     /// Performs the server side of a handshake. The caller applies a timeout.
     ///
     /// # Errors
-    /// Fails if the handshake fails or, with mutual TLS, the client is not a peer.
+    /// Fails if the handshake fails, if it waits 3 s behind other handshakes or, with mutual TLS, if the client is not a peer.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<server::TlsStream<TcpStream>> {
-        let acceptor = TlsAcceptor::from(Arc::clone(&self.current.load().server));
-        let stream = acceptor.accept(stream).await?;
+        let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        // The reply to the client's hello has a signature, which takes about a millisecond with RSA. Thousands of them
+        // would keep the heartbeats of Raft and of connected clients from being sent, so they queue for other threads.
+        // The permit covers no network wait, which a slow client could prolong.
+        let Ok(Ok(permit)) = timeout(SIGNATURE_WAIT_MAX, Arc::clone(&self.signers).acquire_owned()).await else {
+            return Err(io::Error::other("too many handshakes are waiting"));
+        };
+        let config = Arc::clone(&self.current.load().server);
+        let signing = spawn_blocking(move || {
+            let _permit = permit;
+            hello.into_stream(config)
+        });
+        let rest_of_handshake = signing.await?;
+        let stream = rest_of_handshake.await?;
         // rustls has verified that a peer CA issued the certificate. Also check that it was issued to a member.
         if self.is_mutual() {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
@@ -133,5 +157,63 @@ impl ReloadableTls {
 impl std::fmt::Debug for ReloadableTls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Tls").field("config", &self.config).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::TcpListener;
+    use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, crypto};
+
+    use super::*;
+
+    fn load_self_signed(dir: &std::path::Path) -> Arc<ReloadableTls> {
+        let issued = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let cert_file = dir.join("cert.pem");
+        let key_file = dir.join("key.pem");
+        std::fs::write(&cert_file, issued.cert.pem()).unwrap();
+        std::fs::write(&key_file, issued.signing_key.serialize_pem()).unwrap();
+        std::fs::set_permissions(&key_file, std::fs::Permissions::from_mode(0o600)).unwrap();
+        ReloadableTls::load(TlsConfig { cert_file, key_file, peer_ca_file: None, allowed_names: Vec::new() }).unwrap()
+    }
+
+    /// Returns both ends of a connection whose client has sent its hello, and sends nothing more.
+    async fn begin_handshake(listener: &TcpListener) -> (TcpStream, TcpStream) {
+        let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+        let builder = builder.with_safe_default_protocol_versions().unwrap();
+        let config = builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+        let mut hello = Vec::new();
+        let mut session = ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
+        session.write_tls(&mut hello).unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        client.write_all(&hello).await.unwrap();
+        (client, listener.accept().await.unwrap().0)
+    }
+
+    #[tokio::test]
+    async fn handshake_waits_for_a_signer_and_a_slow_client_keeps_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let tls = load_self_signed(dir.path());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let signer_count = tls.signers.available_permits();
+
+        let busy = tls.signers.acquire_many(signer_count.try_into().unwrap()).await.unwrap();
+        let (client, server) = begin_handshake(&listener).await;
+        assert!(tls.accept(server).await.is_err());
+        assert_eq!(client.peek(&mut [0]).await.unwrap(), 0, "the server has signed a reply");
+        drop(busy);
+
+        let (client, server) = begin_handshake(&listener).await;
+        let mut first_byte = [0];
+        tokio::select! {
+            result = tls.accept(server) => panic!("the handshake has ended: {:?}", result.err()),
+            length = client.peek(&mut first_byte) => {
+                assert_eq!(length.unwrap(), 1);
+                assert_eq!(tls.signers.available_permits(), signer_count);
+            }
+        }
     }
 }

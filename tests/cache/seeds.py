@@ -56,8 +56,6 @@ APPLICATION_TIMEOUT_SECONDS = 3
 SLOW_REQUEST_SECONDS = 0.2
 # A move that a flush overtakes can store an old value, which it deletes within this time.
 FLUSH_GRACE_SECONDS = 1
-# Redis records the last use of a key in whole seconds.
-LRU_RESOLUTION_SECONDS = 1
 # With `-n`, all values are in one slab class, so that old values make room for any other.
 SMALL_MEMORY = {"memcached": ["-m", 4, "-n", 100], "redis": ["--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru"]}
 OLD_VALUE = bytes(60)
@@ -123,8 +121,17 @@ class Servers:
             with self.connect_directly(node) as server:
                 while self.count_evictions(node) == evictions:
                     values = dict.fromkeys(itertools.islice(self.old_keys, BATCH_KEYS), OLD_VALUE)
-                    server.mset(values) if self.kind == "redis" else server.set_many(values)
-        time.sleep(LRU_RESOLUTION_SECONDS)
+                    store_as_idle(server, values) if self.kind == "redis" else server.set_many(values)
+
+
+def store_as_idle(server, values):
+    """Stores `values`, which are all equal, on a Redis server as if nobody had used them for a day."""
+    key, value = next(iter(values.items()))
+    payload = server.pipeline().set(key, value).dump(key).execute()[1]
+    pipeline = server.pipeline(transaction=False)
+    for key in values:
+        pipeline.restore(key, 0, payload, replace=True, idletime=24 * 3600)
+    pipeline.execute()
 
 
 class SlowRequests:

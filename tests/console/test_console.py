@@ -240,7 +240,7 @@ class OneMember(Case):
         queued = self.propose(move_slots={"ranges": [[100, 100]], "to": "10.0.0.2:6379"}, start=True)
         browser.sign_in(self.url(queued), self.admin)
         browser.submit("#approve")
-        browser.expect("#decision", "waits for its turn")
+        browser.expect("#decision", "waits in the queue")
         self.assertEqual(browser.count("#start, .carried"), 0)
         browser.expect("#waiting", running.rsplit("/", 1)[1])
         browser.get(self.url("/clusters/shop"))

@@ -135,7 +135,7 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:01:40 steer request=r1 verb=rollback
         "#,
     },
-    // An approved plan expires while it waits for its turn.
+    // An approved plan expires while it waits in the queue.
     Fault {
         violation: "queued-approval-lapses:expired",
         timeline: r#"
@@ -145,7 +145,7 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:01:03 request by=ann name=r5 body={"add":[{"address":"10.0.0.9:6379"},{"address":"10.0.0.10:6379","replica_of":"10.0.0.9:6379"}],"start":true}
         "#,
     },
-    // A waiting plan shows as approved although it is stale, and asks for a second review only at its turn.
+    // A waiting plan shows as approved although it is stale, and asks for a second review only when it is next.
     Fault {
         violation: "queued-approval-lapses:stale",
         timeline: r#"
@@ -316,7 +316,7 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:02:25 request by=ann name=r6 body={"drain":["10.0.0.2:6379"],"lost":true,"start":true}
         "#,
     },
-    // An urgent plan behind another one is not refreshed, so its second review comes only at its turn.
+    // An urgent plan behind another one is not refreshed, so its second review comes only when it is next.
     Fault {
         violation: "queued-approval-lapses:stale",
         timeline: r#"

@@ -20,6 +20,8 @@ mod member;
 mod model;
 mod people;
 mod real_servers;
+#[path = "../it/recorded_log.rs"]
+mod recorded_log;
 mod records;
 mod rules;
 mod run;

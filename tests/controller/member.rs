@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use slotkeeper::controller::{BootstrapConfig, Controller, Group as _, InMemoryGroup};
 use slotkeeper::notifications::{Webhook, WebhookConfig};
 use slotkeeper::server::ServerConfig;
+use slotkeeper::state::Command;
 use slotkeeper::{executor, notifications, server};
 use slotkeeper_core::domain;
 use slotkeeper_driver::health::Prober;
@@ -96,6 +97,10 @@ impl Member {
 
     pub fn hash_state(&self) -> String {
         self.group.state_hash().1
+    }
+
+    pub fn list_commands(&self) -> Vec<Command> {
+        self.group.log()
     }
 
     /// Returns whether a task has ended, which only a panic can cause.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
+use slotkeeper::state::Command;
 use tokio::runtime::{Builder, RngSeed};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -49,6 +50,8 @@ pub struct Report {
     pub log: Vec<String>,
     /// The hash of the replicated state at the end.
     pub state_hash: String,
+    /// The Raft log.
+    pub commands: Vec<Command>,
     pub simulated_s: u64,
 }
 
@@ -94,6 +97,7 @@ fn run(script: Script, until: Option<&str>) -> Report {
         coverage: journal.coverage,
         log: journal.log,
         state_hash: world.member.hash_state(),
+        commands: world.member.list_commands(),
         simulated_s: world.clock.now_s(),
     }
 }

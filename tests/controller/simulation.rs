@@ -13,6 +13,7 @@ use crate::clock::DAY_S;
 use crate::coverage;
 use crate::faults::{FIXED_FAULTS, OPEN_FAULTS, is_open};
 use crate::generator::Generator;
+use crate::recorded_log::check_logs;
 use crate::rules::Violation;
 use crate::run::{Report, replay, run_seed};
 use crate::shrink::shrink;
@@ -81,6 +82,15 @@ fn seed_and_its_printed_timeline_give_the_same_run() {
 }
 
 #[test]
+fn recorded_runs_give_the_same_states() {
+    const HASH_INTERVAL: usize = 50;
+    check_logs("simulation", HASH_INTERVAL, || {
+        let seeds: Vec<u64> = (0..FIXED_SEEDS).collect();
+        map_in_parallel(&seeds, |seed| (format!("seed {seed}"), run_seed(*seed).commands))
+    });
+}
+
+#[test]
 fn timeline_that_the_model_would_misread_is_refused() {
     let setup = "approvals=1 driver=redis healing=report replicas=1 review_s=2 shards=3";
     assert!(format!("{setup}\n00:01:00 fill server=24").parse::<Timeline>().is_ok());
@@ -146,7 +156,7 @@ impl Series {
             if *seed > first && (seed - first).is_multiple_of(SEEDS_PER_PROGRESS_LINE) {
                 println!("{} of {count} seeds after {} s", seed - first, started.elapsed().as_secs());
             }
-            Report { log: Vec::new(), ..run_seed(*seed) }
+            Report { log: Vec::new(), commands: Vec::new(), ..run_seed(*seed) }
         });
         let events: usize = reports.iter().map(|report| report.timeline.steps.len()).sum();
         let days = reports.iter().map(|report| report.simulated_s).sum::<u64>() / DAY_S;

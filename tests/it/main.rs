@@ -10,6 +10,7 @@ mod openapi;
 mod plan;
 mod plan_state;
 mod raft;
+mod recorded_log;
 mod redis;
 mod rollout;
 mod simulation;

@@ -1,26 +1,17 @@
 //! Fails if a stored format changes while its version does not. See `docs/decisions/0004-versions.md`.
 //!
-//! Two files in `tests/fixtures/format/` record the format:
-//!
-//! - `declarations.txt` has the database schema and the declaration of every stored type. It shows a new or renamed
-//!   field even if no test sets that field.
-//! - `log.jsonl.gz` has commands as the first build of this version wrote them, with the hashes of their results. It
-//!   shows a change to a hand-written encoding, or to the rules that apply a command.
-//!
-//! The first line of each file is its version. `make bless` rewrites a file only if that version has been raised.
+//! `tests/fixtures/format/declarations.txt` has the database schema and the declaration of every stored type. It shows
+//! a new or renamed field even if no test sets that field. Its first line is its version, and `make bless` rewrites the
+//! file only if that version has been raised. The recorded logs beside it show a change to a hand-written encoding, or
+//! to the rules that apply a command.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{Read as _, Write as _};
+use std::fs;
 use std::path::{Path, PathBuf};
 
-use flate2::Compression;
-use flate2::read::GzDecoder;
-use flate2::write::GzEncoder;
-use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
-use slotkeeper::state::{BASE_VERSION, COMMAND_VERSION, Command, State};
+use slotkeeper::state::COMMAND_VERSION;
 
+use crate::recorded_log::check_logs;
 use crate::state::scripts::list_script_logs;
 
 /// The directories whose types can be stored.
@@ -44,20 +35,6 @@ const FOREIGN_TYPES: &[&str] =
 /// Types whose fields do not decide the encoding. `SharedMap` is stored as a map, and the owners of the others are
 /// converted to another type before they are stored.
 const UNSTORED_TYPES: &[&str] = &["ByShard", "SharedMap", "Standing"];
-
-/// One script of `tests/scripts/`, as a member would store it.
-#[derive(Serialize, Deserialize)]
-struct RecordedLog {
-    script: String,
-    entries: Vec<RecordedEntry>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct RecordedEntry {
-    command: Box<RawValue>,
-    /// The start of the state's hash after the command. The state includes the hash of the last audit record.
-    state_hash: String,
-}
 
 fn resolve(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
@@ -246,58 +223,7 @@ fn wrapped_derives_and_aliases_are_declarations() {
     assert_eq!(find_declarations(source), [wrapped, alias]);
 }
 
-/// Applies `command`, and returns enough of the state's hash to notice a change.
-fn apply_and_hash(state: &mut State, command: &Command) -> String {
-    state.apply(command);
-    state.hash()[..16].to_owned()
-}
-
-fn read_log_file(path: &Path) -> std::io::Result<String> {
-    let mut text = String::new();
-    GzDecoder::new(File::open(path)?).read_to_string(&mut text)?;
-    Ok(text)
-}
-
-fn write_log_file(path: &Path, heading: &str) {
-    let mut file = GzEncoder::new(File::create(path).unwrap(), Compression::best());
-    writeln!(file, "{heading}").unwrap();
-    for (script, commands) in list_script_logs() {
-        let mut state = State::default();
-        let mut entries = Vec::new();
-        for command in commands {
-            let state_hash = apply_and_hash(&mut state, &command);
-            entries.push(RecordedEntry { command: serde_json::value::to_raw_value(&command).unwrap(), state_hash });
-        }
-        writeln!(file, "{}", serde_json::to_string(&RecordedLog { script, entries }).unwrap()).unwrap();
-    }
-    file.finish().unwrap();
-}
-
 #[test]
-fn recorded_log_gives_the_same_states_until_the_base_version_changes() {
-    let path = resolve("tests/fixtures/format/log.jsonl.gz");
-    let heading = format!("BASE_VERSION {BASE_VERSION}");
-    if may_replace(&read_log_file(&path).unwrap_or_default(), &heading) {
-        write_log_file(&path, &heading);
-    }
-
-    let recorded = read_log_file(&path).unwrap();
-    let (recorded_heading, logs) = recorded.split_once('\n').unwrap();
-    assert_eq!(recorded_heading, heading, "the version has changed; run `make bless`");
-    assert!(!logs.is_empty());
-    for line in logs.lines() {
-        let log: RecordedLog = serde_json::from_str(line).unwrap();
-        let mut state = State::default();
-        for entry in &log.entries {
-            let stored = entry.command.get();
-            let advice =
-                format!("raise the version and run `make bless`; the command is from {}: {stored}", log.script);
-            let command: Command = match serde_json::from_str(stored) {
-                Ok(command) => command,
-                Err(error) => panic!("a stored command cannot be read: {error}; {advice}"),
-            };
-            assert_eq!(serde_json::to_string(&command).unwrap(), stored, "the encoding has changed; {advice}");
-            assert_eq!(apply_and_hash(&mut state, &command), entry.state_hash, "the state differs; {advice}");
-        }
-    }
+fn recorded_scripts_give_the_same_states() {
+    check_logs("scripts", 1, list_script_logs);
 }

@@ -167,19 +167,53 @@ def test_full_target_evicts_old_values_and_gets_the_moving_ones(fleet, kind):
     added = fleet.start_server(kind, *options)
     # The old and the moving values have one size, so that memcached keeps them in the same slab class.
     moving = {f"new:{number:04}": bytes(1000) for number in range(2000)}
-    client.mset(moving) if kind == "redis" else client.set_many(moving)
     with connect(added, kind) as server:
         for number in range(8000):
             server.set(f"1000000000:old:{number:04}", bytes(1000))
         before = count_evictions(server)
         # Redis measures the age of a key in seconds.
         time.sleep(2)
+        client.mset(moving) if kind == "redis" else client.set_many(moving)
         plan = fleet.finish("plan", "create", "--add", added)
         assert count_evictions(server) > before > 0
     assert list_warnings(fleet, plan) == []
     fleet.catch_up(cache)
     # Redis evicts the oldest of a few random keys, which can all be new.
     assert len(read_values(client, moving)) >= 0.99 * len(moving)
+
+
+def test_cold_values_do_not_evict_the_hot_ones_of_a_full_redis_target(fleet):
+    _, _, client = start_with_values(fleet, "redis")
+    added = fleet.start_server("redis", "--maxmemory", "5mb", "--maxmemory-policy", "allkeys-lru")
+    # A quarter of these moves, which is more than the target can hold.
+    client.mset({f"cold:{number:05}": bytes(1000) for number in range(24000)})
+    time.sleep(3)
+    hot = {f"1000000000:hot:{number:04}": bytes(1000) for number in range(1000)}
+    with connect(added, "redis") as server:
+        server.mset(hot)
+        plan = fleet.finish("plan", "create", "--add", added)
+        assert count_evictions(server) > len(hot)
+        # Redis evicts the oldest of a few random keys, which can all be hot.
+        assert server.exists(*hot) >= 0.9 * len(hot)
+    assert list_warnings(fleet, plan) == []
+
+
+@pytest.mark.parametrize("denied", [None, "restore", "object"])
+def test_idle_strings_move_intact_and_keep_their_idle_time_if_permitted(fleet, denied):
+    nodes, cache, client = start_with_values(fleet, "redis")
+    values = VALUES | {f"odd:{number}": bytes(range(256)) * number for number in range(100)}
+    client.mset(values)
+    added = fleet.start_server("redis")
+    for node in [*nodes, added] if denied else []:
+        with connect(node, "redis") as server:
+            server.execute_command("ACL", "SETUSER", "default", f"-{denied}")
+    time.sleep(3)
+    plan = fleet.finish("plan", "create", "--add", added)
+    assert list_warnings(fleet, plan) == []
+    with connect(added, "redis") as server:
+        assert denied or min(server.object("idletime", key) for key in server.keys("*:key:*")) >= 2
+    fleet.catch_up(cache)
+    assert read_values(client, values) == values
 
 
 def count_evictions(server):

@@ -77,7 +77,7 @@ spec:
       initContainers:
         # A hook delays SIGTERM only for its own container, so the CLI must run next to the server.
         - name: copy-slotkeeper
-          image: slotkeeper:0.2.0
+          image: slotkeeper:0.3.0
           command: [cp, /usr/local/bin/slotkeeper, /tools/]
           securityContext: &restricted
             allowPrivilegeEscalation: false

@@ -16,7 +16,7 @@
 //! | Share the leader's results | `shared_queries`, `leader_call` |
 //! | Import a running cluster | `import` |
 //! | Keep other slotkeepers from changing a cluster | `hold` |
-//! | Move the leadership to a member that reaches the servers | `takeover` |
+//! | Move the leadership to a member that reaches the servers | `leader_transfer` |
 
 pub(super) mod expected_drift;
 pub(super) mod hold;
@@ -24,6 +24,7 @@ pub(super) mod import;
 pub(super) mod interrupted_apply;
 pub(super) mod joins;
 pub(super) mod leader_call;
+pub(super) mod leader_transfer;
 pub(super) mod node_ids;
 pub(super) mod poll;
 pub(super) mod preflight;
@@ -34,7 +35,6 @@ pub(super) mod shared_queries;
 pub(super) mod slot_stats;
 pub(super) mod status;
 pub(super) mod survey;
-pub(super) mod takeover;
 
 use self::poll::Observed;
 use self::shared_queries::Readings;

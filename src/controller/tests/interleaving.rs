@@ -215,7 +215,7 @@ impl Oracle {
                     Ok(_) => self.record_review(command, before),
                     Err(Rejection::PlanStale { .. }) => self.note("stale start refused", is_start),
                     Err(Rejection::PlanState { .. }) => self.note("unapproved start refused", is_start),
-                    Err(Rejection::RolloutActive { .. }) => self.note("start out of turn refused", is_start),
+                    Err(Rejection::RolloutActive { .. }) => self.note("start out of order refused", is_start),
                     Err(other) => self.note("self-approval refused", matches!(other, Rejection::SelfApproval { .. })),
                 }
             }
@@ -480,7 +480,7 @@ async fn many_seeds_reach_every_kind_of_event() {
         "stale start refused",
         "start of a plan for the end of a rollout",
         "start on an earlier approval",
-        "start out of turn refused",
+        "start out of order refused",
         "unapproved start refused",
     ];
     assert_eq!(events, BTreeSet::from(expected));

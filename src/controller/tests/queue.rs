@@ -297,7 +297,7 @@ async fn rollout_outlasts_more_urgent_plans_than_the_cluster_keeps() {
             fixture.step_rollout().await.unwrap();
             fixture.run_queue().await;
         }
-        assert_eq!(fixture.cluster().active, Some(long.clone()), "the rollout must get its turn in between");
+        assert_eq!(fixture.cluster().active, Some(long.clone()), "the rollout must run in between");
     }
     fixture.advance_ms(1000);
     fixture.settle().await;

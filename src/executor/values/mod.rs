@@ -40,7 +40,7 @@ use tokio::time::sleep;
 
 pub(super) use self::hold::hold_for_values;
 use self::supervisor::Supervisor;
-use super::leadership::run_while_leader;
+use super::while_leader::run_while_leader;
 use crate::controller::Controller;
 
 /// How often the leader looks for caches with new work.

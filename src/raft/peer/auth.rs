@@ -282,7 +282,7 @@ impl PeerAuthenticator {
         self.on_fatal.call(&reason);
     }
 
-    /// Records this member's removal and requests a graceful shutdown.
+    /// Records that this member must never serve again, and requests a graceful shutdown.
     pub(crate) async fn on_removed(&self, reason: &str) {
         if self.removed.borrow().is_none() {
             self.persist_rejection(reason).await;

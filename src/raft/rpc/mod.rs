@@ -37,6 +37,7 @@ use super::protocol::{
     self, AppendResponse, OTHER_VERSION, TransferRequest, TransferResponse, VoteRequest, VoteResponse,
 };
 use super::request::parse_message;
+use super::state_hashes::hash_own_states;
 use super::state_machine::{AppliedState, Core};
 use super::types::{Freshness, Vote};
 use super::{COMMAND_MAX_BYTES, feature_level, status};
@@ -79,6 +80,7 @@ pub(crate) fn router(server: RpcState) -> Router {
         .route(&at("hello"), post(hello).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("clock"), post(clock).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("applied"), post(applied).layer(limit(SMALL_MAX_BYTES)))
+        .route(&at("state-hashes"), post(state_hashes).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("vote"), post(vote).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("pre-vote"), post(pre_vote).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("transfer-leader"), post(transfer_leader).layer(limit(SMALL_MAX_BYTES)))
@@ -255,6 +257,11 @@ async fn clock(Shared(server): Shared<RpcState>, Path(target): Path<MemberId>, h
 async fn applied(Shared(server): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     server.admit(target, &headers).await?;
     Ok(json(server.applied_state.index()))
+}
+
+async fn state_hashes(Shared(server): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
+    server.admit(target, &headers).await?;
+    Ok(json(hash_own_states(&server.applied_state).await))
 }
 
 impl RpcState {

@@ -28,6 +28,7 @@ pub(crate) mod snapshot_format;
 mod snapshots;
 mod sweep;
 mod wal;
+mod watchdog;
 mod writer;
 #[cfg(test)]
 mod tests;

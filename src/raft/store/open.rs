@@ -18,6 +18,7 @@ use super::metrics::LatencyRecorder;
 use super::queue::{JobSender, Queue};
 use super::rows::signed;
 use super::sweep::Sweep;
+use super::watchdog::{self, DiskActivity};
 use super::writer::{Deferred, Writer};
 use super::{Store, marker, schema, wal};
 use crate::raft::{FatalHook, OpenError};
@@ -29,10 +30,13 @@ impl Store {
         let on_fatal = writer.on_fatal.clone();
         let times = Arc::clone(&writer.times);
         let (jobs, queue) = channel();
-        std::thread::Builder::new()
-            .name("store-writer".into())
-            .spawn(move || writer.run(&queue))
-            .map_err(|cause| OpenError::Directory { path: dir.to_owned(), cause })?;
+        let activity = Arc::<DiskActivity>::default();
+        let watched = Arc::downgrade(&activity);
+        let on_stopped_disk = on_fatal.clone();
+        let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
+        let thread = |name: &str| std::thread::Builder::new().name(name.to_owned());
+        thread("store-watchdog").spawn(move || watchdog::watch(&watched, &on_stopped_disk)).map_err(failed)?;
+        thread("store-writer").spawn(move || writer.run(&queue, &activity)).map_err(failed)?;
         Ok(Self::new(dir, JobSender::Thread(jobs), on_fatal, times, loaded))
     }
 

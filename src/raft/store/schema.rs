@@ -17,6 +17,9 @@ use super::marker;
 use crate::raft::OpenError;
 
 /// The schema version is the number of migrations applied. Never edit a released migration.
+///
+/// A migration may only add what earlier builds can ignore, such as a table or an index, because they open the database
+/// again after a downgrade. What they must not read is kept from them by its command version.
 const MIGRATIONS: &[&str] = &[include_str!("../../../migrations/0001_initial.sql")];
 
 /// WAL size in pages that triggers a checkpoint.
@@ -136,16 +139,12 @@ pub(super) fn wal_path(dir: &Path) -> PathBuf {
     dir.join(format!("{DATABASE}-wal"))
 }
 
-/// Applies the missing migrations, each in its own transaction. Fails if a newer release has migrated the database.
+/// Applies the missing migrations, each in its own transaction. A database that a newer release has migrated stays
+/// as it is.
 fn migrate(connection: &mut Connection, path: &Path) -> Result<(), OpenError> {
     let failed = |source| OpenError::sqlite(path, source);
-    let found: i64 = connection.query_row("PRAGMA user_version", [], |row| row.get(0)).map_err(failed)?;
-    let known = MIGRATIONS.len();
-    let done = match usize::try_from(found) {
-        Ok(done) if done <= known => done,
-        _ => return Err(OpenError::NewerSchema { path: path.to_owned(), found, known }),
-    };
-    for (sql, version) in MIGRATIONS.iter().zip(1_i64..).skip(done) {
+    let done: u16 = connection.query_row("PRAGMA user_version", [], |row| row.get(0)).map_err(failed)?;
+    for (sql, version) in MIGRATIONS.iter().zip(1_i64..).skip(usize::from(done)) {
         let transaction = connection.transaction().map_err(failed)?;
         transaction.execute_batch(sql).map_err(failed)?;
         transaction.pragma_update(None, "user_version", version).map_err(failed)?;

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use rusqlite::{Connection, params};
@@ -23,6 +23,7 @@ use super::queue::{BATCH_MAX, Job};
 use super::rows::{WriteError, put_meta, signed, to_json};
 use super::schema;
 use super::sweep::Sweep;
+use super::watchdog::DiskActivity;
 use crate::raft::FatalHook;
 use crate::state::AuditRecord;
 
@@ -30,6 +31,8 @@ use crate::state::AuditRecord;
 const DEFERRED_MAX: usize = 512;
 /// While only log entries are being appended, the commit index is saved at most once per this interval.
 const COMMIT_INDEX_INTERVAL: Duration = Duration::from_millis(50);
+/// An idle writer commits a row after this time, because only a write shows that the disk still works.
+const IDLE_WRITE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Writes jobs to the database. `lock` must be the last field, so that the directory stays locked until the connection
 /// is closed.
@@ -45,10 +48,14 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Processes jobs until the store is closed or all senders are dropped, then flushes.
-    pub(super) fn run(mut self, jobs: &Receiver<Vec<Job>>) {
+    pub(super) fn run(mut self, jobs: &Receiver<Vec<Job>>, activity: &DiskActivity) {
         let mut batch: Vec<Job> = Vec::new();
-        while let Ok(first) = jobs.recv() {
-            batch.extend(first);
+        loop {
+            match jobs.recv_timeout(IDLE_WRITE_INTERVAL) {
+                Ok(first) => batch.extend(first),
+                Err(RecvTimeoutError::Timeout) => batch.push(create_idle_write()),
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
             while batch.len() < BATCH_MAX
                 && let Ok(more) = jobs.try_recv()
             {
@@ -58,7 +65,7 @@ impl Writer {
                 continue;
             }
             let started = Instant::now();
-            if let Err(error) = self.commit(&mut batch) {
+            if let Err(error) = activity.track(|| self.commit(&mut batch)) {
                 return self.fail(batch, jobs.iter().flatten(), &error);
             }
             self.times.record(started.elapsed());
@@ -70,7 +77,7 @@ impl Writer {
                 job.report(Ok(()));
             }
             if !closing.is_empty() {
-                self.close();
+                activity.track(|| self.close());
                 for job in closing {
                     job.report(Ok(()));
                 }
@@ -79,10 +86,10 @@ impl Writer {
         }
         // All handles were dropped without a `Close`. Write what is still buffered.
         batch.push(Job::Flush(oneshot::channel().0));
-        if let Err(error) = self.commit(&mut batch) {
+        if let Err(error) = activity.track(|| self.commit(&mut batch)) {
             return self.fail(batch, jobs.iter().flatten(), &error);
         }
-        self.close();
+        activity.track(|| self.close());
     }
 
     pub(super) fn close(self) {
@@ -135,6 +142,11 @@ impl Writer {
         batch.into_iter().for_each(reject);
         later.for_each(reject);
     }
+}
+
+/// Returns a job that changes a row which nobody reads. SQLite would skip the write if the row stayed the same.
+fn create_idle_write() -> Job {
+    Job::Meta { key: "disk_check", text: rand::random::<u32>().to_string(), done: oneshot::channel().0 }
 }
 
 /// Whether `batch` can wait for more jobs. Jobs for which no caller waits are not worth an fsync of their own.

@@ -109,6 +109,7 @@ pub async fn stream_topology(
     let delta = query.delta.unwrap_or(true);
     app.controller.ready()?;
     app.wait_until_published(&cluster).await?;
+    app.wait_for_generation(&cluster, after.generation).await?;
     let frames = stream::try_unfold((Arc::clone(&app), cluster, after), move |(app, cluster, after)| async move {
         let (frame, version) = next_topology(&app, &cluster, after, delta).await?;
         Ok(Some((frame, (app, cluster, version))))

@@ -49,6 +49,9 @@ pub async fn status(
     let names: Vec<ClusterName> = clusters.iter().map(|cluster| cluster.name.clone()).collect();
     // The observer polls the Redis nodes of each cluster. `statuses` has its latest results.
     let (statuses, mut warnings) = tokio::join!(app.controller.observer().statuses(&names), list_silent_members(&app));
+    for (id, divergence) in app.controller.member_admin().list_diverged() {
+        warnings.push(divergence.describe(id));
+    }
     warnings.extend(list_expiring_certificates(&app));
     Ok(Json(StatusView {
         version: env!("CARGO_PKG_VERSION").to_owned(),

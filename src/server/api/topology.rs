@@ -41,7 +41,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct TopologyQuery {
-    /// The client's current version, as `GENERATION.EPOCH`. Only a newer topology is returned.
+    /// The client's current version, as `GENERATION.EPOCH`. Only a newer topology is returned. A member
+    /// that does not reach this generation within 2 s responds with 503.
     #[serde(default, deserialize_with = "version")]
     #[param(value_type = Option<String>, pattern = "^(0|[1-9][0-9]{0,19})\\.(0|[1-9][0-9]{0,19})$",
         example = "1772460300.41")]
@@ -116,7 +117,11 @@ pub async fn topology(
         return Ok(app.respond_newer(&newest, after, delta, &conditions));
     }
     // Do not keep an old snapshot alive during the wait.
+    let generation = newest.topology.version.generation;
     drop(newest);
+    if after.generation > generation {
+        Box::pin(app.wait_for_generation(&cluster, after.generation)).await?;
+    }
     let found = app.wait_newer(&cluster, after, wait, &context, query.max_stale).await?;
     // A new version may have been published just as the wait ended.
     let newest = found.map_or_else(|| app.newest(&cluster), Ok)?;
@@ -198,6 +203,18 @@ impl App {
         }
         let detail = format!("this member did not reach version {version} within {} s", CATCH_UP_TIMEOUT.as_secs());
         Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "behind", detail))
+    }
+
+    /// Fails with 503 unless this member reaches the `generation` of a client's topology within [`CATCH_UP_TIMEOUT`].
+    ///
+    /// After a restore, the members of the abandoned group can come back. They would tell a client of the new group for
+    /// ever that nothing has changed. The error makes the client try another member.
+    pub(super) async fn wait_for_generation(
+        &self,
+        cluster: &ClusterName,
+        generation: Generation,
+    ) -> Result<(), ApiError> {
+        self.wait_for_version(cluster, Version { generation, epoch: Epoch(0) }).await
     }
 
     /// Waits up to `wait` for a version newer than `after`. Returns `None` after the timeout or at shutdown.

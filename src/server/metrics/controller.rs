@@ -45,6 +45,10 @@ impl Collector for ControllerCollector {
         commit_times(&mut encoder, &status.commit_times)?;
         let roles = [(vec![("role", status.role.to_owned())], 1)];
         gauges(&mut encoder, "raft_role", "1 for the role of this member", roles)?;
+        let diverged = self.controller.member_admin().list_diverged();
+        let members =
+            status.members.iter().map(|(id, _)| (vec![("member", id.to_string())], diverged.contains_key(id).into()));
+        gauges(&mut encoder, "raft_member_diverged", "1 if the member's state differs from that of others", members)?;
         let counters = self.controller.counters();
         for (name, help, count) in [
             ("webhook_delivered", "Notifications that the receiver accepted", &counters.webhook_delivered),

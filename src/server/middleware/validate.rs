@@ -16,7 +16,6 @@ use crate::server::routes::other_media_types;
 const URI_MAX_BYTES: usize = 8 * 1024;
 /// Limit on the total size of all header names and values.
 const HEADERS_MAX_BYTES: usize = 16 * 1024;
-const HEADERS_MAX: usize = 100;
 
 /// Rejects requests that violate HTTP rules or the server's limits.
 pub fn check_request(app: &App, request: &Request) -> Result<(), ApiError> {
@@ -38,11 +37,8 @@ fn check_sizes(request: &Request) -> Result<(), ApiError> {
     let headers = request.headers();
     // Each header line has four more bytes: the colon, a space and CRLF.
     let header_bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
-    if header_bytes > HEADERS_MAX_BYTES || headers.len() > HEADERS_MAX {
-        let detail = format!(
-            "headers too large: {} headers (limit {HEADERS_MAX}), {header_bytes} bytes (limit {HEADERS_MAX_BYTES})",
-            headers.len()
-        );
+    if header_bytes > HEADERS_MAX_BYTES {
+        let detail = format!("headers too large: {header_bytes} bytes (limit {HEADERS_MAX_BYTES})");
         return Err(ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "headers-too-large", detail));
     }
     Ok(())

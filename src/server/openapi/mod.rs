@@ -98,7 +98,7 @@ fn add_common_responses(operation: &mut Operation, route: &ApiRoute) {
         ("404", "The resource was not found."),
         ("406", "`Accept` excludes every available media type."),
         ("414", "The URI is longer than 8 KiB."),
-        ("431", "The request has more than 100 headers, or more than 16 KiB of headers."),
+        ("431", "The request has more than 16 KiB of headers."),
         ("500", "Internal server error."),
         ("503", "There is no leader, or this member has not caught up. Retry the request."),
     ];

@@ -221,16 +221,17 @@ async fn oversized_requests_are_rejected() {
     let plan = server.send(Role::Admin, "POST", "/v1/clusters/default/plans", &[JSON], &large).await;
     assert_eq!("malformed", plan.problem(400));
     assert_eq!("uri-too-long", server.get(&format!("/v1/clusters?x={}", "y".repeat(9000))).await.problem(414));
-    assert_eq!("uri-too-long", server.get(&format!("/v1/{}", "y".repeat(70_000))).await.problem(414));
     let long = format!("x-long: {}", "y".repeat(17_000));
     let response = server.send(Role::Admin, "GET", "/v1/clusters", &[&long], b"").await;
     assert_eq!(("headers-too-large".to_owned(), Some("1")), (response.problem(431), response.header("retry-after")));
+    // hyper refuses the following requests by itself, without a body.
+    assert_eq!(414, server.get(&format!("/v1/{}", "y".repeat(70_000))).await.status);
     let long = format!("x-long: {}", "y".repeat(600_000));
     let response = server.send(Role::Admin, "GET", "/v1/clusters", &[&long], b"").await;
-    assert_eq!(("headers-too-large".to_owned(), Some("1")), (response.problem(431), response.header("retry-after")));
+    assert_eq!(431, response.status);
     let many: Vec<String> = (0..200).map(|n| format!("x-{n}: y")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
-    assert_eq!("headers-too-large", server.send(Role::Admin, "GET", "/v1/clusters", &many, b"").await.problem(431));
+    assert_eq!(431, server.send(Role::Admin, "GET", "/v1/clusters", &many, b"").await.status);
 }
 
 #[tokio::test]
@@ -330,6 +331,31 @@ async fn invalid_queries_return_400() {
     }
     let response = server.send(Role::Admin, "GET", "/v1/clusters", &["accept: text/html"], b"").await;
     assert_eq!("not-acceptable", response.problem(406));
+}
+
+/// Such a client has seen a restored group, so this member belongs to the abandoned one.
+#[tokio::test]
+async fn client_with_a_newer_generation_is_refused() {
+    let server = Server::start().await;
+    let (generation, epoch) = server.import_published().await;
+    let path = "/v1/clusters/default/topology";
+    let newer = format!("{}.0", generation + 1);
+    let stream = "accept: text/event-stream";
+    let poll = format!("{path}?after={newer}&wait=1s");
+    let events = format!("{path}/events?after={newer}");
+    let resumed_events = format!("{path}/events");
+    let resumed_headers = [stream, &format!("last-event-id: {newer}")];
+    let stream_headers = [stream];
+    let responses = tokio::join!(
+        server.get(&poll),
+        server.send(Role::Admin, "GET", &events, &stream_headers, b""),
+        server.send(Role::Admin, "GET", &resumed_events, &resumed_headers, b""),
+    );
+    for response in [responses.0, responses.1, responses.2] {
+        assert_eq!("behind", response.problem(503));
+    }
+    // A newer epoch only shows that this member lags.
+    assert_eq!(204, server.get(&format!("{path}?after={generation}.{}", epoch + 1)).await.status);
 }
 
 #[tokio::test]

@@ -63,6 +63,8 @@ const TEXT_MAX_BYTES: usize = 1024;
 
 /// The metadata of the command being applied.
 struct Context<'a> {
+    /// The command's version. A rule that a release has changed must look at it, so that old entries keep their meaning.
+    version: u16,
     now: Instant,
     by: &'a Actor,
     reason: Option<&'a str>,
@@ -141,10 +143,10 @@ impl State {
             precondition.check(cluster)?;
         }
 
-        let context = Context { now: self.now, by: &by, reason: command.reason.as_deref() };
+        let context = Context { version: command.version, now: self.now, by: &by, reason: command.reason.as_deref() };
         let outcome = self.dispatch(&context, &command.op)?;
         // From now on, only a build that supports this command version can read the state.
-        self.version = self.version.max(StateVersion(command.version));
+        self.version = self.version.max(StateVersion(context.version));
         self.cache_receipt(command, &outcome.receipt);
         invariants::assert_bounds_after(self, outcome.cluster.as_ref());
 
@@ -193,6 +195,13 @@ impl State {
                 let silent = silent.iter().cloned().collect();
                 self.transitions.record_members(&self.members.silent, &silent, context.now, &context.by.principal);
                 self.members.silent = silent;
+                Ok(Outcome::default())
+            }
+            Op::ReportDivergence { members } => {
+                let diverged = members.iter().cloned().collect();
+                let by = &context.by.principal;
+                self.transitions.record_divergence(&self.members.diverged, &diverged, context.now, by);
+                self.members.diverged = diverged;
                 Ok(Outcome::default())
             }
             Op::AdvanceWebhook { seq } => {
@@ -358,6 +367,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         | Op::Member { .. }
         | Op::Note { .. }
         | Op::AdvanceWebhook { .. }
+        | Op::ReportDivergence { .. }
         | Op::ReportMembers { .. }
         | Op::Lead { .. }
         | Op::InTerm { .. }

@@ -118,7 +118,7 @@ impl Display for AuditEvent {
                 write!(f, "rollout started: {}, {}", plural(*actions, "action"), plural(*slots, "slot"))
             }
             Self::RolloutInterrupted { plan } => write!(f, "the rollout of plan {plan} yields to urgent work"),
-            Self::RolloutContinued { plan } => write!(f, "the rollout of plan {plan} has its turn again"),
+            Self::RolloutContinued { plan } => write!(f, "the rollout of plan {plan} continues"),
             Self::RiskAcknowledged { ack } => write!(f, "{ack} acknowledged"),
             Self::ValueLossAcknowledged { node } => write!(f, "loss of conflicting values on {node} acknowledged"),
             Self::NodeLossAcknowledged { node } => write!(f, "loss of node {node} acknowledged"),

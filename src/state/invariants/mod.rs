@@ -232,7 +232,7 @@ fn assert_record(cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
         };
         assert!(fits_interruption, "plan {id} of {name} is {state}, which contradicts `interrupted`");
         let may_act = cluster.active.as_ref() == Some(id);
-        assert!(may_act || rollout.in_flight().next().is_none(), "plan {id} of {name} acts out of its turn");
+        assert!(may_act || rollout.in_flight().next().is_none(), "plan {id} of {name} acts although it is not active");
     }
 }
 

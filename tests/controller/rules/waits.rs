@@ -16,14 +16,14 @@ const WAIT_MAX_S: u64 = 220;
 
 #[derive(Default)]
 pub struct Waits {
-    /// The approved plans that last said that they only wait for their turn.
+    /// The approved plans that last said that they only wait in the queue.
     queued: BTreeSet<String>,
     /// Those of them that have been stale for too long.
     stale: BTreeSet<String>,
 }
 
 impl Waits {
-    /// Checks that a plan which only waited for its turn does not turn out to have waited in vain.
+    /// Checks that a plan which only waited in the queue does not turn out to have waited in vain.
     pub fn judge_plan(&mut self, world: &World, record: &PlanRecord) {
         let id = &record.plan.id;
         let was_queued = self.queued.remove(id);
@@ -51,7 +51,7 @@ impl Waits {
             let progress = record.rollout.as_ref().map(|rollout| (&rollout.state, &rollout.progress));
             // The leader repeats the checks of one plan at a time.
             let delayed = records.list_unfinished().filter(|other| other.outcome.wait_code() == "server").count();
-            // A plan that gets its turn has the whole time for its checks again.
+            // A plan that becomes the next one has the whole time for its checks again.
             let is_behind = is_behind_rollout(&records, record);
             if deadlines.is_overdue(format!("{id} {fault} {progress:?} {delayed} {is_behind}"), WAIT_MAX_S) {
                 world.report(7, &fault, &record.describe());

@@ -153,3 +153,24 @@ async fn data_directory_is_readable_only_by_its_owner() {
     member.ready().await;
     check();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clean_stop_leaves_no_entry_to_apply_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::dev(dir.path());
+    member.ready().await;
+    member.skip_reviews().await;
+    let applied = member.get("/v1/status").await.expect(200)["applied"].as_u64().unwrap();
+    assert!(member.terminate().success());
+
+    let mut snapshot_indexes = Vec::new();
+    for entry in std::fs::read_dir(member.data_dir()).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "jsonl") {
+            let text = std::fs::read_to_string(path).unwrap();
+            let header: Value = serde_json::from_str(text.lines().next().unwrap()).unwrap();
+            snapshot_indexes.push(header["meta"]["last_log_id"]["index"].as_u64().unwrap());
+        }
+    }
+    assert!(snapshot_indexes.iter().any(|index| *index >= applied), "{snapshot_indexes:?}, applied {applied}");
+}

@@ -4,6 +4,7 @@
  *   "eio"   syncs fail with EIO
  *   "base"  only syncs of database (.db) files fail with EIO
  *   "slow"  syncs take 400 ms longer
+ *   "hang"  syncs do not return
  *   "full"  writes fail with ENOSPC
  * Any other character disables injection.
  *
@@ -51,6 +52,7 @@ static int is_database(int fd) {
 
 static int inject_sync_fault(int fd, const char *letter) {
     char fault = is_targeted(fd) ? read_fault() : 0;
+    while (fault == 'h') pause();
     if (fault != 'e' && fault != 's' && !(fault == 'b' && is_database(fd))) return 0;
     char calls[4096];
     snprintf(calls, sizeof calls, "%s.calls", getenv("DISK_SHIM_FILE"));

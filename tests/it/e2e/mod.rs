@@ -9,6 +9,7 @@ mod comparisons;
 mod crash;
 mod data_dir;
 mod disk;
+mod divergence;
 mod events;
 mod explain;
 mod faults;

@@ -24,6 +24,8 @@ pub fn fixture(name: &str) -> String {
 
 /// A controller process. Its log is printed if the test fails.
 pub struct Member {
+    /// The program that the next start runs.
+    pub binary: PathBuf,
     child: Option<Child>,
     args: Vec<String>,
     env: Vec<(String, String)>,
@@ -97,8 +99,17 @@ impl Member {
 
     /// Starts the binary with exactly these arguments.
     pub fn spawn(args: Vec<String>, env: Vec<(String, String)>, log: PathBuf, url: String) -> Self {
-        let mut member =
-            Self { child: None, args, env, log, url, token: String::new(), open_files_max: None, ca_file: None };
+        let mut member = Self {
+            binary: BINARY.into(),
+            child: None,
+            args,
+            env,
+            log,
+            url,
+            token: String::new(),
+            open_files_max: None,
+            ca_file: None,
+        };
         member.start();
         member
     }
@@ -107,10 +118,10 @@ impl Member {
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "the member is already running");
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(&self.binary);
         if let Some(limit) = self.open_files_max {
             command = Command::new("sh");
-            command.args(["-c", &format!("ulimit -n {limit} && exec \"$0\" \"$@\""), BINARY]);
+            command.args(["-c", &format!("ulimit -n {limit} && exec \"$0\" \"$@\"")]).arg(&self.binary);
         }
         let child = command
             .args(&self.args)

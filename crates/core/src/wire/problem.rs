@@ -8,7 +8,8 @@ use crate::domain::{Invalid, PlanState};
 /// The prefix of [`Problem::kind`].
 pub const PROBLEM_TYPE_PREFIX: &str = "urn:slotkeeper:problem:";
 
-/// The body of every 4xx and 5xx response, sent as `application/problem+json` (RFC 9457).
+/// The body of a 4xx or 5xx response, sent as `application/problem+json` (RFC 9457). The response has no body if the
+/// request is not valid HTTP or is far too large to parse.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Problem {

@@ -114,7 +114,8 @@ impl CacheServer for Memcached {
     async fn lock(&mut self, locks: &[&[u8]]) -> Result<Vec<Option<Version>>, ValueError> {
         // A move lock is stored only if it is absent, and expires by itself. The result is `None` for a lock that a
         // client already has.
-        let holder = Item { data: b"1".to_vec(), is_dump: false, flags: 0, ttl: Some(LOCK_TTL), version: 0 };
+        let holder =
+            Item { data: b"1".to_vec(), is_dump: false, flags: 0, ttl: Some(LOCK_TTL), idle_seconds: None, version: 0 };
         let items: Vec<(&[u8], &Item)> = locks.iter().map(|lock| (*lock, &holder)).collect();
         let mut versions = Vec::new();
         for storage in self.add(&items).await? {
@@ -339,7 +340,7 @@ impl Memcached {
         let result = limit_time(&self.address, CALL_TIMEOUT, read).await?;
         result.map_err(|error| self.describe_io_error(&error))?;
         data.truncate(size);
-        Ok(Item { data, is_dump: false, flags, ttl: parse_ttl(ttl_seconds), version })
+        Ok(Item { data, is_dump: false, flags, ttl: parse_ttl(ttl_seconds), idle_seconds: None, version })
     }
 
     fn describe_io_error(&self, error: &std::io::Error) -> ValueError {

@@ -4,9 +4,14 @@
 //! The leader finds keys on the previous owner with `scan`. It then calls `lock` on the new owner, `read` on the
 //! previous one and `add` on the new one. Each of these three sends its commands as a pipeline, and returns one result
 //! per key. Strings move with `GET` and `SET NX`, and other types with `DUMP` and `RESTORE`.
+//!
+//! A value keeps its idle time. It would otherwise count as just used, and a full target would evict its own hot keys
+//! to make room for cold ones. Only `RESTORE` can set that time, so an idle string is stored with it too. A server that
+//! refuses this still gets the values, without their idle times.
 
 use std::time::Duration;
 
+use crc::{CRC_64_REDIS, Crc};
 use redis::{Cmd, Value};
 use slotkeeper_core::domain::{Address, Condition};
 use tokio::sync::watch;
@@ -19,9 +24,13 @@ use crate::redis::{Connection, ConnectionError, ErrorReply, RedisSettings, Reply
 const SCAN_COUNT: usize = 500;
 /// On memcached, a version is the CAS number of a write. Redis has nothing like that.
 const NO_VERSION: Version = 0;
+/// The checksum at the end of a `RESTORE` payload.
+static PAYLOAD_CRC: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
 pub(super) struct Redis {
     connection: Connection,
+    /// Cleared once the server has refused to report or to set an idle time.
+    keeps_idle_times: bool,
     /// `Connection` watches this channel for the end of a Raft term, and also fails if the sender is dropped. Nothing
     /// is ever sent. The field only keeps the connection usable.
     _term: watch::Sender<bool>,
@@ -32,7 +41,7 @@ impl CacheServer for Redis {
         let (term, term_ended) = watch::channel(false);
         let (credentials, _) = settings.access(&address.host, address.port);
         let dial = Connection::dial(settings, credentials, (&address.host, address.port), term_ended);
-        let server = Self { connection: Box::pin(dial).await?, _term: term };
+        let server = Self { connection: Box::pin(dial).await?, keeps_idle_times: true, _term: term };
         if database != 0 {
             server.call("SELECT", redis::cmd("SELECT").arg(database)).await?;
         }
@@ -92,6 +101,8 @@ impl CacheServer for Redis {
     /// Reads each value together with its TTL. Returns `None` for a key that does not exist.
     async fn read(&mut self, keys: &[&[u8]]) -> Result<Vec<Option<Item>>, ValueError> {
         let reads = self.choose_reads(keys).await?;
+        // This comes before the read, which resets the idle time.
+        let idle_times = self.read_idle_times(keys).await?;
         // One transaction per key lets the server's other clients run in between.
         let mut commands = Vec::new();
         for (key, read) in keys.iter().zip(&reads) {
@@ -104,7 +115,7 @@ impl CacheServer for Redis {
         }
         let mut replies = self.send(commands).await?.into_iter();
         let mut items = Vec::new();
-        for read in reads {
+        for (read, idle_seconds) in reads.into_iter().zip(idle_times) {
             // The first three replies are `OK` and `QUEUED`. The last, that of `EXEC`, has the value and the TTL.
             let mut last = Value::Nil;
             for (name, reply) in ["MULTI", read, "PTTL", "EXEC"].into_iter().zip(&mut replies) {
@@ -116,7 +127,8 @@ impl CacheServer for Redis {
                     // `PTTL` is -1 for a value that does not expire. A TTL of 0 becomes 1 ms, because `RESTORE` takes 0
                     // to mean no expiry. Only memcached has `flags`.
                     let ttl = (*ttl_ms != -1).then(|| Duration::from_millis((*ttl_ms).max(1).unsigned_abs()));
-                    Some(Item { data: data.clone(), is_dump: read == "DUMP", flags: 0, ttl, version: NO_VERSION })
+                    let is_dump = read == "DUMP";
+                    Some(Item { data: data.clone(), is_dump, flags: 0, ttl, idle_seconds, version: NO_VERSION })
                 }
                 // The read has failed, for example because a client that ignores the lock has changed the key's type
                 // since `choose_reads`.
@@ -130,9 +142,13 @@ impl CacheServer for Redis {
 
     /// Stores each value unless its key exists. An existing value is the newer one, so the result is `Superseded`.
     async fn add(&mut self, items: &[(&[u8], &Item)]) -> Result<Vec<Storage>, ValueError> {
-        let commands = items.iter().map(|(key, item)| build_add(key, item)).collect();
+        let commands = items.iter().map(|(key, item)| build_add(key, item, self.keeps_idle_times)).collect();
+        let mut replies = self.send(commands).await?;
+        if self.keeps_idle_times {
+            self.repeat_refused_adds(items, &mut replies).await?;
+        }
         let mut results = Vec::new();
-        for reply in self.send(commands).await? {
+        for reply in replies {
             results.push(match reply {
                 Ok(Value::Nil) => Storage::Superseded,
                 Ok(_) => Storage::Stored(NO_VERSION),
@@ -212,6 +228,46 @@ impl Redis {
         Ok(reads)
     }
 
+    /// Returns the idle time of each key in seconds. A server with an LFU policy has none, and needs none: its new keys
+    /// start with a low count.
+    async fn read_idle_times(&mut self, keys: &[&[u8]]) -> Result<Vec<Option<u64>>, ValueError> {
+        let mut idle_times = vec![None; keys.len()];
+        if !self.keeps_idle_times {
+            return Ok(idle_times);
+        }
+        let commands = keys.iter().map(|key| with_key(&["OBJECT", "IDLETIME"], key)).collect();
+        for (idle_seconds, reply) in idle_times.iter_mut().zip(self.send(commands).await?) {
+            match reply {
+                Ok(value) => *idle_seconds = number(&value),
+                Err(error) if error.is_transient() => {}
+                Err(_) => self.keeps_idle_times = false,
+            }
+        }
+        Ok(idle_times)
+    }
+
+    /// Stores again, without their idle times, the items whose reply shows that the server does not permit or know
+    /// `RESTORE`. Puts the new replies in the place of the old ones.
+    async fn repeat_refused_adds(&mut self, items: &[(&[u8], &Item)], replies: &mut [Reply]) -> Result<(), ValueError> {
+        let mut commands = Vec::new();
+        let mut refusals = Vec::new();
+        for ((key, item), reply) in items.iter().zip(replies) {
+            let is_refused = reply.as_ref().is_err_and(|error| matches!(error.code(), "ERR" | "NOPERM"));
+            if is_refused && !item.is_dump {
+                commands.push(build_add(key, item, false));
+                refusals.push(reply);
+            }
+        }
+        if commands.is_empty() {
+            return Ok(());
+        }
+        self.keeps_idle_times = false;
+        for (refusal, reply) in refusals.into_iter().zip(self.send(commands).await?) {
+            *refusal = reply;
+        }
+        Ok(())
+    }
+
     /// Passes those of `keys` that still exist to `sink`, the receiver of a scan, with their sizes in bytes.
     async fn measure(&self, keys: &[&[u8]], sink: &mut impl KeySink) -> Result<(), ValueError> {
         let commands = keys.iter().map(|key| with_key(&["MEMORY", "USAGE"], key)).collect();
@@ -234,11 +290,20 @@ impl From<ConnectionError> for ValueError {
 }
 
 /// Returns the command that stores `item` unless the key exists.
-fn build_add(key: &[u8], item: &Item) -> Cmd {
+fn build_add(key: &[u8], item: &Item, keeps_idle_time: bool) -> Cmd {
     let ttl_ms = item.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-    if item.is_dump {
+    let idle_seconds = if keeps_idle_time { item.idle_seconds.unwrap_or(0) } else { 0 };
+    if item.is_dump || idle_seconds > 0 {
         let mut restore = with_key(&["RESTORE"], key);
-        restore.arg(ttl_ms.unwrap_or(0)).arg(item.data.as_slice());
+        restore.arg(ttl_ms.unwrap_or(0));
+        if item.is_dump {
+            restore.arg(item.data.as_slice());
+        } else {
+            restore.arg(encode_string(&item.data));
+        }
+        if idle_seconds > 0 {
+            restore.arg("IDLETIME").arg(idle_seconds);
+        }
         return restore;
     }
     let mut set = with_key(&["SET"], key);
@@ -247,6 +312,20 @@ fn build_add(key: &[u8], item: &Item) -> Cmd {
         set.arg("PX").arg(ttl_ms);
     }
     set
+}
+
+/// Returns a `RESTORE` payload for a string. Unlike the result of `DUMP`, it names an RDB version that every server
+/// reads. The source of the format is `createDumpPayload` in Redis's `cluster.c`.
+fn encode_string(value: &[u8]) -> Vec<u8> {
+    const STRING_TYPE: u8 = 0;
+    const LENGTH_HAS_64_BITS: u8 = 0x81;
+    const RDB_VERSION: u16 = 9;
+    let mut payload = vec![STRING_TYPE, LENGTH_HAS_64_BITS];
+    payload.extend((value.len() as u64).to_be_bytes());
+    payload.extend(value);
+    payload.extend(RDB_VERSION.to_le_bytes());
+    payload.extend(PAYLOAD_CRC.checksum(&payload).to_le_bytes());
+    payload
 }
 
 fn with_key(words: &[&str], key: &[u8]) -> Cmd {

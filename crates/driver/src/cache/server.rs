@@ -43,6 +43,8 @@ pub(super) struct Item {
     pub flags: u32,
     /// `None` if the value does not expire.
     pub ttl: Option<Duration>,
+    /// The time since the value was last used, if a Redis server that evicts by that time has reported it.
+    pub idle_seconds: Option<u64>,
     pub version: Version,
 }
 

@@ -221,15 +221,15 @@ fn check_summary(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &Pl
     violations.compare("summary: assigned", summary.assigned, replay.assigned + replay.adopted);
     violations.compare("summary: ranges_before", summary.ranges_before as usize, input.table.range_count());
     violations.compare("summary: ranges_after", summary.ranges_after as usize, replay.after.range_count());
-    for (field, claimed, counts) in [
+    for (field, stated, counts) in [
         ("summary: worst_before", summary.worst_before, &replay.count_before),
         ("summary: worst_after", summary.worst_after, &replay.count_after),
     ] {
         let worst: Vec<i64> = share::farthest(shares, counts);
         // Accept any value in `worst`, because one shard can be as far above its ideal count as another is below.
-        let is_zero_without_shards = worst.is_empty() && claimed == 0;
-        if !worst.contains(&claimed) && !is_zero_without_shards {
-            violations.add(format_args!("{field}: the plan has {claimed}, expected one of {worst:?}"));
+        let is_zero_without_shards = worst.is_empty() && stated == 0;
+        if !worst.contains(&stated) && !is_zero_without_shards {
+            violations.add(format_args!("{field}: the plan has {stated}, expected one of {worst:?}"));
         }
     }
 }
@@ -251,9 +251,9 @@ impl Violations {
         self.0.push(message.to_string());
     }
 
-    fn compare<T: PartialEq + fmt::Display + Copy>(&mut self, field: impl fmt::Display, claimed: T, computed: T) {
-        if claimed != computed {
-            self.add(format_args!("{field}: the plan has {claimed}, expected {computed}"));
+    fn compare<T: PartialEq + fmt::Display + Copy>(&mut self, field: impl fmt::Display, stated: T, computed: T) {
+        if stated != computed {
+            self.add(format_args!("{field}: the plan has {stated}, expected {computed}"));
         }
     }
 

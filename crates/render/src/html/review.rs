@@ -343,7 +343,7 @@ impl Review<'_> {
                 "The rollout starts as soon as this plan is approved and no other rollout runs."
             }
             PlanState::Approved if self.plan.starts_on_approval => {
-                "The plan is approved and waits for its turn. The rollout starts automatically."
+                "The plan is approved and waits in the queue. The rollout starts automatically."
             }
             PlanState::Proposed => "Nothing changes until the plan is approved and an operator starts it.",
             PlanState::Approved => "The plan is approved. An operator can start the rollout.",

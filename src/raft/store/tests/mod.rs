@@ -225,11 +225,17 @@ async fn corruption_errors_name_the_row() {
 }
 
 #[tokio::test]
-async fn newer_schema_and_truncated_database_are_rejected() {
+async fn database_with_a_later_migration_is_opened_and_keeps_it() {
     let dir = filled().await;
-    Connection::open(dir.path().join(DATABASE)).unwrap().pragma_update(None, "user_version", 2).unwrap();
-    assert!(open_error(&dir).ends_with("has schema version 2; this version supports up to 1"));
+    let connect = || Connection::open(dir.path().join(DATABASE)).unwrap();
+    connect().execute_batch("CREATE TABLE later (id INTEGER); PRAGMA user_version = 9").unwrap();
+    let (store, _) = Store::open(dir.path(), FatalHook::exit()).unwrap();
+    store.close().await;
+    assert_eq!(connect().query_row("PRAGMA user_version", [], |row| row.get(0)), Ok(9));
+}
 
+#[tokio::test]
+async fn truncated_database_is_rejected() {
     let dir = filled().await;
     let path = dir.path().join(DATABASE);
     let bytes = fs::read(&path).unwrap();

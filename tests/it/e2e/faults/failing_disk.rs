@@ -80,3 +80,18 @@ async fn history_is_linearizable_with_one_failing_disk() {
     }
     registers.finish(&testbed).await;
 }
+
+/// Nobody writes to the group, so the member must find out by itself.
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_member_exits_when_its_disk_has_stopped() {
+    let disks = tempfile::tempdir().unwrap();
+    let mut testbed = start_with_disk_shim(&disks).await;
+    let (leader, _) = testbed.leader().await;
+    let follower = (leader + 1) % 3;
+    std::fs::write(disks.path().join((follower + 1).to_string()), "hang").unwrap();
+    assert_storage_exit(&mut testbed, follower, "failed to write to the store").await;
+
+    std::fs::write(disks.path().join((follower + 1).to_string()), "").unwrap();
+    testbed.restart(follower);
+    testbed.wait_for_convergence().await;
+}

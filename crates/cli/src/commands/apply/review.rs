@@ -354,8 +354,10 @@ impl Apply<'_> {
 
     /// Waits until the plan or its refresh has started, is no longer needed, or does not start by itself.
     fn wait_for_approval(&self, handle: &PlanHandle) -> Result<OutcomeView, CliError> {
-        let activity =
-            format!("waiting for the approval and the turn of {} (it starts then, even after Ctrl-C)", handle.id());
+        let activity = format!(
+            "waiting for the approval of {} and the work before it (it starts then, even after Ctrl-C)",
+            handle.id()
+        );
         // A plan is open until it starts or is closed. If it is approved but not set to start, the caller starts it.
         let is_waiting = |outcome: &OutcomeView| {
             let awaits_review = outcome.waiting_for.as_ref().is_some_and(|wait| wait.code == WaitKind::Review);

@@ -104,7 +104,7 @@ fn show_queued(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<()
     let plan = &outcome.plan.id;
     let wait = outcome.waiting_for.map(|wait| format!(" It waits for {}.", escape(&wait.message))).unwrap_or_default();
     let global_flags = settings.global_flags();
-    settings.output.text(&format!("Plan {plan} starts in its turn.{wait}\nNext: slotkeeper{global_flags} plan list"))
+    settings.output.text(&format!("Plan {plan} is queued.{wait}\nNext: slotkeeper{global_flags} plan list"))
 }
 
 /// Converts the API error from `plan approve` or `plan start` to a CLI error that suggests which command to run next.

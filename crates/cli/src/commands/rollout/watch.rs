@@ -157,7 +157,7 @@ pub fn wait_in_queue(
 /// # Errors
 /// Fails if the controller no longer intends to start the plan: someone must intervene, or it is no longer needed.
 pub fn wait_for_start(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<PlanHandle, CliError> {
-    let activity = format!("waiting for the turn of {} (it starts then, even after Ctrl-C)", handle.id());
+    let activity = format!("waiting for the work before {} (it starts then, even after Ctrl-C)", handle.id());
     // `starts_on_approval` holds while the controller intends to start the plan by itself. It becomes false when the
     // plan starts, when it is closed, and when its start has failed.
     let is_queued = |outcome: &OutcomeView| outcome.plan.starts_on_approval;

@@ -38,11 +38,11 @@ pub(super) fn check(
         Err(reason) => return violations.add(reason),
     };
     let bound = bound::bound(&problem, &bands);
-    let claimed_bound = body.summary.lower_bound;
-    violations.compare("summary: lower_bound", claimed_bound, bound.moves);
+    let stated_bound = body.summary.lower_bound;
+    violations.compare("summary: lower_bound", stated_bound, bound.moves);
     // The bound applies only to plans that reach the bands. `unreached` is set if the plan misses its tolerance.
-    if body.summary.slots < claimed_bound && stated.unreached.is_none() {
-        violations.add(format_args!("{} slots move, fewer than the lower bound {claimed_bound}", body.summary.slots));
+    if body.summary.slots < stated_bound && stated.unreached.is_none() {
+        violations.add(format_args!("{} slots move, fewer than the lower bound {stated_bound}", body.summary.slots));
     }
     check_report(&problem, replay, stated, &bands, &bound, violations);
 }

@@ -96,13 +96,13 @@ impl<'a> HandOver<'a> {
         let Some(mut claim_guard) = self.lock_claims(target).await else {
             return Ok(self.rejections.postpone(slots, &"waiting for the hand-overs of other actions".into()));
         };
-        // The lock protects the record of how long the target has waited for the other nodes to learn its epoch.
+        // The lock protects the record of how long the target has waited for the others to learn its config epoch.
         let epoch_wait = &mut *claim_guard;
         let veto = match Veto::prepare(pool, job, (source, target), veto_slot).await {
             Ok(veto) => veto,
             // A node cannot be read, or the source is failing over.
             Err(unready @ Unready::Node(_)) => return Ok(self.rejections.postpone(slots, unready.reason())),
-            // The target's epoch is too low or not known yet. Raise and spread it for the next attempt.
+            // The target's config epoch is too low or not known yet. Raise and spread it for the next attempt.
             Err(unready) => {
                 require_recent(target)?;
                 epoch::announce(pool, job, (source, target), &unready, epoch_wait).await?;

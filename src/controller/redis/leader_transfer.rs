@@ -2,7 +2,7 @@
 //! cannot.
 //!
 //! Only the leader runs a rollout, so a network fault between the leader and some nodes stops it, although another
-//! member could go on. Every member runs [`takeover_loop`] in the background.
+//! member could go on. Every member runs [`transfer_loop`] in the background.
 //!
 //! The followers decide, because only they know what they can reach. A follower takes over only if it reaches more
 //! nodes than the leader, so an outage of the nodes themselves causes no election.
@@ -20,7 +20,7 @@ use crate::controller::{Caller, Cluster, Controller};
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Takes over the leadership once two comparisons in a row have found the same advantage over the same leader.
-pub(in crate::controller) async fn takeover_loop(controller: &Controller) {
+pub(in crate::controller) async fn transfer_loop(controller: &Controller) {
     let mut previous = None;
     loop {
         sleep(CHECK_INTERVAL).await;

@@ -1,6 +1,6 @@
 //! Runs a task only while this member is the Raft leader.
 //!
-//! The executor's background loops and the monitor use this, because only one member may act on the data nodes or send
+//! The executor's background loops and the webhook use this, because only one member may act on the data nodes or send
 //! notifications. Each term gets a new task, so nothing in memory carries over from an earlier term.
 
 use crate::controller::Controller;
