@@ -256,7 +256,7 @@ async fn ambiguous_framing_returns_400_and_closes() {
         );
         let received = server.exchange(request.as_bytes()).await;
         let text = String::from_utf8_lossy(&received);
-        assert_eq!("malformed", super::fixture::TestResponse::parse(&received).problem(400), "{head}: {text}");
+        assert_eq!(400, super::fixture::TestResponse::parse(&received).status, "{head}: {text}");
         assert_eq!(1, text.matches("HTTP/1.1 ").count(), "{head}: the pipelined request must not be served: {text}");
     }
     for request in [

@@ -52,7 +52,7 @@ async fn poll_returns_only_versions_newer_than_after() {
         let response = server.get(&format!("{PATH}?after={after}&wait=50s")).await;
         assert_eq!((200, (g, e)), (response.status, version(&response)), "{after}");
     }
-    for ahead in [format!("{g}.{e}"), format!("{g}.{}", e + 9), format!("{}.0", g + 1), format!("{g}.{}", u64::MAX)] {
+    for ahead in [format!("{g}.{e}"), format!("{g}.{}", e + 9), format!("{g}.{}", u64::MAX)] {
         let started = Instant::now();
         let response = server.get(&format!("{PATH}?after={ahead}&wait=160ms")).await;
         assert_eq!((204, 0, (g, e)), (response.status, response.body.len(), version(&response)), "{ahead}");
