@@ -26,7 +26,7 @@ help:
 	@scripts/list-targets 'More demos' demo-cache demo-service
 	@scripts/list-targets 'Test suites' test-fast test-full verify audit
 	@scripts/list-targets 'Tests of one area' test-redis test-matrix test-cache test-python test-service \
-	  test-console test-monitoring test-fuzz test-generated-clients test-upgrade test-deploy
+	  test-console test-monitoring test-fuzz test-generated-clients test-upgrade test-releases test-deploy
 	@scripts/list-targets 'Long tests with random changes and faults' simulate test-field test-repair proof soak \
 	  soak-members soak-simulation
 	@scripts/list-targets 'Benchmarks' bench bench-migration bench-cache bench-fanout bench-maintenance bench-large \
@@ -159,7 +159,7 @@ test-service: python-client postgres build-service ## Test both examples under r
 .PHONY: test-full
 test-full: export SLOTKEEPER_TEST_FULL := 1
 test-full: test test-redis test-matrix test-python test-generated-clients test-console test-monitoring test-fuzz
-test-full: test-field test-interruptions test-unattended test-repair test-service test-cache test-upgrade
+test-full: test-field test-interruptions test-unattended test-repair test-service test-cache test-upgrade test-releases
 test-full: ## The entire suite, with 300 simulation seeds and all property cases
 
 .PHONY: dist
@@ -244,6 +244,10 @@ else
 	tests/upgrade/build-next
 	tests/upgrade/run target/debug/slotkeeper target/next/debug/slotkeeper --new-command
 endif
+
+.PHONY: test-releases
+test-releases: redis-server build ## Finish the work that each release has left in tests/fixtures/releases
+	tests/upgrade/fixtures check $(DEBUG_DIR)/slotkeeper
 
 .PHONY: soak
 soak: soak-members soak-simulation simulate ## Run soak-members, soak-simulation and simulate
