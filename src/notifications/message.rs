@@ -387,7 +387,7 @@ fn announce_divergence(id: MemberId, divergence: &Divergence) -> Message {
     let hint = if divergence.is_minority {
         "Hint: interrupt any upgrade, and replace that member"
     } else {
-        "Hint: interrupt any upgrade, and start the members that are down, so that a majority can decide"
+        "Hint: interrupt any upgrade, and start or remove the members that are down. If the tie remains, add a member"
     };
     let lines = vec![format!("Problem: {}", divergence.describe(id)), hint.to_owned()];
     let data = json!({"member": id, "address": divergence.address, "stopped": divergence.is_minority});

@@ -123,7 +123,7 @@ fn read_audit(snapshot_file: &SnapshotFile, path: &Path) -> Result<(AuditSpan, V
 /// as committed, including entries that were never acknowledged. `address` replaces the member's stored peer address.
 ///
 /// # Errors
-/// Returns [`OpenError`] if the store is missing, locked or corrupt.
+/// Returns [`OpenError`] if the store is missing, locked or corrupt, or if its state differs from the majority's.
 pub fn force_new_group(
     dir: &Path,
     address: Option<&str>,
@@ -140,6 +140,12 @@ pub fn force_new_group(
     let Replayed { mut state, membership, position, audit: replayed_audit } = replay_log(&mut offline.loaded);
 
     let member_id = identity.member_id;
+    if let Some(divergence) = state.members.diverged.get(&member_id)
+        && divergence.is_minority
+    {
+        let reason = format!("{}; use another member, or restore a backup", divergence.describe(member_id));
+        return Err(OpenError::Refused { path: dir.to_owned(), reason });
+    }
     let known = membership.membership().get_node(&member_id).map(|node| node.addr.clone());
     let address = address.map(str::to_owned).or(known).ok_or_else(|| {
         OpenError::Config(format!("the store has no address for member {member_id}; pass --advertise-peer-address"))

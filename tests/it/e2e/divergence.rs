@@ -42,6 +42,9 @@ async fn member_in_the_minority_is_named_and_stops_for_good() {
     assert_eq!(wait_for_exit(changed).await, EXIT_REFUSED);
     changed.start();
     assert_eq!(wait_for_exit(changed).await, EXIT_REFUSED);
+    let mut force = std::process::Command::new(BINARY);
+    force.args(["force-new-group", "--reason=test", "--confirm-data-loss", "--data-dir"]).arg(changed.data_dir());
+    assert_eq!(force.output().unwrap().status.code(), Some(EXIT_REFUSED));
 
     let series = |id: u8| format!("slotkeeper_raft_member_diverged{{member=\"{id}\"}} ");
     let metrics = other.get("/metrics").await.expect(200);

@@ -32,12 +32,13 @@ async fn topology_stream_sends_deltas_and_resumes_on_another_member() {
     assert_eq!(delta.data["shards"][0]["id"], "n");
     for member in &group.members {
         let current = topology(member).await;
+        let later_epoch = format!("{}.99999", current["generation"]);
         for (query, last_id, expected) in [
             ("&after=1.1", full.id.as_str(), vec![&delta.data]),
             ("&delta=false", &full.id, vec![&current]),
             ("", "1.1", vec![&current]),
             ("", &delta.id, vec![]),
-            ("", "99999999999999.1", vec![]),
+            ("", &later_epoch, vec![]),
         ] {
             let path = format!("{TOPOLOGY}?timeout=0s{query}");
             let events = EventStream::open_with(member, &member.token, &path, last_id).await.finish().await;

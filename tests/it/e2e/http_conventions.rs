@@ -20,7 +20,7 @@ async fn proposed_plan(dir: &Path) -> (Member, Value) {
     let member = Member::dev(dir);
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
-    member.cli_ok(&["cluster", "set", "--driver", "manual", "--claim-timeout", "5m", "--yes"]);
+    member.cli_ok(&["cluster", "set", "--driver", "manual", "--lease-timeout", "5m", "--yes"]);
     let node = json!({"name": "new-1", "host": "::1", "port": 7004, "reason": "```\n# <b>growth</b>"});
     let added = member.post(&format!("{CLUSTER}/nodes"), node).await.expect(201);
     (member, added["plan"].clone())

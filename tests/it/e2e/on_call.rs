@@ -17,7 +17,7 @@ fn start_two_rollouts(member: &Member, temp_dir: &std::path::Path) -> [String; 2
     let file = temp_dir.join("nodes.txt");
     std::fs::write(&file, fixture("01-3m3r.nodes.txt")).unwrap();
     ["east", "west"].map(|cluster| {
-        member.cli_ok(&["cluster", "create", cluster, "--driver", "manual", "--claim-timeout", "5m"]);
+        member.cli_ok(&["cluster", "create", cluster, "--driver", "manual", "--lease-timeout", "5m"]);
         let cluster_args = ["--cluster", cluster];
         member.cli_ok(&[&cluster_args[..], &["cluster", "adopt", "--nodes", file.to_str().unwrap()]].concat());
         let add = ["plan", "create", "--add", "127.0.0.1:21003,name=new-1"];

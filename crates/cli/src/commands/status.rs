@@ -30,7 +30,7 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
     let ready = if status.ready { "ready" } else { "NOT READY" };
     // `escape` neutralizes control characters, because these strings come from the network and go to a terminal.
     let mut text = format!(
-        "controller {} | member {} of {}: {}, leader {leader}, term {} | {ready}\n",
+        "controller {} | member {} in a group of {}: {}, leader {leader}, term {} | {ready}\n",
         escape(&status.version),
         status.member_id,
         status.members.len(),
