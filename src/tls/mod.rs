@@ -73,7 +73,8 @@ impl ReloadableTls {
     /// Performs the server side of a handshake. The caller applies a timeout.
     ///
     /// # Errors
-    /// Fails if the handshake fails, if it waits 3 s behind other handshakes or, with mutual TLS, if the client is not a peer.
+    /// Fails if the handshake fails, if it waits 3 s behind other handshakes or, with mutual TLS, if the client is not
+    /// a peer.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<server::TlsStream<TcpStream>> {
         let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         // The reply to the client's hello has a signature, which takes about a millisecond with RSA. Thousands of them

@@ -233,7 +233,7 @@ fn check_preview(before: &State, after: &State, op: &Op) {
     }
 }
 
-/// Checks that the epoch advances by one, with one event, if and only if the topology changed or a mover has made a lease.
+/// Checks that the epoch advances by one, with one event, if and only if the topology changed or a mover got a lease.
 fn check_epochs(before: &State, after: &State, applied: &Applied) {
     for (name, now) in &after.clusters {
         let is_topology_event =

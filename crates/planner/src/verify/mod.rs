@@ -152,7 +152,7 @@ pub fn check_revert(
     violations.into_result()
 }
 
-/// Verifies a plan from [`repair`](super::redis::repair). It may contain only promotions, node removals and repairs, at
+/// Verifies a plan from [`repair`](crate::repair). It may contain only promotions, node removals and repairs, at
 /// most one per slot, and must preserve the owner of every assigned slot. The goal-independent rules of [`check`] apply
 /// too.
 ///
