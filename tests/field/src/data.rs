@@ -41,7 +41,7 @@ pub fn read_all(
             retry(SETTLE_TIMEOUT, || {
                 let copies = pipeline(deployment, replica, &commands)?;
                 for ((record, reply), copy) in own.iter().zip(&replies).zip(&copies) {
-                    let is_leftover = reply.is_null() && leftovers.contains(&record.slot);
+                    let is_leftover = leftovers.contains(&record.slot) && record.is_missing(reply)?;
                     ensure!(
                         copy == reply || is_leftover,
                         "{record} is {copy} on {replica}, but {reply} on its primary"

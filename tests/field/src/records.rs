@@ -203,6 +203,16 @@ impl Record {
         number.map(Some).with_context(malformed)
     }
 
+    /// Returns whether the reply to a read has none of the record's values. Fails if the reply is malformed.
+    pub fn is_missing(&self, reply: &Json) -> Result<bool> {
+        for field in 0..self.initial.len() {
+            if self.decode(reply, field)?.is_some() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     pub fn is_written_during(&self, period: &Period) -> bool {
         self.calls.iter().any(|call| call.action != Action::Read && overlap(&call.period, period))
     }
@@ -278,6 +288,22 @@ pub mod tests {
         ];
         for (kind, calls) in histories {
             assert_eq!(replay(kind, &calls).find_anomaly(&Allowance::default()).unwrap(), Some(1), "{calls:?}");
+        }
+    }
+
+    #[test]
+    fn each_kind_shows_that_it_is_missing() {
+        let replies = [
+            (Kind::Counter, json!(null), json!("0")),
+            (Kind::Hash, json!([null, null]), json!([null, "1000"])),
+            (Kind::Pair, json!([null, null]), json!(["1000", null])),
+            (Kind::Document, json!(null), json!(format!("{DOCUMENT}1000"))),
+            (Kind::Large, json!([0]), json!([1000])),
+        ];
+        for (kind, missing, present) in replies {
+            let record = Record::new(kind, "foo".to_owned());
+            assert!(record.is_missing(&missing).unwrap(), "{kind:?}");
+            assert!(!record.is_missing(&present).unwrap(), "{kind:?}");
         }
     }
 
