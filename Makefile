@@ -117,7 +117,8 @@ test-field test-repair: SEEDS ?= $(if $(UNATTENDED),12,20)
 test-service: SEEDS ?= 30
 test-field test-repair test-service: FIRST ?= 1
 test-field test-repair: JOBS ?= $(if $(UNATTENDED),12,5)
-test-service: JOBS ?= 2
+# The workers example limits each outage to 5 s, which it cannot meet if further seeds take the CPU of two cores.
+test-service: JOBS ?= 1
 test-field test-repair test-service: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
 test-field: servers build-field $(if $(BINARY),,build) ## Random changes on stock servers (SEEDS=N, FIRST=N, JOBS=N, ONLY='3 7', INTERRUPT=1, UNATTENDED=1)
 	@scripts/provide curl
