@@ -64,33 +64,24 @@ class Orchestrator:
             is_over.wait(started + LIST_INTERVAL_SECONDS - time.monotonic())
 
     def watch_slots(self, is_over):
-        """Records the longest time for which one slot had no running owner, while a running worker was listed.
-
-        A slot can go to a worker that has died since its probe. The outage then counts anew from that death.
-        """
+        """Records the longest time for which one slot had no running owner, while a running worker was listed."""
         unserved_since = {}
-        last_seen_up = {}
         previous = None
         while not is_over.wait(WATCH_INTERVAL_SECONDS):
             now = time.monotonic()
             topology = self.service.cache.topology
             up = {address for address, process in list(self.running.items()) if process.child.poll() is None}
-            last_seen_up.update(dict.fromkeys(up, now))
             can_serve = not up.isdisjoint(list(self.service.workers))
             if previous == (topology.version, up, can_serve):
                 continue
             previous = topology.version, up, can_serve
-            unserved = {}
-            for slot in range(SLOTS):
-                owner = str(topology.node(slot))
-                if can_serve and owner not in up:
-                    unserved[slot] = max(unserved_since.get(slot, now), last_seen_up.get(owner, 0))
-            ended = [since for slot, since in unserved_since.items() if unserved.get(slot) != since]
-            seconds = now - min(ended, default=now)
+            unserved = {slot for slot in range(SLOTS) if can_serve and str(topology.node(slot)) not in up}
+            served_again = [since for slot, since in unserved_since.items() if slot not in unserved]
+            seconds = now - min(served_again, default=now)
             if seconds > self.unserved_seconds_max:
                 self.unserved_seconds_max = seconds
                 self.service.log("longest outage so far", f"{seconds:.1f} s")
-            unserved_since = unserved
+            unserved_since = {slot: unserved_since.get(slot, now) for slot in unserved}
 
     def wait_until_settled(self):
         eventually(self.service.is_settled, "equal shares on the listed workers")
