@@ -314,19 +314,17 @@ bench-maintenance: redis-server ## Compare the write pauses of `maintenance roll
 verify: lint test-full ## Run everything that CI runs, with more simulation seeds and all servers
 
 .PHONY: lint
-lint: fmt-check next-patch workflows deny lint-python clippy doc sdk ## Run the static checks, the quickest first
+lint: fmt-check next-patch workflows deny lint-scripts clippy doc sdk ## Run the static checks, the quickest first
 
 .PHONY: fmt-check
 fmt-check:
 	cargo fmt --all --check
 
-.PHONY: lint-python
-lint-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo deploy benches/python_*.py \
-  benches/cache_values.py benches/lost_shard.py benches/migration benches/fanout examples tests/cache tests/service
-lint-python: python-client
-	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
-	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)
-	$(PYTHON_CLIENT)/mypy --config-file clients/python/pyproject.toml --cache-dir target/mypy clients/python/src
+.PHONY: lint-scripts
+lint-scripts: python-client
+	@# ShellCheck comes with actionlint.
+	@scripts/install-tools $(TOOLS) actionlint
+	PATH="$(abspath $(PYTHON_CLIENT)):$(abspath $(TOOLS))/actionlint/bin:$$PATH" scripts/lint-scripts
 
 .PHONY: clippy
 clippy:
