@@ -22,8 +22,11 @@ use super::{Credential, Derivation, Divergence, KeyCount, Precondition, ProblemS
 /// backups, and the peer protocol, and never changes.
 pub const BASE_VERSION: u16 = 17;
 
+/// The version that tightens the rules of approval, and commits a request without a plan as one entry.
+pub const VERSION_18: u16 = 18;
+
 /// The highest command version that this build supports. The behavior of a released version must never change.
-pub const COMMAND_VERSION: u16 = BASE_VERSION;
+pub const COMMAND_VERSION: u16 = VERSION_18;
 
 /// The highest command version that a state has applied. A build can read the state only if it supports that version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -937,6 +940,13 @@ impl Op {
     fn last_rule_change(&self) -> u16 {
         match self {
             Self::InTerm { what, .. } => what.last_rule_change(),
+            // These can propose, approve or start a plan.
+            Self::Propose { .. }
+            | Self::Approve { .. }
+            | Self::Start { .. }
+            | Self::Maintain { .. }
+            | Self::Eject { .. }
+            | Self::Readmit { .. } => VERSION_18,
             _ => BASE_VERSION,
         }
     }

@@ -50,7 +50,7 @@ pub use cluster::{
 pub use command::{
     AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, Command, FailedProbe, Failover, HealthReport, Idempotency,
     LeaseReport, MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, ReplicaMigration,
-    StateVersion, SteerVerb,
+    StateVersion, SteerVerb, VERSION_18,
 };
 pub use effects::{Effects, Excess, Exposures};
 pub use event::{Applied, CommandReceipt, Event};
