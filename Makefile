@@ -26,7 +26,7 @@ help:
 	@scripts/list-targets 'More demos' demo-cache demo-service
 	@scripts/list-targets 'Test suites' test-fast test-full verify audit
 	@scripts/list-targets 'Tests of one area' test-redis test-matrix test-cache test-python test-service \
-	  test-console test-monitoring test-fuzz test-generated-clients test-upgrade test-releases test-deploy
+	  test-console test-monitoring test-fuzz test-generated-clients test-interface test-upgrade test-releases test-deploy
 	@scripts/list-targets 'Long tests with random changes and faults' simulate test-field test-repair proof soak \
 	  soak-members soak-simulation
 	@scripts/list-targets 'Benchmarks' bench bench-migration bench-cache bench-fanout bench-maintenance bench-large \
@@ -82,11 +82,17 @@ test-fast: build-tests ## Unit and integration tests that need no servers
 
 # scripts/run-tests lists the tests that lack a program.
 .PHONY: test
-test: build-tests ## Run the main test suite, which includes moves and crashes on real servers
+test: build-tests test-interface ## Run the main test suite, which includes moves and crashes on real servers
 	@scripts/provide redis-server curl jq || true
 	@scripts/install-tools $(TOOLS) servers
 	cargo test $(WORKSPACE) --doc
 	scripts/run-tests standard
+
+# The build of the tests includes the binary.
+.PHONY: test-interface
+test-interface: build-tests ## Check that the API, the commands and the metrics have every name of a release
+	tests/interface/inventory.py check $(DEBUG_DIR)/slotkeeper
+	python3 -m unittest discover --start-directory tests/interface
 
 .PHONY: test-redis
 test-redis: TIER ?= remaining
@@ -238,10 +244,9 @@ bench-console: browser ## Measure the console's render time, transfer size and u
 	$(BROWSER_PYTHON) benches/console.py "$${CARGO_TARGET_DIR:-target}/release/slotkeeper"
 
 .PHONY: test-upgrade
-test-upgrade: redis-server build ## Upgrade a group from OLD=BINARY, or else to a build that adds a command
-ifdef OLD
-	tests/upgrade/run $(OLD) target/debug/slotkeeper
-else
+test-upgrade: python-client redis-server build ## Upgrade a group from the last release (OLD=BINARY), and to a build that adds a command
+	PATH="$(abspath $(PYTHON_CLIENT)):$$PATH" tests/upgrade/with-release $(DEBUG_DIR)/slotkeeper $(OLD)
+ifndef OLD
 	tests/upgrade/build-next
 	tests/upgrade/run target/debug/slotkeeper target/next/debug/slotkeeper --new-command
 endif
