@@ -59,6 +59,7 @@ impl From<RaftError> for ControlError {
                 Rejection::LimitExceeded { what: "bytes per request".to_owned(), limit: COMMAND_MAX_BYTES as u64 }
                     .into()
             }
+            error @ RaftError::Unreadable { .. } => Rejection::invalid("request", &error).into(),
             // A member runs a release that is too old for the command. Retrying cannot help until it is upgraded.
             error @ RaftError::UnsupportedLevel { .. } => Rejection::conflict(error.to_string()).into(),
             // This process is about to exit, but another member can serve a retry.

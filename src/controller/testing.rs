@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use super::consensus::Group;
 use crate::raft::{
     Backup, ClockFn, CommitLatency, Committed, Freshness, GroupChange, GroupError, LeaderCallFn, LeaderStatus,
-    MemberStatus, RaftError, StateHashes, Status, VoterClocks,
+    MemberStatus, RaftError, SharedCommand, StateHashes, Status, VoterClocks,
 };
 use crate::state::{AuditRecord, COMMAND_VERSION, Command, State};
 
@@ -131,6 +131,7 @@ impl InMemoryGroup {
 impl Group for InMemoryGroup {
     fn submit(&self, command: Command) -> BoxFuture<'_, Result<Committed, RaftError>> {
         Box::pin(async move {
+            SharedCommand::encode(&command)?;
             let commit_ms = self.inner.commit_ms.load(Ordering::Relaxed);
             if commit_ms > 0 {
                 tokio::time::sleep(Duration::from_millis(commit_ms)).await;

@@ -20,7 +20,7 @@ use super::leader::requests::{self, ReadIndex, SubmitOutcome};
 use super::peer::client::PeerError;
 use super::status::{MemberStatus, list, members};
 use super::types::{Freshness, SharedCommand};
-use super::{COMMAND_MAX_BYTES, Committed, RaftError};
+use super::{Committed, RaftError};
 use crate::state::{Applied, Command};
 
 /// Time allowed for finding a leader and getting its response.
@@ -43,11 +43,7 @@ impl Raft {
     /// Returns [`RaftError`] if the command was not committed or its outcome is unknown. A state machine
     /// [`Rejection`](slotkeeper_core::domain::Rejection) is returned in [`Committed::applied`].
     pub async fn submit(&self, command: Command) -> Result<Committed, RaftError> {
-        let request = SharedCommand::new(command);
-        let bytes = request.bytes();
-        if bytes > COMMAND_MAX_BYTES {
-            return Err(RaftError::TooLarge { bytes });
-        }
+        let request = SharedCommand::encode(&command)?;
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         loop {
             match self.submit_once(&request, deadline).await? {
@@ -96,7 +92,7 @@ impl Raft {
         if self.inner.leader_term.term() != Some(term) {
             return Err(RaftError::NoLeader);
         }
-        let request = SharedCommand::new(command);
+        let request = SharedCommand::encode(&command)?;
         let levels = &self.inner.peers.levels;
         match requests::write(&self.inner.core, levels, Some(term), request.clone(), REQUEST_TIMEOUT).await {
             SubmitOutcome::Committed { index, applied } => self.wait_for_own_write(&request, index, *applied).await,

@@ -58,6 +58,8 @@ pub use peer::transport::{Lane, PEER_IDLE_MAX, PeerTransport, TransportError};
 pub use recovery::backup::Backup;
 pub use recovery::inspect::{SnapshotContents, inspect};
 pub use recovery::restore::{RestoreContext, RestoreReport, force_new_group, restore};
+#[cfg(feature = "test-util")]
+pub(crate) use request::SharedCommand;
 pub use runtime::{off_thread, run_blocking};
 #[cfg(feature = "test-util")]
 pub use seeding::seeded;
@@ -106,6 +108,14 @@ pub enum RaftError {
     TooLarge {
         /// The encoded size.
         bytes: usize,
+    },
+    /// The command does not read back equal from its encoding; nothing was submitted.
+    #[error("cannot store the command {operation} in the log: {reason}")]
+    Unreadable {
+        /// The name of its operation.
+        operation: &'static str,
+        /// What went wrong when it was read back.
+        reason: String,
     },
     /// A member runs a slotkeeper version that does not support the command; nothing was submitted.
     #[error("the command requires feature level {needs}, but the group is at level {group}; upgrade all members")]

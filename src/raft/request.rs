@@ -13,6 +13,7 @@ use serde_json::value::{RawValue, to_raw_value};
 
 use super::config::transfer_time;
 use super::runtime::run_blocking;
+use super::{COMMAND_MAX_BYTES, RaftError};
 use crate::state::Command;
 
 /// A command above this size takes long enough to parse and apply that it could delay heartbeats.
@@ -21,7 +22,7 @@ const LARGE_BYTES: usize = 64 << 10;
 /// A command, shared by the log, the network and the state machine.
 ///
 /// The command is encoded as JSON once, when it is submitted. The Raft thread reuses those bytes when it writes the log
-/// and replicates to followers.
+/// and replicates to followers. `command` is always what was read from `json`, so every member applies the same.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedCommand {
     command: Arc<Command>,
@@ -29,9 +30,28 @@ pub(crate) struct SharedCommand {
 }
 
 impl SharedCommand {
+    /// Encodes `command`, and reads it back as a follower or a restarted member will.
+    ///
+    /// # Errors
+    /// Fails if the command is too large or does not read back equal. Such an entry would stop the whole group.
+    pub(crate) fn encode(command: &Command) -> Result<Self, RaftError> {
+        let unreadable = |reason: String| RaftError::Unreadable { operation: command.op.name(), reason };
+        let json = to_raw_value(command).map_err(|error| unreadable(error.to_string()))?;
+        let bytes = json.get().len();
+        if bytes > COMMAND_MAX_BYTES {
+            return Err(RaftError::TooLarge { bytes });
+        }
+        let read: Command = parse_message(json.get().as_bytes()).map_err(|error| unreadable(error.to_string()))?;
+        if read != *command {
+            return Err(unreadable("it would be read as another command".to_owned()));
+        }
+        Ok(Self { command: Arc::new(read), json: json.into() })
+    }
+
+    #[cfg(test)]
+    #[expect(clippy::needless_pass_by_value, reason = "tests build the command in place")]
     pub(crate) fn new(command: Command) -> Self {
-        let json = to_raw_value(&command).expect("a command serializes to JSON: its map keys are strings or numbers");
-        Self { command: Arc::new(command), json: json.into() }
+        Self::encode(&command).unwrap()
     }
 
     pub(crate) fn command(&self) -> &Command {
@@ -90,9 +110,19 @@ impl fmt::Display for SharedCommand {
 
 #[cfg(test)]
 mod tests {
+    use slotkeeper_core::domain::Address;
+
     use super::*;
     use crate::state::Op;
-    use crate::state::fixture::command;
+    use crate::state::fixture::{command, id};
+
+    #[test]
+    fn command_that_does_not_read_back_is_refused() {
+        let address = Address { host: id::<Address>("10.0.0.1:1").host, port: 0 };
+        let error = SharedCommand::encode(&command(1, Op::Authenticate { cluster: id("main"), address })).unwrap_err();
+        assert!(matches!(error, RaftError::Unreadable { operation: "server.authenticate", .. }), "{error}");
+        assert!(error.to_string().contains("has no port in 1..=65535"), "{error}");
+    }
 
     #[test]
     fn request_has_the_encoding_and_size_of_its_command() {

@@ -591,7 +591,8 @@ impl PlanRecord {
         let mut record = Self {
             digest: Digest::of_plan(&plan),
             // A plan that was computed for the result of the running rollout must wait for it, and cannot interrupt it.
-            is_urgent: !derivation.follows_rollout && planned.is_urgent(&plan.body),
+            is_urgent: !derivation.follows_rollout
+                && (planned.is_urgent(&plan.body) || planned.only_declares_loss(&plan, &derivation.abandoned_replicas)),
             plan,
             sequence: planned.plans_proposed,
             revision: 1,

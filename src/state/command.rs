@@ -212,6 +212,18 @@ pub enum Op {
         /// The nodes, replicas first.
         nodes: Vec<NodeId>,
     },
+    /// Do all that a request without a plan asks for, or nothing: [`Self::Change`], then [`Self::RemoveDrained`], and
+    /// then close the open plan that the request replaces.
+    Settle {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The changes, applied in order.
+        changes: Vec<Change>,
+        /// The nodes to remove, replicas first.
+        removals: Vec<NodeId>,
+        /// The plan to close.
+        closing: Option<Closing>,
+    },
     /// Queue an approved plan whose servers the submitter has just checked. It starts in this command if it is next.
     Start {
         /// The cluster name.
@@ -627,6 +639,16 @@ pub enum Op {
     },
 }
 
+/// How a request without a plan closes an open plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Closing {
+    /// As [`Op::Withdraw`] does, because its author has replaced its request with another one.
+    Withdraw(PlanId),
+    /// As [`Op::Conclude`] does, because its own request ends here.
+    Conclude(PlanId, Vec<Shortfall>),
+}
+
 /// A step of a maintenance. A plan in a step is queued, so it starts once it is approved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "step")]
@@ -931,6 +953,8 @@ impl Op {
     pub fn version(&self) -> u16 {
         match self {
             Self::InTerm { what, .. } => what.version(),
+            Self::Settle { .. } => VERSION_18,
+            Self::Propose { derivation, .. } if !derivation.abandoned_replicas.is_empty() => VERSION_18,
             _ => BASE_VERSION,
         }
     }
@@ -971,7 +995,8 @@ impl Op {
             Self::Authenticate { .. } => "server.authenticate",
             Self::Propose { .. } => "plan.propose",
             Self::Conclude { .. } => "plan.conclude",
-            Self::Change { changes, .. } => match changes.as_slice() {
+            Self::Settle { removals, .. } if !removals.is_empty() => "node.remove",
+            Self::Change { changes, .. } | Self::Settle { changes, .. } => match changes.as_slice() {
                 [change] => change.name(),
                 _ => "cluster.change",
             },
@@ -1067,6 +1092,7 @@ impl Op {
             | Self::ScheduleStart { cluster, .. }
             | Self::DelayStart { cluster, .. }
             | Self::RemoveDrained { cluster, .. }
+            | Self::Settle { cluster, .. }
             | Self::Start { cluster, .. }
             | Self::Steer { cluster, .. }
             | Self::Throttle { cluster, .. }
@@ -1125,7 +1151,7 @@ impl Op {
     #[must_use]
     pub fn changes(&self) -> &[Change] {
         match self {
-            Self::Change { changes, .. } => changes,
+            Self::Change { changes, .. } | Self::Settle { changes, .. } => changes,
             Self::Propose { derivation, .. } => &derivation.changes,
             _ => &[],
         }
@@ -1154,6 +1180,7 @@ impl Op {
             | Self::Withdraw { .. }
             | Self::ScheduleStart { .. }
             | Self::RemoveDrained { .. }
+            | Self::Settle { .. }
             | Self::Start { .. }
             | Self::Steer { .. }
             | Self::Throttle { .. } => Some(Permission::Operate),

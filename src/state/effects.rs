@@ -8,8 +8,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionKind, ActionState, Address, Check, Exposure, FindingCode, NodeId, NodeRepair, Plan, SLOT_COUNT, ShardId,
-    Slot, SlotSet,
+    Ack, ActionKind, ActionState, Address, Check, Exposure, FindingCode, HealthStatus, NodeId, NodeRepair, NodeState,
+    Plan, SLOT_COUNT, ShardId, ShardState, Slot, SlotSet,
 };
 
 use super::{Cluster, Edit, PlanRecord};
@@ -29,7 +29,7 @@ pub struct Effects<'a> {
     pub heirs: BTreeSet<&'a ShardId>,
     /// The servers that enter the cluster or return to it, even if they get no slot, each with its shard.
     pub admitted: BTreeMap<&'a NodeId, &'a ShardId>,
-    /// The nodes whose copy is erased, each with the shard that it then replicates, or `None` if it leaves.
+    /// The nodes whose copy is erased or abandoned, each with the shard that it then replicates, or `None` if it leaves.
     pub erased: BTreeMap<&'a NodeId, Option<&'a ShardId>>,
     /// The former primary and the new one, by shard.
     pub promotions: BTreeMap<&'a ShardId, (&'a NodeId, &'a NodeId)>,
@@ -66,16 +66,16 @@ pub enum Excess {
 }
 
 impl<'a> Effects<'a> {
-    /// Describes `plan`, whose start makes `edits`.
+    /// Describes `plan`, whose start makes `edits`, and which gives up `abandoned_replicas` without an action.
     #[must_use]
-    pub fn new(plan: &'a Plan, edits: &'a [Edit]) -> Self {
+    pub fn new(plan: &'a Plan, edits: &'a [Edit], abandoned_replicas: &'a [NodeId]) -> Self {
         let mut effects = Self {
             plan,
             moved: BTreeMap::new(),
             given_up: BTreeMap::new(),
             heirs: BTreeSet::new(),
             admitted: BTreeMap::new(),
-            erased: BTreeMap::new(),
+            erased: abandoned_replicas.iter().map(|node| (node, None)).collect(),
             promotions: BTreeMap::new(),
             repaired_slots: BTreeMap::new(),
             repaired_nodes: BTreeSet::new(),
@@ -119,10 +119,11 @@ impl<'a> Effects<'a> {
         effects
     }
 
-    /// Returns whether the plan only edits the records of known nodes and shards, which needs no review.
+    /// Returns whether the plan only edits the records of known nodes and shards, and costs no shard a copy of its
+    /// data. That needs no review, and so no plan.
     #[must_use]
     pub fn is_trivial(&self) -> bool {
-        self.plan.body.actions.is_empty() && self.admitted.is_empty() && self.risks.is_empty()
+        self.plan.body.actions.is_empty() && self.admitted.is_empty() && self.erased.is_empty() && self.risks.is_empty()
     }
 
     /// Returns whether any slot changes its owner or is repaired, or any node is repaired.
@@ -246,11 +247,50 @@ impl PlanRecord {
     /// Returns what the plan does.
     #[must_use]
     pub fn effects(&self) -> Effects<'_> {
-        Effects::new(&self.plan, &self.edits)
+        Effects::new(&self.plan, &self.edits, &self.derivation.abandoned_replicas)
     }
 }
 
 impl Cluster {
+    /// Returns the replicas whose copy `plan` gives up without an action, by draining them, declaring them lost or
+    /// removing them. No server is touched, but none of them can take over afterwards. The cluster must have the changes of
+    /// the plan.
+    ///
+    /// The leader gives up only what fails its probes. Redis nodes leave through an action, and cannot be declared lost
+    /// while they run.
+    #[must_use]
+    pub fn list_abandoned_replicas(&self, plan: &Plan) -> Vec<NodeId> {
+        let capabilities = self.driver.capabilities();
+        let has_copies = capabilities.moves_data || capabilities.caches_values;
+        if !has_copies || capabilities.observes_nodes || plan.author.is_system() {
+            return Vec::new();
+        }
+        let mut leaving: BTreeSet<_> = plan.intent.remove.iter().collect();
+        let is_inactive = |id: &&NodeId| self.nodes.get(*id).is_some_and(|node| node.value.state != NodeState::Active);
+        leaving.extend(self.undo.states.keys().filter(is_inactive));
+        leaving.into_iter().filter(|node| self.was_useful_replica(node)).cloned().collect()
+    }
+
+    /// Returns whether `node` could have taken over its shard's slots before the changes in the undo log.
+    fn was_useful_replica(&self, node: &NodeId) -> bool {
+        let Some(shard) = self.shard_of(node).map(|shard| &shard.value) else { return false };
+        let former_state = self.undo.states.get(node).unwrap_or(&self.nodes[node].value.state);
+        let keeps_slots = shard.state == ShardState::Active && self.table.count_of(&shard.id) > 0;
+        keeps_slots
+            && shard.primary != *node
+            && self.has_joined(node)
+            && *former_state != NodeState::Lost
+            && self.health_status(node) != HealthStatus::Unhealthy
+    }
+
+    /// Returns whether `plan` does nothing but declare `abandoned_replicas` lost. A rollout can be waiting for them, so
+    /// such a plan is urgent.
+    #[must_use]
+    pub fn only_declares_loss(&self, plan: &Plan, abandoned_replicas: &[NodeId]) -> bool {
+        let are_all_lost = abandoned_replicas.iter().all(|node| self.is_lost(node));
+        plan.body.actions.is_empty() && !abandoned_replicas.is_empty() && are_all_lost && !self.changes_shares()
+    }
+
     /// Returns the shards that the remaining actions of `record` would leave open to one failure, by erasing one of
     /// their copies or by moving data to them. The cluster must have the changes of the plan.
     ///

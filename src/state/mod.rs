@@ -48,8 +48,8 @@ pub use cluster::{
     KeyCount, NODES_MAX, NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
 };
 pub use command::{
-    AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, Command, FailedProbe, Failover, HealthReport, Idempotency,
-    LeaseReport, MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, ReplicaMigration,
+    AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, Closing, Command, FailedProbe, Failover, HealthReport,
+    Idempotency, LeaseReport, MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, ReplicaMigration,
     StateVersion, SteerVerb, VERSION_18,
 };
 pub use effects::{Effects, Excess, Exposures};

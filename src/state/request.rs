@@ -230,6 +230,9 @@ pub struct Derivation {
     /// Whether the leader has deleted all values on the cache servers that the plan returns to service.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_flushed_nodes: bool,
+    /// The replicas whose copy the plan gives up without an action; see `Cluster::list_abandoned_replicas`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub abandoned_replicas: Vec<NodeId>,
 }
 
 /// The plan from which a new one follows.

@@ -10,6 +10,7 @@ mod openapi;
 mod plan;
 mod plan_state;
 mod raft;
+mod read_back;
 mod recorded_log;
 mod redis;
 mod rollout;

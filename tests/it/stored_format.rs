@@ -121,7 +121,7 @@ fn is_type_name(word: &str) -> bool {
 }
 
 /// Returns the declarations of `roots` and of all types that they contain, in alphabetical order.
-fn list_declarations(roots: &[&str]) -> Vec<String> {
+pub fn list_declarations(roots: &[&str]) -> Vec<String> {
     let mut declarations: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for dir in SOURCE_DIRS {
         for path in list_files(&resolve(dir)) {

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Base, Check, Finding, FindingCode, Goal, Instant, Intent, Invalid, Limits, NodeId, Plan, PlanBody, PlanId,
-    Rejection, Shard, ShardBounds, ShardChange, ShardId, ShardState, Statistics, Weight,
+    Base, Check, Exposure, Finding, FindingCode, Goal, Instant, Intent, Invalid, Limits, NodeId, NodeState, Plan,
+    PlanBody, PlanId, Rejection, Shard, ShardBounds, ShardChange, ShardId, ShardState, Statistics, Weight,
 };
 use slotkeeper_planner as planner;
 use slotkeeper_planner::{Facts, Input, ReviewInput, Roles};
@@ -42,6 +42,9 @@ const HOUR_MS: u64 = 3_600_000;
 pub struct Draft {
     pub plan: Option<Plan>,
     pub no_plan_reason: Option<String>,
+    /// The plan of a task that needs no action, if its effects call for a review. For example, a new server gets no
+    /// slot today, but a failover can give it some.
+    pub plan_for_review: Option<Plan>,
 }
 
 /// Computes the plan for `task`, whose changes must already be applied to `cluster`. `observations` is `None` if the
@@ -72,9 +75,13 @@ pub fn draft(
     let remove = list_removals_without_action(cluster, task, &body)?;
     // A server is stopped by the action that removes it, so without such an action the option has no effect.
     let shutdown = task.difference.node_actions.shutdown && body.removed_nodes().next().is_some();
+    let mut no_plan_reason = None;
     if body.actions.is_empty() && !task.needs_plan {
-        let reason = describe_no_plan(cluster, &task.strategy, body, &scope, facts);
-        return Ok(Draft { plan: None, no_plan_reason: Some(reason) });
+        no_plan_reason = Some(describe_no_plan(cluster, &task.strategy, &body, &scope, facts));
+        let changes_nothing = task.difference.changes.is_empty() && remove.is_empty();
+        if changes_nothing || cluster.policy.approvals == 0 {
+            return Ok(Draft { no_plan_reason, ..Draft::default() });
+        }
     }
     if let Some(conflict) = cluster.find_maintenance_conflict(&body) {
         return Err(Rejection::conflict(format!("{conflict}: end the maintenance first")).into());
@@ -93,7 +100,7 @@ pub fn draft(
         id: new_plan_id(cluster, random),
         supersedes: task.superseded().cloned(),
         reverts: task.strategy.reverted_plan().cloned(),
-        intent: Intent { remove, shutdown, ..describe_intent(cluster, task, scope) },
+        intent: Intent { remove, shutdown, ..describe_intent(cluster, task, scope, &body) },
         base: describe_base(cluster, &body),
         driver: cluster.driver,
         nodes: cluster.plan_nodes(),
@@ -108,12 +115,21 @@ pub fn draft(
         expires_at: now.plus_ms(cluster.policy.ttl_ms),
     };
     let edits = cluster.list_edits();
-    plan.approvals_required = cluster.count_required_approvals(&plan, &Effects::new(&plan, &edits));
+    let abandoned = cluster.list_abandoned_replicas(&plan);
+    warn_of_last_replicas(cluster, &abandoned, &mut plan.checks);
+    let effects = Effects::new(&plan, &edits, &abandoned);
+    if no_plan_reason.is_some() && effects.is_trivial() {
+        return Ok(Draft { no_plan_reason, ..Draft::default() });
+    }
+    plan.approvals_required = cluster.count_required_approvals(&plan, &effects);
     if let Some(roll) = &task.roll {
         add_to_roll(&mut plan, roll);
     }
     check_size(&plan, cluster.nodes.len())?;
-    Ok(Draft { plan: Some(plan), no_plan_reason: None })
+    Ok(match no_plan_reason {
+        None => Draft { plan: Some(plan), ..Draft::default() },
+        Some(_) => Draft { plan: None, no_plan_reason, plan_for_review: Some(plan) },
+    })
 }
 
 /// Rejects statistics that are too old or dated in the future. Outdated numbers make the planner move the wrong slots.
@@ -260,6 +276,24 @@ fn run_checks(
     checks
 }
 
+/// Names the shards that have no replica left without the `abandoned` ones. The planner's checks judge only actions.
+fn warn_of_last_replicas(cluster: &Cluster, abandoned: &[NodeId], checks: &mut Vec<Check>) {
+    let stays = |node: &NodeId| cluster.has_joined(node) && cluster.nodes[node].value.state == NodeState::Active;
+    let mut shards = BTreeSet::new();
+    for shard in abandoned.iter().filter_map(|node| cluster.shard_of(node)) {
+        let has_new_replica =
+            shard.value.replicas.iter().any(|node| !cluster.has_joined(node) && will_join(cluster, node));
+        if !has_new_replica && !shard.value.replicas.iter().any(stays) {
+            shards.insert(shard.value.id.to_string());
+        }
+    }
+    if !shards.is_empty() && checks.iter().all(|check| check.name != FindingCode::SingleNodeShard) {
+        let shards = Vec::from_iter(shards);
+        checks.push(Finding::Exposed { exposure: Exposure::NoReplica, shards, needs_ack: false }.into());
+        checks.sort_by_key(|check| std::cmp::Reverse(check.level));
+    }
+}
+
 /// Returns whether a check is about something that a plan with this strategy can change. For example, a repair cannot
 /// give a shard a second node.
 const fn is_relevant(strategy: &Strategy, check: FindingCode) -> bool {
@@ -290,7 +324,7 @@ fn add_to_roll(plan: &mut Plan, roll: &str) {
 fn describe_no_plan(
     cluster: &Cluster,
     strategy: &Strategy,
-    body: PlanBody,
+    body: &PlanBody,
     scope: &MoveScope,
     facts: Option<&Facts>,
 ) -> String {
@@ -300,7 +334,7 @@ fn describe_no_plan(
     let reason = if scope.forbids_moves || is_only_about_servers {
         "no slot has to move, and no server needs an action".to_owned()
     } else {
-        body.no_plan_reason.unwrap_or_else(|| "every shard has its share".to_owned())
+        body.no_plan_reason.clone().unwrap_or_else(|| "every shard has its share".to_owned())
     };
     let roles = Roles { topology: &cluster.topology(), facts, reserved: &cluster.reserved_nodes() };
     match roles.check_concentration() {

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{Goal, Intent, NodeId, ShardId, ShardState, Weight};
+use slotkeeper_core::domain::{Goal, Intent, NodeId, PlanBody, ShardId, ShardState, Weight};
 
 use super::inputs::lost_shards;
 use super::scope::MoveScope;
@@ -16,8 +16,8 @@ use crate::state::Edit;
 /// Returns the intent of the plan for `task`. The caller fills in `remove` and `shutdown`, which depend on the actions.
 ///
 /// `cluster` is a copy that already has the changes of `task`.
-pub fn describe_intent(cluster: &Cluster, task: &Task, scope: MoveScope) -> Intent {
-    let mut add = list_added_shards(cluster, task);
+pub fn describe_intent(cluster: &Cluster, task: &Task, scope: MoveScope, body: &PlanBody) -> Intent {
+    let mut add = list_added_shards(cluster, task, body);
     let mut drain = list_drained_shards(cluster, task);
     let interrupts_rollout = cluster.has_rollout();
     if interrupts_rollout || task.strategy.is_failover() {
@@ -44,7 +44,7 @@ pub fn describe_intent(cluster: &Cluster, task: &Task, scope: MoveScope) -> Inte
 }
 
 /// Returns the shards that the plan presents as added: the empty shards that are new or get their first slots.
-fn list_added_shards(cluster: &Cluster, task: &Task) -> Vec<(ShardId, Weight)> {
+fn list_added_shards(cluster: &Cluster, task: &Task, body: &PlanBody) -> Vec<(ShardId, Weight)> {
     let fills_all_empty_shards = match task.strategy {
         // This includes an empty shard that an earlier request has added.
         Strategy::Resize | Strategy::Rebalance(_) => true,
@@ -64,7 +64,7 @@ fn list_added_shards(cluster: &Cluster, task: &Task) -> Vec<(ShardId, Weight)> {
         let awaits_slots = slots == 0 && shard.state == ShardState::Active && shard.weight.get() > 0;
         let gets_first_slots = fills_all_empty_shards && !refilled.contains(&shard.id);
         // A reviewer must also see a new server that gets no slots, if no action joins it.
-        let is_idle_and_new = task.needs_plan && new_nodes.contains(&shard.primary);
+        let is_idle_and_new = body.actions.is_empty() && new_nodes.contains(&shard.primary);
         if is_idle_and_new || (awaits_slots && (new_nodes.contains(&shard.primary) || gets_first_slots)) {
             added.push((shard.id.clone(), shard.weight));
         }

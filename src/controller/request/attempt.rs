@@ -3,10 +3,11 @@
 //! - the plan that is already running for an equal request,
 //! - no plan, because the cluster is as requested however an unfinished rollout ends,
 //! - a proposed plan, which is new or was already open, and which can be without actions,
-//! - no plan, because the changes need no action and were applied at once.
+//! - no plan, because the changes need neither an action nor a review, and were applied at once.
 
 use std::sync::Arc;
 
+use super::immediate::Edits;
 use super::{Attempt, ChangeResult, Commit, immediate, relate, reuse};
 use crate::controller::planning::task::Task;
 use crate::controller::{Cluster, ControlError, Op, PlanRecord, Previous};
@@ -45,10 +46,9 @@ impl Attempt<'_> {
 
         let mut task = Box::pin(self.derive_task(&cluster)).await?;
         let mut result = if relate::holds_during_rollout(&cluster, &task) {
-            let mut result =
-                ChangeResult::without_plan(Arc::clone(&cluster), "the cluster is already as requested".to_owned());
-            self.end_without_plan(&task, &mut result).await?;
-            result
+            let reason = "the cluster is already as requested".to_owned();
+            let unchanged = ChangeResult::without_plan(Arc::clone(&cluster), reason);
+            Box::pin(self.settle(&task, Edits::default(), unchanged)).await?
         } else {
             // If a rollout is unfinished, decide whether the new plan interrupts it or waits for it.
             task = Box::pin(self.choose_precedence(&cluster, task)).await?;
@@ -59,8 +59,8 @@ impl Attempt<'_> {
             if task.needs_plan {
                 result = Box::pin(self.propose(&cluster, task.clone())).await?;
             } else if needs_no_action {
-                result = Box::pin(self.apply_at_once(&task, result)).await?;
-                self.end_without_plan(&task, &mut result).await?;
+                let edits = self.list_edits(&task, &result)?;
+                result = Box::pin(self.settle(&task, edits, result)).await?;
             }
             result
         };

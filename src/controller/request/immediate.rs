@@ -3,15 +3,14 @@
 //! There are two ways to get here:
 //!
 //! - An API route calls `Requests::change` with changes that never need a plan.
-//! - The controller has tried to plan a request, and the plan had no actions. For example, removing a cache's replica
-//!   moves no slot and sends no command to any server. `apply_at_once` then commits the changes. `end_without_plan`
-//!   reports whether the request is fulfilled, and closes the earlier plan that it replaces.
+//! - The controller has tried to plan a request, and the plan had no actions and no effect that calls for a review.
+//!   `settle` then commits the request as one log entry, so a retry finds all of it or nothing.
 //!
 //! Much of the code makes sure that this shortcut cannot be used to avoid a review.
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{ClusterName, Goal, NodeId, Rejection};
+use slotkeeper_core::domain::{ClusterName, Goal, NodeId, Rejection, Shortfall};
 
 use super::verification::{DriftScope, derive_expectation};
 use super::workers::omit_ejections;
@@ -19,6 +18,17 @@ use super::{Attempt, ChangeResult, Commit, Requests};
 use crate::controller::nodes::address;
 use crate::controller::planning::task::{Strategy, Task};
 use crate::controller::{Caller, Change, Cluster, ControlError, Edit, Op, Previous};
+use crate::state::Closing;
+
+/// What a request without a plan does to the record of nodes and shards.
+#[derive(Default)]
+pub(super) struct Edits {
+    changes: Vec<Change>,
+    /// The drained nodes that leave after the changes, replicas first.
+    removals: Vec<NodeId>,
+    /// The net effect of both, for the user.
+    shown: Vec<Edit>,
+}
 
 impl Requests<'_> {
     /// Applies changes that never need a plan, such as a new address. A dry run computes the result without committing
@@ -38,7 +48,10 @@ impl Requests<'_> {
         }
         let cluster = self.controller.cluster(name)?;
         self.verify_addresses(caller, name, &mut changes).await?;
-        self.commit_changes(caller, cluster, changes, dry_run).await
+        if changes.is_empty() {
+            return Ok(ChangeResult::uncommitted(cluster, None));
+        }
+        self.commit_at_once(caller, cluster, Op::Change { cluster: name.clone(), changes }, dry_run).await
     }
 
     /// Marks each change of a node's address as verified if the same server answers at the new address. The state
@@ -55,27 +68,24 @@ impl Requests<'_> {
         Ok(())
     }
 
-    /// Checks `changes` against the state and the servers, and commits them unless this is a dry run.
-    async fn commit_changes(
+    /// Checks `op` against the state and the servers, and commits it unless this is a dry run.
+    async fn commit_at_once(
         self,
         caller: &Caller,
         cluster: Arc<Cluster>,
-        changes: Vec<Change>,
+        op: Op,
         dry_run: bool,
     ) -> Result<ChangeResult, ControlError> {
-        if changes.is_empty() {
-            return Ok(ChangeResult::uncommitted(cluster, None));
-        }
-        let op = Op::Change { cluster: cluster.name.clone(), changes: changes.clone() };
+        let changes = op.changes();
         // Validate and authorize first, because the checks below connect to the new addresses and can send a password.
         // They refuse a server that is already listed under another name, a new server that does not answer, and a
         // running node that is to be declared dead.
         self.controller.dry_run_op(caller, op.clone())?;
-        self.controller.nodes().refuse_duplicate_servers(&cluster, &changes).await?;
-        self.controller.nodes().probe_new_addresses(caller, &cluster, &changes).await?;
-        self.controller.nodes().refuse_running_lost_nodes(&cluster, &changes).await?;
+        self.controller.nodes().refuse_duplicate_servers(&cluster, changes).await?;
+        self.controller.nodes().probe_new_addresses(caller, &cluster, changes).await?;
+        self.controller.nodes().refuse_running_lost_nodes(&cluster, changes).await?;
         if dry_run {
-            let after = cluster.with_changes(&changes)?;
+            let after = cluster.with_changes(changes)?;
             return Ok(ChangeResult::uncommitted(Arc::new(after), None));
         }
         let receipt = self.controller.submit(caller, op).await?;
@@ -84,50 +94,30 @@ impl Requests<'_> {
 }
 
 impl Attempt<'_> {
-    /// Applies the changes of a task that needs no action, and removes the nodes that it drains.
-    ///
-    /// `drafted` is the result of planning: the unchanged cluster, and the reason why no plan is needed. It is returned
-    /// as it is if nothing is to be applied.
-    pub(super) async fn apply_at_once(self, task: &Task, drafted: ChangeResult) -> Result<ChangeResult, ControlError> {
+    /// Returns what a task without a plan applies at once. `drafted` is the result of planning it: the unchanged
+    /// cluster, and the reason why no plan is needed.
+    pub(super) fn list_edits(self, task: &Task, drafted: &ChangeResult) -> Result<Edits, Rejection> {
+        let cluster = &drafted.cluster;
         // `needs_plan` has found nothing that would have to wait for the rollout.
-        if task.follows_rollout && drafted.cluster.has_rollout() {
-            return Ok(drafted);
+        if task.follows_rollout && cluster.has_rollout() {
+            return Ok(Edits::default());
         }
         // A revert undoes an earlier plan. Its changes make drained nodes active again, but only so that they can take
         // slots or roles back. With nothing to take back, they stay as they are.
         if let Strategy::Revert(_) = task.strategy {
-            return Ok(drafted);
+            return Ok(Edits::default());
         }
-        let ChangeResult { cluster, no_plan_reason, .. } = drafted;
-        // A failing worker is kept from getting slots on purpose, so it does not show that a move is due.
         let changes = task.difference.changes.clone();
-        let reason = no_plan_reason.as_deref().unwrap_or_default();
-        check_no_move_is_due(&cluster.with_changes(&omit_ejections(&changes))?, task, reason)?;
-        let after = cluster.with_changes(&changes)?;
-        let nodes = list_removable(&after, task);
-        // Try the changes and the removals on a copy. The resulting `edits` show the user what really differs.
-        let removals: Vec<_> =
-            nodes.iter().map(|node| Change::RemoveNode { node: node.clone(), if_match: None }).collect();
-        let edits = cluster.with_changes(&[changes.clone(), removals].concat())?.list_edits_since(&cluster);
-        if !edits.is_empty() {
-            self.check_no_review_is_skipped(&cluster, task)?;
+        let reason = drafted.no_plan_reason.as_deref().unwrap_or_default();
+        check_no_move_is_due(cluster, task, reason)?;
+        let removals = list_removable(&cluster.with_changes(&changes)?, task);
+        let mut all_changes = changes.clone();
+        all_changes.extend(removals.iter().map(|node| Change::RemoveNode { node: node.clone(), if_match: None }));
+        let shown = cluster.with_changes(&all_changes)?.list_edits_since(cluster);
+        if !shown.is_empty() {
+            self.check_no_review_is_skipped(cluster, task)?;
         }
-
-        let name = cluster.name.clone();
-        let dry_run = self.commit == Commit::Nothing;
-        let mut result = self.controller.requests().commit_changes(self.caller, cluster, changes, dry_run).await?;
-        if !nodes.is_empty() && !dry_run {
-            // The request's idempotency key belongs to its first command, so `for_later_command` omits it.
-            let op = Op::RemoveDrained { cluster: name.clone(), nodes };
-            let receipt = self.controller.submit(&self.caller.for_later_command(), op).await?;
-            result = ChangeResult::committed(self.controller.cluster(&name)?, receipt);
-        }
-        result.no_plan_reason = no_plan_reason;
-        result.edits = edits;
-        if self.controller.nodes().is_local() {
-            omit_local_settings(&mut result);
-        }
-        Ok(result)
+        Ok(Edits { changes, removals, shown })
     }
 
     /// Refuses a refresh that would apply the changes of a plan which still waits for its review.
@@ -148,66 +138,108 @@ impl Attempt<'_> {
         )))
     }
 
-    /// Checks whether a request that needs no plan is fulfilled, and closes the open plan that it replaces.
-    ///
-    /// A request can match the recorded cluster while one of its servers is down. `result.shortfalls` gets such reasons
-    /// why it is not fulfilled.
-    pub(super) async fn end_without_plan(self, task: &Task, result: &mut ChangeResult) -> Result<(), ControlError> {
-        let cluster = result.cluster.name.clone();
-        let expectation = derive_expectation(&result.cluster, &task.difference);
+    /// Commits a request without a plan: makes its `edits`, and closes the open plan that it replaces. `drafted` has
+    /// the unchanged cluster, and the reason why no plan is needed.
+    pub(super) async fn settle(
+        self,
+        task: &Task,
+        edits: Edits,
+        drafted: ChangeResult,
+    ) -> Result<ChangeResult, ControlError> {
+        let ChangeResult { cluster, no_plan_reason, .. } = drafted;
+        let Edits { changes, removals, shown } = edits;
+        let superseded = task.superseded().filter(|id| cluster.plans.get(*id).is_some_and(|old| old.is_open()));
+        let closing = match (superseded, &task.previous) {
+            (None, _) => None,
+            (Some(plan), Some(Previous::Amended(_))) => Some(Closing::Withdraw(plan.clone())),
+            // A refresh is the same request, so its plan records whether it was fulfilled.
+            (Some(plan), _) => Some(Closing::Conclude(plan.clone(), self.assess(task, &cluster, &changes).await?)),
+        };
+
+        let mut result = match self.choose_op(&cluster.name, changes, removals, closing.clone()) {
+            None => ChangeResult::uncommitted(cluster, None),
+            Some(op) => {
+                let dry_run = self.commit == Commit::Nothing;
+                self.controller.requests().commit_at_once(self.caller, cluster, op, dry_run).await?
+            }
+        };
+        result.plan = None;
+        result.shortfalls = match closing {
+            Some(Closing::Conclude(_, shortfalls)) => shortfalls,
+            _ => self.assess(task, &result.cluster, &[]).await?,
+        };
+        result.withdrawn = superseded.cloned();
+        result.no_plan_reason = no_plan_reason;
+        result.edits = shown;
+        if self.controller.nodes().is_local() {
+            omit_local_settings(&mut result);
+        }
+        Ok(result)
+    }
+
+    /// Returns the one operation that does all of this, or `None` if there is nothing to do. It is the oldest that can,
+    /// so that a partly upgraded group refuses as little as possible.
+    fn choose_op(
+        self,
+        name: &ClusterName,
+        changes: Vec<Change>,
+        removals: Vec<NodeId>,
+        closing: Option<Closing>,
+    ) -> Option<Op> {
+        let cluster = name.clone();
+        // The receipts of `Withdraw` and `Conclude` name the closed plan, which a retry would take for its own.
+        let may_be_retried = self.caller.idempotency.is_some();
+        Some(match (changes.is_empty(), removals.is_empty(), closing) {
+            (true, true, None) => return None,
+            (false, true, None) => Op::Change { cluster, changes },
+            (true, false, None) => Op::RemoveDrained { cluster, nodes: removals },
+            (true, true, Some(Closing::Withdraw(plan))) if !may_be_retried => Op::Withdraw { cluster, plan },
+            (true, true, Some(Closing::Conclude(plan, shortfalls))) if !may_be_retried => {
+                Op::Conclude { cluster, plan, shortfalls }
+            }
+            (_, _, closing) => Op::Settle { cluster, changes, removals, closing },
+        })
+    }
+
+    /// Returns why the request is not fulfilled in `cluster` with the `pending` changes. It can match the record while
+    /// one of its servers is down.
+    async fn assess(self, task: &Task, cluster: &Cluster, pending: &[Change]) -> Result<Vec<Shortfall>, ControlError> {
+        let expectation = derive_expectation(&cluster.with_changes(pending)?, &task.difference);
         let requests = self.controller.requests();
         let assessment =
-            Box::pin(requests.find_shortfalls(&cluster, expectation.as_ref(), DriftScope::Ignored, None)).await?;
-        result.shortfalls.extend(assessment.shortfalls);
-
-        let superseded = task.superseded().and_then(|id| result.cluster.plans.get(id));
-        let Some(old) = superseded.filter(|old| old.is_open()) else { return Ok(()) };
-        let plan = old.plan.id.clone();
-        result.withdrawn = Some(plan.clone());
-        if self.commit == Commit::Nothing {
-            return Ok(());
-        }
-        // If the user has replaced the request with another one, its plan is withdrawn. A refresh is the same request,
-        // which ends here, so `Op::Conclude` records on its plan whether it was fulfilled.
-        let op = match task.previous {
-            Some(Previous::Amended(_)) => Op::Withdraw { cluster, plan },
-            _ => Op::Conclude { cluster, plan, shortfalls: result.shortfalls.clone() },
-        };
-        self.controller.submit(&self.caller.for_later_command(), op).await.map(drop)
+            requests.find_shortfalls(&cluster.name, pending, expectation.as_ref(), DriftScope::Ignored, None);
+        Ok(Box::pin(assessment).await?.shortfalls)
     }
 }
 
-/// Returns whether a task that needs no action gets a plan all the same. `drafted` is the result of planning it.
+/// Returns whether a task that needs neither an action nor a review gets a plan all the same. `drafted` is the result
+/// of planning it.
 ///
-/// Only a plan can be reviewed, and a new server needs that even if it gets no slot today, because a failover can give
-/// it some. And only a plan can wait for a rollout. Suppose that the request lists a node which the rollout is still
-/// adding. A success now would tell the author that the node is ready.
+/// Only a plan can wait for a rollout. Suppose that the request lists a node which the rollout is still adding. A
+/// success now would tell the author that the node is ready.
 pub(super) fn needs_plan(task: &Task, drafted: &ChangeResult) -> Result<bool, Rejection> {
     let cluster = &drafted.cluster;
-    let changes = &task.difference.changes;
-    let admits_server = changes.iter().any(|change| !change.new_nodes().is_empty());
     let is_follow_up = matches!(task.previous, Some(Previous::Finished(_)));
     let only_balances = matches!(task.strategy, Strategy::Rebalance(_)) && task.difference.named.is_empty();
-    let holds_already = (is_follow_up || only_balances) && changes.is_empty();
-
-    let must_wait = task.follows_rollout && cluster.has_rollout() && !holds_already;
-    if !must_wait && (!admits_server || cluster.policy.approvals == 0) {
+    let holds_already = (is_follow_up || only_balances) && task.difference.changes.is_empty();
+    if !task.follows_rollout || !cluster.has_rollout() || holds_already {
         return Ok(false);
     }
     if let Strategy::Revert(_) = task.strategy {
         return cluster.ensure_no_rollout().map(|()| false);
     }
-    let after = cluster.at_plan_start(task.follows_rollout).with_changes(&omit_ejections(changes))?;
-    check_no_move_is_due(&after, task, drafted.no_plan_reason.as_deref().unwrap_or_default())?;
+    check_no_move_is_due(&cluster.after_rollouts(), task, drafted.no_plan_reason.as_deref().unwrap_or_default())?;
     Ok(true)
 }
 
 /// Refuses changes that need slots to move, when the plan was empty only because something forbade the moves: the
-/// request's own limit, or a pinned slot. `after` is the cluster with the changes.
+/// request's own limit, or a pinned slot. `before` is the cluster without the changes.
 ///
 /// For example, a user could drain a shard with a budget of zero moves. That needs no action and thus no review, but
 /// the next plan of another user would then empty the shard.
-fn check_no_move_is_due(after: &Cluster, task: &Task, no_plan_reason: &str) -> Result<(), Rejection> {
+pub(super) fn check_no_move_is_due(before: &Cluster, task: &Task, no_plan_reason: &str) -> Result<(), Rejection> {
+    // A failing worker is kept from getting slots on purpose, so it does not show that a move is due.
+    let after = before.with_changes(&omit_ejections(&task.difference.changes))?;
     let limits_moves = match task.strategy {
         Strategy::Rebalance(goal) => goal != Goal::EXACT_BALANCE,
         Strategy::MoveSlots(_) => true,

@@ -263,7 +263,10 @@ impl Requests<'_> {
         start: StartMode,
         dry_run: bool,
     ) -> Result<ChangeResult, ControlError> {
+        // A retry must not fail because its plan has ended since the first call.
+        let is_retry = result.receipt.as_ref().is_some_and(|receipt| receipt.repeated);
         if let Some(record) = &mut result.plan
+            && (record.is_open() || !is_retry)
             && start == StartMode::OnApproval
             && !dry_run
         {
@@ -317,7 +320,8 @@ impl ChangeResult {
 
     fn committed(cluster: Arc<Cluster>, receipt: CommandReceipt) -> Self {
         let version = receipt.version.unwrap_or_else(|| cluster.version());
-        let plan = receipt.plan.as_ref().and_then(|id| cluster.plans.get(id).cloned());
+        // The receipt of a retry can name a plan that a refresh has replaced since.
+        let plan = receipt.plan.as_ref().and_then(|id| cluster.plans.get(cluster.follow_refreshes(id)).cloned());
         Self { receipt: Some(receipt), version, ..Self::uncommitted(cluster, plan) }
     }
 }

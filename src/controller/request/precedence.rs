@@ -6,7 +6,7 @@
 //!   cluster.
 //! - A request to add a shard waits, so its plan is made for the cluster that the rollout will leave.
 
-use slotkeeper_core::domain::{ActionKind, PlanBody};
+use slotkeeper_core::domain::{ActionKind, Plan, PlanBody};
 
 use super::Attempt;
 use crate::controller::planning::task::{Strategy, Task};
@@ -26,7 +26,13 @@ impl Attempt<'_> {
         let asks_for_moves = task.strategy != Strategy::Resize || changed_cluster.changes_shares();
         let may_overtake = task.difference.changes.iter().all(|change| cluster.may_overtake_rollouts(change));
         // Compute a trial plan, which is not stored, to see which actions the request needs. `None` means no action.
-        match self.draft(&changed_cluster, &task, None).map(|draft| draft.plan) {
+        // A replica that is declared lost needs a review but no action. A rollout can be waiting for that node.
+        let trial = self.draft(&changed_cluster, &task, None).map(|draft| {
+            let must_wait =
+                |plan: &Plan| !changed_cluster.only_declares_loss(plan, &changed_cluster.list_abandoned_replicas(plan));
+            draft.plan.or(draft.plan_for_review.filter(must_wait))
+        });
+        match trial {
             // Slots that no node serves cannot wait for their assignment. A plan that interrupts a rollout migrates no
             // slots, so `Remainder` has the request planned again afterwards for its moves.
             Ok(Some(plan)) if asks_for_moves && plan.body.has_assignments() => {
@@ -37,8 +43,7 @@ impl Attempt<'_> {
             Ok(Some(plan)) if !asks_for_moves && changed_cluster.is_urgent(&plan.body) && !founds_shard(&plan.body) => {
                 Ok(task)
             }
-            // The request only edits the record of nodes and shards, so it takes effect at once. Draining a replica of
-            // a cache is an example.
+            // The request only edits the record of nodes and shards, so it takes effect at once, or after its review.
             Ok(None) if !asks_for_moves && !changed_cluster.has_same_members(cluster) && may_overtake => Ok(task),
             // The request waits. So does one whose trial has failed, because it may be possible after the rollouts.
             _ => {

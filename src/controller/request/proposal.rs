@@ -9,7 +9,7 @@ use std::sync::Arc;
 use slotkeeper_core::domain::{PlanState, Rejection, ShortfallCode};
 
 use super::verification::{derive_expectation, tolerate_drift};
-use super::{Attempt, ChangeResult, Commit, StartMode, reuse};
+use super::{Attempt, ChangeResult, Commit, StartMode, immediate, reuse};
 use crate::controller::planning::draft::{self, Draft};
 use crate::controller::planning::inputs::Observations;
 use crate::controller::planning::task::Task;
@@ -20,8 +20,8 @@ use crate::controller::{Change, Cluster, ControlError, Derivation, Op, PlanRecor
 const REPLANS_MAX: u32 = 3;
 
 impl Attempt<'_> {
-    /// Proposes the plan for `task`, which was derived from the cluster `initial`. If the task needs no action, commits
-    /// nothing and returns the reason.
+    /// Proposes the plan for `task`, which was derived from the cluster `initial`. If the task needs neither an action nor
+    /// a review, commits nothing and returns the reason.
     pub(in crate::controller) async fn propose(
         self,
         initial: &Cluster,
@@ -112,9 +112,13 @@ impl Attempt<'_> {
         // stopped.
         let at_start = cluster.at_plan_start(task.follows_rollout);
         let planned = at_start.with_changes(&task.difference.changes)?;
-        let Draft { plan, no_plan_reason } = self.draft(&planned, &task, observations)?;
-        let Some(plan) = plan.map(Arc::new) else {
-            return Ok(ChangeResult::without_plan(cluster, no_plan_reason.unwrap_or_default()));
+        let Draft { plan, no_plan_reason, plan_for_review } = self.draft(&planned, &task, observations)?;
+        let no_plan_reason = no_plan_reason.unwrap_or_default();
+        if plan_for_review.is_some() {
+            immediate::check_no_move_is_due(&at_start, &task, &no_plan_reason)?;
+        }
+        let Some(plan) = plan.or(plan_for_review).map(Arc::new) else {
+            return Ok(ChangeResult::without_plan(cluster, no_plan_reason));
         };
         let actions: Vec<_> = plan.body.actions.iter().collect();
         if !self.probes_list(&cluster)
@@ -124,7 +128,8 @@ impl Attempt<'_> {
         }
 
         let request = Arc::new(self.submission.request.clone());
-        let derivation = Arc::new(self.record_task(&cluster, task, observations));
+        let abandoned_replicas = planned.list_abandoned_replicas(&plan);
+        let derivation = Arc::new(Derivation { abandoned_replicas, ..self.record_task(&cluster, task, observations) });
         let record =
             PlanRecord::new(&at_start, &planned, Arc::clone(&plan), Arc::clone(&request), Arc::clone(&derivation));
         if let Some(open) = open
@@ -194,7 +199,7 @@ impl Attempt<'_> {
             // The user's choice to start on approval holds for the whole request, so a follow-up inherits it.
             starts_on_approval: self.submission.start == StartMode::OnApproval,
             follows_rollout: task.follows_rollout,
-            has_flushed_nodes: false,
+            ..Derivation::default()
         }
     }
 }

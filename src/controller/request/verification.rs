@@ -69,7 +69,7 @@ impl Requests<'_> {
         let has_skipped = record.rollout.as_ref().is_some_and(|rollout| rollout.obsolete.values().any(|ran| !ran));
         loop {
             let Assessment { mut shortfalls, can_repair, timeout } =
-                self.find_shortfalls(name, expectation, scope, shards.as_ref()).await?;
+                self.find_shortfalls(name, &[], expectation, scope, shards.as_ref()).await?;
             let has_timed_out = started.elapsed() >= timeout;
             // A repair is tried early, and once more at the end, when a failover may have cleared its way.
             let is_repair_due = has_timed_out || (!has_tried_repair && started.elapsed() >= GOSSIP_TIMEOUT);
@@ -199,10 +199,11 @@ pub(super) struct Assessment {
 
 impl Requests<'_> {
     /// Observes the cluster once, and returns how it falls short. If the request is about some `shards` only, an outage
-    /// of another does not count.
+    /// of another does not count. The cluster is judged as if the `pending` changes were committed.
     pub(super) async fn find_shortfalls(
         self,
         name: &ClusterName,
+        pending: &[Change],
         expectation: Option<&Expectation>,
         scope: DriftScope,
         shards: Option<&BTreeSet<ShardId>>,
@@ -212,7 +213,7 @@ impl Requests<'_> {
         let mut drift = Vec::new();
         let mut node_timeout = Duration::ZERO;
         // Only a driver that queries its nodes, as that for Redis Cluster does, has an inspector and can find drift.
-        if self.controller.nodes().inspector(self.controller.cluster(name)?.driver).is_some() {
+        if self.controller.nodes().find_inspector(&*self.controller.cluster(name)?).is_some() {
             // `Depth::Keys` also counts the keys that nodes have in slots that they do not own. That is expensive for
             // the servers, so only the verdict on a repair does it.
             let depth = if is_repair { Depth::Keys } else { Depth::Full };
@@ -220,7 +221,13 @@ impl Requests<'_> {
             drift = report.drift;
             node_timeout = Duration::from_millis(report.node_timeout_ms.unwrap_or(0));
         }
-        let cluster = self.controller.cluster(name)?;
+        let mut cluster = self.controller.cluster(name)?;
+        if !pending.is_empty() {
+            let changed = cluster.with_changes(pending)?;
+            // The drift of a node says nothing about it at another address, or in another state.
+            drift.retain(|item| item.node.as_ref().is_none_or(|id| changed.nodes.get(id) == cluster.nodes.get(id)));
+            cluster = changed.into();
+        }
 
         let mut shortfalls = find_outages(&cluster, &expectation, &drift, shards);
         shortfalls.extend(self.find_replaced_nodes(&cluster, &expectation, &drift).await);

@@ -3,6 +3,7 @@
 mod background;
 mod change;
 mod failover;
+mod immediate;
 mod interleaving;
 mod maintenance;
 mod requests;

@@ -14,9 +14,9 @@
 
 use slotkeeper_core::domain::{NodeId, Permission, Rejection, SLOT_COUNT, Shard, ShardId, ShardState};
 
-use super::{ChangeLog, Context, Outcome, actions, import, nodes, probes_and_failover, remainder, rollout};
+use super::{ChangeLog, Context, Outcome, actions, import, nodes, probes_and_failover, remainder, review, rollout};
 use crate::state::cluster::{NODES_MAX, SHARDS_MAX};
-use crate::state::{Change, Cluster, CommandReceipt, PlanRecord, UndoLog};
+use crate::state::{Change, Closing, Cluster, CommandReceipt, PlanRecord, UndoLog};
 
 /// Applies `changes` that need no plan.
 pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Change]) -> Result<Outcome, Rejection> {
@@ -82,6 +82,31 @@ pub(super) fn remove_drained(
         cluster.departed.splice(0..0, removed.map(|node| (shard.clone(), node)));
     }
     cluster.departed.truncate(DEPARTED_MAX);
+    Ok(outcome)
+}
+
+/// Applies all parts of a request that needs no plan.
+pub(super) fn settle(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    changes: &[Change],
+    removals: &[NodeId],
+    closing: Option<&Closing>,
+) -> Result<Outcome, Rejection> {
+    let mut outcome = Outcome::default();
+    if !changes.is_empty() {
+        outcome.append(change(cluster, context, changes)?);
+    }
+    if !removals.is_empty() {
+        outcome.append(remove_drained(cluster, context, removals)?);
+    }
+    let closed = match closing {
+        None => return Ok(outcome),
+        Some(Closing::Withdraw(plan)) => review::end(cluster, context, plan, review::Decision::Withdrawn)?,
+        Some(Closing::Conclude(plan, shortfalls)) => review::conclude(cluster, context, plan, shortfalls)?,
+    };
+    // A retry takes the plan of the receipt for that of its request, which has none.
+    outcome.append(Outcome { receipt: CommandReceipt::default(), ..closed });
     Ok(outcome)
 }
 

@@ -296,6 +296,9 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         }
         Op::Change { changes, .. } => change::change(cluster, context, changes),
         Op::RemoveDrained { nodes, .. } => change::remove_drained(cluster, context, nodes),
+        Op::Settle { changes, removals, closing, .. } => {
+            change::settle(cluster, context, changes, removals, closing.as_ref())
+        }
         Op::Authenticate { address, .. } => Ok(clusters::note_authentication(address)),
 
         // Plans and their review.

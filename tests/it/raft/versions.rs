@@ -2,7 +2,7 @@
 
 use futures::StreamExt;
 use serde_json::{Value, json};
-use slotkeeper::raft::{MemberConfig, RaftError};
+use slotkeeper::raft::{GroupChange, MemberConfig, RaftError};
 use slotkeeper::state::{Command, Op};
 use slotkeeper_core::domain::Rejection;
 use slotkeeper_test_support::http_client;
@@ -83,24 +83,36 @@ async fn absent_member_limits_the_level_except_in_a_new_group() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarded_command_that_the_leader_cannot_parse_asks_for_an_upgrade() {
+    let peer = FakePeer::start().await;
+    peer.member.raft.change_group(GroupChange::AddLearner { id: 2, address: "127.0.0.1:9".into() }).await.unwrap();
+    let forward = async |version: u16| {
+        let mut command = serde_json::to_value(Command { version, ..create("b") }).unwrap();
+        command["op"] = json!({"op": "teleport"});
+        peer.post("submit", command.to_string().into_bytes()).await
+    };
+    // The learner has never replied to the leader, so it counts as the oldest release.
+    let expected = json!({"unsupported_level": {"needs": NEXT, "group": BASE_VERSION}});
+    let (status, text) = forward(NEXT).await;
+    assert_eq!((status, serde_json::from_str::<Value>(&text).unwrap()), (200, expected));
+    // An upgrade does not help with a malformed command of a known version.
+    assert_eq!(forward(BASE_VERSION).await.0, 400);
+    assert_eq!(names(&peer.member.raft), ["a"]);
+    peer.member.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn command_that_does_not_read_back_never_enters_the_log() {
     let members = GroupConfig::new(fast_tuning()).await.start_all().await;
     must_submit(&members[0].raft, &create("a")).await;
-    // This operation stands in for an unknown one, because it exceeds the parser's depth limit.
+    // This operation can be written, but exceeds the parser's depth limit.
     let op = (0..130).fold(Op::Expire, |op, _| Op::InTerm { term: 1, what: Box::new(op) });
-    let command = Command { op, ..newer("b") };
     for member in &members {
-        let rejected = member.raft.submit(command.clone()).await;
-        assert!(
-            matches!(rejected, Err(RaftError::UnsupportedLevel { needs: NEXT, group: COMMAND_VERSION })),
-            "{rejected:?}"
-        );
+        let rejected = member.raft.submit(Command { op: op.clone(), ..create("b") }).await;
+        assert!(matches!(rejected, Err(RaftError::Unreadable { .. })), "{rejected:?}");
     }
-    // An upgrade does not help with a malformed command of a known version.
-    let follower = &members[(leader_of(&members).await + 1) % members.len()];
-    let rejected = follower.raft.submit(Command { version: BASE_VERSION, ..command }).await;
-    assert!(rejected.as_ref().is_err_and(|error| !matches!(error, RaftError::UnsupportedLevel { .. })), "{rejected:?}");
+    must_submit(&members[0].raft, &create("c")).await;
     wait_for_same_state(&members).await;
-    assert_eq!(names(&follower.raft), ["a"]);
+    assert_eq!(names(&members[1].raft), ["a", "c"]);
     for member in members {
         member.stop().await;
     }

@@ -27,7 +27,7 @@ impl TryFrom<String> for NodeRef {
     type Error = Invalid;
 
     fn try_from(text: String) -> Result<Self, Invalid> {
-        if text.contains(':') { text.parse().map(Self::Address) } else { text.parse().map(Self::Id) }
+        if text.contains(':') { Address::try_from(text).map(Self::Address) } else { text.parse().map(Self::Id) }
     }
 }
 
@@ -60,7 +60,7 @@ impl TryFrom<String> for ShardRef {
     type Error = Invalid;
 
     fn try_from(text: String) -> Result<Self, Invalid> {
-        if text.contains(':') { text.parse().map(Self::Address) } else { text.parse().map(Self::Id) }
+        if text.contains(':') { Address::try_from(text).map(Self::Address) } else { text.parse().map(Self::Id) }
     }
 }
 

@@ -51,20 +51,27 @@ impl Address {
     /// Returns the placeholder for a node that has lost this address to another, unless the name would be too long.
     #[must_use]
     pub fn to_former(&self) -> Option<Self> {
-        let host = self.host.as_str();
-        let prefix = if host.contains(':') { FORMER_IPV6_PREFIX } else { FORMER_PREFIX };
-        let name = format!("{prefix}{}{PLACEHOLDER_SUFFIX}", host.replace(':', "x"));
-        Some(Self { host: Host::new(&name).ok()?, port: self.port })
+        Some(Self { host: to_former_host(self.host.as_str())?, port: self.port })
     }
+}
+
+/// Returns the placeholder for `host`. Users can give a node any name of that form, so `host` itself need not be valid.
+fn to_former_host(host: &str) -> Option<Host> {
+    let host = Host::new(host).map_or_else(|_| host.to_owned(), String::from);
+    let prefix = if host.contains(':') { FORMER_IPV6_PREFIX } else { FORMER_PREFIX };
+    let label = host.replace(':', "x");
+    Host::new(&format!("{prefix}{label}{PLACEHOLDER_SUFFIX}")).ok()
 }
 
 /// Returns the host that a node had before it got the placeholder `host`.
 fn find_former_host(host: &Host) -> Option<String> {
     let name = host.as_str().strip_suffix(PLACEHOLDER_SUFFIX)?;
-    match name.strip_prefix(FORMER_IPV6_PREFIX) {
-        Some(ipv6) => Some(ipv6.replace('x', ":")),
-        None => name.strip_prefix(FORMER_PREFIX).map(str::to_owned),
-    }
+    let former = match name.strip_prefix(FORMER_IPV6_PREFIX) {
+        Some(ipv6) => ipv6.replace('x', ":"),
+        None => name.strip_prefix(FORMER_PREFIX)?.to_owned(),
+    };
+    // A placeholder is stored as its former host, so a name that this would not lead back to is an ordinary one.
+    (to_former_host(&former)? == *host).then_some(former)
 }
 
 fn join_host_and_port(host: &str, port: u16) -> String {
@@ -88,25 +95,29 @@ impl fmt::Display for Address {
     }
 }
 
-/// Splits at the last colon. Brackets around an IPv6 host are optional.
+/// Splits `HOST:PORT` at the last colon. Brackets around an IPv6 host are optional.
+fn split_host_and_port(text: &str) -> Result<(&str, u16), Invalid> {
+    if text.contains(['@', '/']) {
+        // The text may hold a password, so the error does not quote it.
+        return Err(Invalid::new("address", "expected HOST:PORT, without `@` or `/`"));
+    }
+    let shown: String = text.chars().take(80).collect();
+    let invalid = |reason: &str| Invalid::new("address", format!("{shown:?} {reason}"));
+    let (host, port) = text.rsplit_once(':').ok_or_else(|| invalid("is not HOST:PORT"))?;
+    let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    // `parse` alone would accept a leading `+`.
+    let has_only_digits = port.bytes().all(|byte| byte.is_ascii_digit());
+    match port.parse::<u16>() {
+        Ok(port @ 1..) if has_only_digits => Ok((host, port)),
+        _ => Err(invalid("has no port in 1..=65535")),
+    }
+}
+
 impl FromStr for Address {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        if text.contains(['@', '/']) {
-            // The text may hold a password, so the error does not quote it.
-            return Err(Invalid::new("address", "expected HOST:PORT, without `@` or `/`"));
-        }
-        let shown: String = text.chars().take(80).collect();
-        let invalid = |reason: &str| Invalid::new("address", format!("{shown:?} {reason}"));
-        let (host, port) = text.rsplit_once(':').ok_or_else(|| invalid("is not HOST:PORT"))?;
-        let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        // `parse` alone would accept a leading `+`.
-        let has_only_digits = port.bytes().all(|byte| byte.is_ascii_digit());
-        let port = match port.parse::<u16>() {
-            Ok(port @ 1..) if has_only_digits => port,
-            _ => return Err(invalid("has no port in 1..=65535")),
-        };
+        let (host, port) = split_host_and_port(text)?;
         Ok(Self { host: Host::new(host)?, port })
     }
 }
@@ -130,7 +141,9 @@ impl TryFrom<String> for Address {
 
     fn try_from(text: String) -> Result<Self, Invalid> {
         let Some(former) = text.strip_suffix(REPLACED_SUFFIX) else { return text.parse() };
-        former.parse::<Self>()?.to_former().ok_or_else(|| Invalid::new("address", "the host name is too long"))
+        let (host, port) = split_host_and_port(former)?;
+        let host = to_former_host(host).ok_or_else(|| Invalid::new("address", "the host is invalid or too long"))?;
+        Ok(Self { host, port })
     }
 }
 
@@ -158,6 +171,13 @@ mod tests {
         let id = "a".repeat(40);
         let unknown: Address = format!("{id}.invalid:6379").parse().unwrap();
         assert_eq!((unknown.to_string(), unknown.is_former()), (id, false));
+    }
+
+    /// Release 0.3.0 has written such a text into its log, and could not start again.
+    #[test]
+    fn stored_placeholder_of_an_invalid_host_can_be_read() {
+        let address = Address::try_from("10.0.0.256:9000 (replaced)".to_owned()).unwrap();
+        assert_eq!(address, "former.10.0.0.256.invalid:9000".parse().unwrap());
     }
 
     #[test]
