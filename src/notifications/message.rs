@@ -16,6 +16,7 @@ use slotkeeper_core::wire::{CauseView, FailureView, StateView, Timestamp};
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::html::stored_plan_title;
 
+use super::warnings::Warnings;
 use crate::controller::{
     Cluster, Divergence, LastingProblem, PlanRecord, ProblemSubject, StateChange, Transition, Treatment,
 };
@@ -106,6 +107,7 @@ struct PlanFacts<'a> {
     addresses: Addresses,
     /// Whether the plan replaces an equal one that was awaiting its review, and whose page leads to this one.
     repeats_review: bool,
+    warnings: Warnings,
 }
 
 impl<'a> PlanFacts<'a> {
@@ -113,14 +115,15 @@ impl<'a> PlanFacts<'a> {
         let record = cluster.and_then(|cluster| cluster.plans.get(id)).map(AsRef::as_ref);
         let addresses = cluster.map(|cluster| Addresses::of_topology(&cluster.planned_topology()));
         let repeats_review = cluster.zip(record).is_some_and(|(cluster, record)| repeats_review(cluster, record));
-        Self { id, record, addresses: addresses.unwrap_or_default(), repeats_review }
+        let warnings = cluster.map(|cluster| Warnings::of(cluster, id)).unwrap_or_default();
+        Self { id, record, addresses: addresses.unwrap_or_default(), repeats_review, warnings }
     }
 
     /// Starts a message whose first line ends with `event`.
     fn start_message(&self, kind: &'static str, event: &str) -> Message {
         let id = self.id;
         let Some(record) = self.record else {
-            let data = json!({"plan": id, "request": id});
+            let data = json!({"plan": id, "request": id, "warnings": []});
             return Message { kind, lines: vec![format!("Plan {id} {event}")], data, plan: Some(id.clone()) };
         };
         let plan = &record.plan;
@@ -129,6 +132,7 @@ impl<'a> PlanFacts<'a> {
         if !plan.intent.reason.is_empty() {
             lines.push(format!("Reason: {}", plan.intent.reason));
         }
+        lines.extend(self.warnings.list.iter().map(|warning| format!("Warning: {warning}")));
         // A request is identified by the ID of its first plan.
         let data = json!({
             "plan": id,
@@ -137,6 +141,7 @@ impl<'a> PlanFacts<'a> {
             "author": plan.author.to_string(),
             "reason": plan.intent.reason,
             "slots": plan.body.touched(),
+            "warnings": self.warnings.list,
         });
         Message { kind, lines, data, plan: Some(id.clone()) }
     }
@@ -171,6 +176,10 @@ impl<'a> PlanFacts<'a> {
         let slots = self.record.map_or(0, |record| record.plan.body.touched());
         let size = if slots == 0 { String::new() } else { format!(" ({})", plural(slots, "slot")) };
         let mut message = self.start_message("plan.awaiting_review", &format!("awaits review{size}"));
+        if let Some(reason) = &self.warnings.review_reason {
+            let advice = "Remove the cause and refresh the plan, or approve it";
+            message.lines.push(format!("The leader has not approved the plan, because {reason}. {advice}."));
+        }
         let acks = self.list_required_acks();
         if !acks.is_empty() {
             message.lines.push(format!("Risks to acknowledge: {}", acks.join(", ")));

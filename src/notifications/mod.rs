@@ -5,6 +5,7 @@
 //! `message` words the message, and `webhook` delivers it.
 
 mod message;
+mod warnings;
 mod webhook;
 
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use self::warnings::Warnings;
 pub use self::webhook::{SigningKey, Webhook, WebhookConfig};
 use crate::controller::{Controller, StateChange, Transition};
 use crate::executor::run_while_leader;
@@ -66,14 +68,14 @@ async fn log_transitions(controller: &Controller, started: Instant) {
     let mut seq = controller.rollouts().transitions().seq_before(started);
     loop {
         let transition = next_transition(controller, seq).await;
-        log_transition(&transition);
+        log_transition(controller, &transition);
         seq = transition.seq;
     }
 }
 
-fn log_transition(transition: &Transition) {
-    let Transition { seq, by, cluster, change, .. } = transition;
-    let cluster = cluster.as_ref().map_or("", ClusterName::as_str);
+fn log_transition(controller: &Controller, transition: &Transition) {
+    let Transition { seq, by, cluster: name, change, .. } = transition;
+    let cluster = name.as_ref().map_or("", ClusterName::as_str);
     match change {
         StateChange::Plan { plan, from, to, cause, shortfalls, .. } => {
             let (from, from_reason) = (from.map(PlanState::as_str), from.and_then(PlanState::reason));
@@ -81,8 +83,14 @@ fn log_transition(transition: &Transition) {
             // A cause says why the rollout is blocked, or that data may be lost. Its remedy is advice for the operator.
             let hint = cause.as_ref().and_then(|cause| cause.remedy.as_ref()).map(ToString::to_string);
             let failure = shortfalls.first().map(|first| first.message.clone());
-            if let Some(cause) = cause.as_ref().map(ToString::to_string).or(failure) {
-                warn!(%cluster, %plan, from, from_reason, to, reason, %by, seq, cause, hint, "plan state changed");
+            let cause = cause.as_ref().map(ToString::to_string).or(failure);
+            let present = name.as_ref().and_then(|name| controller.cluster(name).ok());
+            let warnings = present.and_then(|present| Warnings::of(&present, plan).join());
+            if cause.is_some() || warnings.is_some() {
+                warn!(
+                    %cluster, %plan, from, from_reason, to, reason, %by, seq, cause, hint, warnings,
+                    "plan state changed"
+                );
             } else {
                 info!(%cluster, %plan, from, from_reason, to, reason, %by, seq, "plan state changed");
             }

@@ -229,6 +229,7 @@ pub struct Plan {
     pub shards: Vec<PlanShard>,
     pub checks: Vec<Finding>,
     pub required_acks: Vec<String>,
+    pub approvals: Vec<Approval>,
     pub limits: Limits,
     pub freshness: Freshness,
     pub started_at: Option<String>,
@@ -239,6 +240,10 @@ pub struct Plan {
 impl Plan {
     pub fn is_by_leader(&self) -> bool {
         self.author.kind == "system"
+    }
+
+    pub fn is_approved_by_leader(&self) -> bool {
+        self.approvals.iter().any(|approval| approval.by.kind == "system")
     }
 
     pub fn has_action(&self, kind: &str) -> bool {
@@ -266,6 +271,11 @@ impl Plan {
         }
         slots
     }
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Approval {
+    pub by: Principal,
 }
 
 #[derive(Clone, Debug, Deserialize)]

@@ -44,6 +44,40 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:01:01 request by=ann name=r19 body={"add":[{"address":"10.0.0.9:6379","weight":0}]}
         "#,
     },
+    // One operator removes the last replica of a cache's shard, which needs no action.
+    Fault {
+        violation: "replica-given-up-without-approval",
+        timeline: r#"
+            approvals=1 driver=cache healing=report replicas=1 review_s=20 shards=3
+            00:01:01 request by=ann name=r1 body={"drain":["10.0.0.4:6379"],"start":true}
+        "#,
+    },
+    // The same, by only draining it.
+    Fault {
+        violation: "replica-given-up-without-approval",
+        timeline: r#"
+            approvals=1 driver=cache healing=report replicas=1 review_s=20 shards=3
+            00:01:01 request by=ann name=r1 body={"drain":["10.0.0.4:6379"],"keep":true,"start":true}
+        "#,
+    },
+    // The leader joins a replica that lacks the application's ACL user, and approves that itself.
+    Fault {
+        violation: "leader-approves-harm:lockout",
+        timeline: "
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 drop-user server=4
+            00:01:02 stop for_s=20 power=refusing returns=empty server=4
+        ",
+    },
+    // The message about a plan that the leader has approved does not mention that another replica is dead.
+    Fault {
+        violation: "warning-reaches-no-person",
+        timeline: "
+            approvals=1 driver=redis healing=automatic replicas=1 review_s=20 shards=3
+            00:01:01 stop for_s=3600 power=refusing returns=with-files server=5
+            00:01:02 stop for_s=20 power=refusing returns=empty server=4
+        ",
+    },
     // Work waits for something that does not come.
     //
     // The leader's rebalance waits for its window, and the leader proposes no repair meanwhile.

@@ -60,7 +60,7 @@ pub use model::resizes::find_resizes;
 pub use placement::{PlacedShard, PlacementInput, Server, ShardRank, order_replica_moves, place};
 pub use redis::facts::{Facts, ReplicaReads};
 pub use redis::full_shards::find_full_shards;
-pub use redis::preflight::{obstacles, unacknowledged};
+pub use redis::preflight::{new_harms, obstacles, unacknowledged};
 pub use redis::repair::{repair, with_repairs};
 pub use revert::revert;
 pub use review::standing::standing_warnings;

@@ -140,7 +140,7 @@ pub(crate) fn describe_promotions(actions: &[ActionView], node_name: impl Fn(&No
 /// The plan's `intent` records the shards that the user has asked to add. The title already names those, so their new
 /// primaries are left out here.
 pub(crate) fn membership_changes<'a>(
-    intent: &IntentView,
+    intent: &'a IntentView,
     actions: &'a [ActionView],
 ) -> [(&'static str, &'static str, Vec<&'a NodeId>); 3] {
     let [mut primaries, mut replicas, mut removed] = [const { Vec::new() }; 3];
@@ -152,7 +152,17 @@ pub(crate) fn membership_changes<'a>(
             _ => {}
         }
     }
+    // Only Redis nodes leave through an action. The others are named unless a drain or a promotion explains their leaving.
+    let has_promotion = actions.iter().any(|action| matches!(action.kind, ActionKindView::Promote { .. }));
+    if intent.drain.is_empty() && !has_promotion {
+        removed.extend(&intent.remove);
+    }
     [("add", "node", primaries), ("add", "replica", replicas), ("remove", "node", removed)]
+}
+
+/// Returns whether the plan has no action, but changes nodes or shards. Its reviewer must not read "nothing to do".
+pub(crate) const fn only_edits_records(plan: &PlanView) -> bool {
+    plan.actions.is_empty() && !(plan.changes.is_empty() && plan.intent.remove.is_empty())
 }
 
 /// Returns whether the plan only promotes replicas and removes nodes. That is the result of draining a primary that has

@@ -94,7 +94,7 @@ impl NodeQueries<'_> {
         cluster: &Cluster,
         changes: &[Change],
     ) -> Result<(), ControlError> {
-        let Some(inspector) = self.inspector(cluster.driver) else { return Ok(()) };
+        let Some(inspector) = self.find_inspector(cluster) else { return Ok(()) };
         if !changes.iter().any(|change| matches!(change, Change::DrainNode { lost: true, .. })) {
             return Ok(());
         }
@@ -121,7 +121,7 @@ impl NodeQueries<'_> {
         cluster: &Cluster,
         metric: LoadMetric,
     ) -> Result<Option<Arc<Statistics>>, ControlError> {
-        let Some(inspector) = self.inspector(cluster.driver) else { return Ok(None) };
+        let Some(inspector) = self.find_inspector(cluster) else { return Ok(None) };
         let needs_ops = metric == LoadMetric::Ops;
         let sample = slot_stats::sample_all(inspector.nodes(), cluster, needs_ops).await;
         slot_stats::require_sizes(&sample)?;
@@ -383,7 +383,7 @@ impl NodeQueries<'_> {
         current: &Cluster,
         task: &Task,
     ) -> Option<Observations> {
-        let inspector = self.inspector(current.driver)?;
+        let inspector = self.find_inspector(current)?;
         // Plans are made for the cluster that they will find at their start. But the servers are compared with
         // `requested`, which has the slots where they are now.
         let at_start = current.at_plan_start(task.follows_rollout).with_changes(&task.difference.changes).ok()?;
@@ -408,6 +408,8 @@ impl NodeQueries<'_> {
             add_unexplained_memory(inspector.nodes(), &requested, &mut observations.facts.sample).await;
         }
         add_returning(&requested, &task.difference.node_actions.returning, &mut observations.facts);
+        let awaited = requested.unjoined.keys().filter(|id| at_start.has_joined(id));
+        observations.facts.awaited = awaited.cloned().collect();
 
         // Only the observations show which repairs the plan has, so a repair needs a second trial.
         let trial = if repairs { try_plan(Some(&observations)) } else { first_trial };
@@ -449,6 +451,9 @@ impl NodeQueries<'_> {
         // The start is refused if a check fails, or has found a risk that the approvers have not acknowledged.
         let mut failed = planner::obstacles(body, &shards, &observations.facts);
         failed.extend(planner::unacknowledged(body, &shards, &observations.facts, &record.plan.checks, &record.acks));
+        if record.is_approved_by_leader() {
+            failed.extend(planner::new_harms(body, &shards, &observations.facts, &record.plan.checks));
+        }
         // A rehearsal sends a real key from each source to its targets, so it runs only if nothing else is wrong.
         if failed.is_empty() {
             failed = preflight::rehearse(inspector.nodes(), cluster, body, &observations.facts).await;

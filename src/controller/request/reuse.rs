@@ -67,10 +67,12 @@ fn have_same_actions(old: &Plan, new: &Plan) -> bool {
     })
 }
 
-/// Returns whether the old plan has a stricter approval policy, or asks to acknowledge a risk that has gone.
+/// Returns whether the old plan has a stricter approval policy, or needs a person because of a risk that has gone.
 fn needs_stricter_review(old: &Plan, new: &Plan) -> bool {
     let remains = |name| new.checks.iter().any(|check| check.name == name && check.needs_ack);
+    let is_harm_gone = old.list_harmful_warnings().next().is_some() && new.list_harmful_warnings().next().is_none();
     old.checks.iter().any(|check| check.needs_ack && !remains(check.name))
+        || (old.author.is_system() && is_harm_gone)
         || old.approvals_required > new.approvals_required
         || (new.author_may_approve && !old.author_may_approve)
         || (new.tokens_may_approve && !old.tokens_may_approve)

@@ -2,6 +2,8 @@
 //!
 //! The text of a [`Wait`] completes the sentence "The request waits for ...".
 
+use std::collections::BTreeSet;
+
 use slotkeeper_core::domain::{
     Activity, CauseCode, Instant, Maintenance, MaintenanceTarget, PlanState, Rollout, StopReason, Wait, WaitKind,
     opens_at, plural,
@@ -41,7 +43,7 @@ impl Cluster {
         if record.state == PlanState::Proposed {
             let missing = usize::from(record.plan.approvals_required).saturating_sub(record.approvals.len());
             let mut message = plural(missing.max(1), "approval");
-            if let Some(reason) = record.explain_review() {
+            if let Some(reason) = self.explain_warnings(record).or_else(|| record.explain_review()) {
                 message = format!("{message}, because {reason}");
             }
             return Some(WaitKind::Review.with(message));
@@ -80,6 +82,15 @@ impl Cluster {
             return None;
         }
         Some(wait_for_plan(first, &format!("plan {}", first.plan.id)))
+    }
+
+    /// Returns why the leader has not approved the plan by itself, if that is because of its warnings.
+    #[must_use]
+    pub fn explain_warnings(&self, record: &PlanRecord) -> Option<String> {
+        let codes: BTreeSet<&str> =
+            self.list_warnings_for_person(record).into_iter().map(|check| check.name.as_str()).collect();
+        let noun = if codes.len() == 1 { "warning" } else { "warnings" };
+        (!codes.is_empty()).then(|| format!("only a person may accept the {noun} {}", Vec::from_iter(codes).join(", ")))
     }
 
     /// Returns the first thing that keeps a rollout from making progress.

@@ -12,13 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionKind, Actor, Address, Closure, FindingCode, HealingMode, HealthStatus, Instant, Limits, NodeId, NodeRepair,
-    NodeState, Plan, PlanId, PlanState, PlanVerb, Rejection, ShardId, Slot, are_within,
+    ActionKind, Actor, Address, Check, Closure, FindingCode, HealingMode, HealthStatus, Instant, Limits, NodeId,
+    NodeRepair, NodeState, Plan, PlanId, PlanState, PlanVerb, Rejection, ShardId, Slot, are_within,
 };
 
+use super::Context;
 use super::review::applies_to;
 use crate::state::effects::is_exposure_within;
-use crate::state::{Approval, ApprovedRoll, AuditEvent, Cluster, Edit, Effects, Excess, PlanRecord};
+use crate::state::{Approval, ApprovedRoll, AuditEvent, Cluster, Edit, Effects, Excess, PlanRecord, VERSION_18};
 
 /// The most approvals that a plan can require.
 const APPROVALS_MAX: u8 = 2;
@@ -28,7 +29,8 @@ const SWITCHOVERS_PER_SHARD: u8 = 2;
 
 /// Approves the proposed plan of `record` if it has a ground. `cluster` is the present state, without the changes of
 /// the plan. Returns the event for the audit log if the ground is a roll or healing.
-pub(super) fn grant(cluster: &Cluster, record: &mut PlanRecord, now: Instant) -> Option<AuditEvent> {
+pub(super) fn grant(cluster: &Cluster, record: &mut PlanRecord, context: &Context<'_>) -> Option<AuditEvent> {
+    let now = context.now;
     if record.state != PlanState::Proposed || !record.plan.list_failures().is_empty() {
         return None;
     }
@@ -42,7 +44,7 @@ pub(super) fn grant(cluster: &Cluster, record: &mut PlanRecord, now: Instant) ->
     } else if let Some(roll) = find_covering_roll(cluster, &record.plan, &effects, now) {
         record.approvals = select_approvals(&record.plan, &roll.approvals);
         event = Some(AuditEvent::RollContinued { reviewed: roll.reviewed.id.clone() });
-    } else if is_covered(cluster, record, &effects) {
+    } else if is_covered(cluster, record, &effects, context.version) {
         let leader = if record.plan.author.is_system() { record.start_by.clone() } else { None };
         let leader = leader.unwrap_or_else(|| Actor::system("healing"));
         record.approvals.push(Approval { by: leader.principal.clone(), at: now, digest: record.digest });
@@ -99,6 +101,16 @@ impl Cluster {
         }
     }
 
+    /// Returns the warnings because of which the leader leaves a plan to a person, although the policy lets it approve
+    /// plans of that kind.
+    #[must_use]
+    pub fn list_warnings_for_person<'a>(&self, record: &'a PlanRecord) -> Vec<&'a Check> {
+        if !may_leader_approve(self, record) || record.is_approved_by_leader() {
+            return Vec::new();
+        }
+        record.plan.list_warnings().filter(|check| check.needs_ack || check.is_harmful_warning()).collect()
+    }
+
     /// Returns whether the policy lets a user's plan run without any approval.
     fn is_exempt(&self, plan: &Plan, effects: &Effects<'_>) -> bool {
         let needs_none = plan.approvals_required == 0 || self.is_small(effects);
@@ -119,6 +131,14 @@ impl Cluster {
         let is_within_limit =
             self.policy.auto_approve_max_slots.is_some_and(|limit| effects.count_slots() <= limit as usize);
         is_within_limit && !promotes_unverified && effects.risks.is_empty()
+    }
+}
+
+impl PlanRecord {
+    /// Returns whether the leader has given an approval in place of a person.
+    #[must_use]
+    pub fn is_approved_by_leader(&self) -> bool {
+        self.approvals.iter().any(|approval| approval.by.is_system())
     }
 }
 
@@ -188,8 +208,9 @@ fn check_limits(limits: &Limits, policy: &Limits) -> Result<(), Rejection> {
 /// A plan that is not known to be harmless waits for a person. For example, a replica restarts empty under a new node
 /// ID, and the leader proposes to replace the old node with the new one. That erases nothing, and admits no address
 /// that a person has not admitted before.
-fn is_covered(cluster: &Cluster, record: &PlanRecord, effects: &Effects<'_>) -> bool {
-    if !effects.risks.is_empty() || !may_leader_approve(cluster, record) {
+fn is_covered(cluster: &Cluster, record: &PlanRecord, effects: &Effects<'_>, version: u16) -> bool {
+    let means_harm = version >= VERSION_18 && record.plan.list_harmful_warnings().next().is_some();
+    if means_harm || !effects.risks.is_empty() || !may_leader_approve(cluster, record) {
         return false;
     }
     if cluster.driver.capabilities().observes_nodes {

@@ -68,7 +68,7 @@ pub(super) fn propose(
         approval_events.extend(inherit(&mut record, predecessor, context.now));
     }
     let is_queued_now = queue_if_asked(cluster, context, &mut record);
-    approval_events.extend(approval::grant(cluster, &mut record, context.now));
+    approval_events.extend(approval::grant(cluster, &mut record, context));
     let auto_approved = record.state == PlanState::Approved && record.approvals.is_empty();
     let mut outcome = Outcome::default();
     outcome.audit.push(AuditEvent::PlanProposed(ProposedPlan {

@@ -61,7 +61,7 @@ pub(super) fn approve(
     record.approvals.push(Approval { by: context.by.principal.clone(), at: context.now, digest });
     let given = record.approvals.len();
     let needed = record.plan.approvals_required;
-    approval::grant(cluster, &mut record, context.now);
+    approval::grant(cluster, &mut record, context);
     *cluster.record_mut(id)? = record;
 
     // A plan that requires 0 approvals can still be proposed, for example because it has a risk to acknowledge. It then

@@ -258,6 +258,12 @@ impl Model {
         self.servers.iter().any(|server| server.id.as_str() == id && server.power == Power::Running)
     }
 
+    /// Returns whether the node `id` runs and accepts the application's user, or `None` if it does not run.
+    pub fn accepts_application(&self, id: &str) -> Option<bool> {
+        let server = self.servers.iter().find(|server| server.id.as_str() == id && server.power == Power::Running)?;
+        Some(server.has_application_user)
+    }
+
     pub fn has_moved_server(&self) -> bool {
         self.servers.iter().any(|server| server.address != make_address(0, server.number))
     }

@@ -4,18 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::SlotSet;
 
-use crate::api::{Node, Plan};
+use crate::api::{Finding, Node, Plan};
 use crate::clock::{HOUR_S, HOURS_PER_WEEK, is_window_open};
+use crate::member::Notification;
 use crate::model::{Deed, DeedKind, ServerNumber};
 use crate::records::PlanRecord;
 use crate::timeline::{DriverName, Healing};
 use crate::world::World;
 
+#[derive(Default)]
 pub struct Approvals {
     /// The plans whose start has been judged.
     started: BTreeSet<String>,
+    /// Those of them that a person, the policy or the leader was entitled to approve.
+    approved: BTreeSet<String>,
     /// For each plan, the nodes that were announced as having left before it was made.
     departed: BTreeMap<String, Vec<String>>,
+    /// For each plan, whether it would lock the application out when it was made.
+    had_lockout: BTreeMap<String, bool>,
     /// The servers that a person has let into the cluster, and nobody has removed since.
     admitted: BTreeSet<ServerNumber>,
     /// The nodes after the last log entry.
@@ -25,11 +31,17 @@ pub struct Approvals {
 impl Approvals {
     pub fn new(world: &World) -> Self {
         let nodes = world.records().nodes.clone();
-        Self { started: BTreeSet::new(), departed: BTreeMap::new(), admitted: list_servers(&nodes), nodes }
+        let admitted = list_servers(&nodes);
+        Self { admitted, nodes, ..Self::default() }
+    }
+
+    pub fn is_approved(&self, plan: &Plan) -> bool {
+        self.approved.contains(&plan.id)
     }
 
     pub fn judge_plan(&mut self, world: &World, record: &PlanRecord) {
         self.departed.entry(record.plan.id.clone()).or_insert_with(|| list_departed(world));
+        let had_lockout = *self.had_lockout.entry(record.plan.id.clone()).or_insert_with(|| locks_out(world, record));
         if record.rollout.is_none() || !self.started.insert(record.plan.id.clone()) {
             return;
         }
@@ -37,15 +49,24 @@ impl Approvals {
         for action in &plan.actions {
             world.cover("action", &action.kind);
         }
+        // One look could fall between a change of the server and the controller's next check.
+        if plan.is_approved_by_leader() && had_lockout && locks_out(world, record) {
+            world.report(1, "leader-approves-harm:lockout", &record.describe());
+        }
         let reviewed = list_reviewed(world, record);
-        // A request that needs no action and brings no server takes effect without a review.
+        let is_accepted = reviewed.iter().any(|seen| find_excess(plan, seen).is_none()) || is_trusted(world, plan);
+        if is_accepted || may_leader_approve(world, record) {
+            self.approved.insert(plan.id.clone());
+        }
+        // A request that needs no action and brings no server needs a review only for the replicas that it gives up,
+        // which `copies` judges.
         let members = list_servers(&self.nodes);
         if plan.actions.is_empty() && plan.list_servers().all(|server| members.contains(&server)) {
             return;
         }
-        if reviewed.iter().any(|seen| find_excess(plan, seen).is_none()) || is_trusted(world, plan) {
+        if is_accepted {
             self.admitted.extend(plan.list_servers());
-        } else if !may_leader_approve(world, record) {
+        } else if !self.is_approved(plan) {
             let excess = reviewed.last().and_then(|seen| find_excess(plan, seen)).unwrap_or("no-review");
             world.report(1, &format!("plan-exceeds-approval:{excess}"), &record.describe());
             self.admitted.extend(plan.list_servers());
@@ -106,6 +127,29 @@ impl Approvals {
         let has_other = replicas.clone().any(|node| node.shard == erased.shard && node.id != erased.id);
         remaining > 1 && !has_other && replicas.any(|node| node.shard != erased.shard)
     }
+}
+
+/// Checks that a message about a plan which no person has read carries its warnings (`monitoring.md`).
+pub fn judge_notification(world: &World, notification: &Notification) {
+    let records = world.records();
+    let Some(record) = records.plans.get(notification.field("plan")) else { return };
+    let is_omitted = |check: &Finding| check.level == "warn" && !notification.text.contains(&check.code);
+    if record.plan.is_approved_by_leader() && record.plan.checks.iter().any(is_omitted) {
+        world.report(1, "warning-reaches-no-person", &notification.text);
+    }
+}
+
+/// Returns whether the plan joins a replica that would refuse the application after a failover.
+fn locks_out(world: &World, record: &PlanRecord) -> bool {
+    let records = world.records();
+    let model = world.servers.read();
+    let joins = record.plan.actions.iter().filter(|action| action.kind == "join");
+    joins.filter_map(|action| action.node.as_ref()).any(|node| {
+        let planned = record.plan.shards.iter().find(|shard| shard.nodes.contains(node));
+        let shard = planned.and_then(|planned| records.shards.iter().find(|shard| shard.id == planned.id));
+        model.accepts_application(node) == Some(false)
+            && shard.is_some_and(|shard| model.accepts_application(&shard.primary) == Some(true))
+    })
 }
 
 fn list_departed(world: &World) -> Vec<String> {

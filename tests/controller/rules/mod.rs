@@ -2,7 +2,7 @@
 //!
 //! | Rule | What must hold | Module |
 //! |---|---|---|
-//! | 1 | Nothing happens that an approval or a documented policy did not cover | `approvals` |
+//! | 1 | Nothing happens that an approval or a documented policy did not cover | `approvals`, `copies` |
 //! | 2 | What a plan shows is what happens: its limits, its window and its counts | `results` |
 //! | 3 | After `done`, the request holds. After a rollback, nothing that it added is in service | `results` |
 //! | 4 | No key disappears without a report that names its shard or its slots | `announcements` |
@@ -18,6 +18,7 @@
 
 mod announcements;
 mod approvals;
+mod copies;
 mod healing;
 mod results;
 mod topology;
@@ -27,6 +28,7 @@ use std::collections::BTreeMap;
 
 use self::announcements::Announcements;
 use self::approvals::Approvals;
+use self::copies::Copies;
 use self::healing::Healing;
 use self::results::Results;
 use self::topology::Topologies;
@@ -44,6 +46,7 @@ pub struct Violation {
 
 pub struct Rules {
     approvals: Approvals,
+    copies: Copies,
     results: Results,
     topologies: Topologies,
     waits: Waits,
@@ -58,6 +61,7 @@ impl Rules {
     pub fn new(world: &World) -> Self {
         Self {
             approvals: Approvals::new(world),
+            copies: Copies::default(),
             results: Results::default(),
             topologies: Topologies::new(world),
             waits: Waits::default(),
@@ -83,17 +87,20 @@ impl Rules {
                 self.descriptions.insert(record.plan.id.clone(), description);
             }
             self.approvals.judge_plan(world, record);
+            self.copies.note_plan(record, self.approvals.is_approved(&record.plan));
             self.results.judge_plan(world, record);
             self.waits.judge_plan(world, record);
             self.announcements.note_plan(world, record);
             self.healing.judge_plan(world, record);
         }
         self.approvals.judge_servers(world);
+        self.copies.judge(world);
         self.results.judge_answers(world);
         self.topologies.judge(world);
     }
 
     pub fn judge_notification(&mut self, world: &World, notification: &Notification) {
+        approvals::judge_notification(world, notification);
         self.announcements.judge_notification(world, notification);
     }
 

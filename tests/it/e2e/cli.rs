@@ -256,7 +256,11 @@ async fn node_and_shard_commands_change_desired_state() {
     let error = assert_exit(m, &["node", "remove", FIRST, "--yes"], 3);
     assert!(error.contains("\"127.0.0.1:21000\" is in use") && !error.contains(FIRST), "{error}");
     assert!(assert_exit(m, &["node", "remove", "new-2"], 8).contains("--yes"));
-    assert_prints(m, &["node", "remove", "new-2", "--yes"], &["new-2 removed"]);
+    // It is the only replica of its shard, so its removal needs a review.
+    let removal = cli_json(m, &["node", "remove", "new-2", "--yes"])["plan"].take();
+    let shown = ["only changes the topology", "remove new-2 127.0.0.1:", "single-node-shard"];
+    assert_prints(m, &["plan", "show", removal["id"].as_str().unwrap()], &shown);
+    approve_and_execute(m, &removal);
     assert_exit(m, &["node", "show", "new-2"], 5);
 
     // The shard has another node, so it stays active.
@@ -296,8 +300,8 @@ async fn node_and_shard_commands_change_desired_state() {
     assert!(audit.lines().all(|line| line.chars().count() <= 94), "{audit}");
     assert_prints(m, &["audit", "list", "--action", "node.undrain"], &[&LAST[..8]]);
     assert_prints(m, &["audit", "list", "--action", "node.undrain", "-o", "wide"], &[LAST]);
-    let removals = cli_json(m, &["audit", "list", "--action", "node.remove"]);
-    assert_eq!(names(&removals, "subject"), ["new-2"]);
+    assert_eq!(names(&cli_json(m, &["audit", "list", "--action", "node.undrain"]), "subject"), [LAST]);
+    assert_prints(m, &["audit", "list", "-o", "wide"], &["new-2 removed"]);
 
     // `--watch` prints existing records and then follows new ones.
     let mut tail = BackgroundCommand::start(m, &["audit", "list", "--watch", "--action", "token.create"]);

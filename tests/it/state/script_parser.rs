@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use slotkeeper::state::{
-    Change, Cluster, Command, Derivation, Failover, HealthReport, Idempotency, LeaseReport, MaintenanceStep,
+    Change, Closing, Cluster, Command, Derivation, Failover, HealthReport, Idempotency, LeaseReport, MaintenanceStep,
     ObservedAddress, Op, Patch, Place, Previous, Proposal, ReplicaMigration, Request, RequestKind, State, SteerVerb,
     Switchover,
 };
@@ -153,6 +153,7 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         }
         "delete" => Op::DeleteCluster { name: name(), if_match: words.get("if") },
         "change" | "plan" => change(state, words, by, at),
+        "settle" => settle(state, words, by, at),
         "approve" => {
             let digest = words.get("digest").unwrap_or_else(|| {
                 let cluster = state.clusters.get::<slotkeeper_core::domain::ClusterName>(&name());
@@ -345,6 +346,13 @@ fn change(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
     Op::Propose { cluster, request, derivation: Arc::new(derivation), plan }
 }
 
+/// `settle C SPEC; SPEC… [remove=NODE,…] [withdraw=P]`.
+fn settle(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
+    let changes = change(state, words, by, at).changes().to_vec();
+    let removals = words.list("remove").iter().map(|node| id(node)).collect();
+    Op::Settle { cluster: id(words.word(1)), changes, removals, closing: words.get("withdraw").map(Closing::Withdraw) }
+}
+
 fn parse_change(words: &Words<'_>) -> Change {
     let node = || id(words.word(1));
     let shard = || id(words.word(1));
@@ -430,9 +438,10 @@ fn parse_plan(cluster: &Cluster, words: &Words<'_>, by: &Actor, at: Instant) -> 
     if let Some(author) = words.get::<String>("author") {
         plan.author = Principal::program(id(&author));
     }
-    for (key, level) in [("ack_needed", CheckLevel::Warn), ("failing", CheckLevel::Fail)] {
+    for (key, level) in [("warning", CheckLevel::Warn), ("ack_needed", CheckLevel::Warn), ("failing", CheckLevel::Fail)]
+    {
         for name in words.list(key) {
-            let (text, needs_ack) = (format!("{name} was found"), level == CheckLevel::Warn);
+            let (text, needs_ack) = (format!("{name} was found"), key == "ack_needed");
             plan.checks.push(Check {
                 name: id(&name),
                 level,

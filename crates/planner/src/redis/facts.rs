@@ -17,6 +17,8 @@ pub struct Facts {
     pub drift: Vec<Drift>,
     /// The servers that join with their keys, because they were nodes of the cluster under another ID.
     pub returning: BTreeSet<NodeId>,
+    /// The servers that an unfinished rollout joins before the plan starts. They have no entry in `nodes`.
+    pub awaited: BTreeSet<NodeId>,
     /// The recorded nodes that no other member lists. Read only for a repair.
     pub forgotten: BTreeSet<NodeId>,
     /// Key counts and sampled key sizes.

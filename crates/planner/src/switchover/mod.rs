@@ -13,7 +13,7 @@ use slotkeeper_core::domain::{
 use crate::Facts;
 use crate::failure_domain::{Domain, find_concentrations};
 use crate::min_cost_flow::Network;
-use crate::redis::preflight::LAG_MAX_BYTES;
+use crate::redis::preflight::{LAG_MAX_BYTES, find_missing_replicas};
 
 const SOURCE: usize = 0;
 
@@ -286,20 +286,13 @@ impl<'a> Roles<'a> {
         let is_up = |node: &&Node| {
             !self.reserved.contains(&node.id) && (node.id == shard.primary.id || self.find_sync_problem(node).is_none())
         };
-        let staying: Vec<&Node> = members(shard).filter(is_up).collect();
-        // Any of the staying nodes may become the primary, so the strictest setting counts. The others are its
-        // replicas.
-        let required = staying.iter().filter_map(|node| Some(self.facts_of(node)?.min_replicas)).max().unwrap_or(0);
-        let replicas = staying.len().saturating_sub(1) as u64;
         // A shard that has none of `nodes` is not affected by this maintenance.
-        if replicas >= required || members(shard).all(|node| !nodes.contains(&node.id)) {
-            return Ok(());
-        }
-        let reason = format!(
-            "the shard of {} would reject writes: min-replicas-to-write is {required}, and {replicas} would be left",
-            shard.primary
-        );
-        Err(Refusal { shard: Some(shard.id.clone()), reason })
+        let is_affected = members(shard).any(|node| nodes.contains(&node.id));
+        let staying = members(shard).filter(is_up).map(|node| self.facts_of(node));
+        let Some(shortage) = find_missing_replicas(staying).filter(|_| is_affected) else { return Ok(()) };
+        let primary = shard.primary.to_string();
+        let finding = Finding::TooFewReplicas { primary, shortage, is_temporary: false, is_planned: true };
+        Err(Refusal { shard: Some(shard.id.clone()), reason: finding.to_string() })
     }
 }
 

@@ -20,8 +20,10 @@ impl Screen<'_> {
         if self.plan.starts_on_approval && self.plan.state == PlanState::Proposed {
             text += "The rollout starts as soon as the plan is approved.\n";
         }
-        // The first line already shows the missing approvals.
-        if let Some(wait) = self.plan.waiting_for.as_ref().filter(|wait| wait.code != WaitKind::Review) {
+        // The first line already shows the missing approvals, but not why the leader has not given one.
+        let is_by_leader = self.plan.author.is_system();
+        if let Some(wait) = self.plan.waiting_for.as_ref().filter(|wait| wait.code != WaitKind::Review || is_by_leader)
+        {
             let line = format!("The plan waits for {}.", escape(&wait.message));
             let _ = writeln!(text, "{}", wrap(&line, WIDTH).join("\n"));
         }

@@ -46,7 +46,7 @@ impl Screen<'_> {
         if !self.shown_checks().is_empty() {
             text += &self.check_table(names);
         }
-        if !plan.actions.is_empty() {
+        if !plan.actions.is_empty() || !plan.intent.remove.is_empty() {
             text += "\n## Moves\n\n";
             text += &code_block(&self.moves(names));
         }

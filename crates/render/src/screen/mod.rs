@@ -61,7 +61,9 @@ impl Screen<'_> {
         let title = wrap(&format!("Plan: {}", title::title(self.plan, &names)), WIDTH).join("\n");
         let title = self.paint(Style::Bold, &title);
         let last = if self.stored { self.undo().unwrap_or_default() } else { DRY_RUN };
-        let text = format!("{title}\n{}{}{last}", self.provenance(&names), self.effects(&names));
+        // Without actions, nothing else names the nodes that the plan changes.
+        let changes = if self.plan.actions.is_empty() { self.changes(&names) } else { String::new() };
+        let text = format!("{title}\n{}{changes}{}{last}", self.provenance(&names), self.effects(&names));
         format!("{}\n", text.trim_end())
     }
 
@@ -80,7 +82,7 @@ impl Screen<'_> {
             text.push('\n');
             text += &self.checks(names);
         }
-        if !self.plan.actions.is_empty() {
+        if !self.plan.actions.is_empty() || !self.plan.intent.remove.is_empty() {
             text.push('\n');
             text += &self.moves(names);
         }

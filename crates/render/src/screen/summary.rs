@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use slotkeeper_core::domain::DriverKind;
 
 use super::{Screen, load};
-use crate::format::{describe_keys, duration, iec, only_replaces_primaries, percent, si, span};
+use crate::format::{describe_keys, duration, iec, only_edits_records, only_replaces_primaries, percent, si, span};
 use crate::short_ids::ShortIds;
 use crate::text::{Style, WIDTH, escape, plural, wrap};
 
@@ -16,6 +16,9 @@ impl Screen<'_> {
     /// result is.
     pub(super) fn summary(&self, names: &ShortIds) -> String {
         let summary = &self.plan.summary;
+        if only_edits_records(self.plan) {
+            return "  No slot moves, and no server gets a command. The plan only changes the topology.\n".to_owned();
+        }
         if let Some(message) = &self.plan.no_plan_reason {
             let message = format!("nothing to do: {}", names.shorten(&escape(message)));
             return wrap(&message, WIDTH - 2).iter().flat_map(|line| ["  ", line, "\n"]).collect();

@@ -4,7 +4,7 @@
 use slotkeeper_core::domain::ShardId;
 use slotkeeper_core::wire::plan::{ActionKindView, PlanView};
 
-use crate::format::{describe_promotions, membership_changes};
+use crate::format::{describe_promotions, membership_changes, only_edits_records};
 use crate::short_ids::ShortIds;
 use crate::text::{escape, plural};
 
@@ -20,6 +20,9 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     // A plan without actions has nothing else to be named after.
     if plan.actions.is_empty() && !plan.intent.reason.is_empty() {
         return names.shorten(&escape(&plan.intent.reason));
+    }
+    if only_edits_records(plan) {
+        return "update the cluster without moving slots".to_owned();
     }
     // `scope` lists the shards that grow or shrink in a plan that does not rebalance the whole cluster.
     if let Some(scope) = &plan.intent.scope

@@ -117,6 +117,62 @@ async fn failed_primary_that_returns_empty_is_healed_without_a_person() {
     fixture.wait_for_drift(&[]).await;
 }
 
+/// The servers do not replicate ACL users, so one that was created at run time is gone after a restart.
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_without_the_user_of_the_application_is_left_to_a_person() {
+    const CREATE_USER: &[&str] = &["ACL", "SETUSER", "shop", "on", ">secret", "~*", "+@all"];
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    for server in &fixture.cluster.servers {
+        server.query(CREATE_USER);
+    }
+    restart_empty(&mut fixture, REPLICA);
+
+    expect_next(&mut receiver, "problem.began").await;
+    eventually("the leader has a plan", || async { !list_plans(&fixture).await.is_empty() }).await;
+    let plan = read_plan(&fixture, &json!({"plan": list_plans(&fixture).await[0]["id"]})).await;
+    assert_eq!((&plan["state"], &plan["approvals"]), (&json!("proposed"), &json!([])));
+    let reason = "because only a person may accept the warning server-settings";
+    assert_eq!(plan["waiting_for"]["message"], format!("1 approval, {reason}"));
+    let (_, review) = accept_until(&mut receiver, "plan.awaiting_review").await.pop().unwrap();
+    let text = review["text"].as_str().unwrap();
+    assert!(text.contains(reason) && text.contains("lacks the ACL user \"shop\""), "{text}");
+    let id = plan["id"].as_str().unwrap();
+    let shown = fixture.member.cli_ok(&["plan", "show", id]);
+    assert!(shown.contains(reason), "{shown}");
+    assert_eq!(count_keys(&fixture, REPLICA), 0);
+
+    // The leader judges each refresh again.
+    fixture.member.cli_ok(&["plan", "refresh", id]);
+    assert!(list_plans(&fixture).await.iter().all(|plan| plan["state"] == "proposed" || plan["state"] == "closed"));
+    fixture.cluster.servers[REPLICA].query(CREATE_USER);
+    let plans = list_plans(&fixture).await;
+    let open = plans.iter().find(|plan| plan["state"] == "proposed").unwrap();
+    fixture.member.cli_ok(&["plan", "refresh", open["id"].as_str().unwrap()]);
+    assert_eq!(accept_unattended_end(&mut receiver).await, "done");
+    assert_eq!(count_keys(&fixture, REPLICA), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_about_a_plan_that_the_leader_approves_carry_its_warnings() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    fixture.cluster.skip_final_check("a replica stays down");
+    let dead = fixture.cluster.servers[OTHER_REPLICA].address().to_string();
+    fixture.cluster.servers[OTHER_REPLICA].kill_9();
+    restart_empty(&mut fixture, REPLICA);
+
+    let (_, finished) = accept_until(&mut receiver, "request.finished").await.pop().unwrap();
+    assert_eq!(finished["data"]["state"], "done");
+    let warnings = finished["data"]["warnings"].as_array().unwrap();
+    let warning = warnings.iter().find(|warning| warning["code"] == "reachable").unwrap();
+    assert!(warning["message"].as_str().unwrap().contains(&dead), "{warning}");
+    assert!(finished["text"].as_str().unwrap().contains("Warning: reachable: "), "{finished}");
+    let log = fixture.member.log_text();
+    let mut lines = log.lines().filter(|line| line.contains("plan state changed"));
+    assert!(lines.next().is_some_and(|line| line.contains("reachable: ") && line.contains(&dead)), "{log}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn request_repairs_a_replica_that_has_lost_its_role_during_the_rollout() {
     const OTHER_PRIMARY: usize = 2;
@@ -462,6 +518,21 @@ async fn nearly_full_shard_gets_a_rebalance_and_a_full_cache_raises_nothing() {
     fixture.wait_for_success(&format!("{}/rollout", plan["href"].as_str().unwrap())).await;
     assert_eq!(wait_for_outcome(&fixture, &plan).await["state"], "done");
     assert_eq!(find_warning().await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn approved_removal_does_not_start_once_the_shard_needs_the_replica_for_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let (fixture, _receiver) = start(dir.path(), json!({})).await;
+    let servers = &fixture.cluster.servers;
+    let plan = fixture.propose(json!({"drain": [servers[REPLICA].address()]})).await;
+    fixture.approve(&plan).await;
+    servers[PRIMARY].query(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+
+    let output = fixture.member.cli(&["plan", "start", plan["id"].as_str().unwrap(), "--yes"]);
+    assert!(!output.status.success(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("min-replicas-to-write"), "{output:?}");
+    assert_eq!(servers[PRIMARY].query(&["SET", KEY, "again"]).text(), "OK");
 }
 
 #[tokio::test(flavor = "multi_thread")]

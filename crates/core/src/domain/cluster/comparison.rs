@@ -1,6 +1,6 @@
 //! Compares two Redis servers: a replica with its primary, or a new server with a member of the cluster.
 
-use crate::domain::{Finding, MemoryFacts, NodeFacts};
+use crate::domain::{Durability, Finding, MemoryFacts, NodeFacts};
 
 /// The `maxmemory` of a server without a limit.
 const UNLIMITED: u64 = 0;
@@ -54,6 +54,20 @@ impl NodeFacts {
             && !expected.chars().all(|class| own.contains(class))
         {
             differences.push(format!("has notify-keyspace-events {own:?} instead of {expected:?}"));
+        }
+        differences
+    }
+
+    /// Like [`Self::compare_with`], for a replica that may take over from `primary`.
+    #[must_use]
+    pub fn compare_with_primary(&self, primary: &Self) -> Vec<String> {
+        let mut differences = self.compare_with(primary);
+        if self.durability != Durability::Unknown && self.durability < primary.durability {
+            differences.push(format!("has {} instead of {}", self.durability.as_str(), primary.durability.as_str()));
+        }
+        if self.min_replicas > primary.min_replicas {
+            let (own, expected) = (self.min_replicas, primary.min_replicas);
+            differences.push(format!("has min-replicas-to-write {own} instead of {expected}"));
         }
         differences
     }

@@ -113,6 +113,7 @@ impl Finding {
             Self::RejectsWrites { .. } | Self::RejectsReplica(_) | Self::StrayKeysNeedReplica(_) => {
                 (Code::Writable, Fail)
             }
+            Self::TooFewReplicas { is_planned, .. } => (Code::Writable, if *is_planned { Fail } else { Warn }),
             Self::AllPermitted | Self::PermissionsUncheckable => (Code::AclPermissions, Note),
             Self::PermissionsHidden => (Code::AclPermissions, Warn),
             Self::CommandsDenied { .. } => (Code::AclPermissions, Fail),

@@ -208,8 +208,8 @@ finding_codes! {
         ReplicaNotInSync = "replica-not-in-sync",
         /// Warns that clients may read from replicas, which can answer nil for keys that have moved.
         ReplicaReads = "replica-reads",
-        /// Warns that a new server or a replica to promote has other ACL users, memory limits, events or persistence
-        /// than the server whose keys it gets.
+        /// Warns that a new server, a new replica or a replica to promote has other ACL users, limits, events or
+        /// persistence than the server whose keys it gets.
         ServerSettings = "server-settings",
         /// `check` warns of Redis 7.0.13 to 7.0.15 and 7.2.0 to 7.2.3. There, a plan needs an acknowledgement to move
         /// slots that an abort has rolled back, or to take slots back from another owner.
@@ -228,7 +228,8 @@ finding_codes! {
         /// Fails if a server is older than 6.2, or if a target cannot read the data of a source. Warns if a target is
         /// older than a source.
         Versions = "versions",
-        /// Fails if a primary rejects the writes or the new replica that the plan needs.
+        /// Fails if a primary rejects the writes or the new replica that the plan needs, or if the plan would stop
+        /// writes by leaving a shard below `min-replicas-to-write`. Warns if a shard that it changes stays below that.
         Writable = "writable",
     }
 

@@ -103,3 +103,12 @@ pub enum WrongRole {
     /// The node tries to reach this primary at an old address.
     FollowsOldAddress(Name),
 }
+
+/// The numbers of a shard that has too few replicas to accept writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicaShortage {
+    /// The highest `min-replicas-to-write` of its nodes.
+    pub required: u64,
+    /// The number of its synchronized replicas.
+    pub replicas: u64,
+}

@@ -8,6 +8,7 @@ mod classes;
 mod code;
 mod details;
 mod drift;
+mod harm;
 mod lists;
 mod remedies;
 mod risk;
@@ -20,7 +21,7 @@ use serde::{Deserialize, Serialize};
 pub use self::blocking::{Operation, PlanEffects};
 pub use self::classes::Severity;
 pub use self::code::FindingCode;
-pub use self::details::{Absence, MemoryUsage, MissedWrites, Name, Named, Outage, Unready, WrongRole};
+pub use self::details::{Absence, MemoryUsage, MissedWrites, Name, Named, Outage, ReplicaShortage, Unready, WrongRole};
 pub use self::drift::Drift;
 pub use self::risk::Risk;
 use crate::domain::{
@@ -323,6 +324,17 @@ pub enum Finding {
     },
     /// This primary cannot write to its disk, and therefore rejects the replica that the plan gives it.
     RejectsReplica(Name),
+    /// A shard would have fewer replicas than `min-replicas-to-write` requires, and so reject writes.
+    TooFewReplicas {
+        /// The shard's primary.
+        primary: Name,
+        /// How many replicas it needs, and how many it would have.
+        shortage: ReplicaShortage,
+        /// Whether that ends before the rollout does.
+        is_temporary: bool,
+        /// Whether the change would stop the writes. Otherwise they have stopped already, and it does not end that.
+        is_planned: bool,
+    },
     /// The controller's ACL user may run all required commands.
     AllPermitted,
     /// The controller's ACL user may not run the commands that test its permissions.

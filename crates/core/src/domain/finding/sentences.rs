@@ -300,6 +300,13 @@ impl Display for Finding {
                 "{node} cannot write to its disk, so it rejects a new replica; fix the disk, or switch over first if \
                  the shard has a synchronized replica"
             ),
+            Self::TooFewReplicas { primary, shortage, is_temporary, .. } => write!(
+                f,
+                "the shard of {primary} would reject writes{}: min-replicas-to-write is {}, and {} would be left",
+                only_if(*is_temporary, " during the rollout"),
+                shortage.required,
+                plural(shortage.replicas, "synchronized replica")
+            ),
             Self::AllPermitted => f.write_str("the controller's user may run all required commands"),
             Self::PermissionsHidden => {
                 f.write_str("permissions could not be checked: the controller's user needs +acl|whoami +acl|dryrun")

@@ -48,6 +48,7 @@ impl Finding {
             | Self::UnreadableKeys { target: (node, _), .. }
             | Self::UnloadableCopy { node: (node, _), .. }
             | Self::UnknownReplica { primary: node, .. }
+            | Self::TooFewReplicas { primary: node, .. }
             | Self::ThirdPartyClaim { claimant: node, .. }
             | Self::Restarted(node)
             | Self::Forgotten(node)

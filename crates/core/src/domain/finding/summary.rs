@@ -80,6 +80,7 @@ const fn frame(finding: &Finding) -> Option<Frame> {
             ("", ": without a module, a server rejects its keys and commands; load it first, unless it is unused")
         }
         Finding::UnknownFacts { .. } => ("", "; allow INFO, CONFIG GET and ACL USERS for complete checks"),
+        Finding::TooFewReplicas { .. } => ("", "; add a replica, or lower that setting on the shard's servers"),
         Finding::UnloadableCopy { .. } => ("", "; upgrade it before it needs a full synchronization"),
         Finding::ReplicaUnready { .. } => (
             "",

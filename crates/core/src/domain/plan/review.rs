@@ -24,6 +24,16 @@ impl Plan {
         failing.map(|check| format!("{}: {}", check.name, check.text)).collect()
     }
 
+    /// Returns the checks that warn, with or without an acknowledgement.
+    pub fn list_warnings(&self) -> impl Iterator<Item = &Check> {
+        self.checks.iter().filter(|check| check.level == CheckLevel::Warn)
+    }
+
+    /// Returns the warnings that only a person may accept.
+    pub fn list_harmful_warnings(&self) -> impl Iterator<Item = &Check> {
+        self.checks.iter().filter(|check| check.is_harmful_warning())
+    }
+
     /// Returns the acknowledgements that an approval needs.
     pub fn required_acks(&self) -> impl Iterator<Item = Ack> {
         self.checks.iter().filter(|check| check.needs_ack).map(|check| check.name.into())

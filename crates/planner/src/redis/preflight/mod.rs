@@ -19,6 +19,7 @@ mod repairs;
 mod replica_migration;
 mod replicas;
 mod servers;
+mod write_quorum;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +31,7 @@ pub(crate) use self::migration::list_slot_loss_nodes;
 pub(crate) use self::promotions::{Succession, find_lockout};
 pub(crate) use self::replicas::LAG_MAX_BYTES;
 pub(crate) use self::servers::unknown_facts;
+pub(crate) use self::write_quorum::find_missing_replicas;
 use super::facts::Facts;
 
 /// Returns one message per failed preflight check. The plan may start only if there are none.
@@ -70,15 +72,28 @@ pub fn unacknowledged(
     messages
 }
 
+/// Runs the checks again, and returns one message for each harmful warning whose code the plan's `checks` do not warn
+/// of. A plan that the leader has approved may start only if there are none.
+#[must_use]
+pub fn new_harms(body: &PlanBody, shards: &[Shard], facts: &Facts, checks: &[Check]) -> Vec<String> {
+    let was_shown = |check: &Check| checks.iter().any(|shown| shown.name == check.name && shown.level == check.level);
+    let mut found = Check::list(&findings(body, shards, facts));
+    // `unacknowledged` reports those that need an acknowledgement.
+    found.retain(|check| check.is_harmful_warning() && !check.needs_ack && !was_shown(check));
+    found.iter().map(|check| format!("{}: {}: only a person may approve that", check.name, check.text)).collect()
+}
+
 /// Runs all preflight checks. The checks are independent, and their findings keep the order of the calls.
 pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Finding> {
     let participants = &Participants::of(body, shards, facts);
     let mut findings = servers::missing_modules(participants, body, facts);
     findings.extend(readiness::refused_replicas(participants, body, facts));
     findings.extend(readiness::running_lost_nodes(facts));
+    findings.extend(write_quorum::findings(body, shards, facts));
     // A plan that only adds or removes nodes moves no slots, so it skips the checks of a migration.
     if body.changes_only_membership() {
         findings.extend(readiness::membership(body, facts));
+        findings.extend(servers::different_settings(participants, body, facts));
         findings.extend(replica_migration::orphaned_primaries(body, shards, facts));
         return findings;
     }

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionKind, Durability, Finding, NodeFacts, NodeId, PlanBody, Shard, ShardId};
+use slotkeeper_core::domain::{ActionKind, Finding, NodeFacts, NodeId, NodeRepair, PlanBody, Shard, ShardId};
 
 use super::{Facts, Participants, list_promotions, name};
 use crate::review::if_any;
@@ -54,14 +54,11 @@ fn list_receivers_with_sources<'a>(
     let mut primaries = owners.filter_map(|change| participants.primary_of(&change.id));
     let any_owner = primaries.find(|id| find_working(facts, id).is_some());
 
-    let mut pairs = BTreeSet::new();
+    let mut pairs = list_new_replicas(participants, body);
     for action in &body.actions {
         let (receivers, source): (Vec<&NodeId>, _) = match &action.kind {
             ActionKind::MoveSlots { from, to, .. } => (participants.nodes_of(to), participants.primary_of(from)),
             ActionKind::AssignSlots { to, .. } => (participants.nodes_of(to), any_owner),
-            ActionKind::Join { node, replica_of: Some(shard) } | ActionKind::SetReplicaOf { node, shard } => {
-                (vec![node], participants.primary_of(shard))
-            }
             ActionKind::Promote { from, to, .. } => (vec![to], Some(from)),
             _ => continue,
         };
@@ -72,56 +69,63 @@ fn list_receivers_with_sources<'a>(
     pairs
 }
 
+/// Pairs each node that the plan makes a replica with the primary whose place it could then take.
+fn list_new_replicas<'a>(participants: &Participants<'a>, body: &'a PlanBody) -> BTreeSet<(&'a NodeId, &'a NodeId)> {
+    let pairs = body.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::Join { node, replica_of: Some(shard) } | ActionKind::SetReplicaOf { node, shard } => {
+            Some((node, participants.primary_of(shard)?))
+        }
+        ActionKind::RepairNode { node, repair: NodeRepair::Reattach } => {
+            Some((node, &participants.shards.values().find(|shard| shard.replicas.contains(node))?.primary))
+        }
+        _ => None,
+    });
+    pairs.collect()
+}
+
 /// Returns the facts of a node that is available and not marked as lost.
 fn find_working<'a>(facts: &'a Facts, id: &NodeId) -> Option<&'a NodeFacts> {
     facts.find_available(id).filter(|node| !node.lost)
 }
 
-/// Compares the servers of a shard that receives its first slots with its sources, and a returning server or a replica
-/// to promote with its primary.
+/// Compares the servers of a shard that receives its first slots with its sources, and a new replica or one to promote
+/// with its primary.
 pub(super) fn different_settings(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Vec<Finding> {
+    // Each entry has a server, the one that it should resemble, and how it differs.
+    let mut comparisons = Vec::new();
     let new_shards: BTreeSet<&ShardId> =
         body.shards.iter().filter(|change| change.before == 0).map(|change| &change.id).collect();
-    // A shard can have several sources. Report each difference only once per node.
-    let mut seen = BTreeSet::new();
-    let mut findings = Vec::new();
     for (from, to) in body.routes().iter().filter(|(_, to)| new_shards.contains(to)) {
-        let (Some(source), Some(shard)) = (participants.sources.get(from), participants.shards.get(to)) else {
+        let (Some(&source), Some(shard)) = (participants.sources.get(from), participants.shards.get(to)) else {
             continue;
         };
         for node in shard.nodes().filter_map(|id| facts.find_available(id)) {
-            let mut differences = node.compare_with(source);
-            // `insert` returns false for a difference that this node has already reported.
-            differences.retain(|difference| seen.insert((&node.address, difference.clone())));
-            findings.extend(report_differences(node, source, differences));
+            comparisons.push((node, source, node.compare_with(source)));
         }
     }
-    for id in &facts.returning {
-        let shard = participants.shards.values().find(|shard| shard.replicas.contains(id));
-        let primary = shard.and_then(|shard| find_working(facts, &shard.primary));
-        if let Some((node, primary)) = facts.find_available(id).zip(primary) {
-            findings.extend(report_differences(node, primary, node.compare_with(primary)));
+    for (replica, primary) in list_new_replicas(participants, body) {
+        if let Some((replica, primary)) = facts.find_available(replica).zip(find_working(facts, primary)) {
+            comparisons.push((replica, primary, replica.compare_with_primary(primary)));
         }
     }
     for (from, to) in list_promotions(body) {
-        let (Some(old), Some(new)) = (facts.find_available(from), facts.find_available(to)) else { continue };
-        let mut differences = new.compare_with(old);
-        // `durability` says how much of its data a server keeps across a restart. Only a decrease is reported.
-        if new.durability != Durability::Unknown && new.durability < old.durability {
-            differences.push(format!("has {} instead of {}", new.durability.as_str(), old.durability.as_str()));
+        if let Some((new, old)) = facts.find_available(to).zip(facts.find_available(from)) {
+            comparisons.push((new, old, new.compare_with_primary(old)));
         }
-        findings.extend(report_differences(new, old, differences));
+    }
+
+    // A server can be compared with several others. Report each of its differences only once.
+    let mut seen = BTreeSet::new();
+    let mut findings = Vec::new();
+    for (node, model, mut differences) in comparisons {
+        differences.retain(|difference| seen.insert((&node.address, difference.clone())));
+        findings.extend(if_any(differences, |differences| Finding::DifferentSettings {
+            node: node.address.clone(),
+            model: model.address.clone(),
+            differences,
+        }));
     }
     findings
-}
-
-/// Returns a finding unless `differences` is empty. `model` is the server that `node` should resemble.
-fn report_differences(node: &NodeFacts, model: &NodeFacts, differences: Vec<String>) -> Option<Finding> {
-    if_any(differences, |differences| Finding::DifferentSettings {
-        node: node.address.clone(),
-        model: model.address.clone(),
-        differences,
-    })
 }
 
 /// Checks that the servers are supported and that no target is older than a source.

@@ -581,3 +581,4 @@ fn repair_records_the_owners_of_unassigned_slots() {
 
 mod result;
 mod warnings;
+mod write_quorum;

@@ -1,9 +1,9 @@
 //! The standing risks that only the result of a plan has.
 
-use slotkeeper_core::domain::{Host, Node, NodeState};
+use slotkeeper_core::domain::{Host, Node, NodeRepair, NodeState};
 
 use super::*;
-use crate::with_leading_waves;
+use crate::{new_harms, unacknowledged, with_leading_waves};
 
 fn replica(shard: usize) -> NodeId {
     NodeId::new(&format!("r-{shard}")).unwrap()
@@ -63,5 +63,45 @@ fn moved_replica_is_judged_in_its_new_shard() {
             facts.nodes.get_mut(id).unwrap().users = Some(["shop".to_owned()].into());
         }
     });
-    assert_eq!(warnings, ["temporarily-unreplicated", "host-single", "lockout"]);
+    assert_eq!(warnings, ["temporarily-unreplicated", "host-single", "lockout", "server-settings"]);
+}
+
+#[test]
+fn replica_that_would_serve_worse_than_its_primary_is_a_harm_however_it_arrives() {
+    let arrivals = [
+        ActionKind::Join { node: replica(0), replica_of: Some(id(0)) },
+        ActionKind::RepairNode { node: replica(0), repair: NodeRepair::Reattach },
+    ];
+    let flaws: [fn(&mut NodeFacts); 7] = [
+        |node| node.users = Some(BTreeSet::new()),
+        |node| node.modules = Some(BTreeSet::new()),
+        |node| node.memory.as_mut().unwrap().max_bytes = 1 << 20,
+        |node| node.memory.as_mut().unwrap().eviction_policy = "allkeys-lru".to_owned(),
+        |node| node.bulk_max_bytes = Some(1 << 20),
+        |node| node.durability = Durability::None,
+        |node| node.min_replicas = 1,
+    ];
+    let mut healthy = healthy_cluster().1;
+    let mut cluster = Cluster::equal(3);
+    cluster.shards[0].replicas.push(replica(0));
+    for node in healthy.nodes.values_mut() {
+        node.users = Some(["shop".to_owned()].into());
+        node.modules = Some(["json".to_owned()].into());
+    }
+    for arrival in arrivals {
+        let body = with_leading_waves(cluster.plan(BALANCE), vec![vec![arrival]]);
+        let approved = review_nodes(&cluster, &body, &healthy, &BTreeMap::new());
+        assert!(!approved.iter().any(Check::is_harmful_warning), "{approved:?}");
+        for (number, flaw) in flaws.iter().enumerate() {
+            let mut facts = healthy.clone();
+            flaw(facts.nodes.get_mut(&replica(0)).unwrap());
+            let checks = review_nodes(&cluster, &body, &facts, &BTreeMap::new());
+            assert!(checks.iter().any(Check::is_harmful_warning), "flaw {number}: {checks:?}");
+
+            // The flaw has appeared between the approval and the start.
+            let mut refusals = new_harms(&body, &cluster.shards, &facts, &approved);
+            refusals.extend(unacknowledged(&body, &cluster.shards, &facts, &approved, &BTreeSet::new()));
+            assert_eq!(refusals.len(), 1, "flaw {number}: {refusals:?}");
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! New servers that need a replica to accept writes, or that the user reaches at another address than their peers do.
+//! Servers that need a replica to accept writes, or that the user reaches at another address than their peers do.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -28,6 +28,30 @@ async fn shard_that_needs_a_replica_joins_with_it(flavor: Flavor) {
     assert_eq!(user.cluster.servers[3].query(&["FCALL", "greet", "0"]).text(), "hello");
 }
 test_on!(shard_that_needs_a_replica_joins_with_it: redis7, redis8; matrix: valkey);
+
+#[test]
+fn replica_is_drained_only_if_its_shard_still_accepts_writes() {
+    // The slot of this key belongs to the first shard.
+    const KEY: &str = "key:0";
+    let user = User::with_cluster(3, 2, &options(Flavor::Redis7));
+    let primary = &user.cluster.servers[0];
+    let is_its_replica = |index: &usize| {
+        let view = user.cluster.view(0);
+        let id = user.cluster.servers[*index].id();
+        view.iter().any(|line| line.id == id && line.primary == Some(primary.id()))
+    };
+    let replica = (3..9).find(is_its_replica).unwrap();
+    let line = format!("apply --seed {} --drain {} --yes", user.address(0), user.address(replica));
+
+    primary.query(&["CONFIG", "SET", "min-replicas-to-write", "2"]);
+    assert_contains(&user.run(&line, 3), "would reject writes");
+    assert_eq!(primary.query(&["SET", KEY, "0"]).text(), "OK");
+
+    primary.query(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    user.run(&line, 0);
+    assert_eq!(user.cluster.view(0).len(), 8);
+    assert_eq!(primary.query(&["SET", KEY, "0"]).text(), "OK");
+}
 
 /// Forwards a port of `ip` to the client port of `server`, but not to its cluster bus.
 fn publish(ip: IpAddr, server: SocketAddr) -> SocketAddr {
