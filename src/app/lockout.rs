@@ -29,11 +29,13 @@ pub(super) async fn check_rollouts(
 ) -> Result<(), Box<Lockout>> {
     let clusters = controller.clusters();
     let busy = clusters.iter().filter(|cluster| cluster.driver == DriverKind::Redis && cluster.has_rollout());
-    let is_affected = |Address { host, port }: &Address| {
-        old.networks != new.networks || old.access(host, *port) != new.access(host, *port)
-    };
+    let busy: Vec<_> =
+        busy.map(|cluster| (cluster, old.for_cluster(&cluster.name), new.for_cluster(&cluster.name))).collect();
     let mut queries = Vec::new();
-    for cluster in busy {
+    for (cluster, old, new) in &busy {
+        let is_affected = |Address { host, port }: &Address| {
+            old.networks != new.networks || old.access(host, *port) != new.access(host, *port)
+        };
         let addresses = cluster.nodes.values().map(|node| Address::from(&node.value));
         queries.extend(addresses.filter(is_affected).map(|address| check_node(&cluster.name, address, old, new)));
     }

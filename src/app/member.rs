@@ -85,6 +85,7 @@ pub(super) async fn run_controller(
     tokio::spawn(Reloader::new(&config, controller.clone(), Arc::clone(&pool), Arc::clone(&prober)).run(hangups));
     let (stop, stopping) = watch::channel(false);
 
+    controller.nodes().set_pool(Arc::clone(&pool));
     let drivers = executor::drivers(list_drivers(Redis::new(pool)));
     let mut tasks = vec![controller.spawn_background(stopping.clone())];
     tasks.push(notifications::spawn(controller.clone(), webhook, stopping.clone()));

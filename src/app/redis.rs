@@ -2,13 +2,14 @@
 //!
 //! [`RedisTable`] is the section as written, with paths in place of secrets. [`RedisTable::load`] validates it, reads
 //! those files and returns the [`RedisSettings`] of the Redis driver. That happens at the start and on every reload.
-//! Each `[[redis.access]]` entry gives some of the servers other credentials and TLS settings.
+//! Each `[[redis.access]]` entry gives some servers or clusters other credentials and TLS settings.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
+use slotkeeper_core::domain::ClusterName;
 use slotkeeper_driver::redis::{
     Credentials, MethodSetting, Networks, Origin, RedisSettings, RedisTls, Secret, ServerAccess, Trust,
 };
@@ -40,11 +41,12 @@ pub struct RedisTable {
     observe_interval: Option<String>,
 }
 
-/// Credentials and TLS settings that replace the defaults for matching servers.
+/// Credentials and TLS settings that replace the defaults for matching clusters and servers.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AccessTable {
-    servers: Vec<String>,
+    clusters: Option<Vec<String>>,
+    servers: Option<Vec<String>>,
     username: Option<String>,
     password_file: Option<PathBuf>,
     tls: Option<TlsTable>,
@@ -68,23 +70,31 @@ impl RedisTable {
         parse_duration_between("observe_interval", self.observe_interval.as_deref().unwrap_or("1s"), "100ms", "1m")
     }
 
-    /// Whether the controller would send the Redis password to every node address, with no TLS or network allowlist to
-    /// restrict it. A user could then steal the password by adding their own server as a node.
-    fn trusts_every_address(&self) -> bool {
-        self.password_file.is_some() && self.tls.is_none() && self.allow_networks.is_empty()
+    /// Returns a section whose password the controller would send to every node address, with no TLS or list of
+    /// networks to restrict it. A user could then steal the password by adding their own server as a node.
+    fn find_unrestricted_password(&self) -> Option<String> {
+        if !self.allow_networks.is_empty() {
+            return None;
+        }
+        if self.password_file.is_some() && self.tls.is_none() {
+            return Some(MAIN_SECTION.to_owned());
+        }
+        let is_unrestricted =
+            |entry: &&AccessTable| entry.password_file.is_some() && entry.tls.is_none() && entry.servers.is_none();
+        self.access.iter().find(is_unrestricted).map(AccessTable::section_name)
     }
 
     /// Rejects a password that could go anywhere. With `insecure_dev` there is only one user, who can also read the
     /// password file.
     pub(super) fn check_exposure(&self, insecure_dev: bool) -> Result<(), ConfigError> {
-        if insecure_dev || !self.trusts_every_address() {
-            return Ok(());
+        match self.find_unrestricted_password() {
+            Some(section) if !insecure_dev => Err(ConfigError::Inconsistent(format!(
+                "{section} password_file is set without allow_networks or tls, so any operator could make the \
+                 controller send the password to their own server: set allow_networks in [redis] to the networks of \
+                 your Redis servers"
+            ))),
+            _ => Ok(()),
         }
-        Err(ConfigError::Inconsistent(
-            "[redis] password_file is set without allow_networks or tls, so any operator could make the controller \
-             send the password to their own server: set allow_networks to the networks of your Redis servers"
-                .to_owned(),
-        ))
     }
 
     /// Builds the driver settings and reads the referenced files. `own` lists the controller's listen addresses, which
@@ -98,11 +108,14 @@ impl RedisTable {
         for network in &self.allow_networks {
             allowed.push(network.parse().map_err(|reason: String| inconsistent(&format!("allow_networks: {reason}")))?);
         }
+        let entries: Vec<ServerAccess> = self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?;
+        let (overrides, cluster_overrides) = entries.into_iter().partition(|entry| entry.clusters.is_empty());
         let defaults = RedisSettings::default();
         Ok(RedisSettings {
             credentials: load_credentials(MAIN_SECTION, self.username.as_deref(), self.password_file.as_deref())?,
             tls: self.tls.as_ref().map(|tls| tls.load(MAIN_SECTION)).transpose()?,
-            overrides: self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?,
+            overrides,
+            cluster_overrides,
             networks: Networks { allowed, own },
             big_key_bytes: self.big_key_bytes.unwrap_or(defaults.big_key_bytes),
             migration_method: self.migration_method,
@@ -142,13 +155,15 @@ fn parse_duration_between(key: &str, text: &str, min: &str, max: &str) -> Result
 
 impl AccessTable {
     fn load(&self) -> Result<ServerAccess, ConfigError> {
-        let inconsistent = |reason: String| ConfigError::Inconsistent(format!("[[redis.access]] servers: {reason}"));
-        if self.servers.is_empty() {
-            return Err(inconsistent("must not be empty".to_owned()));
+        if self.clusters.is_none() && self.servers.is_none() {
+            return Err(ConfigError::Inconsistent("[[redis.access]] needs clusters or servers".to_owned()));
         }
         let section = self.section_name();
         Ok(ServerAccess {
-            servers: self.servers.iter().map(|text| text.parse().map_err(inconsistent)).collect::<Result<_, _>>()?,
+            clusters: parse_list("clusters", self.clusters.as_deref(), |name| {
+                ClusterName::new(name).map_err(|error| error.to_string())
+            })?,
+            servers: parse_list("servers", self.servers.as_deref(), str::parse)?,
             credentials: load_credentials(&section, self.username.as_deref(), self.password_file.as_deref())?,
             tls: self.tls.as_ref().map(|tls| tls.load(&section)).transpose()?,
         })
@@ -156,7 +171,22 @@ impl AccessTable {
 
     /// Prefix for errors in this section.
     fn section_name(&self) -> String {
-        format!("{}:", ServerAccess::table(&self.servers))
+        let clusters = self.clusters.as_deref().unwrap_or_default();
+        format!("{}:", ServerAccess::table(clusters, self.servers.as_deref().unwrap_or_default()))
+    }
+}
+
+/// Parses a list of an `access` entry. An omitted list does not limit the entry, so an empty one would be ambiguous.
+fn parse_list<T>(
+    key: &str,
+    list: Option<&[String]>,
+    parse: impl Fn(&str) -> Result<T, String>,
+) -> Result<Vec<T>, ConfigError> {
+    let inconsistent = |reason: String| ConfigError::Inconsistent(format!("[[redis.access]] {key}: {reason}"));
+    match list {
+        None => Ok(Vec::new()),
+        Some([]) => Err(inconsistent("must not be empty".to_owned())),
+        Some(items) => items.iter().map(|item| parse(item).map_err(inconsistent)).collect(),
     }
 }
 
@@ -262,7 +292,9 @@ mod tests {
             ("[tls]\nca = \"/nowhere/ca\"\n".to_owned(), "tls.ca /nowhere/ca"),
             ("[tls]\nca = \"x\"\ncert = \"y\"\n".to_owned(), "set together"),
             ("pasword_file = \"x\"\n".to_owned(), "pasword_file"),
-            ("[[access]]\nusername = \"mover\"\n".to_owned(), "servers"),
+            ("[[access]]\nusername = \"mover\"\n".to_owned(), "needs clusters or servers"),
+            ("[[access]]\nclusters = []\nservers = [\"a\"]\n".to_owned(), "clusters: must not be empty"),
+            ("[[access]]\nclusters = [\"a b\"]\n".to_owned(), "[[redis.access]] clusters: "),
             ("[[access]]\nservers = []\n".to_owned(), "[[redis.access]] servers: must not be empty"),
             ("[[access]]\nservers = [\"a b\"]\n".to_owned(), "invalid server pattern \"a b\""),
             ("[[access]]\nservers = [\"a\"]\nusername = \"mover\"\n".to_owned(), "\"mover\" needs password_file"),
@@ -281,9 +313,12 @@ mod tests {
             ("", false),
             ("password_file = \"x\"\nallow_networks = [\"10.0.4.0/24\"]", false),
             ("password_file = \"x\"\ntls.ca = \"y\"", false),
+            ("[[access]]\nclusters = ['a']\npassword_file = 'x'", true),
+            ("[[access]]\nclusters = ['a']\nservers = ['10.0.4.0/24']\npassword_file = 'x'", false),
+            ("allow_networks = ['10.0.4.0/24']\n[[access]]\nclusters = ['a']\npassword_file = 'x'", false),
         ] {
             let table: RedisTable = toml::from_str(text).unwrap();
-            assert_eq!(table.trusts_every_address(), expected, "{text}");
+            assert_eq!(table.find_unrestricted_password().is_some(), expected, "{text}");
         }
     }
 
@@ -301,6 +336,7 @@ mod tests {
                 access(both, "password_file = \"/nowhere/x\"\n"),
                 "[[redis.access]] of 10.2.0.0/16 and 2 more: password_file /nowhere/x",
             ),
+            ("[[access]]\nclusters = ['eu']\nusername = 'x'".to_owned(), "[[redis.access]] of cluster eu: username"),
             (access("\"b\"", "[access.tls]\nca = \"/nowhere/ca\"\n"), "[[redis.access]] of b: tls.ca /nowhere/ca"),
         ] {
             let message = load(&text).unwrap_err();

@@ -156,12 +156,14 @@ impl Reloader {
         let old = self.pool.settings();
         let own_addresses = old.networks.own.clone();
         // `overrides` gives particular servers other credentials and TLS settings.
-        let RedisSettings { credentials, tls, overrides, networks, .. } =
+        let RedisSettings { credentials, tls, overrides, cluster_overrides, networks, .. } =
             spawn_blocking(move || table.load(own_addresses)).await??;
-        if (&credentials, &tls, &overrides, &networks) == (&old.credentials, &old.tls, &old.overrides, &old.networks) {
+        let in_use = (&old.credentials, &old.tls, &old.overrides, &old.cluster_overrides, &old.networks);
+        if (&credentials, &tls, &overrides, &cluster_overrides, &networks) == in_use {
             return Ok(false);
         }
-        let new = RedisSettings { credentials, tls, overrides, networks, ..RedisSettings::clone(&old) };
+        let new =
+            RedisSettings { credentials, tls, overrides, cluster_overrides, networks, ..RedisSettings::clone(&old) };
         lockout::check_rollouts(&self.controller, &old, &new).await?;
         self.prober.set_settings(new.clone());
         self.pool.set_settings(new);

@@ -89,19 +89,29 @@ pub fn spawn_with_limits(
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => {}
             () = keep_holds(&controller) => {}
-            () = run(controller.clone(), Arc::new(drivers), load_limits) => {}
+            () = run(controller.clone(), drivers, load_limits) => {}
         }
     })
 }
 
-async fn run(controller: Controller, drivers: Arc<Drivers>, load_limits: Option<LoadLimits>) {
+async fn run(controller: Controller, drivers: Drivers, load_limits: Option<LoadLimits>) {
     // When this member loses its leadership, the drivers close their connections to the servers.
-    let step_down = || drivers.values().for_each(|driver| driver.step_down());
+    let step_down = || {
+        for driver in drivers.values() {
+            driver.step_down();
+        }
+        controller.nodes().step_down();
+    };
     run_while_leader(&controller, |term| run_term(&controller, &drivers, load_limits, term), step_down).await;
 }
 
+/// Returns the drivers that have the credentials of `cluster`.
+fn narrow_drivers(controller: &Controller, drivers: &Drivers, cluster: &ClusterName) -> Drivers {
+    drivers.iter().map(|(kind, driver)| (*kind, controller.nodes().narrow_driver(driver, cluster))).collect()
+}
+
 /// Runs one task for each cluster that has an unfinished rollout.
-async fn run_term(controller: &Controller, drivers: &Arc<Drivers>, load_limits: Option<LoadLimits>, term: u64) {
+async fn run_term(controller: &Controller, drivers: &Drivers, load_limits: Option<LoadLimits>, term: u64) {
     while let Err(error) = begin_term(controller, term).await {
         if matches!(error, ControlError::Unavailable(_)) {
             // A new leader cannot commit until a quorum has acknowledged it.
@@ -121,7 +131,7 @@ async fn run_term(controller: &Controller, drivers: &Arc<Drivers>, load_limits: 
             if cluster.has_rollout() && running.insert(cluster.name.clone()) {
                 let runner = RolloutRunner::new(
                     controller.clone(),
-                    Arc::clone(drivers),
+                    Arc::new(narrow_drivers(controller, drivers, &cluster.name)),
                     load_limits,
                     cluster.name.clone(),
                     term,

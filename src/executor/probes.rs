@@ -50,7 +50,8 @@ async fn run_term(controller: &Controller, prober: &Arc<dyn Prober>, term: u64) 
         });
         for cluster in clusters {
             running.entry(cluster.id.clone()).or_insert_with(|| {
-                let checker = HealthChecker::new(controller.clone(), Arc::clone(prober), cluster.name.clone(), term);
+                let prober = prober.for_cluster(&cluster.name);
+                let checker = HealthChecker::new(controller.clone(), prober, cluster.name.clone(), term);
                 (cluster.policy.health.clone(), tasks.spawn(checker.run()))
             });
         }

@@ -11,6 +11,7 @@ use slotkeeper_core::domain::{Address, ClusterName, Node, Permission};
 use slotkeeper_driver::NodeAdmin;
 use slotkeeper_driver::nodes::Depth;
 
+use super::credentials::Login;
 use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op};
 
 /// Allows the driver to connect to `address`, which a request names. Call this before the first connection, even in a
@@ -18,16 +19,18 @@ use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op};
 /// trace.
 ///
 /// # Errors
-/// Fails if the caller may not change the cluster's nodes, or if the group cannot commit the record.
+/// Fails if the caller may not change the cluster's nodes or send its credentials to a new address, or if the group
+/// cannot commit the record.
 pub(in crate::controller) async fn authorize_connection(
     controller: &Controller,
     caller: &Caller,
     nodes: &dyn NodeAdmin,
-    cluster: &ClusterName,
+    cluster: &Cluster,
     address: &Address,
 ) -> Result<(), ControlError> {
+    controller.nodes().authorize_addresses(caller, cluster, Login::Redis, [address.clone()])?;
     if nodes.sends_credentials_to(address) {
-        record_authentication(controller, caller, cluster, address).await?;
+        record_authentication(controller, caller, &cluster.name, address).await?;
     }
     Ok(())
 }
@@ -35,7 +38,7 @@ pub(in crate::controller) async fn authorize_connection(
 /// Commits the audit record that must precede a password on its way to an address from a request.
 ///
 /// # Errors
-/// Fails like [`authorize_connection`].
+/// Fails if the caller may not change the cluster's nodes, or if the group cannot commit the record.
 pub(in crate::controller) async fn record_authentication(
     controller: &Controller,
     caller: &Caller,
@@ -73,14 +76,14 @@ pub(in crate::controller) async fn verify_address(
         return Ok(());
     }
     let Ok(before) = controller.cluster(name) else { return Ok(()) };
-    let Some(inspector) = controller.nodes().inspector(before.driver) else { return Ok(()) };
+    let Some(inspector) = controller.nodes().find_inspector(&before) else { return Ok(()) };
     let Ok(after) = before.with_changes(std::slice::from_ref(change)) else { return Ok(()) };
     let Change::SetNode { node, host, port, verified, .. } = change else { return Ok(()) };
 
     let moved = &after.nodes[&*node].value;
     let address = Address::from(moved);
     if address != Address::from(&before.nodes[&*node].value) {
-        authorize_connection(controller, caller, inspector.nodes(), name, &address).await?;
+        authorize_connection(controller, caller, inspector.nodes(), &before, &address).await?;
     }
     *verified = is_same_server(inspector.nodes(), &before, &after, moved).await;
     // Set both host and port, so that the verified address is committed even if a concurrent request changes one of

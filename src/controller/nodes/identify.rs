@@ -32,7 +32,7 @@ impl NodeQueries<'_> {
         cluster: &Cluster,
         patch: &Patch,
     ) -> Result<Difference, ControlError> {
-        let Some(inspector) = self.inspector(cluster.driver) else {
+        let Some(inspector) = self.find_inspector(cluster) else {
             return Ok(desired::compare(cluster, patch, &identify_by_address(cluster, patch)?)?);
         };
         let identifier = Identifier { controller: self.controller, caller, cluster, nodes: inspector.nodes() };
@@ -72,7 +72,7 @@ impl NodeQueries<'_> {
 
     /// Returns the node that `address` leads to, also through a host name or a published port.
     pub async fn find_node(self, caller: &Caller, cluster: &Cluster, address: &Address) -> Option<NodeId> {
-        let Some(inspector) = self.inspector(cluster.driver) else { return cluster.find_at(address).cloned() };
+        let Some(inspector) = self.find_inspector(cluster) else { return cluster.find_at(address).cloned() };
         let identifier = Identifier { controller: self.controller, caller, cluster, nodes: inspector.nodes() };
         if let Some(id) = cluster.find_at(address) {
             return Some(id.clone());
@@ -106,7 +106,7 @@ impl NodeQueries<'_> {
     ) -> Option<(ShardId, NodeId)> {
         let mut found = cluster.list_departed().find(|(_, node)| node.address == *address);
         if found.is_none()
-            && let Some(inspector) = self.inspector(cluster.driver)
+            && let Some(inspector) = self.find_inspector(cluster)
         {
             let identifier = Identifier { controller: self.controller, caller, cluster, nodes: inspector.nodes() };
             let former = identifier.find_former_address(address).await?;
@@ -126,7 +126,7 @@ impl NodeQueries<'_> {
         cluster: &Cluster,
         address: &Address,
     ) -> Result<NodeId, ControlError> {
-        let Some(inspector) = self.inspector(cluster.driver) else { return find_recorded(cluster, address) };
+        let Some(inspector) = self.find_inspector(cluster) else { return find_recorded(cluster, address) };
         let identifier = Identifier { controller: self.controller, caller, cluster, nodes: inspector.nodes() };
         identifier.identify_drained(address).await
     }

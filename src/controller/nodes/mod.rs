@@ -3,16 +3,23 @@
 //! [`NodeQueries`] has the clients through which this member reaches the nodes. Only the `redis` driver has an
 //! *inspector*, which reads the state of its nodes, and the module `redis` adds the methods for that. Other nodes only
 //! get the probes of `probes_and_failover`.
+//!
+//! Clusters can have different credentials, so each one has its own Redis driver and its own prober.
 
 pub(super) mod address;
+pub(super) mod credentials;
 mod duplicates;
 mod identify;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use slotkeeper_core::domain::{DriverKind, Rejection};
+use parking_lot::Mutex;
+use slotkeeper_core::domain::{ClusterName, DriverKind, Rejection};
+use slotkeeper_driver::Driver;
 use slotkeeper_driver::health::Prober;
+use slotkeeper_driver::redis::{ConnectionPool, Redis};
 
 use super::redis::leader_call::register_leader_handler;
 use super::redis::survey::{Drivers, NodeInspector};
@@ -29,7 +36,11 @@ pub struct NodeQueries<'a> {
 #[derive(Default)]
 pub(super) struct NodeAccess {
     drivers: OnceLock<Drivers>,
-    pub(super) prober: OnceLock<Arc<dyn Prober>>,
+    /// The pool with the credentials of all clusters. A local controller has only one cluster, and does not set it.
+    pool: OnceLock<Arc<ConnectionPool>>,
+    /// The Redis driver of each cluster, if `pool` is set.
+    redis_drivers: Mutex<BTreeMap<ClusterName, Arc<dyn Driver>>>,
+    prober: OnceLock<Arc<dyn Prober>>,
     is_local: AtomicBool,
 }
 
@@ -39,6 +50,29 @@ impl NodeQueries<'_> {
         // Ignore the error from a repeated call: the drivers from the first call stay installed.
         drop(self.access.drivers.set(drivers));
         register_leader_handler(self.controller);
+    }
+
+    /// Sets the pool from which each cluster gets its credentials. Call this once, before serving requests.
+    pub fn set_pool(self, pool: Arc<ConnectionPool>) {
+        _ = self.access.pool.set(pool);
+    }
+
+    /// Returns the driver that does the work of `driver` in `cluster`, with the credentials of that cluster.
+    #[must_use]
+    pub fn narrow_driver(self, driver: &Arc<dyn Driver>, cluster: &ClusterName) -> Arc<dyn Driver> {
+        match self.access.pool.get() {
+            Some(pool) if driver.kind() == DriverKind::Redis => {
+                let mut drivers = self.access.redis_drivers.lock();
+                let own = drivers.entry(cluster.clone());
+                Arc::clone(own.or_insert_with(|| Arc::new(Redis::new(pool.for_cluster(cluster)))))
+            }
+            _ => Arc::clone(driver),
+        }
+    }
+
+    /// Calls [`Driver::step_down`] on the drivers that [`Self::narrow_driver`] has created.
+    pub fn step_down(self) {
+        self.access.redis_drivers.lock().values().for_each(|driver| driver.step_down());
     }
 
     /// Sets the prober with which requests check new cache servers. Only the first call has an effect.
@@ -56,15 +90,25 @@ impl NodeQueries<'_> {
         self.access.is_local.load(Ordering::Relaxed)
     }
 
-    /// Returns the driver of this kind, if it can query nodes.
-    pub(super) fn inspector(self, driver: DriverKind) -> Option<NodeInspector> {
-        let driver = self.access.drivers.get()?.get(&driver)?;
-        driver.nodes().map(|_| NodeInspector(Arc::clone(driver)))
+    /// Returns the cluster's prober, or `None` if this process runs no health checks.
+    pub(super) fn find_prober(self, cluster: &Cluster) -> Option<Arc<dyn Prober>> {
+        Some(self.access.prober.get()?.for_cluster(&cluster.name))
+    }
+
+    /// Returns the cluster's driver, if it can query nodes.
+    pub(super) fn find_inspector(self, cluster: &Cluster) -> Option<NodeInspector> {
+        self.find_inspector_of_kind(cluster.driver, &cluster.name)
+    }
+
+    /// Like [`Self::find_inspector`], for a cluster that may not have a driver of this `kind` yet.
+    pub(super) fn find_inspector_of_kind(self, kind: DriverKind, cluster: &ClusterName) -> Option<NodeInspector> {
+        let driver = self.access.drivers.get()?.get(&kind)?;
+        driver.nodes().map(|_| NodeInspector(self.narrow_driver(driver, cluster)))
     }
 
     /// Returns the cluster's driver. Fails with `Rejection::Conflict` if that driver cannot query nodes.
     pub(super) fn require_inspector(self, cluster: &Cluster) -> Result<NodeInspector, ControlError> {
-        self.inspector(cluster.driver).ok_or_else(|| {
+        self.find_inspector(cluster).ok_or_else(|| {
             let name = &cluster.name;
             let driver = cluster.driver.as_str();
             Rejection::conflict(format!("cluster {name} has driver {driver}, which does not query nodes")).into()

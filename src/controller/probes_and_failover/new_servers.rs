@@ -16,6 +16,7 @@ use slotkeeper_driver::health::{ProbeError, Prober, Protocol};
 
 use super::probe::{CONCURRENT_PROBES_MAX, ServerRole, check_servers};
 use crate::controller::nodes::address::record_authentication;
+use crate::controller::nodes::credentials::Login;
 use crate::controller::{Caller, Change, Cluster, ControlError, NodeQueries, Place};
 
 impl NodeQueries<'_> {
@@ -33,7 +34,7 @@ impl NodeQueries<'_> {
         if !cluster.policy.health.is_enabled() || nodes.is_empty() {
             return Ok(());
         }
-        let Some(prober) = self.access.prober.get() else { return Ok(()) };
+        let Some(prober) = self.find_prober(cluster) else { return Ok(()) };
         let servers = nodes.iter().map(|(node, role)| (node, *role)).collect();
         let example = find_protocol(prober.as_ref(), cluster).await;
         for (node, result) in self.probe_requested(caller, cluster, servers, example).await? {
@@ -52,7 +53,7 @@ impl NodeQueries<'_> {
         if !cluster.policy.health.is_enabled() || !cluster.driver.capabilities().external_movers {
             return Ok(());
         }
-        let Some(prober) = self.access.prober.get() else { return Ok(()) };
+        let Some(prober) = self.find_prober(cluster) else { return Ok(()) };
         let mut servers = Vec::new();
         for change in changes {
             if let Change::DrainNode { node, lost: true } = change
@@ -113,7 +114,10 @@ impl NodeQueries<'_> {
         servers: Vec<(&'a Node, ServerRole<'a>)>,
         example: Option<(&'a Node, Protocol)>,
     ) -> Result<Vec<(&'a Node, Result<(), ProbeError>)>, ControlError> {
-        let Some(prober) = self.access.prober.get() else { return Ok(Vec::new()) };
+        let Some(prober) = self.find_prober(cluster) else { return Ok(Vec::new()) };
+        // The changes were authorized under the latest policy, which can differ from that of `cluster`.
+        let addresses = servers.iter().map(|(node, _)| Address::from(*node));
+        self.authorize_addresses(caller, cluster, Login::of(cluster), addresses)?;
         for (node, _) in &servers {
             let address = Address::from(*node);
             if cluster.find_at(&address).is_none() && prober.sends_credentials_to(&cluster.policy.health, node) {
@@ -194,7 +198,7 @@ impl NodeQueries<'_> {
         if !cluster.policy.health.is_enabled() || cluster.driver.capabilities().moves_data {
             return None;
         }
-        let prober = self.access.prober.get()?;
+        let prober = self.find_prober(cluster)?;
         let results = check_servers(prober.as_ref(), cluster, list_targets(cluster, plan, actions), None).await;
         let (node, error) = results.into_iter().find_map(|(node, result)| Some((node, result.err()?)))?;
         Some(match error {

@@ -111,7 +111,7 @@ pub(in crate::controller) fn prolong_hold(controller: &Controller, cluster: &Clu
 /// Asks the driver for the hold, without waiting for the servers' answer. Returns `None` if the driver has no hold. The
 /// hold lasts until the result is dropped.
 fn request_hold(controller: &Controller, cluster: &Cluster, plan: Option<&PlanId>) -> Option<Hold> {
-    let inspector = controller.nodes().inspector(cluster.driver)?;
+    let inspector = controller.nodes().find_inspector(cluster)?;
     let nodes = cluster.nodes.values().map(|node| node.value.clone()).filter(|node| node.state != NodeState::Lost);
     let (joined, unjoined): (Vec<Node>, Vec<Node>) = nodes.partition(|node| cluster.has_joined(&node.id));
     // A cluster that is being created has only servers that have yet to join.

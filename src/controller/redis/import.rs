@@ -116,7 +116,7 @@ pub async fn import_seed(
     }
     let before = controller.cluster(cluster)?;
     check_destination(&before, options)?;
-    let Some(inspector) = controller.nodes().inspector(DriverKind::Redis) else {
+    let Some(inspector) = controller.nodes().find_inspector_of_kind(DriverKind::Redis, cluster) else {
         return Err(Rejection::conflict("cannot adopt from a seed: the redis driver is not available").into());
     };
     for address in options.other_seeds.iter().filter(|other| *other != seed).chain([seed]) {
@@ -124,7 +124,7 @@ pub async fn import_seed(
             controller,
             caller,
             inspector.nodes(),
-            cluster,
+            &before,
             address,
         )
         .await?;

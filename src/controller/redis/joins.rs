@@ -23,7 +23,7 @@ pub(in crate::controller) async fn check_request(
         return Ok(());
     }
     // Only Redis Cluster has an inspector. Other servers need not join anything.
-    let Some(inspector) = controller.nodes().inspector(before.driver) else { return Ok(()) };
+    let Some(inspector) = controller.nodes().find_inspector(before) else { return Ok(()) };
     let after = before.with_changes(&difference.changes)?;
     let joined = after.topology();
     let survey = inspector.nodes().survey(&joined, Depth::Full).await;

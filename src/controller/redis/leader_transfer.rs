@@ -48,7 +48,7 @@ async fn take_over(controller: &Controller, leader: MemberId, cluster: &ClusterN
 /// Returns the leader, and a cluster with a stalled rollout of which this member reaches more nodes than the leader.
 async fn find_advantage(controller: &Controller) -> Option<(MemberId, ClusterName)> {
     let mut stalled = controller.clusters();
-    stalled.retain(|cluster| is_stalled(cluster) && controller.nodes().inspector(cluster.driver).is_some());
+    stalled.retain(|cluster| is_stalled(cluster) && controller.nodes().find_inspector(cluster).is_some());
     if stalled.is_empty() || controller.leading().borrow().is_some() {
         return None;
     }

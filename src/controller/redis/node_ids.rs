@@ -33,7 +33,7 @@ impl Identifier<'_> {
         if let Some(id) = self.resolve(address).await? {
             return Ok(id);
         }
-        authorize_connection(self.controller, self.caller, self.nodes, &self.cluster.name, address).await?;
+        authorize_connection(self.controller, self.caller, self.nodes, self.cluster, address).await?;
         Ok(self.nodes.identify(&self.cluster.planned_topology(), address).await?)
     }
 
@@ -65,7 +65,7 @@ impl Identifier<'_> {
     ) -> Result<(), ControlError> {
         let node = self.cluster.nodes.get(id).map(|node| &node.value);
         let Some(node) = node.filter(|node| node.announced.as_ref() == Some(address)) else { return Ok(()) };
-        authorize_connection(self.controller, self.caller, self.nodes, &self.cluster.name, address).await?;
+        authorize_connection(self.controller, self.caller, self.nodes, self.cluster, address).await?;
         if self.nodes.read_view(address).await.is_ok_and(|reading| reading.own_id().is_some_and(|own| own != id)) {
             let reason =
                 format!("{address} is the name of {node}, but leads to another server: remove that node first");

@@ -59,7 +59,7 @@ impl<'a> Observer<'a> {
     pub async fn observe(self, term: u64, cluster: &ClusterName) -> Result<(), ControlError> {
         let Ok(before) = self.controller.cluster(cluster) else { return Ok(()) };
         let polled = before.topology();
-        let inspector = if polled.shards.is_empty() { None } else { self.controller.nodes().inspector(before.driver) };
+        let inspector = if polled.shards.is_empty() { None } else { self.controller.nodes().find_inspector(&before) };
         let Some(inspector) = inspector else {
             // Clear drift from before the cluster was emptied or changed its driver.
             self.observed.retain(|known| known != cluster);
@@ -326,7 +326,7 @@ pub(super) fn drift_counts(controller: &Controller) -> DriftCounts {
     for cluster in controller.clusters() {
         // `unjoined` nodes are recorded, but join only when their plan runs, so they are not polled.
         let has_joined_nodes = cluster.nodes.len() != cluster.unjoined.len();
-        if controller.nodes().inspector(cluster.driver).is_none() || !has_joined_nodes {
+        if controller.nodes().find_inspector(&cluster).is_none() || !has_joined_nodes {
             counts.insert(cluster.name.clone(), BTreeMap::new());
         }
     }
@@ -393,7 +393,8 @@ async fn follow_addresses(
     let Ok((relocated, mut survey)) = compared.await else { return Ok(()) };
     // `relocated` is the topology with the addresses at which the peers now see the missing nodes. Only a node that
     // replies there with its own ID gets an update.
-    if let Some(relocated) = relocated {
+    if let Some(mut relocated) = relocated {
+        controller.nodes().undo_untrusted_moves(cluster, &mut relocated);
         survey = nodes.survey(&relocated, Depth::Views).await;
     }
     let updates = off_thread(move || drift::address_updates(&topology, &survey)).await.unwrap_or_default();

@@ -119,7 +119,7 @@ pub(in crate::controller) async fn rollback_error(
     cluster: &Cluster,
     plan: &PlanId,
 ) -> Option<RouteError> {
-    let inspector = controller.nodes().inspector(cluster.driver)?;
+    let inspector = controller.nodes().find_inspector(cluster)?;
     let record = cluster.plans.get(plan)?;
     let rollout = record.rollout.as_ref()?;
     // While the rollout is running, count unstarted actions too: they can start before the rollback is committed.
@@ -328,7 +328,7 @@ impl NodeQueries<'_> {
     /// the first `CLIENT_LISTS_MAX` replicas are asked, so `None` proves nothing. The executor calls this during a
     /// rollout.
     pub async fn find_read_replica(self, cluster: &Cluster, body: &PlanBody) -> Option<Address> {
-        let inspector = &self.inspector(cluster.driver)?;
+        let inspector = &self.find_inspector(cluster)?;
         let sources: BTreeSet<ShardId> = body.routes().into_iter().map(|(from, _)| from).collect();
         let mut queries = stream::FuturesUnordered::new();
         let source_shards = sources.iter().filter_map(|id| cluster.shards.get(id));

@@ -42,7 +42,7 @@ impl NodeQueries<'_> {
         cluster: &Cluster,
         repair: &Repair,
     ) -> Result<Option<Difference>, ControlError> {
-        let Some(inspector) = self.inspector(cluster.driver) else { return Ok(None) };
+        let Some(inspector) = self.find_inspector(cluster) else { return Ok(None) };
         let requested_losses: Vec<Change> =
             repair.lost.iter().filter(|id| cluster.nodes.contains_key(*id)).map(give_up).collect();
         let topology = cluster.topology();
@@ -53,7 +53,7 @@ impl NodeQueries<'_> {
 
         // Take back the servers that the request names.
         for (address, named_shard) in &repair.servers {
-            authorize_connection(self.controller, caller, inspector.nodes(), &cluster.name, address).await?;
+            authorize_connection(self.controller, caller, inspector.nodes(), cluster, address).await?;
             let id = inspector.nodes().identify(&topology, address).await?;
             // The server may be a known node that has only moved. It then needs a new address, and no join.
             if is_missing_at_recorded_address(&survey, &id) {
@@ -102,7 +102,7 @@ impl NodeQueries<'_> {
 
     /// Returns the ID of the server at the address of `node`, if it replies and has another one.
     pub(in crate::controller) async fn find_other_id(self, cluster: &Cluster, node: &Node) -> Option<NodeId> {
-        let reading = self.inspector(cluster.driver)?.nodes().read_view(&Address::from(node)).await.ok()?;
+        let reading = self.find_inspector(cluster)?.nodes().read_view(&Address::from(node)).await.ok()?;
         reading.own_id().cloned().filter(|id| *id != node.id)
     }
 

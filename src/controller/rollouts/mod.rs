@@ -106,7 +106,7 @@ impl Rollouts<'_> {
                 }
             }
             nodes.refuse_lost_nodes_that_pass(&current, &record.derivation.changes).await?;
-            if nodes.inspector(current.driver).is_some() && !record.plan.body.actions.is_empty() {
+            if nodes.find_inspector(&current).is_some() && !record.plan.body.actions.is_empty() {
                 // The checks take the hold. Keep the guard until the start is committed. From then on, the rollout
                 // keeps the hold.
                 let _hold = nodes.repeat_preflight(&current, record).await?;
@@ -118,7 +118,7 @@ impl Rollouts<'_> {
 
     /// Returns whether the controller can query or probe the servers of `cluster`.
     fn has_preflight_checks(self, cluster: &Cluster) -> bool {
-        self.controller.nodes().inspector(cluster.driver).is_some() || cluster.policy.health.is_enabled()
+        self.controller.nodes().find_inspector(cluster).is_some() || cluster.policy.health.is_enabled()
     }
 
     /// Returns whether the state machine would execute `op`. If not, there is no need to query the servers: `submit`

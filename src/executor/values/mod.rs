@@ -74,7 +74,8 @@ async fn run_term(controller: &Controller, prober: &Arc<dyn Prober>, directory: 
         running.retain(|_, task| !task.is_finished());
         for cluster in controller.clusters() {
             if !running.contains_key(&cluster.id) && !work::list_work(&cluster).is_empty() {
-                let supervisor = Supervisor::new(controller.clone(), Arc::clone(prober), directory, &cluster, term);
+                let prober = prober.for_cluster(&cluster.name);
+                let supervisor = Supervisor::new(controller.clone(), prober, directory, &cluster, term);
                 running.insert(cluster.id.clone(), tasks.spawn(supervisor.run()));
             }
         }

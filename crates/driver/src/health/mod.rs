@@ -15,7 +15,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use redis::Value;
-use slotkeeper_core::domain::{Condition, HealthPolicy, Node, ProbeKind};
+use slotkeeper_core::domain::{ClusterName, Condition, HealthPolicy, Node, ProbeKind};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -99,6 +99,11 @@ impl From<std::io::Error> for ProbeError {
 
 /// Sends health probes and failover commands to cache servers and workers.
 pub trait Prober: Send + Sync {
+    /// Returns a prober that has only the credentials of `cluster`, or `None` if this one has no credentials at all.
+    fn narrow(&self, _cluster: &ClusterName) -> Option<Arc<dyn Prober>> {
+        None
+    }
+
     /// Probes a node once. Fails unless the node sends the expected reply within the policy's timeout.
     fn probe<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Result<(), ProbeError>>;
 
@@ -149,13 +154,28 @@ pub trait Prober: Send + Sync {
     ) -> BoxFuture<'a, Result<(), ProbeError>>;
 }
 
+impl dyn Prober {
+    /// Returns the prober for the nodes of `cluster`.
+    #[must_use]
+    pub fn for_cluster(self: &Arc<Self>, cluster: &ClusterName) -> Arc<Self> {
+        self.narrow(cluster).unwrap_or_else(|| Arc::clone(self))
+    }
+}
+
 /// The [`Prober`] for real servers. Connects only to addresses that the Redis driver's settings allow.
 #[derive(Debug)]
 pub struct NetworkProber {
-    settings: ArcSwap<RedisSettings>,
+    /// The settings of all clusters.
+    settings: Arc<ArcSwap<RedisSettings>>,
+    /// The cluster whose credentials this prober uses.
+    cluster: Option<ClusterName>,
 }
 
 impl Prober for NetworkProber {
+    fn narrow(&self, cluster: &ClusterName) -> Option<Arc<dyn Prober>> {
+        Some(Arc::new(Self { settings: Arc::clone(&self.settings), cluster: Some(cluster.clone()) }))
+    }
+
     fn probe<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Result<(), ProbeError>> {
         let probe = async {
             match policy.probe {
@@ -165,9 +185,7 @@ impl Prober for NetworkProber {
                 ProbeKind::Tcp => self.connect(node).await.map(drop),
                 ProbeKind::Redis => self.call_redis(node, &redis::cmd("PING")).await.map(drop),
                 ProbeKind::Memcached => self.exchange(node, "version\r\n", "VERSION ", "a memcached version").await,
-                ProbeKind::Http | ProbeKind::Https => {
-                    Box::pin(http::probe(&self.settings.load_full(), policy, node)).await
-                }
+                ProbeKind::Http | ProbeKind::Https => Box::pin(http::probe(&self.settings(), policy, node)).await,
             }
         };
         Box::pin(with_timeout(policy, probe))
@@ -192,7 +210,7 @@ impl Prober for NetworkProber {
 
     fn read_run_id<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Option<String>> {
         Box::pin(async move {
-            let settings = self.settings.load_full();
+            let settings = self.settings();
             let result = timeout(Duration::from_millis(policy.timeout_ms), read_run_id(&settings, &node.into())).await;
             result.ok().flatten()
         })
@@ -200,14 +218,14 @@ impl Prober for NetworkProber {
 
     fn refuses_connections<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, bool> {
         Box::pin(async move {
-            let settings = self.settings.load_full();
+            let settings = self.settings();
             let attempt = tcp::is_refused(&settings.networks, &node.host, node.port);
             timeout(Duration::from_millis(policy.timeout_ms), attempt).await.unwrap_or(false)
         })
     }
 
     fn sends_credentials_to(&self, policy: &HealthPolicy, node: &Node) -> bool {
-        let settings = self.settings.load();
+        let settings = self.settings();
         let (credentials, _) = settings.access(&node.host, node.port);
         policy.probe == ProbeKind::Redis && credentials.is_some()
     }
@@ -221,7 +239,7 @@ impl Prober for NetworkProber {
             let Some(server) = self.probe_cache(policy, node).await? else {
                 return Err(ProbeError::Inconclusive(format!("the {} probe sends no commands", policy.probe.as_str())));
             };
-            let mut settings = RedisSettings::clone(&self.settings.load());
+            let mut settings = Arc::unwrap_or_clone(self.settings());
             if policy.probe == ProbeKind::Auto {
                 // Only the probe `redis` entrusts the servers with the controller's credentials.
                 // Keep just the list of the networks to which the controller may connect.
@@ -273,7 +291,7 @@ impl NetworkProber {
     /// Creates a prober. The credentials apply only to Redis servers, and the TLS settings also to HTTPS probes.
     #[must_use]
     pub fn new(settings: RedisSettings) -> Self {
-        Self { settings: ArcSwap::from_pointee(adapt_to_probes(settings)) }
+        Self { settings: Arc::new(ArcSwap::from_pointee(adapt_to_probes(settings))), cluster: None }
     }
 
     /// Replaces the settings, for example after a password has changed.
@@ -281,8 +299,16 @@ impl NetworkProber {
         self.settings.store(Arc::new(adapt_to_probes(settings)));
     }
 
+    fn settings(&self) -> Arc<RedisSettings> {
+        let all = self.settings.load_full();
+        match &self.cluster {
+            Some(cluster) => Arc::new(all.for_cluster(cluster)),
+            None => all,
+        }
+    }
+
     async fn connect(&self, node: &Node) -> Result<TcpStream, ProbeError> {
-        let (stream, _) = tcp::connect(&self.settings.load_full().networks, &node.host, node.port).await?;
+        let (stream, _) = tcp::connect(&self.settings().networks, &node.host, node.port).await?;
         Ok(stream)
     }
 
@@ -335,7 +361,7 @@ impl NetworkProber {
     /// term ends. Probes pass a channel of their own that never signals. The connection also closes when its sender is
     /// dropped, so the caller must keep that sender until the last reply.
     async fn dial_redis(&self, node: &Node, term_ended: watch::Receiver<bool>) -> Result<Connection, ConnectionError> {
-        let settings = self.settings.load_full();
+        let settings = self.settings();
         let (credentials, _) = settings.access(&node.host, node.port);
         Box::pin(Connection::dial(&settings, credentials, (&node.host, node.port), term_ended)).await
     }

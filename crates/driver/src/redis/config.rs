@@ -1,8 +1,8 @@
-//! Driver configuration: credentials, TLS, per-server overrides and the address allowlist.
+//! Driver configuration: credentials, TLS, overrides for some servers or clusters, and the address allowlist.
 //!
-//! The controller builds [`RedisSettings`] from its configuration file or from the flags of a command. For each
-//! connection, [`RedisSettings::access`] selects the credentials and TLS settings, and [`Networks::check`] decides
-//! whether the resolved address may be dialed.
+//! The controller builds [`RedisSettings`] from its configuration file or from the flags of a command, and a group
+//! narrows them with [`RedisSettings::for_cluster`]. For each connection, [`RedisSettings::access`] selects the
+//! credentials and TLS settings, and [`Networks::check`] decides whether the resolved address may be dialed.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use secrecy::{ExposeSecret as _, SecretString};
-use slotkeeper_core::domain::Host;
+use slotkeeper_core::domain::{Address, ClusterName, Host};
 
 use super::failpoints::Failpoints;
 
@@ -162,6 +162,8 @@ pub struct RedisSettings {
     pub origin: Origin,
     /// Per-server overrides. The first match replaces both `credentials` and `tls`.
     pub overrides: Vec<ServerAccess>,
+    /// The overrides that name clusters. Only [`Self::for_cluster`] puts them to use.
+    pub cluster_overrides: Vec<ServerAccess>,
     /// The addresses that the driver may connect to.
     pub networks: Networks,
     /// The permitted migration methods.
@@ -190,6 +192,7 @@ impl Default for RedisSettings {
             tls: None,
             origin: Origin::File,
             overrides: Vec::new(),
+            cluster_overrides: Vec::new(),
             networks: Networks::default(),
             migration_method: MethodSetting::Auto,
             big_key_bytes: 64 << 20,
@@ -204,6 +207,64 @@ impl Default for RedisSettings {
 }
 
 impl RedisSettings {
+    /// Returns the settings for the connections of one cluster. A cluster that an override names gets only the
+    /// overrides that name it, so no address can lead it to other credentials.
+    #[must_use]
+    pub fn for_cluster(&self, cluster: &ClusterName) -> Self {
+        let mut settings = Self {
+            credentials: self.credentials.clone(),
+            tls: self.tls.clone(),
+            overrides: self.overrides.clone(),
+            cluster_overrides: Vec::new(),
+            networks: self.networks.clone(),
+            failpoints: self.failpoints.clone(),
+            ..*self
+        };
+        let mut own = Vec::new();
+        for access in self.cluster_overrides.iter().filter(|access| access.clusters.contains(cluster)) {
+            // Errors name the override, and their reader may not know of its other clusters.
+            own.push(ServerAccess { clusters: vec![cluster.clone()], ..access.clone() });
+        }
+        if !own.is_empty() {
+            // The last override matches the remaining servers, so that their errors point to the cluster's settings.
+            own.push(ServerAccess { clusters: vec![cluster.clone()], ..ServerAccess::default() });
+            settings.overrides = own;
+            settings.credentials = None;
+            settings.tls = None;
+        }
+        settings
+    }
+
+    /// Returns the secrets that a connection to `address` uses.
+    #[must_use]
+    pub fn secrets(&self, address: &Address) -> Secrets<'_> {
+        let (credentials, tls) = self.access(&address.host, address.port);
+        Secrets::of(credentials, tls)
+    }
+
+    /// Returns the secrets of all connections that these settings can open.
+    pub fn list_secrets(&self) -> impl Iterator<Item = Secrets<'_>> {
+        let main = Secrets::of(self.credentials.as_ref(), self.tls.as_ref());
+        std::iter::once(main).chain(self.overrides.iter().map(ServerAccess::secrets))
+    }
+
+    /// Returns whether the controller may connect to an address that a server has `reported`. That address may get
+    /// only what the `known` addresses get already. Otherwise a server could collect the password of any network, by
+    /// announcing an address in it.
+    #[must_use]
+    pub fn may_follow(&self, known: impl IntoIterator<Item = impl Into<Address>>, reported: &Address) -> bool {
+        let mut missing: Vec<&Secret> = self.secrets(reported).list().collect();
+        // A placeholder has never got anything.
+        for address in known.into_iter().map(Into::into).filter(|address: &Address| !address.is_placeholder()) {
+            if missing.is_empty() {
+                break;
+            }
+            let given = self.secrets(&address);
+            missing.retain(|secret| !given.list().any(|other| other == *secret));
+        }
+        missing.is_empty()
+    }
+
     /// Returns the credentials and TLS settings for a server.
     #[must_use]
     pub fn access(&self, host: &Host, port: u16) -> (Option<&Credentials>, Option<&RedisTls>) {
@@ -218,12 +279,38 @@ impl RedisSettings {
     #[must_use]
     pub fn table(&self, host: &Host, port: u16) -> String {
         let main = self.origin.select("[redis]", "this command");
-        self.find_override(host, port).map_or_else(|| main.to_owned(), |access| ServerAccess::table(&access.servers))
+        let Some(access) = self.find_override(host, port) else { return main.to_owned() };
+        ServerAccess::table(&access.clusters, &access.servers)
     }
 
     /// Returns the first override that matches a server.
     fn find_override(&self, host: &Host, port: u16) -> Option<&ServerAccess> {
-        self.overrides.iter().find(|access| access.servers.iter().any(|servers| servers.contains(host, port)))
+        self.overrides.iter().find(|access| access.matches(host, port))
+    }
+}
+
+/// What a connection uses to prove that it comes from the controller.
+#[derive(Clone, Copy, Debug)]
+pub struct Secrets<'a> {
+    /// The password, which the server receives.
+    pub password: Option<&'a Secret>,
+    /// The key of the TLS client certificate. The server does not learn it, but runs the connection's commands with
+    /// the controller's rights.
+    pub client_key: Option<&'a Secret>,
+}
+
+impl<'a> Secrets<'a> {
+    fn of(credentials: Option<&'a Credentials>, tls: Option<&'a RedisTls>) -> Self {
+        let identity = tls.and_then(|tls| tls.identity.as_ref());
+        Self {
+            password: credentials.map(|credentials| &credentials.password),
+            client_key: identity.map(|(_, key)| key),
+        }
+    }
+
+    /// Returns the secrets that are set.
+    pub fn list(self) -> impl Iterator<Item = &'a Secret> {
+        self.password.into_iter().chain(self.client_key)
     }
 }
 
@@ -294,10 +381,12 @@ impl Networks {
     }
 }
 
-/// Credentials and TLS settings for a subset of the servers.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Credentials and TLS settings for some servers or clusters.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerAccess {
-    /// The servers to which the override applies.
+    /// The clusters to which the override applies. If empty, it applies to those that no override names.
+    pub clusters: Vec<ClusterName>,
+    /// The servers to which the override applies. If empty, it applies to all.
     pub servers: Vec<AddressPattern>,
     /// The credentials, or `None` for the default user without a password.
     pub credentials: Option<Credentials>,
@@ -306,14 +395,34 @@ pub struct ServerAccess {
 }
 
 impl ServerAccess {
-    /// Returns the text by which error messages identify the `[[redis.access]]` TOML table that lists `servers`.
+    /// Returns the text by which error messages identify the `[[redis.access]]` TOML table with these lists.
     #[must_use]
-    pub fn table(servers: &[impl fmt::Display]) -> String {
-        match servers {
-            [] => "[[redis.access]]".to_owned(),
-            [one] => format!("[[redis.access]] of {one}"),
-            [first, rest @ ..] => format!("[[redis.access]] of {first} and {} more", rest.len()),
+    pub fn table(clusters: &[impl fmt::Display], servers: &[impl fmt::Display]) -> String {
+        match (abbreviate(clusters), abbreviate(servers)) {
+            (None, None) => "[[redis.access]]".to_owned(),
+            (None, Some(servers)) => format!("[[redis.access]] of {servers}"),
+            (Some(clusters), None) => format!("[[redis.access]] of cluster {clusters}"),
+            (Some(clusters), Some(servers)) => format!("[[redis.access]] of {servers} in cluster {clusters}"),
         }
+    }
+
+    /// Returns the secrets that the connections of this override use.
+    #[must_use]
+    pub fn secrets(&self) -> Secrets<'_> {
+        Secrets::of(self.credentials.as_ref(), self.tls.as_ref())
+    }
+
+    fn matches(&self, host: &Host, port: u16) -> bool {
+        self.servers.is_empty() || self.servers.iter().any(|servers| servers.contains(host, port))
+    }
+}
+
+/// Returns the first item and the number of the others, or `None` if there is no item.
+fn abbreviate(items: &[impl fmt::Display]) -> Option<String> {
+    match items {
+        [] => None,
+        [one] => Some(one.to_string()),
+        [first, rest @ ..] => Some(format!("{first} and {} more", rest.len())),
     }
 }
 

@@ -21,7 +21,7 @@ use futures::future::{join_all, try_join_all};
 use futures::stream::FuturesUnordered;
 use redis::Value;
 use slotkeeper_cluster_nodes::NodeEntry;
-use slotkeeper_core::domain::{Checkpoint, Node, NodeState, Remedy, Risk, Slot};
+use slotkeeper_core::domain::{Address, Checkpoint, Node, NodeState, Remedy, Risk, Slot};
 use tokio::time::{Instant, timeout};
 
 use super::conn::error::ConnectionError;
@@ -83,7 +83,7 @@ impl<'a> Replicas<'a> {
         let entries = primary.replicas_of(&primary.id);
         let locate = |entry: &NodeEntry| match find_node(job, &entry.id) {
             Some(node) => Some(Cow::Borrowed(node)),
-            None => locate_unrecorded(entry).map(Cow::Owned),
+            None => locate_unrecorded(pool, job, entry).map(Cow::Owned),
         };
         let mut nodes: Vec<_> = entries.filter_map(locate).collect();
         nodes.retain(|node| !is_loss_acknowledged(job, &node.id));
@@ -152,9 +152,14 @@ impl<'a> Replicas<'a> {
 
 /// Describes a replica that is not in the topology, with the address from its primary's `CLUSTER NODES` line. Returns
 /// `None` if that line has no host or marks the replica as failed.
-fn locate_unrecorded(entry: &NodeEntry) -> Option<Node> {
-    let host = entry.host.clone().filter(|_| !entry.has_failed())?;
-    Some(Node { id: entry.id.clone(), host, port: entry.port, zone: None, state: NodeState::Active, announced: None })
+fn locate_unrecorded(pool: &ConnectionPool, job: &Job, entry: &NodeEntry) -> Option<Node> {
+    let mut address = Address { host: entry.host.clone().filter(|_| !entry.has_failed())?, port: entry.port };
+    if !pool.settings().may_follow(job.topology.nodes(), &address) {
+        // The replica could be elected all the same. With a placeholder, the move waits for it without connecting.
+        address = address.to_former()?;
+    }
+    let Address { host, port } = address;
+    Some(Node { id: entry.id.clone(), host, port, zone: None, state: NodeState::Active, announced: None })
 }
 
 /// Why a node has not confirmed.

@@ -15,6 +15,8 @@
 //!   taken the hold over.
 //!
 //! Connections without a cluster name skip both checks, and are meant for queries.
+//!
+//! A controller group gives each cluster a pool of its own, which has only the credentials of that cluster.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -53,6 +55,8 @@ struct Key {
 pub struct ConnectionPool {
     /// Credentials, TLS and timeouts. They can be replaced while the pool is in use.
     settings: Arc<ArcSwap<RedisSettings>>,
+    /// The pools from [`Self::for_cluster`], whose settings follow those of this one.
+    clusters: Mutex<BTreeMap<ClusterName, Arc<Self>>>,
     term: Mutex<Term>,
     /// What each server supports, by run ID. The pool only stores this for other modules, as it does `outages` and
     /// `last_keys`.
@@ -100,6 +104,7 @@ impl ConnectionPool {
     pub fn new(settings: RedisSettings) -> Self {
         Self {
             settings: Arc::new(ArcSwap::from_pointee(settings)),
+            clusters: Mutex::default(),
             term: Mutex::new(Term::new()),
             capabilities: CapabilityCache::default(),
             outages: Outages::default(),
@@ -113,6 +118,13 @@ impl ConnectionPool {
     #[must_use]
     pub fn for_command(settings: RedisSettings, description: &str) -> Self {
         Self { holds: Holds::for_command(description), ..Self::new(settings) }
+    }
+
+    /// Returns the pool that connects with the settings for `cluster`. It shares no connection with another pool.
+    #[must_use]
+    pub fn for_cluster(&self, cluster: &ClusterName) -> Arc<Self> {
+        let create = || Arc::new(Self::new(self.settings().for_cluster(cluster)));
+        Arc::clone(self.clusters.lock().entry(cluster.clone()).or_insert_with(create))
     }
 
     /// Requests the hold of `cluster`. The request lasts until the returned value is dropped, so keep that while the
@@ -132,6 +144,9 @@ impl ConnectionPool {
     pub fn set_settings(&self, settings: RedisSettings) {
         let new = Arc::new(settings);
         let old = self.settings.swap(Arc::clone(&new));
+        for (cluster, pool) in &*self.clusters.lock() {
+            pool.set_settings(new.for_cluster(cluster));
+        }
         // A connection stays if its credentials and TLS settings are unchanged, and its address is still allowed.
         let is_current = |conn: &Connection| {
             conn.address().parse().is_ok_and(|Address { host, port }| {

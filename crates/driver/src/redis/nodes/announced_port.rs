@@ -39,7 +39,7 @@ pub(super) async fn list_faults(servers: &Servers, survey: &Survey) -> Vec<Strin
 
 async fn describe_fault(servers: &Servers, address: &Address, reading: &Reading) -> Result<Option<String>, NodesError> {
     let Some(announced) = find_announced(servers, address, reading).await? else { return Ok(None) };
-    let Some(fault) = find_fault(servers, &announced, reading).await else { return Ok(None) };
+    let Some(fault) = find_fault(servers, address, &announced, reading).await else { return Ok(None) };
     Ok(Some(format!(
         "announces port {} to clients, but {fault}; correct its cluster-announce settings, or forward that port to it",
         announced.port
@@ -71,13 +71,16 @@ async fn find_announced(
     Ok(is_same_host.then(|| Address { host: address.host.clone(), port: announced.port }))
 }
 
-/// Returns why `announced` does not lead to the server of `reading`.
-async fn find_fault(servers: &Servers, announced: &Address, reading: &Reading) -> Option<String> {
+/// Returns why `announced` does not lead to the server at `address`, whose state is `reading`.
+async fn find_fault(servers: &Servers, address: &Address, announced: &Address, reading: &Reading) -> Option<String> {
     let settings = servers.links.settings();
     match timeout(REPLY_TIMEOUT, tcp::connect(&settings.networks, &announced.host, announced.port)).await {
         Ok(Ok(_)) => {}
         Ok(Err(error)) => return Some(error.to_string()),
         Err(_) => return Some(format!("a connection to {announced} timed out")),
+    }
+    if !settings.may_follow([address.clone()], announced) {
+        return None;
     }
     // A failed query is no evidence of a fault, because clients may use TLS where the controller does not, or the
     // reverse.

@@ -29,8 +29,10 @@ pub(super) async fn find(
     survey: &Survey,
     known: BTreeMap<NodeId, Address>,
 ) -> BTreeMap<NodeId, Address> {
-    let suspects = other_addresses(topology, survey).into_iter().filter(|(id, _)| !known.contains_key(id));
-    let suspects: Vec<(NodeId, Address)> = suspects.take(SUSPECTS_MAX).collect();
+    let settings = servers.links.settings();
+    let mut suspects = other_addresses(topology, survey);
+    suspects.retain(|id, address| !known.contains_key(id) && settings.may_follow(topology.nodes(), address));
+    let suspects = suspects.into_iter().take(SUSPECTS_MAX);
     let checks = known.into_iter().chain(suspects).map(|(id, address)| confirm_duplicate(servers, survey, id, address));
     join_all(checks).await.into_iter().flatten().collect()
 }

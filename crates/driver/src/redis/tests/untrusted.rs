@@ -118,7 +118,11 @@ async fn tls_mismatch_and_auth_errors_name_the_cause() {
     let error = ping(RedisSettings::default(), tls_port).await.unwrap_err().to_string();
     assert!(error.contains("the server requires TLS: set tls in [redis]"), "{error}");
     let with_override = |servers: &str, credentials: Option<Credentials>| RedisSettings {
-        overrides: vec![ServerAccess { servers: vec![servers.parse().unwrap()], credentials, tls: None }],
+        overrides: vec![ServerAccess {
+            servers: vec![servers.parse().unwrap()],
+            credentials,
+            ..ServerAccess::default()
+        }],
         ..RedisSettings::default()
     };
     let error = ping(with_override("127.0.0.0/8", None), tls_port).await.unwrap_err().to_string();
