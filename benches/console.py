@@ -21,7 +21,7 @@ def report(name, value, target, unit):
 
 
 def measure_page(servers, name, path):
-    headers = {"Cookie": f"slotkeeper_session={servers.admin}", "Accept-Encoding": "gzip"}
+    headers = {**servers.cookie(servers.admin), "Accept-Encoding": "gzip"}
     times = []
     for _ in range(15):
         start = time.perf_counter()

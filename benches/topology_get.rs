@@ -47,7 +47,7 @@ async fn start(shards: usize) -> ([(SocketAddr, String); 3], usize) {
     let policy = Policy::default_for(DriverKind::Cache);
     controller
         .member_admin()
-        .bootstrap(&BootstrapConfig { cluster: Some((DriverKind::Cache, policy)), admin_token: None }, |_| {})
+        .bootstrap(&BootstrapConfig { cluster: Some((DriverKind::Cache, policy)), admin_token: None }, |_| Ok(()))
         .await
         .expect("bootstrap");
     let (caller, cluster) = (Caller::system("bench"), ClusterName::new("default").expect("valid"));

@@ -44,8 +44,7 @@ pub(super) fn check_admin_token_file(path: &Path, data_dir: &Path, mode: GroupMo
     // A bare file name has an empty parent, which stands for the current directory.
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     if let Some(dir) = dir.filter(|dir| !dir.is_dir()) {
-        // Fail at startup. Otherwise, writing the token file would fail later and the token would be printed to the log
-        // instead.
+        // Fail at startup. Otherwise, the member would run, but could not create its group.
         let reason = format!("--admin-token-file {}: directory {} does not exist", path.display(), dir.display());
         return Err(inconsistent(reason));
     }

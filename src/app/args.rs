@@ -89,7 +89,7 @@ pub struct ServeArgs {
     /// Read the first admin token of a new group from this file instead of generating one
     #[arg(long, value_name = "FILE")]
     pub initial_admin_token_file: Option<PathBuf>,
-    /// Write the generated first admin token to this file (mode 0600) instead of printing it
+    /// Write the generated first admin token to this file (mode 0600); defaults to admin.token in --data-dir
     #[arg(long, value_name = "FILE")]
     pub admin_token_file: Option<PathBuf>,
     /// How long a sign-in to the console or with `slotkeeper login` lasts; defaults to 8h

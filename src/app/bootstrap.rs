@@ -1,6 +1,7 @@
-//! Prepares a new group for its first use, once the controller serves its API: creates the first admin token and shows
-//! it to the operator. For `dev`, it also sets up the cluster `default`.
+//! Prepares a new group for its first use, once the controller serves its API: creates the first admin token and writes
+//! it to a file. For `dev`, it also sets up the cluster `default`.
 
+use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use slotkeeper_client::Client;
 use slotkeeper_core::domain::{Address, ClusterName, DriverKind, Policy};
 use slotkeeper_core::wire::ClusterPatch;
-use tracing::{Level, error, info, warn};
+use tracing::{Level, error, warn};
 
 use super::admin_token::InitialToken;
 use super::config::Config;
@@ -33,14 +34,14 @@ pub(super) async fn bootstrap(controller: &Controller, config: &Config, address:
     // Without authentication, all callers are the same user, who must be able to approve their own plans.
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
     let first = BootstrapConfig { cluster: config.has_default_cluster.then_some((driver, policy)), admin_token };
-    if let Err(error) = controller.member_admin().bootstrap(&first, |token| publish_admin_token(config, token)).await {
+    if let Err(error) = controller.member_admin().bootstrap(&first, |token| store_admin_token(config, token)).await {
         error!(%error, "bootstrap failed");
     }
     set_up_dev_cluster(controller, config, address).await;
 }
 
 /// Logs an error if the group still needs its first admin token, whose file at `path` is missing. Bootstrapping would
-/// generate and log a token that the operator did not choose.
+/// generate a token that the operator did not choose.
 async fn report_missing_token(controller: &Controller, path: &Path) {
     while controller.linearize().await.is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -51,30 +52,29 @@ async fn report_missing_token(controller: &Controller, path: &Path) {
     }
 }
 
-/// Writes the first admin token to the configured file or stderr. It cannot be retrieved later.
-fn publish_admin_token(config: &Config, token: &str) {
+/// Writes the first admin token to its file, and reports the path. The token itself never goes to the log, which more
+/// people can read.
+fn store_admin_token(config: &Config, token: &str) -> io::Result<()> {
     // A development controller needs no token.
     if config.insecure_dev {
-        return;
+        return Ok(());
     }
-    if let Some(path) = &config.admin_token_file {
-        match write_secret(path, token) {
-            Ok(backup) => {
-                info!(path = %path.display(), "new group created; wrote the first admin token");
-                if let Some(backup) = backup {
-                    let backup = backup.display();
-                    warn!(
-                        "existing token file moved to {backup}; if this is not a new deployment, check that the \
-                         data volume is mounted"
-                    );
-                }
-                return;
-            }
-            // Print the token instead. It would otherwise be lost, and no operator could administer the group.
-            Err(error) => error!(path = %path.display(), %error, "failed to write the first admin token"),
-        }
+    let path = config.admin_token_file.display();
+    let backup = write_secret(&config.admin_token_file, token)
+        .map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
+    telemetry::report(
+        config.log_format,
+        Level::WARN,
+        &format!("wrote the first admin token of the new group to {path}"),
+    );
+    if let Some(backup) = backup {
+        let backup = backup.display();
+        warn!(
+            "existing token file moved to {backup}; if this is not a new deployment, check that the data \
+             volume is mounted"
+        );
     }
-    telemetry::report(config.log_format, Level::WARN, &format!("first admin token, shown only once: {token}"));
+    Ok(())
 }
 
 /// Applies the options of `dev` to the cluster `default`. `serve` sets none of them.

@@ -60,8 +60,8 @@ pub struct Config {
     pub insecure_dev: bool,
     /// The source of the first admin token.
     pub initial_admin_token: InitialToken,
-    /// File for a generated first admin token. `None` prints it to stderr.
-    pub admin_token_file: Option<PathBuf>,
+    /// File for a generated first admin token.
+    pub admin_token_file: PathBuf,
     /// The lowest severity that is logged.
     pub log_level: LogLevel,
     /// Format of the log.
@@ -106,6 +106,7 @@ impl Config {
             check_admin_token_file(path, &data_dir, mode)?;
         }
         let initial_admin_token = initial_admin_token(&args, &data_dir)?;
+        let admin_token_file = args.admin_token_file.clone().unwrap_or_else(|| data_dir.join("admin.token"));
         Ok(Self {
             data_dir,
             listen,
@@ -123,7 +124,7 @@ impl Config {
             join,
             insecure_dev: args.insecure_dev,
             initial_admin_token,
-            admin_token_file: args.admin_token_file,
+            admin_token_file,
             log_level: args.log_level,
             log_format: args.log_format,
             has_default_cluster: false,

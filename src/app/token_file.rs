@@ -1,4 +1,4 @@
-//! Writes a generated admin token to the file that `--admin-token-file` names, which can also be a pipe or a device.
+//! Writes a generated admin token to a private file. `--admin-token-file` can also name a pipe or a device.
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -27,6 +27,9 @@ pub(super) fn write_secret(path: &Path, secret: &str) -> std::io::Result<Option<
         std::fs::rename(path, backup)?;
     }
     std::fs::rename(&temp_path, path)?;
+    // This is the only copy, so it must survive any power loss that the token's commit survives.
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    std::fs::File::open(dir)?.sync_all()?;
     Ok(backup)
 }
 

@@ -3,11 +3,12 @@
 //! Every member calls [`MemberAdmin::bootstrap`] at startup. Only the leader commits these, and the other members wait
 //! for them.
 
+use std::io;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{ClusterName, ClusterScope, DriverKind, Policy, PrincipalName, Rejection, Role, TokenId};
-use tokio::time::timeout;
-use tracing::{info, warn};
+use tokio::time::{sleep, timeout};
+use tracing::{error, info, warn};
 
 use super::tokens::{self, Bearer, FIRST_TOKEN};
 use super::{Caller, ControlError, Controller, MemberAdmin, Op};
@@ -30,15 +31,15 @@ impl MemberAdmin<'_> {
     /// Waits until the group is bootstrapped. The leader of a new group creates the first admin token, and the cluster
     /// of `config` if there is one. All members may call this concurrently.
     ///
-    /// A generated token is passed to `announce` before it is committed, so a crash cannot leave the group with a token
-    /// that nobody knows. If the commit fails, the next leader announces its own token.
+    /// A generated token is committed only after `announce` has succeeded with it, so the group cannot be left with a
+    /// token that nobody knows. If the commit fails, the next leader announces its own token.
     ///
     /// # Errors
     /// Returns any [`ControlError`] except `Unavailable` and `Timeout`, which are retried.
     pub async fn bootstrap(
         self,
         config: &BootstrapConfig,
-        mut announce: impl FnMut(&str) + Send,
+        mut announce: impl FnMut(&str) -> io::Result<()> + Send,
     ) -> Result<(), ControlError> {
         // `applied` changes with each applied log entry. `leading` holds the term while this member is the leader.
         let mut applied = self.controller.applied();
@@ -59,9 +60,17 @@ impl MemberAdmin<'_> {
                 // The token exists already if an earlier attempt has failed only to create the cluster.
                 let token = if self.is_bootstrapped() {
                     None
+                } else if first_token.is_some() {
+                    first_token.clone()
                 } else {
-                    let prepare = || prepare_first_token(self.controller, config, &mut announce);
-                    Some(first_token.get_or_insert_with(prepare).clone())
+                    match prepare_first_token(self.controller, config, &mut announce) {
+                        Ok(token) => Some(first_token.insert(token).clone()),
+                        Err(error) => {
+                            error!(%error, "cannot write the first admin token, which the group needs; retrying");
+                            sleep(RETRY_INTERVAL).await;
+                            continue;
+                        }
+                    }
                 };
                 match initialize(self.controller, term, config, token).await {
                     Ok(()) => return Ok(()),
@@ -98,18 +107,22 @@ impl MemberAdmin<'_> {
 }
 
 /// Returns the operation that creates the first admin token. Announces the token unless `config` supplies it.
-fn prepare_first_token(controller: &Controller, config: &BootstrapConfig, announce: &mut impl FnMut(&str)) -> Op {
+fn prepare_first_token(
+    controller: &Controller,
+    config: &BootstrapConfig,
+    announce: &mut impl FnMut(&str) -> io::Result<()>,
+) -> io::Result<Op> {
     let id = TokenId::new(FIRST_TOKEN).expect("`FIRST_TOKEN` is a valid token ID");
     let name = PrincipalName::new("admin").expect("`admin` is a valid principal name");
     let clusters = ClusterScope::ALL;
     if let Some(supplied) = &config.admin_token {
         info!("creating a new group with the supplied admin token");
         let secret_sha256 = supplied.secret_sha256.clone();
-        return Op::CreateToken { id, name, role: Role::Admin, clusters, secret_sha256, expires_at: None };
+        return Ok(Op::CreateToken { id, name, role: Role::Admin, clusters, secret_sha256, expires_at: None });
     }
     let (token, bearer) = tokens::new_token(&controller.random().bits(), id, name, Role::Admin, clusters, None);
-    announce(&bearer);
-    token
+    announce(&bearer)?;
+    Ok(token)
 }
 
 /// Creates `token` and the cluster of `config`, provided that this member is still the leader in `term`.

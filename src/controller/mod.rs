@@ -81,7 +81,7 @@ pub use self::succession::import_topology;
 pub use self::telemetry::Counters;
 #[cfg(feature = "test-util")]
 pub use self::testing::InMemoryGroup;
-pub use self::tokens::{AuthenticatedCaller, Bearer, Tokens};
+pub use self::tokens::{AuthenticatedCaller, Bearer, SessionKind, Tokens};
 use crate::publish::Publisher;
 use crate::raft::RaftError;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
@@ -272,6 +272,7 @@ impl Controller {
     /// # Errors
     /// Fails if the operation is rejected, the group is unavailable, or the commit times out.
     pub async fn submit(&self, caller: &Caller, op: Op) -> Result<CommandReceipt, ControlError> {
+        self.nodes().authorize_credentials(caller, &op)?;
         self.inner.clock.wait_until_confirmed().await?;
         let committed = self.inner.group.submit(self.stamp(caller, op)).await?;
         Ok(committed.applied.outcome?)
@@ -290,7 +291,13 @@ impl Controller {
     /// Applies an operation to a copy of the local state and returns the outcome.
     fn dry_run_op(&self, caller: &Caller, op: Op) -> Result<CommandReceipt, Rejection> {
         let mut copy = self.read(State::clone);
-        copy.apply(&self.stamp(caller, op)).outcome
+        let command = self.stamp(caller, op);
+        let outcome = copy.apply(&command).outcome;
+        // A request that meets a rollout goes on as a plan, so it must pass this check too.
+        if matches!(outcome, Ok(_) | Err(Rejection::RolloutActive { .. })) {
+            self.nodes().authorize_credentials(caller, &command.op)?;
+        }
+        outcome
     }
 
     /// Returns the receipt of an earlier request with the same idempotency key. Call this before validating, because

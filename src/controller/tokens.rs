@@ -7,6 +7,10 @@
 //! The API and the web console call [`Tokens::sign_in`] once they have checked a *credential*: a person's identity from
 //! an identity provider, or an existing token. Sessions are stored in the replicated state like other tokens, so they
 //! work on every member. Each sign-in is a Raft command, so an account has a daily limit of them.
+//!
+//! A browser sends the console's cookie to every port of the host, so the cookie must not work as a bearer token. Its
+//! secret is hashed after [`COOKIE_PREFIX`]. That prefix contains a `_`, and the secret of a bearer token begins after
+//! its last `_`, so no bearer token has the hash of a cookie.
 
 use std::time::Duration;
 
@@ -30,6 +34,9 @@ const TOKEN_SYNC_INTERVAL_MS: u64 = 100;
 /// Id of the token that a new group starts with.
 pub(super) const FIRST_TOKEN: &str = "first";
 
+/// Begins the value of the console's cookie, and the text that is hashed for it.
+const COOKIE_PREFIX: &str = "console_";
+
 /// How long a person's sign-in waits for a leader. It cannot be repeated without another visit to the provider.
 const LEADER_WAIT: Duration = Duration::from_secs(10);
 
@@ -46,7 +53,17 @@ pub struct AuthenticatedCaller {
     pub token: Option<TokenId>,
 }
 
-/// A parsed but unverified bearer token: its id and the hash of its secret.
+/// Where the secret of a session is accepted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SessionKind {
+    /// By the API, as the bearer token `sk_<id>_<secret>`.
+    #[default]
+    Api,
+    /// By the web console, as the cookie `console_<id>_<secret>`.
+    Console,
+}
+
+/// A parsed but unverified bearer token or cookie: its id and the hash of its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bearer {
     id: TokenId,
@@ -59,6 +76,13 @@ impl Bearer {
     pub fn read(text: &str) -> Option<Self> {
         let (id, secret) = text.strip_prefix("sk_")?.rsplit_once('_')?;
         Some(Self { id: TokenId::new(id).ok()?, secret_sha256: sha256(secret) })
+    }
+
+    /// Parses `console_<id>_<secret>`. Returns `None` for any other format.
+    #[must_use]
+    pub fn read_cookie(text: &str) -> Option<Self> {
+        let (id, secret) = text.strip_prefix(COOKIE_PREFIX)?.rsplit_once('_')?;
+        Some(Self { id: TokenId::new(id).ok()?, secret_sha256: hash_cookie_secret(secret) })
     }
 
     /// Parses an operator-supplied initial admin token: `sk_first_` followed by 32 to 256 ASCII letters or digits.
@@ -272,23 +296,38 @@ fn new_secret(random: &ids::Bits, id: &TokenId) -> (String, String) {
     (sha256(&secret), format!("sk_{id}_{secret}"))
 }
 
+/// Returns the hash of a new secret for the console session `id`, and the value of the cookie.
+fn new_cookie(random: &ids::Bits, id: &TokenId) -> (String, String) {
+    let secret = ids::secret(random);
+    (hash_cookie_secret(&secret), format!("{COOKIE_PREFIX}{id}_{secret}"))
+}
+
+fn hash_cookie_secret(secret: &str) -> String {
+    sha256(&format!("{COOKIE_PREFIX}{secret}"))
+}
+
 pub(super) fn sha256(text: &str) -> String {
     hex(&Sha256::digest(text.as_bytes()))
 }
 
 impl Tokens<'_> {
-    /// Creates a session that lasts at most `lifetime`. Returns it with its secret, `sk_<id>_<secret>`.
+    /// Creates a session that lasts at most `lifetime`. Returns it with its secret, in the form of `kind`.
     ///
     /// # Errors
     /// Fails if the commit fails, or if the account has used up its sign-ins for the day.
     pub async fn sign_in(
         self,
         credential: Credential,
+        kind: SessionKind,
         source: Source,
         lifetime: Duration,
     ) -> Result<(Token, String), ControlError> {
         let id = ids::token_id(&self.controller.random().bits());
-        let (secret_sha256, bearer) = new_secret(&self.controller.random().bits(), &id);
+        let random = self.controller.random().bits();
+        let (secret_sha256, secret) = match kind {
+            SessionKind::Api => new_secret(&random, &id),
+            SessionKind::Console => new_cookie(&random, &id),
+        };
         let account = credential.account();
         let wait = if matches!(credential, Credential::Person { .. }) { LEADER_WAIT } else { Duration::ZERO };
         let deadline = time::Instant::now() + wait;
@@ -297,7 +336,7 @@ impl Tokens<'_> {
         self.commit_sign_in(&account, op, deadline).await?;
         let session = self.get(&id).ok_or_else(|| Rejection::not_found("session", &id))?;
         info!(principal = %session.principal, grants = %session.grants, session = %id, %source, "signed in");
-        Ok((session, bearer))
+        Ok((session, secret))
     }
 
     /// Commits `op` unless `account` has reached its limit. Retries until `deadline` while the group is unavailable.

@@ -54,6 +54,12 @@ impl ApiRoute {
         is_read || is_checked_later
     }
 
+    /// Returns whether the response has a new token, join token or session, which can outlast the caller's own.
+    #[must_use]
+    pub fn issues_secret(&self) -> bool {
+        self.method == "POST" && matches!(self.path, "/v1/tokens" | "/v1/members" | "/v1/sessions")
+    }
+
     /// Returns the cluster that `path` names. The path must match this route.
     ///
     /// The segment is not percent-decoded, because no valid cluster name needs encoding. An encoded name fails to

@@ -48,6 +48,7 @@ class Servers(Processes):
         super().__init__(temporary.name)
         self.enter_context(temporary)
         self.binary, self.urls, self.admin, self.ca = binary, {}, None, None
+        self.cookies = {}
 
     def kill(self, name):
         self.processes[name].kill()
@@ -134,6 +135,17 @@ class Servers(Processes):
         response = eventually(attempt, f"{method} {path}")
         assert response.status < 300, f"{method} {path}: {response.data}"
         return json.loads(response.data)
+
+    def cookie(self, token):
+        """Returns the `Cookie` header of a session of `token`. It signs in only once."""
+
+        def sign_in():
+            response = send(f"{self.url}/ui/sign-in", "POST", f"token={token}", {"Origin": self.url}, self.ca)
+            return response.status == 303 and response.headers["Set-Cookie"].split(";")[0]
+
+        if token not in self.cookies:
+            self.cookies[token] = eventually(sign_in, "a sign-in")
+        return {"Cookie": self.cookies[token]}
 
     def token(self, name, role, **fields):
         return self.api("/tokens", {"name": name, "role": role, **fields})["secret"]

@@ -49,9 +49,9 @@ class Case(unittest.TestCase):
     def flags(self):
         return "--endpoint", self.servers.url, "--token-file", self.servers.directory / "admin.token"
 
-    def post(self, path, session, headers=None, **fields):
+    def post(self, path, user, headers=None, **fields):
         headers = {"Origin": self.servers.url} if headers is None else headers
-        headers = {"Cookie": f"slotkeeper_session={session}", **headers}
+        headers = {**self.servers.cookie(user), **headers} if user else headers
         return send(self.url(path), "POST", urlencode(fields), headers, self.servers.ca)
 
 
@@ -304,7 +304,7 @@ class OneMember(Case):
 
     def test_event_stream_needs_a_session_and_reports_changes(self):
         self.assertEqual(send(self.url("/events")).status, 401)
-        request = Request(self.url("/events"), headers={"Cookie": f"slotkeeper_session={self.admin}"})
+        request = Request(self.url("/events"), headers=self.servers.cookie(self.admin))
         with build_opener(ProxyHandler({})).open(request, timeout=60) as stream:
             self.servers.start_rollout(self.plan)
             eventually(lambda: stream.readline() == b"event: rollout\n", "a rollout event")
@@ -313,11 +313,13 @@ class OneMember(Case):
         viewer = self.servers.token("vera", "viewer")
         browser.sign_in(self.url(self.plan), viewer)
         self.assertIn("viewer role cannot", browser.text("#disabled"))
+        self.servers.cookie(viewer)  # The sign-in has an audit record.
         audit = self.api("/audit")
         for page in "", "/reject", "/withdraw", "/start":
             self.assertEqual(self.post(self.plan + page, viewer, **self.approval).status, 403, page)
         self.assertEqual(self.post("/clusters/shop/new-plan", viewer, op="propose").status, 403)
-        self.assertEqual(self.post("/admin", viewer, name="vera", role="admin").status, 403)
+        for entered in "", viewer, self.admin:
+            self.assertEqual(self.post("/admin", viewer, name="vera", role="admin", token=entered).status, 403)
         self.assertEqual(self.api("/audit"), audit)
 
     def test_scoped_token_sees_only_its_cluster(self):
@@ -329,7 +331,7 @@ class OneMember(Case):
             self.assertIn("shop", browser.text())
             self.assertNotIn("payroll", browser.page_source)
         for page in hidden, "/clusters/payroll", "/clusters/%70ayroll", "/admin":
-            self.assertEqual(send(self.url(page), headers={"Cookie": f"slotkeeper_session={token}"}).status, 403, page)
+            self.assertEqual(send(self.url(page), headers=self.servers.cookie(token)).status, 403, page)
         self.assertEqual(self.post(f"{hidden}/reject", token).status, 403)
         self.assertEqual(self.post(f"{self.plan}/reject", token).status, 303)
 
@@ -337,7 +339,7 @@ class OneMember(Case):
         for headers in {}, {"Origin": "null"}, {"Origin": "http://evil.example"}, {"Origin": "http://127.0.0.1:1"}:
             for page in self.plan, "/sign-in", "/sign-out":
                 self.assertEqual(self.post(page, self.admin, headers, token=self.admin, **self.approval).status, 403)
-        cookie = {"Cookie": f"slotkeeper_session={self.admin}"}
+        cookie = self.servers.cookie(self.admin)
         self.assertEqual(send(self.url(f"{self.plan}?{urlencode(self.approval)}"), headers=cookie).status, 200)
         self.assertEqual(send(f"{self.servers.url}/v1{self.plan}/rejection", "POST", headers=cookie).status, 401)
         self.assertEqual(self.api(self.plan)["state"], "proposed")
@@ -359,7 +361,11 @@ class OneMember(Case):
         browser.sign_in(self.url("/admin"), self.admin)
         browser.find("#field-role").send_keys("approver")
         browser.submit("#create", name="rita", lifetime="30d", clusters="shop")
+        self.assertIn("cannot create tokens", browser.text("#group-token .error"))
+        browser.submit("#create", token=self.admin)
         secret = browser.text("#secret")
+        self.assertIn("rita", browser.text("#tokens"))
+        self.servers.cookie(secret)  # This session, too, must end.
         browser.sign_in(self.url(self.plan), secret)
         self.assertTrue(browser.find("#approve").is_enabled())
         token = next(token for token in self.api("/tokens")["items"] if token["id"] == secret.split("_")[1])
@@ -521,9 +527,12 @@ class OneMember(Case):
             ("/admin", "name", ""),
             ("/admin", "clusters", "shop a!"),
             ("/admin", "lifetime", "0s"),
+            ("/admin", "token", "sk_first_wrong"),
             ("/clusters/shop/new-plan", "drain", "nowhere"),
         ):
-            html = self.post(page, self.admin, **{"name": "rita", "role": "viewer", field: value}).data.decode()
+            fields = {"name": "rita", "role": "viewer", "token": self.admin, field: value}
+            html = self.post(page, self.admin, **fields).data.decode()
+            self.assertNotIn(fields["token"], html)
             self.assertEqual(re.findall(r'name="(\w+)"[^>]*aria-invalid', html), [field])
 
     def test_link_cannot_acknowledge_a_lost_node(self):

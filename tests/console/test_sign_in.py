@@ -6,7 +6,7 @@ import re
 import subprocess
 import unittest
 from pathlib import Path
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs, urlencode, urlsplit
 
 from browser import Browser
 from servers import BINARY, ROOT, Servers, eventually, free_port, send
@@ -85,13 +85,18 @@ class SignIn(unittest.TestCase):
         self.assertEqual(urlsplit(browser.current_url).path, f"/ui{page}")
         return browser.get_cookie("slotkeeper_session")["value"]
 
-    def status(self, secret, path="/whoami", url=None, method="GET", body=None):
-        headers = {"Authorization": f"Bearer {secret}", "Content-Type": "application/json"}
-        return send(f"{url or self.servers.url}/v1{path}", method, body and json.dumps(body), headers).status
+    def status(self, token):
+        return send(f"{self.servers.url}/v1/whoami", headers={"Authorization": f"Bearer {token}"}).status
+
+    def request_page(self, secret, page="", url=None, form=None):
+        """Returns the status of a console page for the cookie `secret`. Without a session, it is 303."""
+        url = url or self.servers.url
+        headers = {"Cookie": f"slotkeeper_session={secret}", "Origin": url}
+        return send(f"{url}/ui{page}", "POST" if form else "GET", form and urlencode(form), headers).status
 
     def assert_ended(self, secret):
         for url in self.servers.urls.values():
-            eventually(lambda: self.status(secret, url=url) == 401, f"the end of the session on {url}")
+            eventually(lambda: self.request_page(secret, url=url) == 303, f"the end of the session on {url}")
 
     def read_logs(self):
         return "".join(self.servers.processes[member].log.read_text() for member in self.servers.urls)
@@ -105,7 +110,7 @@ class SignIn(unittest.TestCase):
         browser.submit("#preview", add="10.0.9.1:6379", reason="Holiday traffic")
         browser.submit("#propose")
         plan = urlsplit(browser.current_url).path.removeprefix("/ui")
-        approval = {"digest": self.api(plan)["digest"]}
+        approval = {"op": "approve", "digest": self.api(plan)["digest"]}
 
         leader = eventually(lambda: self.api("/status")["leader"], "a leader")
         servers.kill(leader)
@@ -116,7 +121,7 @@ class SignIn(unittest.TestCase):
         renamed = self.sign_in("u1", "bob <alice@example.org>", plan)
         self.assertIn("You are an author", browser.text("#disabled"))
         for secret in alice, renamed:
-            self.assertEqual(self.status(secret, f"{plan}/approvals", method="POST", body=approval), 403)
+            self.assertEqual(self.request_page(secret, plan, form=approval), 403)
 
         bob = self.sign_in("u2", "bob", plan)
         browser.submit("#approve")
@@ -124,7 +129,7 @@ class SignIn(unittest.TestCase):
         self.assertEqual([approval["by"]["subject"] for approval in self.api(plan)["approvals"]], ["u2"])
         browser.expect("#history", "alice <alice@example.org> proposed")
         browser.expect("#history", "bob <subject u2> approved")
-        self.assertEqual([self.status(bob, "/clusters/default"), self.status(alice, "/tokens")], [403, 403])
+        self.assertEqual([self.request_page(bob, "/clusters/default"), self.request_page(alice, "/admin")], [403, 403])
         summaries = [record["summary"] for record in self.api("/audit")["items"] if record["action"] == "session.create"]
         self.assertEqual(len(summaries), 3)
         self.assertRegex(summaries[2], r"^bob <subject u2> signed in from 127\.0\.0\.1 with role engineer on shop$")
@@ -132,7 +137,7 @@ class SignIn(unittest.TestCase):
 
         browser.submit("form[action$=sign-out] button")
         self.assert_ended(bob)
-        self.api(f"/tokens/{self.api('/whoami', token=alice)['token']}", method="DELETE")
+        self.api(f"/tokens/{alice.split('_')[1]}", method="DELETE")
         self.assert_ended(alice)
 
         # Without a leader, a token still opens the console, and still stays out of the cookie.
@@ -197,14 +202,17 @@ class SignIn(unittest.TestCase):
         browser.expect("#error", "no verified email address", 10)
 
         lead = self.sign_in("u2", "admin <lead@example.org>")
-        token = self.api("/tokens", {"name": "bot", "role": "approver"}, token=lead)["secret"]
+        self.assertEqual(self.request_page(lead, "/admin", form={"name": "bot", "role": "approver"}), 403)
+        self.log_in("u2")
+        token = json.loads(self.run_command("token", "create", "bot", "--role", "approver", "-o", "json").stdout)["secret"]
         self.api(f"{plan}/approvals", {"digest": self.api(plan)["digest"]}, token=token)
 
         jose = self.sign_in("u1", "José <jose@example.org>", plan)
         browser.expect("#history", "bot (token created by admin <lead@example.org>) approved")
         self.assertEqual(browser.accessibility_findings(), [])
         grants = [{"role": "engineer", "clusters": ["shop"]}, {"role": "viewer", "clusters": None}]
-        self.assertEqual(self.api("/whoami", token=jose)["grants"], grants)
+        (session,) = (token for token in self.api("/tokens")["items"] if token["id"] == jose.split("_")[1])
+        self.assertEqual(session["grants"], grants)
         for cluster, disabled in ("shop", 0), ("default", 1):
             browser.get(f"{self.servers.url}/ui/clusters/{cluster}/new-plan")
             self.assertEqual(browser.count("#propose[disabled]"), disabled, cluster)
@@ -213,7 +221,7 @@ class SignIn(unittest.TestCase):
         self.start(1)
         alice = self.sign_in("u1", "alice")
         self.servers.kill(self.provider)
-        self.assertEqual(self.status(alice), 200)
+        self.assertEqual([self.request_page(alice), self.status(alice)], [200, 401])
         browser.sign_in(f"{self.servers.url}/ui", self.servers.admin)
         browser.expect(".user", "admin")
         begun = self.api("/oidc/begin", {})
@@ -232,7 +240,7 @@ class SignIn(unittest.TestCase):
         secret = browser.get_cookie("slotkeeper_session")["value"]
         self.assertNotEqual(secret.split("_")[2], self.servers.admin.split("_")[2])
         browser.expect("h1", "Sign in")
-        self.assertEqual([self.status(secret), self.status(self.servers.admin)], [401, 200])
+        self.assertEqual([self.request_page(secret), self.status(self.servers.admin)], [303, 200])
 
     def build_environment(self):
         return {"PATH": os.environ["PATH"], "HOME": self.servers.directory, "SLOTKEEPER_ENDPOINT": self.servers.url}

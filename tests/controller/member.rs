@@ -124,7 +124,10 @@ fn create_webhook(inbox: Arc<Mutex<Vec<Notification>>>) -> Webhook {
 async fn sign_in(controller: &Controller) -> Api {
     let mut tokens = BTreeMap::new();
     let config = BootstrapConfig { cluster: None, admin_token: None };
-    let keep_token = |token: &str| drop(tokens.insert(Person::Admin, token.to_owned()));
+    let keep_token = |token: &str| {
+        tokens.insert(Person::Admin, token.to_owned());
+        Ok(())
+    };
     controller.member_admin().bootstrap(&config, keep_token).await.unwrap();
     let mut api = Api { router: server::router(controller.clone(), ServerConfig::default()), tokens };
     for person in [Person::Ann, Person::Bob, Person::Autoscaler, Person::OnCall, Person::Reviewer] {

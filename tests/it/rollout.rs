@@ -155,7 +155,10 @@ async fn rollout_continues_after_the_leader_stops() {
         tokio::spawn(async move {
             controller
                 .member_admin()
-                .bootstrap(&first, |bearer| tokens.lock().unwrap().push(bearer.to_owned()))
+                .bootstrap(&first, |bearer| {
+                    tokens.lock().unwrap().push(bearer.to_owned());
+                    Ok(())
+                })
                 .await
                 .unwrap();
         })

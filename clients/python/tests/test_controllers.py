@@ -113,6 +113,17 @@ def test_tls_and_token_are_verified(fleet, tmp_path):
         eventually(lambda: "CERTIFICATE_VERIFY_FAILED" in str(untrusted.error))
     with TopologyCache(fleet.urls, ssl_context=context) as anonymous:
         eventually(lambda: "status 401" in str(anonymous.error))
+    with TopologyCache(fleet.urls[0].removeprefix("https://"), token=fleet.client_token, ssl_context=context) as bare:
+        assert bare.ready(TIMEOUT).node(0) == A
+
+
+def test_error_for_a_server_without_tls_says_to_write_http(fleet):
+    fleet.start_controllers()
+    address = fleet.urls[0].removeprefix("http://")
+    with TopologyCache(address, token=fleet.client_token, ssl_context=ssl.create_default_context()) as cache:
+        eventually(lambda: f"write http://{address}" in str(cache.error))
+    with TopologyCache(address, token=fleet.client_token) as cache:
+        assert cache.ready(TIMEOUT).document == fleet.cli("topology", "show")
 
 
 def test_watch_replaces_the_file_and_retries_its_command(fleet, tmp_path):

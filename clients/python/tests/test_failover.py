@@ -6,7 +6,7 @@ import subprocess
 import sys
 from collections import Counter
 from contextlib import closing
-from urllib.request import ProxyHandler, Request, build_opener
+from urllib.request import HTTPCookieProcessor, ProxyHandler, Request, build_opener
 
 import pymemcache
 import pytest
@@ -24,8 +24,10 @@ KEY = "bar"  # Slot 5061, which the first of three nodes owns.
 
 def get(fleet, path):
     token = fleet.token_file.read_text().strip()
-    headers = {"Authorization": f"Bearer {token}", "Cookie": f"slotkeeper_session={token}"}
-    with build_opener(ProxyHandler({})).open(Request(fleet.urls[0] + path, headers=headers), timeout=TIMEOUT) as reply:
+    opener, url = build_opener(ProxyHandler({}), HTTPCookieProcessor()), fleet.urls[0]
+    if path.startswith("/ui"):
+        opener.open(Request(f"{url}/ui/sign-in", f"token={token}".encode(), {"Origin": url}), timeout=TIMEOUT).close()
+    with opener.open(Request(url + path, headers={"Authorization": f"Bearer {token}"}), timeout=TIMEOUT) as reply:
         return reply.read().decode()
 
 

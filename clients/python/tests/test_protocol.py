@@ -4,6 +4,7 @@ import asyncio
 import json
 import queue
 import socket
+import ssl
 import threading
 import time
 from contextlib import ExitStack, suppress
@@ -25,10 +26,12 @@ from slotkeeper import (
     read_topology_file,
     slot_of_key,
 )
+from slotkeeper._http import Endpoint
 
 VECTORS = json.loads((ROOT / "clients/conformance/topology.json").read_text())
 BASE = VECTORS["base"]["response"]
 PLACEMENT_VECTORS = json.loads((ROOT / "clients/conformance/placement.json").read_text())
+ENDPOINT_VECTORS = json.loads((ROOT / "clients/conformance/endpoints.json").read_text())
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -258,6 +261,13 @@ def test_invalid_options_are_rejected_without_showing_secrets(options):
     with pytest.raises(ValueError, match="endpoint|token|wait|timeout") as error:
         TopologyCache(**{"endpoints": "http://127.0.0.1:1"} | options)
     assert "secret" not in str(error.value)
+
+
+@pytest.mark.parametrize("case", ENDPOINT_VECTORS, ids=lambda case: case["endpoint"])
+def test_endpoint_without_a_scheme_uses_https_unless_it_is_loopback(case):
+    assert Endpoint(case["endpoint"], None, None).url == case["url"]
+    if expected := case.get("url_with_tls_options"):
+        assert Endpoint(case["endpoint"], None, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)).url == expected
 
 
 def test_each_kind_of_error_is_logged_once(controller, caplog):

@@ -81,11 +81,12 @@ pub trait LocalController {
     /// Restores the server settings that this or an earlier run has changed.
     fn restore_settings(&self);
 
-    /// Serves the web console on a loopback port; 0 selects a free one. Returns its address and the token to sign in.
+    /// Serves the web console on a loopback port; 0 selects a free one. Returns its address, and the private file
+    /// that has the token to sign in until the controller stops.
     ///
     /// # Errors
-    /// Fails if the port is in use.
-    fn open_console(&self, port: u16) -> Result<(SocketAddr, SecretString), LocalError>;
+    /// Fails if the port is in use, or if the file cannot be written.
+    fn open_console(&self, port: u16) -> Result<(SocketAddr, PathBuf), LocalError>;
 }
 
 /// A server that has replied.

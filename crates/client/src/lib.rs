@@ -51,7 +51,8 @@ pub use cache::{CacheError, CacheOptions, CacheStatus, TopologyCache};
 pub use error::ClientError;
 pub use hot_copies::HotPath;
 pub use http::{
-    ApiRequest, Client, ClientBuilder, ClusterClient, Download, PlanHandle, PollResponse, RawResponse, Steer, Transport,
+    ApiRequest, Client, ClientBuilder, ClusterClient, Download, PlanHandle, PollResponse, RawResponse, Steer,
+    Transport, endpoint_url,
 };
 pub use placement::{Location, Placement};
 pub use routes::Routes;

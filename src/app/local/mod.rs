@@ -45,6 +45,7 @@ use super::args::LogFormat;
 use super::listeners::wait_for_stop;
 use super::runtimes::Runtimes;
 use super::telemetry;
+use super::token_file::write_secret;
 use crate::controller::{BootstrapConfig, Caller, ControlError, Controller, Drivers, Op};
 use crate::executor;
 use crate::raft::{self, OpenError, Raft};
@@ -56,6 +57,8 @@ pub const HOOKS: LocalHooks = LocalHooks { start, read: record::read };
 
 /// Raft needs an address for each member, but a single member never connects to one.
 const UNUSED_PEER_ADDRESS: &str = "127.0.0.1:0";
+/// The file in the state directory with the token that opens the console of this run.
+const CONSOLE_TOKEN_FILE: &str = "console.token";
 /// The time between two polls of a cluster with up to `NODES_PER_POLL_INTERVAL` nodes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// No client follows the topology of a local controller, so it polls a large cluster less often than a group does.
@@ -121,6 +124,7 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
         (controller, token)
     });
     let token = token.map_err(|error| failed(&format!("cannot use {}", state_dir.path().display()), &error))?;
+    remove_console_token(&state_dir);
 
     let config = ServerConfig { is_local: true, ..ServerConfig::default() };
     let router = runtimes.serving.block_on(async { server::router(controller.clone(), config) });
@@ -149,12 +153,12 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
 }
 
 /// Creates the cluster record if the store is new, and returns an admin token for this run. The tokens of earlier runs
-/// are revoked, because the web console may have shown them.
+/// are revoked, because the user may have copied them for the web console.
 async fn sign_in(controller: &Controller) -> Result<SecretString, ControlError> {
     // There is only one user, so they must be able to approve their own plans.
     let policy = Policy { author_may_approve: true, ..Policy::default_for(DriverKind::Redis) };
     let first = BootstrapConfig { cluster: Some((DriverKind::Redis, policy)), admin_token: None };
-    controller.member_admin().bootstrap(&first, |_| {}).await?;
+    controller.member_admin().bootstrap(&first, |_| Ok(())).await?;
     // Wait until the single member has elected itself and applied its log.
     while controller.linearize().await.is_err() || controller.ready().is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -169,6 +173,12 @@ async fn sign_in(controller: &Controller) -> Result<SecretString, ControlError> 
         controller.submit(&caller, Op::RevokeToken { id: token.id, may_be_last: false }).await?;
     }
     Ok(token.into())
+}
+
+/// Deletes the console's token file, also that of a run that was killed. A failure is harmless: the token works only
+/// during its own run.
+fn remove_console_token(state_dir: &StateDir) {
+    drop(std::fs::remove_file(state_dir.path().join(CONSOLE_TOKEN_FILE)));
 }
 
 /// Ends the process if `task` exits before the controller stops. The command would otherwise wait for it forever.
@@ -264,14 +274,18 @@ impl LocalController for Local {
         }
     }
 
-    fn open_console(&self, port: u16) -> Result<(SocketAddr, SecretString), LocalError> {
+    fn open_console(&self, port: u16) -> Result<(SocketAddr, PathBuf), LocalError> {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let cannot_listen = |error| failed(&format!("cannot listen on {address}"), &error);
         let socket = self.runtimes.serving.block_on(TcpListener::bind(address)).map_err(cannot_listen)?;
         let address = socket.local_addr().map_err(cannot_listen)?;
+        // The output of `apply` often ends up in the log of a CI job, so it gets only the path.
+        let token_file = self.state_dir.path().join(CONSOLE_TOKEN_FILE);
+        write_secret(&token_file, self.token.expose_secret())
+            .map_err(|error| failed(&format!("cannot write {}", token_file.display()), &error))?;
         let stopped = wait_for_stop(self.stop.subscribe());
         self.runtimes.serving.spawn(listener::serve(socket, self.router.clone(), ListenerLimits::default(), stopped));
-        Ok((address, self.token.clone()))
+        Ok((address, token_file))
     }
 }
 
@@ -279,6 +293,7 @@ impl Drop for Local {
     fn drop(&mut self) {
         self.stop.send_replace(true);
         self.runtimes.serving.block_on(self.controller.shutdown());
+        remove_console_token(&self.state_dir);
     }
 }
 

@@ -6,6 +6,7 @@ use futures::future::join_all;
 use slotkeeper_core::domain::{Grants, Person, PlanState};
 
 use super::*;
+use crate::controller::SessionKind;
 
 const LIFETIME: Duration = Duration::from_secs(60);
 
@@ -49,7 +50,7 @@ async fn approve(fixture: &Fixture, approver: &Caller, record: &PlanRecord) -> O
 }
 
 async fn sign_in(fixture: &Fixture, credential: Credential) -> Result<(Token, String), ControlError> {
-    fixture.controller.tokens().sign_in(credential, Source::default(), LIFETIME).await
+    fixture.controller.tokens().sign_in(credential, SessionKind::Api, Source::default(), LIFETIME).await
 }
 
 fn is_valid(fixture: &Fixture, secret: &str) -> bool {

@@ -145,7 +145,10 @@ fn bootstrap_config() -> BootstrapConfig {
 async fn bootstrap_creates_one_token_and_one_cluster() {
     let fixture = Fixture::empty();
     let announced = Mutex::new(Vec::new());
-    let announce = |bearer: &str| announced.lock().unwrap().push(bearer.to_owned());
+    let announce = |bearer: &str| {
+        announced.lock().unwrap().push(bearer.to_owned());
+        Ok(())
+    };
     fixture.controller.member_admin().bootstrap(&bootstrap_config(), announce).await.unwrap();
     fixture.controller.member_admin().bootstrap(&bootstrap_config(), announce).await.unwrap();
     let announced = announced.into_inner().unwrap();
@@ -163,6 +166,7 @@ async fn first_token_is_announced_before_its_commit_and_then_kept() {
     let announce = |bearer: &str| {
         assert!(!fixture.controller.member_admin().is_bootstrapped(), "a crash at this point would lose the token");
         bearer.clone_into(&mut announced);
+        Ok(())
     };
     fixture.controller.member_admin().bootstrap(&config, announce).await.unwrap();
     for (config, clusters) in [(config, 0), (bootstrap_config(), 1)] {
@@ -178,7 +182,7 @@ async fn bootstrap_waits_for_a_leader() {
     fixture.group.set_leading(None);
     let follower = tokio::spawn({
         let controller = fixture.controller.clone();
-        async move { controller.member_admin().bootstrap(&bootstrap_config(), |_| {}).await }
+        async move { controller.member_admin().bootstrap(&bootstrap_config(), |_| Ok(())).await }
     });
     tokio::task::yield_now().await;
     assert!(!follower.is_finished() && fixture.group.log().is_empty());

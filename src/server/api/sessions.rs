@@ -4,14 +4,15 @@
 //! to an OIDC identity provider: `begin_sign_in` returns the provider's page, and `finish_sign_in` checks the code with
 //! which the user comes back.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use slotkeeper_core::domain::{Rejection, TokenId};
 use slotkeeper_core::wire::{SignInBegin, SignInBegun, SignInFinish, TokenCreated, TokenResponse};
 use slotkeeper_oidc::{Provider, SignInError};
 
-use crate::controller::{Credential, Source};
+use crate::controller::{Credential, SessionKind, Source};
+use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::body::{Json as Body, MaybeJson, NoBody};
 use crate::server::extract::source::RequestSource;
@@ -41,11 +42,14 @@ pub async fn begin_sign_in(
 pub async fn finish_sign_in(
     State(app): State<Shared>,
     RequestSource(source): RequestSource,
+    Extension(context): Extension<Context>,
     OpenWrite(Body(body)): OpenWrite<Body<SignInFinish>>,
 ) -> Created {
     let redirect_url = redirect_url(&app, body.port);
     let result = match Box::pin(provider(&app)?.finish(&redirect_url, &body.attempt, &body.query)).await {
-        Ok((person, grants)) => sign_in(&app, Credential::Person { person, grants }, source).await,
+        Ok((person, grants)) => {
+            sign_in(&app, Credential::Person { person, grants }, context.session_kind, source).await
+        }
         Err(error) => {
             if let SignInError::NoAccess { person, .. } = &error {
                 app.refusals.observe_person(person, source, &error.to_string());
@@ -70,13 +74,14 @@ pub async fn finish_sign_in(
 pub async fn create_session(
     State(app): State<Shared>,
     RequestSource(source): RequestSource,
+    Extension(context): Extension<Context>,
     input: WriteRequest<NoBody>,
 ) -> Created {
     let id = token_of(&input)?;
     if app.controller.tokens().get(&id).is_some_and(|token| token.session_of.is_some()) {
         return Err(ApiError::invalid("token", "is a session; sign in with a token or with the identity provider"));
     }
-    sign_in(&app, Credential::Token(id), source).await
+    sign_in(&app, Credential::Token(id), context.session_kind, source).await
 }
 
 /// Sign out.
@@ -94,8 +99,9 @@ pub async fn end_session(
     Ok(Json(TokenResponse { revoked: id }))
 }
 
-async fn sign_in(app: &App, credential: Credential, source: Source) -> Created {
-    let (session, secret) = app.controller.tokens().sign_in(credential, source, app.config.session_lifetime).await?;
+async fn sign_in(app: &App, credential: Credential, kind: SessionKind, source: Source) -> Created {
+    let (session, secret) =
+        app.controller.tokens().sign_in(credential, kind, source, app.config.session_lifetime).await?;
     Ok((StatusCode::CREATED, Json(TokenCreated { token: views::token(&session), secret })))
 }
 

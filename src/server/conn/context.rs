@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use slotkeeper_core::domain::{Actor, ClusterScope};
 use tokio::sync::watch;
 
-use crate::controller::{AuthenticatedCaller, Bearer};
+use crate::controller::{AuthenticatedCaller, Bearer, SessionKind};
 use crate::server::routes::ApiRoute;
 
 /// State attached to a request.
@@ -21,6 +21,10 @@ use crate::server::routes::ApiRoute;
 pub struct Context {
     /// The connection that the request arrived on. `None` if a test calls the service directly.
     pub connection: Option<Arc<ConnectionContext>>,
+    /// The kind of session that a sign-in creates. Only the console's own calls of the API change it.
+    pub session_kind: SessionKind,
+    /// What the browser's cookie stands for, if the console makes this call. No request from the network has it.
+    pub cookie: Option<Bearer>,
     /// The caller's identity. `None` until the request is authenticated.
     pub identity: Option<AuthenticatedCaller>,
     /// The caller with the role that permits the request. `None` until the request is authorized.

@@ -16,19 +16,25 @@ use super::{PageRequest, Reply, Rest, Result, encode, invalid, not_found};
 const PATH: &str = "/ui/admin";
 
 pub async fn show(request: &mut PageRequest<'_>) -> Result<Reply> {
+    // Read first: a failure after the creation of a token would lose its secret.
+    let mut tokens: Vec<TokenView> = request.rest.list("/v1/tokens").await?;
+    let members = request.rest.get::<wire::Page<_>>("/v1/members").await?.items;
     let mut created = None;
     if request.is_post {
         let result = create_token(request).await;
         created = request.keep_error(result);
     }
     // Show the new token's secret above an empty form.
-    if created.is_some() {
+    if let Some(created) = &created {
+        tokens.push(created.token.clone());
         request.form.values.clear();
     }
-    let mut tokens: Vec<TokenView> = request.rest.list("/v1/tokens").await?;
+    // The response must never contain the token that the user has entered.
+    request.form.values.retain(|(name, _)| name != "token");
     tokens.sort_by_cached_key(|token| token.principal.to_string());
-    let members = request.rest.get::<wire::Page<_>>("/v1/members").await?.items;
-    Ok(Reply::Page(RenderedPage::new("Admin", &Admin { form: &request.form, members, tokens, created })))
+    let has_session = request.user.token.is_some();
+    let page = Admin { form: &request.form, members, tokens, created, has_session };
+    Ok(Reply::Page(RenderedPage::new("Admin", &page)))
 }
 
 async fn create_token(request: &PageRequest<'_>) -> Result<TokenCreated> {
@@ -42,8 +48,15 @@ async fn create_token(request: &PageRequest<'_>) -> Result<TokenCreated> {
         let ms = ms.filter(|ms| *ms > 0).ok_or_else(|| invalid("lifetime", text, "a duration such as 12h or 30d"))?;
         body["expires_at"] = json!(Timestamp(request.console.app.controller.now().plus_ms(ms)));
     }
-    // `locate_error` finds the form field at which the page shows the error.
-    request.rest.post("/v1/tokens", body).await.map_err(|problem| request.locate_error(problem))
+    // The API refuses this request to a cookie, so the form asks for a token.
+    let rest = form.text("token").map_or_else(|| request.rest.clone(), |token| request.rest.with_token(token));
+    rest.post("/v1/tokens", body).await.map_err(|mut problem| {
+        if matches!(problem.status, 401 | 403) {
+            problem.field = Some("token".to_owned());
+        }
+        // `locate_error` finds the form field at which the page shows the error.
+        request.locate_error(problem)
+    })
 }
 
 /// Shows the confirmation page for `op`, or performs it on a POST. `collection` is `tokens` or `members`.

@@ -1,6 +1,6 @@
 //! The web console under `/ui`.
 //!
-//! Pages call the REST API in-process with the token from the session cookie, so they reuse its authorization and
+//! Pages call the REST API in-process with the session of the cookie, so they reuse its authorization and
 //! validation. Each form is posted to the page that contains it. On success the page redirects; on failure it is
 //! rendered again with the error.
 //!
@@ -77,7 +77,7 @@ struct Console {
 /// The request of a signed-in user.
 struct PageRequest<'a> {
     console: &'a Console,
-    /// A client of the API that has this user's token.
+    /// A client of the API that has this user's session.
     rest: Rest,
     user: WhoAmI,
     /// The submitted fields and the query parameters.
@@ -128,7 +128,7 @@ impl Console {
     async fn respond(&self, parts: &Parts, body: Body) -> Result<Response> {
         let is_post = parts.method == Method::POST;
         let form = form::read(&self.app, parts, body).await?;
-        let rest = Rest::new(self.api.clone(), parts, session::token(self, &parts.headers));
+        let rest = Rest::new(self.api.clone(), parts, session::find(self, &parts.headers));
         let asset = |media: &'static str, text: &'static str| ([("content-type", media)], text).into_response();
         // Skip the empty segment before the first slash, and `ui`.
         let path: Vec<&str> = parts.uri.path().split('/').skip(2).collect();
@@ -142,7 +142,7 @@ impl Console {
             ["sign-out"] if is_post => session::sign_out(self, parts, &rest).await?,
             // A live page follows this stream to learn when to update. The browser has only the cookie, and no bearer
             // token with which it could call the API itself.
-            ["events"] => rest.send(Method::GET, "/v1/events", None).await?,
+            ["events"] => session::stream_events(self, parts).await?,
             path => self.page(parts, path, rest, form).await?,
         })
     }

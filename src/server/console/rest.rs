@@ -1,6 +1,6 @@
 //! The client through which the console's pages call the REST API.
 //!
-//! It passes each request to the API's router in memory, with the token of the signed-in user. The console therefore
+//! It passes each request to the API's router in memory, with the cookie of the signed-in user. The console therefore
 //! has no permissions of its own, and needs no validation of its own. An API error is returned as its parsed `Problem`,
 //! which the page can show.
 
@@ -16,6 +16,7 @@ use slotkeeper_core::wire::{Page, TopologyBody};
 use tower::ServiceExt;
 
 use super::Result;
+use crate::controller::{Bearer, SessionKind};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::source::FORWARDED_FOR;
@@ -28,14 +29,24 @@ pub struct Rest {
     context: Context,
     /// The browser's `X-Forwarded-For` header, so that the API logs the user's address and not only the proxy's.
     forwarded_for: Option<HeaderValue>,
+    /// A token that the user has entered in a form.
     token: Option<String>,
 }
 
 impl Rest {
-    pub fn new(api: Router, parts: &Parts, token: Option<String>) -> Self {
+    /// Returns a client that authenticates with what the browser's cookie stands for, if anything.
+    pub fn new(api: Router, parts: &Parts, cookie: Option<Bearer>) -> Self {
         // Take the last header, which comes from the nearest proxy. The client can forge the earlier ones.
         let forwarded_for = parts.headers.get_all(FORWARDED_FOR).iter().next_back().cloned();
-        Self { api, context: parts.extensions.get().cloned().unwrap_or_default(), forwarded_for, token }
+        let context = parts.extensions.get::<Context>().cloned().unwrap_or_default();
+        let context = Context { session_kind: SessionKind::Console, cookie, ..context };
+        Self { api, context, forwarded_for, token: None }
+    }
+
+    /// Returns a client that authenticates with `token` in place of the cookie.
+    pub fn with_token(&self, token: &str) -> Self {
+        let context = Context { cookie: None, ..self.context.clone() };
+        Self { context, token: Some(token.to_owned()), ..self.clone() }
     }
 
     /// Sends a request to the API. If the status is not 2xx, returns the parsed error body as `Err`.

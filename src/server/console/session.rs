@@ -5,19 +5,22 @@
 //! - With an API token, which `sign_in` exchanges for a session.
 //! - At an OIDC identity provider. `begin_sign_in` sends the browser there, and `finish_sign_in` handles its return.
 //!
-//! The session cookie then holds the secret of a session, which every member knows. A group without a leader cannot
-//! create one, so a token then gets a session on this member only.
+//! The session cookie then holds the secret of a session, which every member knows and only the console accepts. A
+//! group without a leader cannot create one, so a token then gets a session on this member only.
 
+use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{AppendHeaders, Html, IntoResponse, Redirect, Response};
 use cookie::time::Duration;
 use cookie::{Cookie, CookieBuilder, SameSite};
+use futures::StreamExt as _;
 use serde_json::json;
 use slotkeeper_core::wire::{SignInBegun, TokenCreated, WhoAmI};
 use slotkeeper_render::html::{Form, RenderedPage, SignIn};
 
 use super::{Console, Rest, Result, decode, encode, header, render};
+use crate::controller::Bearer;
 use crate::server::error::ApiError;
 use crate::server::extract::source::RequestSource;
 
@@ -58,14 +61,15 @@ pub async fn sign_in(console: &Console, parts: &Parts, submitted: Form) -> Respo
 /// Exchanges a token for the secret of a session.
 async fn create_session(console: &Console, parts: &Parts, token: &str) -> Result<String> {
     // `Rest` calls the HTTP API within this process, with the user's token.
-    let rest = Rest::new(console.api.clone(), parts, Some(token.to_owned()));
+    let rest = Rest::new(console.api.clone(), parts, None).with_token(token);
     // Test the token by listing clusters. `/v1/whoami` would also accept roles that cannot read any page.
     rest.send(Method::GET, "/v1/clusters?limit=1&consistency=local", None).await?;
     match rest.post_empty::<TokenCreated>("/v1/sessions").await {
         Ok(session) => Ok(session.secret),
         // The group cannot commit a session, for example because it has no leader.
         Err(problem) if problem.status == 503 => {
-            let secret = console.local_sessions.create(token, console.app.config.session_lifetime);
+            let bearer = Bearer::read(token).ok_or(problem)?;
+            let secret = console.local_sessions.create(bearer, console.app.config.session_lifetime);
             let user: WhoAmI = rest.get("/v1/whoami").await?;
             let source = RequestSource::read(&parts.extensions, &parts.headers);
             tracing::warn!(target: "slotkeeper::auth", name = %user.principal, %source, "signed in to this member only");
@@ -141,11 +145,23 @@ pub fn require_sign_in(parts: &Parts) -> Response {
     }
 }
 
-/// Returns the bearer token of the request's session.
-pub fn token(console: &Console, headers: &HeaderMap) -> Option<String> {
+/// Returns the session of the request's cookie, or the token for which a session on this member stands.
+pub fn find(console: &Console, headers: &HeaderMap) -> Option<Bearer> {
     let secret = read_cookie(headers, COOKIE)?;
-    // The secret of a session on this member stands for a token. That of any other session is a token itself.
-    Some(console.local_sessions.find_token(&secret).unwrap_or(secret))
+    console.local_sessions.find_token(&secret).or_else(|| Bearer::read_cookie(&secret))
+}
+
+/// Returns the API's event stream, which ends with the session.
+pub async fn stream_events(console: &Console, parts: &Parts) -> Result<Response> {
+    // The API knows only the token of a session on this member, and would keep the stream open as long as that. Watch
+    // the session before looking up its token, so that its end cannot be missed.
+    let local_end = read_cookie(&parts.headers, COOKIE).and_then(|secret| console.local_sessions.wait_for_end(&secret));
+    let rest = Rest::new(console.api.clone(), parts, find(console, &parts.headers));
+    let response = rest.send(Method::GET, "/v1/events", None).await?;
+    Ok(match local_end {
+        Some(end) => response.map(|body| Body::from_stream(body.into_data_stream().take_until(end))),
+        None => response,
+    })
 }
 
 fn render_sign_in(console: &Console, parts: &Parts, form: &Form, next: &str) -> Response {

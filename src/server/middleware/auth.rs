@@ -4,8 +4,10 @@
 //!
 //! 1. Find the request's entry in `routes::ROUTES`, which names the permission that it needs. A route without an entry
 //!    is refused, so that a forgotten entry cannot leave it open.
-//! 2. Find the caller's identity from the bearer token.
+//! 2. Find the caller's identity from the bearer token, or from the cookie if the console makes the call.
 //! 3. Check that one of the caller's roles has that permission. A role can be limited to some clusters.
+//! 4. Refuse a cookie any new secret. Other programs on the host can receive the cookie, so the access that it gives
+//!    must end with its session.
 
 use axum::extract::{MatchedPath, Request};
 use axum::http::header::AUTHORIZATION;
@@ -32,6 +34,10 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Option<&'static Api
         // Store the identity before a refusal is returned, so that the log of refusals can name the caller.
         let identity = context.identity.insert(identity);
         let (role, scope) = permitted?;
+        if context.cookie.is_some() && route.issues_secret() {
+            let detail = "a session of the console cannot create tokens; use an admin token";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail));
+        }
         context.actor = Some(Actor { principal: identity.principal.clone(), role, token: identity.token.clone() });
         context.scope = scope;
         // From now on, the listener does not close this connection to make room for a new one.
@@ -80,35 +86,44 @@ fn check_access(
     Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
-/// Finds the caller from the `Authorization` header. A development server treats a request without one as an admin's.
+/// Finds the caller from the `Authorization` header or the console's cookie. A development server treats a request
+/// without either as an admin's.
 fn authenticate(app: &App, request: &Request) -> Result<AuthenticatedCaller, ApiError> {
     let reject = |detail: &str| Err(ApiError::new(StatusCode::UNAUTHORIZED, "unauthenticated", detail));
     let mut values = request.headers().get_all(AUTHORIZATION).iter();
     let value = values.next();
     let another = values.next();
-    match (value, another) {
-        (None, _) if app.config.insecure_dev => Ok(dev_identity()),
-        (None, _) => reject("missing token; send an `Authorization: Bearer` header"),
-        (Some(_), Some(_)) => reject("duplicate Authorization header"),
-        (Some(value), None) => {
-            let bearer = cached_bearer(request, value);
-            if let Some(identity) = bearer.as_ref().and_then(|bearer| app.controller.tokens().authenticate(bearer)) {
-                return Ok(identity);
-            }
-            // A member that is still catching up may not have the token yet. Return 503 instead of 401, so that the
-            // client tries another member.
-            if bearer.is_some() {
-                app.controller.ready()?;
-            }
-            reject("the token is unknown, revoked or expired")
-        }
+    let bearer = match (value, another) {
+        (Some(value), None) => cached_bearer(request, value),
+        (Some(_), Some(_)) => return reject("duplicate Authorization header"),
+        (None, _) => match cookie(request) {
+            Some(cookie) => Some(cookie.clone()),
+            None if app.config.insecure_dev => return Ok(dev_identity()),
+            None => return reject("missing token; send an `Authorization: Bearer` header"),
+        },
+    };
+    if let Some(identity) = bearer.as_ref().and_then(|bearer| app.controller.tokens().authenticate(bearer)) {
+        return Ok(identity);
     }
+    // A member that is still catching up may not have the token yet. Return 503 instead of 401, so that the client
+    // tries another member.
+    if bearer.is_some() {
+        app.controller.ready()?;
+    }
+    reject("the token is unknown, revoked or expired")
+}
+
+fn cookie(request: &Request) -> Option<&Bearer> {
+    request.extensions().get::<Context>()?.cookie.as_ref()
 }
 
 /// Returns whether the token is well-formed, but this member cannot judge it yet. The token may be new and not yet
 /// replicated here, or the member has not yet compared its clock with the others, which it needs for the expiry.
 pub fn has_unknown_token(app: &App, request: &Request) -> bool {
-    let bearer = request.headers().get(AUTHORIZATION).and_then(|value| cached_bearer(request, value));
+    let bearer = match request.headers().get(AUTHORIZATION) {
+        Some(value) => cached_bearer(request, value),
+        None => cookie(request).cloned(),
+    };
     bearer.is_some_and(|bearer| !app.controller.tokens().can_judge(&bearer))
 }
 

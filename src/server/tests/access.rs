@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::fixture::{Server, TestResponse};
-use crate::controller::{Caller, Controller, Credential, InMemoryGroup, Op, Source};
+use crate::controller::{Caller, Controller, Credential, InMemoryGroup, Op, SessionKind, Source};
 use crate::server::ServerConfig;
 use crate::server::routes::{ROUTES, RouteAccess};
 use crate::state::Command;
@@ -45,7 +45,7 @@ async fn sign_in(server: &Server, roles: &[(Role, &str)]) -> String {
     server
         .controller
         .tokens()
-        .sign_in(person_with(grants), Source::default(), Duration::from_secs(3600))
+        .sign_in(person_with(grants), SessionKind::Api, Source::default(), Duration::from_secs(3600))
         .await
         .unwrap()
         .1
@@ -202,8 +202,11 @@ async fn every_route_treats_a_session_like_a_token_with_its_role_and_clusters() 
         let person = person_with(Grants::one(role, clusters.clone()));
         let mut secrets = vec![token];
         for credential in [person, Credential::Token(receipt.token.unwrap())] {
-            let session =
-                server.controller.tokens().sign_in(credential, Source::default(), Duration::from_secs(3600)).await;
+            let session = server
+                .controller
+                .tokens()
+                .sign_in(credential, SessionKind::Api, Source::default(), Duration::from_secs(3600))
+                .await;
             secrets.push(session.unwrap().1);
         }
         for route in ROUTES.iter().filter(|route| route.access != RouteAccess::Open) {

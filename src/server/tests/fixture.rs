@@ -91,7 +91,7 @@ impl Server {
         let policy =
             Policy { health: HealthPolicy::default(), limits: driver.default_limits(), ..Policy::default_for(driver) };
         let first = BootstrapConfig { cluster: Some((driver, policy)), admin_token: None };
-        controller.member_admin().bootstrap(&first, |_| {}).await.expect("a local group starts");
+        controller.member_admin().bootstrap(&first, |_| Ok(())).await.expect("a local group starts");
         let caller = Caller::system("test");
         let mut tokens = BTreeMap::new();
         for role in Role::OF_TOKENS {

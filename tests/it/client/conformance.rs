@@ -111,3 +111,16 @@ fn examples_of_the_specification_are_valid() {
     let topology = delta.apply(&Topology::try_from(body).unwrap()).unwrap();
     assert_eq!(topology.table.counts(), [8160, 8192, 32]);
 }
+
+#[test]
+fn endpoint_without_a_scheme_uses_https_unless_it_is_loopback() {
+    let cases: Vec<Value> = serde_json::from_str(include_str!("../../../clients/conformance/endpoints.json")).unwrap();
+    for case in cases {
+        let builder = Client::builder([case["endpoint"].as_str().unwrap()]);
+        assert_eq!(builder.clone().build().unwrap().endpoints()[0], case["url"]);
+        if let Some(expected) = case.get("url_with_tls_options") {
+            let client = builder.authorities(include_str!("../../fixtures/tls/ca.pem")).build().unwrap();
+            assert_eq!(client.endpoints()[0], *expected);
+        }
+    }
+}

@@ -297,7 +297,7 @@ fn invalid_client_settings_are_rejected() {
     assert!(Client::builder(["h:1"]).token("a\nb").build().is_err());
     assert!(Client::builder(["h:1"]).authorities("no certificate").identity("none").build().is_err());
     let client = Client::builder(["h:1", "http://[::1]:7/"]).token("sk_t_secret").build().unwrap();
-    assert_eq!(client.endpoints(), ["http://h:1", "http://[::1]:7"]);
+    assert_eq!(client.endpoints(), ["https://h:1", "http://[::1]:7"]);
     assert!(!format!("{client:?}").contains("secret"));
 }
 

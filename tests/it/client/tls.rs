@@ -13,6 +13,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
+use crate::support::harness::Member;
+
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tls").join(name)
 }
@@ -56,8 +58,12 @@ async fn serve(mutual: bool) -> u16 {
 
 /// Runs `slotkeeper status` and returns its exit code and stderr.
 async fn status(port: u16, args: &[&str]) -> (i32, String) {
+    status_at(&format!("https://127.0.0.1:{port}"), args).await
+}
+
+async fn status_at(endpoint: &str, args: &[&str]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_slotkeeper"));
-    command.env_clear().args(["status", "--timeout", "5s", "--endpoint", &format!("https://127.0.0.1:{port}")]);
+    command.env_clear().args(["status", "--timeout", "5s", "--endpoint", endpoint]);
     command.args(args);
     let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
     (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
@@ -116,4 +122,21 @@ async fn tls_file_errors_name_the_file() {
         let (code, stderr) = status(9, &args).await;
         assert!(code == 2 && stderr.contains(expected), "{args:?}: {code}: {stderr}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn endpoint_without_a_scheme_uses_tls_with_cacert() {
+    let ca = fixture("ca.pem");
+    let ca_args = ["--cacert", ca.to_str().unwrap()];
+    let (code, stderr) = status_at(&format!("127.0.0.1:{}", serve(false).await), &ca_args).await;
+    assert!(code == 5 && stderr.contains("sent over TLS"), "{code}: {stderr}");
+
+    let dir = tempfile::tempdir().unwrap();
+    let plaintext = Member::dev(dir.path());
+    plaintext.ready().await;
+    let address = plaintext.url.strip_prefix("http://").unwrap();
+    let (code, stderr) = status_at(address, &ca_args).await;
+    assert!(code == 6 && stderr.contains(&format!("write {}", plaintext.url)), "{code}: {stderr}");
+    assert_eq!(status_at(&plaintext.url, &ca_args).await.0, 0);
+    assert_eq!(status_at(address, &[]).await.0, 0);
 }

@@ -234,3 +234,35 @@ async fn new_group_has_no_cluster_and_commands_use_the_only_one() {
     member.cli_ok(&["cluster", "create", "default", "--driver", "cache"]);
     assert_eq!(cli_json(&member, &["cluster", "show"])["name"], "default");
 }
+
+/// Waits until `file` has a token that `member` accepts, and asserts that only this file reveals it.
+async fn assert_token_is_private(member: &mut Member, file: &Path) {
+    wait_for_log(member, &format!("first admin token of the new group to {}", file.display())).await;
+    std::fs::read_to_string(file).unwrap().trim().clone_into(&mut member.token);
+    eventually("the token works", || async { (member.get("/v1/tokens").await.status == 200).then_some(()) }).await;
+    assert_eq!(std::fs::metadata(file).unwrap().permissions().mode() & 0o777, 0o600);
+    let log = member.log_text();
+    assert!(!log.contains("sk_first") && !log.contains(member.token.rsplit('_').next().unwrap()), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn generated_token_goes_to_a_private_file_and_not_to_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    for level in ["error", "debug"] {
+        let mut member = Member::serve_with(dir.path(), level, &["--log-level", level]);
+        assert_token_is_private(&mut member, &dir.path().join(level).join("admin.token")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn group_waits_until_its_token_file_can_be_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("admin.token");
+    // A directory in place of the temporary file stops even root.
+    let obstacle = dir.path().join("admin.new");
+    std::fs::create_dir(&obstacle).unwrap();
+    let mut member = Member::serve_with(dir.path(), "data", &["--admin-token-file", file.to_str().unwrap()]);
+    wait_for_log(&member, "cannot write the first admin token").await;
+    std::fs::remove_dir(obstacle).unwrap();
+    assert_token_is_private(&mut member, &file).await;
+}

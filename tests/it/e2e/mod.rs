@@ -6,6 +6,7 @@ mod bootstrap;
 mod cli;
 mod clients;
 mod comparisons;
+mod console_cookie;
 mod crash;
 mod data_dir;
 mod disk;

@@ -224,7 +224,7 @@ async fn serve(machine: Arc<Machine>, seed: u64) -> turmoil::Result {
     drop(controller.spawn_background(stopping.clone()));
     drop(executor::spawn(controller.clone(), drivers, stopping));
     let router = server::router(controller.clone(), ServerConfig { insecure_dev: true, ..ServerConfig::default() });
-    tokio::spawn(async move { controller.member_admin().bootstrap(&bootstrap_config(), |_| {}).await });
+    tokio::spawn(async move { controller.member_admin().bootstrap(&bootstrap_config(), |_| Ok(())).await });
     let peers = peers.layer(from_fn_with_state(Arc::clone(&machine), count_snapshots));
     let mut removed = raft.removed();
     let removal = async {

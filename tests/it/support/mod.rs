@@ -1,5 +1,6 @@
 //! Helpers shared by the integration tests. Helpers that the library tests also use are in `crates/test-support`.
 
+pub mod console;
 pub mod event_stream;
 pub mod harness;
 pub mod linearizability;

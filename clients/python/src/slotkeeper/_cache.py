@@ -326,6 +326,7 @@ class TopologyCache(_BaseCache):
 
     Args:
         endpoints: URLs of the members of one controller group, as a sequence or separated by commas.
+            `HOST:PORT` uses HTTPS, unless the host is loopback and there is no `ssl_context`.
         cluster: The cluster name.
         token: A bearer token. The `client` role is sufficient.
         ssl_context: TLS settings for `https` endpoints. The default trusts the system's certificate authorities.

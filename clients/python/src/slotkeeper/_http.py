@@ -8,6 +8,7 @@ import ssl
 from collections.abc import Generator
 from contextlib import suppress
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
+from ipaddress import ip_address
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -15,6 +16,8 @@ from ._errors import SlotkeeperError
 
 CONNECT_TIMEOUT = 2.0
 RESPONSE_MAX_BYTES = 64 << 20
+# How OpenSSL reports an HTTP response to its handshake. The name depends on its version.
+_PLAINTEXT_REPLIES = "WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"
 
 
 class ResponseError(SlotkeeperError):
@@ -27,13 +30,33 @@ class ResponseError(SlotkeeperError):
         self.retry_after = int(retry_after) if retry_after.isdecimal() else 0
 
 
+def _add_scheme(url: str, has_tls_options: bool) -> str:
+    """An endpoint without a scheme uses HTTPS, because each request carries the token.
+
+    Only a loopback host without TLS options uses HTTP.
+    """
+    if "://" in url:
+        return url
+    is_plaintext = _is_loopback(urlsplit(f"//{url}").hostname or "") and not has_tls_options
+    return f"http://{url}" if is_plaintext else f"https://{url}"
+
+
+def _is_loopback(host: str) -> bool:
+    """Does not resolve a name, because the answer could be another one at the time of the connection."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 class Endpoint:
     def __init__(self, url: str, token: str | None, ssl_context: ssl.SSLContext | None) -> None:
+        url = _add_scheme(url, has_tls_options=ssl_context is not None)
         parts = urlsplit(url)
         if "@" in url:
             raise ValueError("invalid endpoint: credentials in the URL are not supported; use a token")
         if parts.scheme not in ("http", "https") or not parts.hostname or parts.query or parts.fragment:
-            raise ValueError(f"invalid endpoint {url!r}: expected http://HOST:PORT or https://HOST:PORT")
+            raise ValueError(f"invalid endpoint {url!r}: expected HOST:PORT, https://HOST:PORT or http://HOST:PORT")
         if token and not (token.isascii() and token.strip().isprintable()):
             raise ValueError("invalid token: expected printable ASCII characters")
         if parts.scheme == "http" and ssl_context:
@@ -119,7 +142,15 @@ class Endpoint:
             else:
                 self._connection = HTTPConnection(self._host, self._port, timeout=CONNECT_TIMEOUT)
         if self._connection.sock is None:
-            self._connection.connect()
+            try:
+                self._connection.connect()
+            except ssl.SSLError as error:
+                if error.reason not in _PLAINTEXT_REPLIES:
+                    raise
+                plaintext_url = urlsplit(self.url)._replace(scheme="http").geturl()
+                raise ConnectionError(
+                    f"the server does not use TLS; to send the token unencrypted, write {plaintext_url}"
+                ) from error
         return self._connection
 
 

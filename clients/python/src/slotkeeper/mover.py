@@ -161,6 +161,7 @@ class Mover:
 
     Args:
         endpoints: URLs of the members of one controller group, as a sequence or separated by commas.
+            `HOST:PORT` uses HTTPS, unless the host is loopback and there is no `ssl_context`.
         cluster: The cluster name.
         handlers: A function for each supported kind of action, such as `move_slots`. The action is done when the
             function returns. After an exception, the rollout shows its text, and the action is tried again. An

@@ -38,7 +38,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Global options")]
 pub struct GlobalArgs {
-    /// Controller URL; repeat for failover
+    /// Controller URL; repeat for failover. HOST:PORT uses HTTPS, except on loopback
     #[arg(
         long,
         global = true,
@@ -126,6 +126,8 @@ pub struct Settings {
     pub cluster: String,
     /// Whether `cluster` has been chosen. If not, it is `default`, and [`crate::api::select_cluster`] chooses.
     pub is_cluster_selected: bool,
+    /// The flag, variable or file that names the cluster, if one does.
+    pub cluster_source: Option<String>,
     /// Why no controller could be asked for its clusters. The first call fails with this error, so a command reports
     /// invalid arguments first and does not wait for a second timeout.
     pub connection_error: Option<String>,
@@ -189,7 +191,7 @@ pub struct SettingsView {
 impl Settings {
     #[must_use]
     pub fn for_cluster(&self, name: &ClusterName) -> Self {
-        Self { cluster: name.to_string(), is_cluster_selected: true, ..self.clone() }
+        Self { cluster: name.to_string(), is_cluster_selected: true, cluster_source: None, ..self.clone() }
     }
 
     #[must_use]
@@ -250,6 +252,12 @@ impl Settings {
         // clap does not say whether a value comes from the flag or from the variable.
         let cluster_variable = std::env::var("SLOTKEEPER_CLUSTER").ok();
         let cluster_flag = if args.cluster == cluster_variable { None } else { args.cluster.clone() };
+        let cluster_source = match (&cluster_flag, &args.cluster, &file.cluster) {
+            (Some(_), ..) => Some("--cluster".to_owned()),
+            (None, Some(_), _) => Some("SLOTKEEPER_CLUSTER".to_owned()),
+            (None, None, Some(_)) => path.as_ref().map(|path| path.display().to_string()),
+            (None, None, None) => None,
+        };
 
         // Suggested commands omit `--client-config`, so the file counts for them only if it is loaded without that
         // flag.
@@ -260,6 +268,7 @@ impl Settings {
             endpoints,
             cluster,
             is_cluster_selected,
+            cluster_source,
             connection_error: None,
             token,
             token_without_session,

@@ -6,6 +6,7 @@
 
 use std::fmt::Write as _;
 
+use slotkeeper_client::endpoint_url;
 use slotkeeper_core::domain::CheckLevel;
 use slotkeeper_core::wire::{FindingView, PlanResponse, PlanView};
 use slotkeeper_render::format::describe_keys;
@@ -75,10 +76,9 @@ pub fn require_approvable(checks: &[FindingView]) -> Result<(), CliError> {
 /// Returns the absolute URL of the plan's review page.
 pub fn review_url(plan: &PlanView, settings: &Settings) -> String {
     // The controller returns only a path unless it knows its public URL.
-    match settings.endpoints.first() {
-        Some(endpoint) if plan.review_url.starts_with('/') => {
-            escape(&format!("{}{}", endpoint.trim_end_matches('/'), plan.review_url))
-        }
+    let has_tls_options = settings.tls.authorities.is_some() || settings.tls.identity.is_some();
+    match settings.endpoints.first().map(|endpoint| endpoint_url(endpoint, has_tls_options)) {
+        Some(Ok(url)) if plan.review_url.starts_with('/') => escape(&format!("{url}{}", plan.review_url)),
         _ => escape(&plan.review_url),
     }
 }

@@ -3,9 +3,9 @@
 //! These commands work in two ways, with the same API client:
 //!
 //! - With a group, which holds the cluster's topology.
-//! - With a local controller, if the user names a seed. The servers can change between two commands, so this controller
-//!   imports the topology from them in each run. Its state directory keeps what they do not know: an unfinished plan,
-//!   weights and zones.
+//! - With a local controller, if the user names a seed and no cluster. The servers can change between two commands, so
+//!   this controller imports the topology from them in each run. Its state directory keeps what they do not know: an
+//!   unfinished plan, weights and zones.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -66,10 +66,10 @@ impl Session {
         start: StartLocal,
     ) -> Result<Self, CliError> {
         args.validate()?;
-        let named = listed.iter().chain(args.seed.as_ref().map(|seed| &seed.address)).cloned().collect();
-        let seeds = choose_seeds(args, listed, state, settings.endpoint_source);
+        let named: Vec<Address> = listed.iter().chain(args.seed.as_ref().map(|seed| &seed.address)).cloned().collect();
+        let seeds = choose_seeds(args, listed, state, settings);
         // `choose_seeds` returns no seed if the command uses a group.
-        let Some(first) = seeds.first() else { return Self::open_group(args, settings) };
+        let Some(first) = seeds.first() else { return Self::open_group(args, !named.is_empty(), settings) };
         let mut settings = settings.clone();
         // Error messages suggest further commands, and add these flags so that they reach the same servers. They are
         // set before the start, which can already fail.
@@ -85,10 +85,18 @@ impl Session {
         Ok(Self { api, settings, local: Some(local), named, lost: Vec::new(), infers_replicas: false })
     }
 
-    fn open_group(args: &ServerArgs, settings: &Settings) -> Result<Self, CliError> {
+    fn open_group(args: &ServerArgs, names_servers: bool, settings: &Settings) -> Result<Self, CliError> {
+        // A variable or a file is easily forgotten, and the user may expect named servers to need no controller.
+        if names_servers
+            && settings.endpoint_source != EndpointSource::Given
+            && let Some(source) = &settings.cluster_source
+        {
+            let cluster = &settings.cluster;
+            settings.output.note(&format!("using the controller, because {source} names the cluster {cluster}"));
+        }
         if args.has_connection_flags() {
             return Err(CliError::invalid(
-                "Redis credentials and --tls need --seed and no --endpoint: a controller group has its own",
+                "Redis credentials and --tls need --seed and no --endpoint or --cluster: a controller group has its own",
             ));
         }
         let settings = &select_cluster(settings)?;
@@ -143,10 +151,14 @@ impl Session {
 
 /// Returns the servers through which a local controller looks for the cluster, or none if the command uses a group.
 ///
-/// `listed` has the servers of the user's cluster file. `endpoints` says where the URLs of a group come from: `Given`
-/// is a flag or an environment variable, `File` is the CLI's configuration, and `Default` means that none is
-/// configured. `--seed` takes precedence over a group that only the configuration file names.
-fn choose_seeds(args: &ServerArgs, listed: Vec<Address>, state: StateUse, endpoints: EndpointSource) -> Vec<Address> {
+/// `listed` has the servers of the user's cluster file. `--seed` takes precedence over endpoints that only the
+/// configuration file has.
+fn choose_seeds(args: &ServerArgs, listed: Vec<Address>, state: StateUse, settings: &Settings) -> Vec<Address> {
+    // Only a group has names for its clusters, and a local controller would bypass its review.
+    if settings.is_cluster_selected {
+        return Vec::new();
+    }
+    let endpoints = settings.endpoint_source;
     let Some(seed) = &args.seed else {
         return if endpoints == EndpointSource::Default { listed } else { Vec::new() };
     };
@@ -378,5 +390,25 @@ impl Session {
             api.call(api.cluster.plan(&plan.id).withdraw(&ReasonRequest::default()))?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::GlobalArgs;
+
+    #[test]
+    fn cluster_file_stands_in_for_a_seed_only_if_no_cluster_is_named() {
+        let listed: Vec<Address> = vec!["10.0.0.1:6379".parse().unwrap()];
+        let choose = |cluster: Option<&str>| {
+            let client_config = Some("/dev/null".into());
+            let args = GlobalArgs { cluster: cluster.map(str::to_owned), client_config, ..GlobalArgs::default() };
+            let settings = Settings::resolve_offline(&args).unwrap();
+            choose_seeds(&ServerArgs::default(), listed.clone(), StateUse::Write, &settings)
+        };
+        assert_eq!(choose(None), listed);
+        assert_eq!(choose(Some("prod")), []);
+        assert_eq!(choose(Some("default")), []);
     }
 }

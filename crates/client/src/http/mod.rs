@@ -5,6 +5,7 @@
 
 mod cluster;
 mod controller;
+mod endpoint;
 mod plans;
 mod request;
 mod snapshot;
@@ -22,6 +23,7 @@ use slotkeeper_core::domain::ClusterName;
 
 use super::ClientError;
 pub use cluster::ClusterClient;
+pub use endpoint::endpoint_url;
 pub use plans::{PlanHandle, Steer};
 pub(crate) use request::Failure;
 pub use request::{ApiRequest, RawResponse};
@@ -75,7 +77,7 @@ pub(super) struct Inner {
 
 impl Client {
     /// Creates a client with default settings and no token. Each endpoint is `http://host:port`, `https://host:port` or
-    /// `host:port`, and all must belong to one group.
+    /// `host:port`, and all must belong to one group. [`endpoint_url`] says which scheme `host:port` gets.
     ///
     /// # Errors
     /// Returns [`ClientError::Config`] if the endpoints are missing or invalid.
@@ -153,8 +155,9 @@ impl ClientBuilder {
     /// # Errors
     /// Returns [`ClientError::Config`] if a setting is invalid.
     pub fn build(self) -> Result<Client, ClientError> {
+        let has_tls_options = !self.authorities.is_empty() || self.identity.is_some();
         let endpoints: Vec<String> =
-            self.endpoints.iter().map(|endpoint| check_endpoint(endpoint)).collect::<Result<_, _>>()?;
+            self.endpoints.iter().map(|endpoint| endpoint_url(endpoint, has_tls_options)).collect::<Result<_, _>>()?;
         if endpoints.is_empty() {
             return Err(config_error("endpoint", "at least one is required"));
         }
@@ -196,22 +199,6 @@ fn config_error(setting: &'static str, reason: impl fmt::Display) -> ClientError
 /// Returns the message of the innermost source. The outer errors of reqwest and hyper are generic.
 fn root_cause(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
-}
-
-/// Validates an endpoint, and returns it as a URL with a scheme and without a trailing slash.
-fn check_endpoint(text: &str) -> Result<String, ClientError> {
-    let full = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
-    let url = reqwest::Url::parse(&full).map_err(|error| config_error("endpoint", format!("{text:?}: {error}")))?;
-    if !matches!(url.scheme(), "http" | "https") {
-        return Err(config_error("endpoint", format!("{text:?} must use http or https")));
-    }
-    if !url.username().is_empty() || url.password().is_some() {
-        return Err(config_error("endpoint", "credentials in the URL are not supported; use a token"));
-    }
-    if url.query().is_some() || url.fragment().is_some() {
-        return Err(config_error("endpoint", format!("{text:?} has a query or fragment")));
-    }
-    Ok(url.as_str().trim_end_matches('/').to_owned())
 }
 
 /// Returns the `Authorization` header for `token`, marked so that debug output hides it.

@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use slotkeeper_core::wire::{Problem, Revision};
 use tokio::time::Instant;
 
+use super::endpoint::explain_plaintext_server;
 use super::{Client, TIMEOUT, root_cause};
 use crate::ClientError;
 use crate::backoff::Backoff;
@@ -361,7 +362,8 @@ impl Failure {
 
 /// Converts a connection error to a transient failure.
 pub(super) fn connection_failure(endpoint: &str, error: &reqwest::Error) -> Failure {
-    let tried = vec![format!("{endpoint}: {}", root_cause(error))];
+    let reason = explain_plaintext_server(endpoint, error).unwrap_or_else(|| root_cause(error));
+    let tried = vec![format!("{endpoint}: {reason}")];
     Failure::Transient(ClientError::Unreachable { tried }, Duration::ZERO)
 }
 

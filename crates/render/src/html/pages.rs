@@ -112,6 +112,9 @@ pub struct Admin<'a> {
     pub tokens: Vec<TokenView>,
     /// The token that the user has just created, with its secret.
     pub created: Option<TokenCreated>,
+    /// Whether the user has signed in, and must therefore enter a token to create one. A development controller needs
+    /// neither.
+    pub has_session: bool,
 }
 
 /// States the effect of an action and asks for confirmation.

@@ -13,6 +13,7 @@ use super::CLUSTER;
 use crate::redis::cluster::Cluster;
 use crate::redis::resp::{Connection, Reply};
 use crate::redis::server::{Options, Server};
+use crate::support::console::sign_in_to_console;
 use crate::support::harness::{Group, Member, eventually};
 
 /// The servers of the first shard.
@@ -211,10 +212,9 @@ impl Servers {
     }
 }
 
-async fn get_page(member: &Member, path: &str) -> String {
-    let cookie = format!("slotkeeper_session={}", member.token);
+async fn get_page(member: &Member, cookie: &str, path: &str) -> String {
     let path = format!("/ui/clusters/default{path}");
-    let response = member.request_with(Method::GET, &path, None, &[("cookie", &cookie)]).await.unwrap();
+    let response = member.request_with(Method::GET, &path, None, &[("cookie", cookie)]).await.unwrap();
     response.expect(200).as_str().unwrap().to_owned()
 }
 
@@ -259,9 +259,10 @@ async fn check_case(member: &Member, case: &Case, address: &str) {
     let metric = async || line_of_node(metrics().await, "slotkeeper_node_condition");
     expect_text("the metrics", &[&format!(r#"condition="{condition}"}} 1"#)], metric).await;
     let badge = format!("{}{}</span>", condition[..1].to_uppercase(), condition[1..].replace('-', " "));
-    let node_page = async || get_page(member, &format!("/nodes/{address}")).await;
+    let cookie = sign_in_to_console(&member.url, &member.token).await.unwrap();
+    let node_page = async || get_page(member, &cookie, &format!("/nodes/{address}")).await;
     expect_text("the node page", &[&badge, detail, hint], node_page).await;
-    expect_text("the cluster page", &[&badge], async || get_page(member, "").await).await;
+    expect_text("the cluster page", &[&badge], async || get_page(member, &cookie, "").await).await;
 }
 
 /// Ten viewers on each member cause at most one reading per half second.

@@ -19,7 +19,6 @@ mod unfinished;
 
 use std::cell::RefCell;
 
-use secrecy::ExposeSecret as _;
 use serde::Serialize;
 use slotkeeper_core::domain::{Address, PlanId, Remedy};
 use slotkeeper_core::wire::{
@@ -167,11 +166,15 @@ impl Apply<'_> {
     fn open_console(&self) -> Result<(), CliError> {
         let Some(port) = self.args.console else { return Ok(()) };
         let Some(local) = &self.session.local else {
-            return Err(CliError::invalid("--console needs --seed and no --endpoint: a controller group has its own"));
+            return Err(CliError::invalid(
+                "--console needs --seed and no --endpoint or --cluster: a controller group has its own",
+            ));
         };
-        let (address, token) = local.open_console(port)?;
-        let token = token.expose_secret();
-        crate::term::output::warn_line(&format!("Console: http://{address}/ui\nToken for this run: {token}\n"));
+        let (address, token_file) = local.open_console(port)?;
+        let token_file = token_file.display();
+        crate::term::output::warn_line(&format!(
+            "Console: http://{address}/ui\nSign in with the token in {token_file}\n"
+        ));
         Ok(())
     }
 

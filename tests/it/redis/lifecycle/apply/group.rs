@@ -1,10 +1,13 @@
 //! `apply` with a controller group, and with its own console.
 
+use std::os::unix::fs::PermissionsExt as _;
+
 use serde_json::json;
 use slotkeeper_test_support::http_client;
 
 use super::*;
 use crate::redis::lifecycle::{CLUSTER, controller};
+use crate::support::console::sign_in_to_console;
 
 /// Returns the word that follows `label` in `text`.
 pub(super) fn word_after(text: &str, label: &str) -> String {
@@ -78,22 +81,60 @@ async fn console_needs_the_token_of_this_run() {
     let add =
         format!("apply --seed {} --add {} --yes --console --slots-per-second 20", user.address(0), user.add_server());
     let get = async |url: &str, token: &str| {
+        let cookie = sign_in_to_console(url.strip_suffix("/ui").unwrap(), token).await?;
         let request = http_client().build().unwrap().get(format!("{url}/clusters/default"));
-        request.header("cookie", format!("slotkeeper_session={token}")).send().await.unwrap().text().await.unwrap()
+        Some(request.header("cookie", cookie).send().await.unwrap().text().await.unwrap())
     };
     let mut earlier = "sk_none_0".to_owned();
     for _ in 0..2 {
         let run = user.start(&add);
         let output = run.wait_for("running, ");
-        let (url, token) = (word_after(&output, "Console: "), word_after(&output, "Token for this run: "));
-        assert!(get(&url, &token).await.contains(&user.address(1)));
-        assert!(!get(&url, &earlier).await.contains(&user.address(1)));
+        let (url, file) = (word_after(&output, "Console: "), word_after(&output, "with the token in "));
+        let token = std::fs::read_to_string(&file).unwrap().trim().to_owned();
+        assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+        assert!(get(&url, &token).await.unwrap().contains(&user.address(1)));
+        assert_eq!(get(&url, &earlier).await, None);
         let api = url.replace("/ui", CLUSTER);
         assert_eq!(http_client().build().unwrap().get(api).send().await.unwrap().status(), 401);
         run.signal("INT");
-        run.finish(130);
+        assert!(!run.finish(130).contains(&token));
+        assert!(!std::fs::exists(file).unwrap());
         earlier = token;
     }
+}
+
+/// `--seed` alone takes precedence over the configured endpoint, as the first and the last export show.
+#[tokio::test(flavor = "multi_thread")]
+async fn named_cluster_is_never_reached_without_its_controller() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let (seed, other) = (user.address(0), user.address(1));
+    let member = controller(user.home.path(), "").await;
+    let endpoints = format!("endpoints = ['{}']\n", member.url);
+    std::fs::write(user.home.path().join("unnamed.toml"), &endpoints).unwrap();
+    std::fs::write(user.home.path().join("named.toml"), endpoints + "cluster = 'shop'").unwrap();
+    let export = format!("cluster export --seed {seed} --client-config unnamed.toml");
+    let before = user.run(&export, 0);
+    for line in [
+        format!("apply --drain {other}"),
+        format!("maintenance begin --node {other}"),
+        "maintenance list".to_owned(),
+        "check".to_owned(),
+        "cluster export".to_owned(),
+    ] {
+        let command = |config| user.command(&format!("{line} --seed {seed} --yes --client-config {config}"));
+        for (source, run) in [
+            ("--cluster", user.spawn(command("unnamed.toml").args(["--cluster", "shop"]))),
+            ("SLOTKEEPER_CLUSTER", user.spawn(command("unnamed.toml").env("SLOTKEEPER_CLUSTER", "shop"))),
+            ("named.toml", user.spawn(&mut command("named.toml"))),
+        ] {
+            let output = run.finish(5);
+            assert_contains(&output, &format!("because {source} names the cluster shop"));
+            assert_contains(&output, &format!("is not a node of cluster shop at {}", member.url));
+        }
+    }
+    assert_contains(&user.run(&format!("{export} shop"), 5), "is not a node of cluster shop");
+    assert_eq!(user.run(&export, 0), before);
+    assert!(!user.state_dir().exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
