@@ -25,6 +25,7 @@ pub mod redis;
 mod scripted;
 mod progress;
 mod reason;
+pub mod saves;
 mod stop;
 mod table;
 
@@ -47,6 +48,7 @@ use self::nodes::NodesError;
 pub use self::nodes::{LeaseGuard, NodeAdmin};
 pub use self::progress::{ClaimLog, Loss, MigrationCounters, ProgressReporter, Transfer};
 pub use self::reason::Reason;
+use self::saves::{SaveLog, UnsavedTarget};
 #[cfg(any(test, feature = "test-util"))]
 pub use self::scripted::{Script, Scripted};
 pub use self::stop::{StopMode, StopSignal};
@@ -349,6 +351,17 @@ pub trait Driver: Send + Sync {
     /// move, before a rollout ends, and periodically while it waits.
     fn check_shards<'a>(&'a self, _query: &'a ShardQuery<'a>) -> BoxFuture<'a, ShardReport> {
         Box::pin(std::future::ready(ShardReport::default()))
+    }
+
+    /// Takes one step towards having the present keys of `shards` on disk, wherever they have persistence. Returns the
+    /// targets that are left. Called with the same `log` until none is, before a source is erased or a rollout ends.
+    fn save_keys<'a>(
+        &'a self,
+        _topology: &'a Topology,
+        _shards: &'a BTreeSet<ShardId>,
+        _log: &'a mut SaveLog,
+    ) -> BoxFuture<'a, Vec<UnsavedTarget>> {
+        Box::pin(std::future::ready(Vec::new()))
     }
 
     /// Checks that the nodes agree with the slot table and that no slot is migrating or importing.

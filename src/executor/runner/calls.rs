@@ -8,9 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{Action, ActionId, ActionKind, Arrival, Cause, CauseCode, Checkpoint};
+use slotkeeper_driver::saves::SaveLog;
 use slotkeeper_driver::{Direction, Driver, DriverError, Job, StopSignal};
 use tracing::{Instrument as _, info_span, warn};
 
+use super::saves::sends_keys;
 use super::state::{REJOIN_RETRY_MS, RolloutRunner, is_ending, is_reverting, merged_action, with_merged};
 use crate::controller::{Cluster, PlanRecord};
 use crate::executor::in_flight::{CallResult, InFlightCalls};
@@ -79,6 +81,9 @@ impl RolloutRunner {
         local.executing.remove(&id);
         local.incomplete.remove(&id);
         self.progress.set_waiting(id, None);
+        if record.plan.body.action(id).is_some_and(|action| sends_keys(&action.kind)) {
+            local.saves = SaveLog::default();
+        }
         // The driver's reports are taken even after an error, so that the next attempt starts without them.
         let transfer = self.progress.take_transfer(id);
         let arrival = self.progress.take_arrival(id);

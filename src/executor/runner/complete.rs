@@ -3,10 +3,11 @@
 //! When no action is left, the scheduler's step is `RunnerStep::Complete`, and the runner first calls
 //! `prepare_completion`:
 //!
-//! 1. Verify that the nodes agree with the slot table. An abort or a rollback only has to show that it leaves no slot
+//! 1. Wait until the targets have the moved keys on disk (`saves`).
+//! 2. Verify that the nodes agree with the slot table. An abort or a rollback only has to show that it leaves no slot
 //!    open.
-//! 2. Check that the shards still have the keys that were moved to them, and have not evicted any.
-//! 3. Remove the marks that `resizes` has left on the Redis servers.
+//! 3. Check that the shards still have the keys that were moved to them, and have not evicted any.
+//! 4. Remove the marks that `resizes` has left on the Redis servers.
 //!
 //! Nodes need time to hear of the last move, so a failed verification is retried. If it keeps failing, the rollout is
 //! blocked, with a cause and a remedy.
@@ -23,6 +24,7 @@ use slotkeeper_driver::nodes::Depth;
 use slotkeeper_driver::{Driver, DriverError};
 use tracing::warn;
 
+use super::saves::Saves;
 use super::state::{
     OUTAGE_CHECK_MS, REJOIN_RETRY_MS, RETRY_MS, RETRY_MS_MAX, RolloutRunner, WaitFor, is_aborting, is_ending,
 };
@@ -57,14 +59,23 @@ impl RolloutRunner {
         cluster: &Cluster,
         record: &PlanRecord,
         driver: &dyn Driver,
-        local: &LocalProgress,
+        local: &mut LocalProgress,
     ) -> ControlFlow<WaitFor, RunnerStep> {
         // This rollout may be a switchover that has interrupted a resharding. To prove later that its moved keys have
         // survived, the resharding must record the replication position of each new primary. A primary can vouch only
         // for its direct predecessor, so do that now, before a rolling restart switches over again.
         check_interrupted(&self.controller, self.term, cluster, driver).await;
 
+        let saves = self.save_before_end(cluster, record, driver, local).await;
+        if saves == Saves::Pending {
+            return ControlFlow::Break(WaitFor::Nothing);
+        }
+
         match self.verify(cluster, record, driver).await {
+            // The target has just come back, and has yet to save. A rollback may end while a shard is down.
+            Verification::Passed if saves == Saves::Outage && !is_ending(record) => {
+                return ControlFlow::Break(WaitFor::Delay(OUTAGE_CHECK_MS));
+            }
             Verification::Passed => {}
             Verification::RetryAfter(delay_ms) => return ControlFlow::Break(WaitFor::Delay(delay_ms)),
             // The operator already sees this cause, so there is nothing to commit.

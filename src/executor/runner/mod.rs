@@ -15,6 +15,7 @@ mod complete;
 mod fence;
 mod prepare;
 mod refresh;
+mod saves;
 mod state;
 mod waiting;
 

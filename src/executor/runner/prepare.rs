@@ -46,6 +46,9 @@ impl RolloutRunner {
             RunnerStep::Begin(ids) => {
                 self.mark_resizes(&ids, cluster, record, driver).await;
                 match self.prepare_begin(ids, cluster, record, driver, local).await {
+                    Some(RunnerStep::Begin(ids)) if !self.may_erase(&ids, cluster, record, driver, local).await => {
+                        ControlFlow::Break(WaitFor::Nothing)
+                    }
                     Some(prepared) => ControlFlow::Continue(prepared),
                     None => ControlFlow::Break(WaitFor::Nothing),
                 }

@@ -141,6 +141,9 @@ impl Scheduler<'_> {
             wakeup.at(self.now_ms + opens.since_ms(self.now).min(WINDOW_POLL_MS));
         } else if let Some(next_check_ms) = local.find_next_shard_check(self.now_ms) {
             wakeup.at(next_check_ms);
+            if local.saving_since_ms.is_some() {
+                return wakeup.into_wait(self.now_ms);
+            }
         } else if let Some(step) = self.begin_actions(local, &mut wakeup) {
             return step;
         }

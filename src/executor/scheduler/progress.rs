@@ -18,6 +18,7 @@ use slotkeeper_core::domain::{
     ActionId, ActionState, Activity, Arrival, Cause, DataLossReport, Instant, NodeId, PlanState, Rollout, Route,
     SlotSet,
 };
+use slotkeeper_driver::saves::SaveLog;
 use slotkeeper_driver::{StopSignal, Transfer};
 
 use super::limits;
@@ -125,13 +126,21 @@ pub struct LocalProgress {
     pub automatic_backoff: Option<AutomaticBackoff>,
     /// Set while no move may begin because a node exceeds a limit on latency, memory or replica lag.
     pub recovery_wait: Option<RecoveryWait>,
-    /// Set while no move may begin because a shard is down, or because a target has too little free memory for now.
+    /// Set while no action may begin because a shard is down, or because a target has too little free memory for now or
+    /// is saving its keys.
     pub outage: Option<OutageWait>,
     /// The memory that is set aside on the targets for the moves in flight.
     pub reservations: Reservations,
     /// The size and duration of the last successful atomic slot migration between each source and target shard. The
     /// scheduler uses them to decide how many moves to combine into the next one, and the entry is then removed.
     pub transfers: BTreeMap<Route, Transfer>,
+
+    // Whether the moved keys are on disk.
+    //
+    /// What the driver has seen of the targets' disks since the last key has moved.
+    pub saves: SaveLog,
+    /// Since when the rollout has waited for saves. That wait also holds up its end.
+    pub saving_since_ms: Option<u64>,
 
     // Facts about the cluster, which the runner refreshes before each step.
     //
@@ -207,6 +216,8 @@ impl LocalProgress {
             outage: None,
             reservations: Reservations::new(),
             transfers: BTreeMap::new(),
+            saves: SaveLog::default(),
+            saving_since_ms: None,
             must_yield: false,
             yields_to_repair: false,
             yields_to_outage: false,
@@ -332,6 +343,7 @@ impl LocalProgress {
         self.last_block = None;
         self.recovery_wait = None;
         self.outage = None;
+        self.saving_since_ms = None;
         // The servers may have changed during a pause, so do not merge moves on the basis of earlier transfers.
         self.transfers.clear();
         // The rollout was resumed, so forget the errors that blocked it and retry deferred actions.

@@ -17,7 +17,7 @@ pub struct CauseView {
     /// `unsafe-to-continue`, `mover-failed`, `no-mover`, `fencing-failed`, `verification-failed`, `slots-open`,
     /// `commit-rejected`, `driver-unavailable`, `backing-off`, `outage`, `target-full`, `keys-evicted`, `restored`,
     /// `action-stalled`, `actions-obsolete`, `clients-remain`, `shutdown-failed`, `values-left`, `new-risk`,
-    /// `data-loss` or `possible-data-loss`.
+    /// `keys-unsaved`, `data-loss` or `possible-data-loss`.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub code: CauseCode,
     /// The id of the affected action, such as `a-1`.

@@ -16,8 +16,11 @@ use redis::{Cmd, Value};
 use slotkeeper_core::domain::{Address, Condition};
 use tokio::sync::watch;
 
-use super::server::{CALL_TIMEOUT, CacheServer, Item, KeySink, LOCK_TTL, Storage, ValueError, Version};
+use super::server::{
+    CALL_TIMEOUT, CacheServer, Item, KeySink, LOCK_TTL, Storage, VALUE_BYTES_MAX, ValueError, Version,
+};
 use crate::redis::reply::{bytes, command, field, list, number, text};
+use crate::redis::sizes::{ALL_SAMPLES, FIRST_SAMPLES, INSPECTED_BYTES_PER_MS, group_inexact, query_size};
 use crate::redis::{Connection, ConnectionError, ErrorReply, RedisSettings, Reply};
 
 /// One `SCAN` of this many keys blocks a server for less than a millisecond.
@@ -270,13 +273,26 @@ impl Redis {
 
     /// Passes those of `keys` that still exist to `sink`, the receiver of a scan, with their sizes in bytes.
     async fn measure(&self, keys: &[&[u8]], sink: &mut impl KeySink) -> Result<(), ValueError> {
-        let commands = keys.iter().map(|key| with_key(&["MEMORY", "USAGE"], key)).collect();
-        for (key, reply) in keys.iter().zip(self.send(commands).await?) {
-            if let Some(size) = number(&self.check("MEMORY USAGE", reply)?) {
+        let mut sizes = self.read_sizes(keys, FIRST_SAMPLES).await?;
+        let estimates = sizes.iter().map(|size| size.unwrap_or(0));
+        for group in group_inexact(estimates, VALUE_BYTES_MAX, INSPECTED_BYTES_PER_MS) {
+            let names: Vec<&[u8]> = group.iter().map(|index| keys[*index]).collect();
+            for (index, size) in group.into_iter().zip(self.read_sizes(&names, ALL_SAMPLES).await?) {
+                sizes[index] = size;
+            }
+        }
+        for (key, size) in keys.iter().zip(sizes) {
+            if let Some(size) = size {
                 sink.push(key, size).await?;
             }
         }
         Ok(())
+    }
+
+    /// Measures `keys` by `samples` of their elements. Returns `None` for a key that does not exist.
+    async fn read_sizes(&self, keys: &[&[u8]], samples: u64) -> Result<Vec<Option<u64>>, ValueError> {
+        let replies = self.send(keys.iter().map(|key| query_size(key, samples)).collect()).await?;
+        replies.into_iter().map(|reply| Ok(number(&self.check("MEMORY USAGE", reply)?))).collect()
     }
 }
 

@@ -49,7 +49,7 @@ mod verify;
 mod wait;
 mod window;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -73,8 +73,9 @@ use self::actions::completion::{Completion, CompletionResult};
 use self::actions::former_primary::{Recovery, close_on_replica};
 use self::actions::loss_check::LossCheck;
 use self::actions::replica_migration::Suspensions;
+pub(super) use self::actions::saves::SaveProof;
 use self::actions::stray_keys::KeyCollection;
-use self::actions::{arrivals, last_replica, membership, promotion, roles};
+use self::actions::{arrivals, last_replica, membership, promotion, roles, saves};
 pub use self::config::{
     ActionTimeouts, AddressPattern, Credentials, MethodSetting, Network, Networks, Origin, RedisSettings, RedisTls,
     Secret, ServerAccess, Trust,
@@ -84,6 +85,7 @@ pub use self::conn::error::{ConnectionError, ErrorReply, Reply};
 pub use self::conn::pool::{ConnectionPool, PooledConnection};
 pub(super) use self::conn::{reply, tcp, tls};
 pub use self::failpoints::Failpoints;
+pub(super) use self::keys::sizes;
 use self::migration_state::MigrationState;
 pub use self::nodes::Servers;
 pub use self::probe::{NodeError, NodeProbe, ProbeScope, member_ids, members, probe_primaries, probe_primary};
@@ -92,6 +94,7 @@ use self::wait::{Interval, PollTimer};
 use crate::hold::{Hold, HoldRequest};
 use crate::memory::{Effort, Memory};
 use crate::nodes::{Depth, NodesError};
+use crate::saves::{SaveLog, UnsavedTarget};
 use crate::{
     Direction, Driver, DriverError, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, StopSignal, Vitals,
 };
@@ -221,6 +224,15 @@ impl Driver for Redis {
 
     fn check_shards<'a>(&'a self, query: &'a ShardQuery<'a>) -> BoxFuture<'a, ShardReport> {
         Box::pin(arrivals::check_shards(&self.pool, query))
+    }
+
+    fn save_keys<'a>(
+        &'a self,
+        topology: &'a Topology,
+        shards: &'a BTreeSet<ShardId>,
+        log: &'a mut SaveLog,
+    ) -> BoxFuture<'a, Vec<UnsavedTarget>> {
+        Box::pin(saves::save_keys(&self.pool, topology, shards, log))
     }
 
     fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {

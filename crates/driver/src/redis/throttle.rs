@@ -31,12 +31,19 @@ pub(crate) struct BatchLimits {
     pub(super) pace: Pace,
     /// How long a batch may block a server at that pace.
     pub(super) block_time: Duration,
+    /// The setting `big_key_bytes`.
+    pub(super) big_key_bytes: u64,
 }
 
 impl BatchLimits {
     pub(crate) fn of(pool: &ConnectionPool, job: &Job) -> Self {
-        let pace = job.limits.pace;
-        Self { pace, block_time: pool.settings().max_block_time * pace.block_percent() / 100 }
+        Self::at_pace(pool, job.limits.pace)
+    }
+
+    pub(super) fn at_pace(pool: &ConnectionPool, pace: Pace) -> Self {
+        let settings = pool.settings();
+        let block_time = settings.max_block_time * pace.block_percent() / 100;
+        Self { pace, block_time, big_key_bytes: settings.big_key_bytes }
     }
 
     /// Converts a number of keys at the normal pace to this pace. The fast pace allows ten times as many.

@@ -28,6 +28,9 @@ pub enum CauseCode {
     /// Targets evicted keys during the rollout. An operator must acknowledge `memory`, unless the servers are caches
     /// that clients keep full, where evictions are normal.
     KeysEvicted,
+    /// A target fails or refuses to write the moved keys to disk. As a warning, it means that the rollout has gone on
+    /// without that.
+    KeysUnsaved,
     /// An action failed and left its slots with their previous owner.
     ActionFailed,
     /// A node that the rollout needs is down. The rollout continues when the node is back.

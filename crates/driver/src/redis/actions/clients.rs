@@ -34,9 +34,10 @@ const OUTAGE_DURATION: Duration = Duration::from_secs(6);
 /// The most client hosts that one message lists.
 const HOSTS_NAMED_MAX: usize = 10;
 /// A connection whose last command was one of these belongs to a controller, a monitoring agent or another server.
-const ADMINISTRATIVE_COMMANDS: [&str; 14] = [
+const ADMINISTRATIVE_COMMANDS: [&str; 15] = [
     "acl",
     "bgrewriteaof",
+    "bgsave",
     "cluster",
     "config",
     "function",

@@ -10,7 +10,7 @@
 //! | `RepairNode` | `membership`, `roles` or `stray_keys` | |
 //!
 //! `loss_check` looks for lost keys within one action, and `arrivals` after it. `replica_migration` keeps the servers
-//! from reassigning replicas automatically meanwhile.
+//! from reassigning replicas automatically meanwhile. `saves` brings the moved keys to disk after the last move.
 //!
 //! Each action gets a `Job`. `job.lease.held()` waits until a quorum has recently confirmed this Raft leader, so that a
 //! deposed leader disturbs no server. `job.is_ending()` means that the rollout is being aborted or rolled back.
@@ -35,6 +35,7 @@ pub(super) mod replica_migration;
 mod replica_recall;
 mod replication_state;
 pub(super) mod roles;
+pub(super) mod saves;
 pub(super) mod stray_keys;
 pub(super) mod veto;
 mod transfer_size;

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use slotkeeper_core::domain::{self, FindingCode, Slot};
 
+use super::sizes::{ALL_SAMPLES, FIRST_SAMPLES, INSPECTED_BYTES_PER_MS, group_inexact, query_size};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{bytes, command, format_key, list, number, text};
@@ -41,7 +42,7 @@ pub(crate) const KEYS_MAX: usize = 100;
 /// The maximum number of bytes in one `MIGRATE` at any pace. A larger key is sent alone.
 pub(crate) const BYTES_MAX: u64 = 1 << 20;
 
-/// A key and its estimated size.
+/// A key and its size, which is only an estimate if it exceeds the limit for big keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Key {
     pub(crate) name: Vec<u8>,
@@ -68,7 +69,7 @@ pub(crate) async fn list_keys(
     limits: BatchLimits,
     asking: bool,
 ) -> Result<Listings, NodeError> {
-    list_first_keys(conn, slots, limits.widen(count_per_slot(slots)), limits.block_time, asking).await
+    list_first_keys(conn, slots, limits.widen(count_per_slot(slots)), limits, asking).await
 }
 
 fn count_per_slot(slots: &[Slot]) -> usize {
@@ -97,7 +98,7 @@ pub(super) async fn list_next_keys(
         listing.complete &= listing.keys.len() <= wanted;
         listing.keys.truncate(wanted);
     }
-    measure(conn, &mut listings, limits.block_time, asking).await?;
+    measure(conn, &mut listings, limits, asking).await?;
     Ok(listings)
 }
 
@@ -106,11 +107,11 @@ pub(super) async fn list_first_keys(
     conn: &Connection,
     slots: &[Slot],
     per_slot: usize,
-    max_block_time: Duration,
+    limits: BatchLimits,
     asking: bool,
 ) -> Result<Listings, NodeError> {
-    let mut listings = list_names(conn, slots, per_slot, max_block_time).await?;
-    measure(conn, &mut listings, max_block_time, asking).await?;
+    let mut listings = list_names(conn, slots, per_slot, limits.block_time).await?;
+    measure(conn, &mut listings, limits, asking).await?;
     Ok(listings)
 }
 
@@ -157,39 +158,67 @@ async fn list_names(
 async fn measure(
     conn: &Connection,
     listings: &mut Listings,
-    max_block_time: Duration,
+    limits: BatchLimits,
     asking: bool,
 ) -> Result<(), NodeError> {
     let mut keys: Vec<&mut Key> = listings.values_mut().flat_map(|listing| listing.keys.iter_mut()).collect();
-    for chunk in keys.chunks_mut(pipeline_size(max_block_time, MEASURE_COST)) {
-        let mut commands = Vec::with_capacity(2 * chunk.len());
-        for key in chunk.iter() {
-            if asking {
-                commands.push(command(&["ASKING"]));
-            }
-            let mut usage = command(&["MEMORY", "USAGE"]);
-            usage.arg(key.name.as_slice());
-            commands.push(usage);
-        }
-        let replies = conn.pipeline(commands, conn.timeout()).await?;
-        // With `ASKING`, only every second reply is a size.
-        let step = if asking { 2 } else { 1 };
-        for (key, reply) in chunk.iter_mut().zip(replies.into_iter().skip(step - 1).step_by(step)) {
-            // Keep the default size if the key was deleted or the command is denied.
-            if let Ok(value) = reply
-                && let Some(bytes) = number(&value)
-            {
-                key.bytes = bytes;
-            }
-        }
+    let indexes: Vec<usize> = (0..keys.len()).collect();
+    for group in indexes.chunks(pipeline_size(limits.block_time, MEASURE_COST)) {
+        read_sizes(conn, &mut keys, group, FIRST_SAMPLES, asking).await?;
     }
-    if listings.values().flat_map(|listing| &listing.keys).any(|key| key.bytes > BYTES_MAX) {
-        let max_safe_bytes = safe_key_bytes(conn).await?;
-        for listing in listings.values_mut() {
-            listing.max_safe_bytes = Some(max_safe_bytes);
+    let mut max_safe_bytes = read_limit_if_needed(conn, &keys).await?;
+
+    // Inspecting a key takes a fraction of the time for which its `MIGRATE` blocks the server.
+    let limit_bytes = limits.big_key_bytes.min(max_safe_bytes.unwrap_or(u64::MAX));
+    let block_ms = u64::try_from(limits.block_time.as_millis()).unwrap_or(u64::MAX).max(1);
+    let pipeline_bytes = block_ms.saturating_mul(INSPECTED_BYTES_PER_MS);
+    for group in group_inexact(keys.iter().map(|key| key.bytes), limit_bytes, pipeline_bytes) {
+        read_sizes(conn, &mut keys, &group, ALL_SAMPLES, asking).await?;
+    }
+    if max_safe_bytes.is_none() {
+        max_safe_bytes = read_limit_if_needed(conn, &keys).await?;
+    }
+    for listing in listings.values_mut() {
+        listing.max_safe_bytes = max_safe_bytes;
+    }
+    Ok(())
+}
+
+/// Measures the `keys` at the indexes `group` in one pipeline, by `samples` of their elements.
+async fn read_sizes(
+    conn: &Connection,
+    keys: &mut [&mut Key],
+    group: &[usize],
+    samples: u64,
+    asking: bool,
+) -> Result<(), NodeError> {
+    let mut commands = Vec::with_capacity(2 * group.len());
+    for index in group {
+        if asking {
+            commands.push(command(&["ASKING"]));
+        }
+        commands.push(query_size(&keys[*index].name, samples));
+    }
+    let replies = conn.pipeline(commands, conn.timeout()).await?;
+    // With `ASKING`, only every second reply is a size.
+    let step = if asking { 2 } else { 1 };
+    for (index, reply) in group.iter().zip(replies.into_iter().skip(step - 1).step_by(step)) {
+        // Keep the former size if the key was deleted or the command is denied.
+        if let Ok(value) = reply
+            && let Some(bytes) = number(&value)
+        {
+            keys[*index].bytes = bytes;
         }
     }
     Ok(())
+}
+
+/// Returns [`safe_key_bytes`] if one of `keys` is large.
+async fn read_limit_if_needed(conn: &Connection, keys: &[&mut Key]) -> Result<Option<u64>, NodeError> {
+    if keys.iter().all(|key| key.bytes <= BYTES_MAX) {
+        return Ok(None);
+    }
+    Ok(Some(safe_key_bytes(conn).await?))
 }
 
 /// Returns the size limit for migrated keys. There is none if the operator acknowledged `big-key`, or during a
@@ -281,7 +310,7 @@ pub(crate) async fn node_timeout_ms(conn: &Connection) -> Result<Option<u64>, No
 }
 
 /// Returns the largest key size whose migration blocks the servers for at most half of the node timeout.
-async fn safe_key_bytes(conn: &Connection) -> Result<u64, NodeError> {
+pub(crate) async fn safe_key_bytes(conn: &Connection) -> Result<u64, NodeError> {
     Ok(domain::max_safe_key_bytes(node_timeout_ms(conn).await?.unwrap_or(domain::ASSUMED_NODE_TIMEOUT_MS)))
 }
 

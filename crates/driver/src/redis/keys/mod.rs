@@ -1,10 +1,10 @@
 //! Key-level operations of classic migration and repair. A *batch* is the keys of one `MIGRATE`, which are all in one
 //! slot.
 //!
-//! `listing` finds the keys of slots, `destination` finds the target's address, and `migrate` sends the keys there.
-//! Three modules handle failures: `in_doubt` a `MIGRATE` with an unknown outcome, `compare` a key that exists on both
-//! nodes, and `transit` a restart or failover of the target. `rehearsal` tests the path between two servers before a
-//! rollout.
+//! `listing` finds the keys of slots and measures them by the rules in `sizes`. `destination` finds the target's
+//! address, and `migrate` sends the keys there. Three modules handle failures: `in_doubt` a `MIGRATE` with an unknown
+//! outcome, `compare` a key that exists on both nodes, and `transit` a restart or failover of the target. `rehearsal`
+//! tests the path between two servers before a rollout.
 
 mod compare;
 mod destination;
@@ -13,4 +13,5 @@ pub(super) mod listing;
 pub(super) mod migrate;
 pub(super) mod newer_copies;
 pub(super) mod rehearsal;
+pub(crate) mod sizes;
 pub(super) mod transit;

@@ -5,10 +5,9 @@
 //! credentials work, and nothing has changed.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use slotkeeper_core::domain::{Node, Route, Sample, Slot, Topology, TopologyShard};
+use slotkeeper_core::domain::{Node, Pace, Route, Sample, Slot, Topology, TopologyShard};
 
 use super::destination::Destination;
 use super::listing::list_first_keys;
@@ -19,6 +18,7 @@ use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::info::databases;
 use crate::redis::probe::{NodeError, NodeProbe};
+use crate::redis::throttle::BatchLimits;
 
 const CONCURRENT_SOURCES: usize = 64;
 /// The number of slots, and of keys in each, among which a source looks for a small key.
@@ -69,7 +69,7 @@ async fn rehearse_source(
     // An unfenced connection is one for queries, outside the pool. It suffices, because nothing is changed.
     let conn = pool.dial_unfenced(&source.host, source.port).await?;
     let probe = NodeProbe::fetch(&conn, source, &[]).await?;
-    let keys = find_small_keys(&conn, &slots, settings.max_block_time).await?;
+    let keys = find_small_keys(&conn, &slots, BatchLimits::at_pace(pool, Pace::default())).await?;
     for target in targets {
         let target_conn = pool.dial_unfenced(&target.host, target.port).await?;
         let destination = Destination::find(&settings, (&probe, &conn), (target, &target_conn)).await?;
@@ -93,7 +93,7 @@ async fn rehearse_source(
 async fn find_small_keys(
     conn: &Connection,
     slots: &[Slot],
-    max_block_time: Duration,
+    limits: BatchLimits,
 ) -> Result<Vec<(Slot, Vec<u8>)>, NodeError> {
     let keyspace = conn.call(&command(&["INFO", "keyspace"])).await?;
     for database in databases(text(&keyspace).unwrap_or_default()).into_keys() {
@@ -102,7 +102,7 @@ async fn find_small_keys(
         }
         let mut keys = Vec::new();
         // `false` means no `ASKING`, because the source owns these slots.
-        for (slot, listing) in list_first_keys(conn, slots, CANDIDATE_KEYS, max_block_time, false).await? {
+        for (slot, listing) in list_first_keys(conn, slots, CANDIDATE_KEYS, limits, false).await? {
             let small = listing.keys.into_iter().filter(|key| key.bytes <= KEY_MAX_BYTES);
             keys.extend(small.map(|key| (slot, key.name)));
         }

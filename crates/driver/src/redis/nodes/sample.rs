@@ -7,15 +7,16 @@
 //! 2. Measure the first keys of some slots with `MEMORY USAGE`.
 //! 3. Extrapolate, and compare the result with the server's used memory (see `sizes`).
 //! 4. If they differ, or the caller's [`Effort`] is thorough, measure entire slots until a limit is reached.
+//! 5. If so much is still missing that a measured collection could be a big key, inspect all of their elements.
 //!
-//! `Effort::Quick` skips step 4, `Estimate` takes it only if the sizes differ, and `Thorough` always takes it.
+//! `Effort::Quick` skips steps 4 and 5. `Estimate` takes step 4 only if the sizes differ, and `Thorough` always.
 //!
 //! For example, a server reports 1,000 MB of data, but its sampled keys extrapolate to only 600 MB. The other 400 MB
 //! are *unexplained*. They could be one huge key in a slot that is about to move, so step 4 looks for them. What
 //! remains unexplained is reported beside the slot sizes, and the memory check of a move allows for it. The key counts
 //! also give a lower bound on a server's stray keys.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,8 @@ use crate::redis::conn::error::Reply;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{bytes, command, field, list, number};
 use crate::redis::info::{Info, databases};
+use crate::redis::keys::listing::safe_key_bytes;
+use crate::redis::keys::sizes::{ALL_SAMPLES, FIRST_SAMPLES, group_inexact, is_exact, query_size};
 use crate::redis::memory::{count_expiring_keys, parse_data_bytes};
 use crate::redis::nodes::memory::read_info;
 use crate::redis::nodes::sizes::{Tally, Totals};
@@ -40,6 +43,9 @@ use crate::redis::nodes::slot_stats::slot_stats;
 
 /// The time limit for counting and sampling the keys of one server.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The time limit for inspecting all elements of the measured collections.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Commands per pipeline.
 const PIPELINE_SIZE: usize = 512;
@@ -54,17 +60,11 @@ const SLOTS_MAX: u64 = 512;
 /// This is about one key per sampled slot.
 const FEW_KEYS_MAX: u64 = SLOTS_MAX;
 
-/// The number of collection elements that `MEMORY USAGE` inspects.
-const MEMORY_SAMPLES: &str = "128";
-
-/// `MEMORY USAGE` is exact up to this size: such a key has at most [`MEMORY_SAMPLES`] elements, or is one allocation.
-const EXACT_BYTES_MAX: u64 = 2 << 10;
-
 /// The estimated bytes that one pipeline inspects, which takes a server about a millisecond.
 const INSPECTED_BYTES_MAX: u64 = 256 << 10;
 
 /// A key counts with at most this size towards [`INSPECTED_BYTES_MAX`], because the server inspects only
-/// [`MEMORY_SAMPLES`] of its elements.
+/// [`FIRST_SAMPLES`] of its elements.
 const SAMPLED_BYTES_MAX: u64 = 4 << 10;
 
 /// The most keys that one pipeline lists, which also takes about a millisecond.
@@ -164,6 +164,8 @@ async fn sample_node(
         // The keys that are left at the time limit stay unmeasured.
         timeout(time_limit, sampler.measure_further(keys_max, effort)).await.unwrap_or(Ok(()))?;
     }
+    let inspection = sampler.find_hidden_big_keys(pool.settings().big_key_bytes);
+    timeout(INSPECTION_TIMEOUT, inspection).await.unwrap_or(Ok(()))?;
     // The sizes that the server reports are exact, so they replace the measurements of the same slots.
     sampler.tallies.append(&mut sampler.reported);
     let sizes = estimate(&sampler.tallies, sampler.totals);
@@ -180,12 +182,20 @@ impl Effort {
     /// Returns the count for `CLUSTER GETKEYSINSLOT` and the `SAMPLES` for `MEMORY USAGE` for entire slots. Neither
     /// command can resume where it stopped, so higher limits block the server for longer. Only the thorough check,
     /// which prevents evictions, may block it for some milliseconds.
-    const fn command_limits(self) -> (u64, &'static str) {
+    const fn command_limits(self) -> (u64, u64) {
         match self {
-            Self::Quick | Self::Estimate => (LISTED_KEYS_MAX, "6000"),
-            Self::Thorough => (10_000, "50000"),
+            Self::Quick | Self::Estimate => (LISTED_KEYS_MAX, 6_000),
+            Self::Thorough => (10_000, 50_000),
         }
     }
+}
+
+/// A measured key that may have more elements than the server has inspected.
+struct InexactKey {
+    /// The connection to its database.
+    conn: Arc<Connection>,
+    name: Vec<u8>,
+    bytes: u64,
 }
 
 /// The measurements of one server.
@@ -198,6 +208,8 @@ struct Sampler<'a> {
     /// The slots whose size the server reports in `CLUSTER SLOT-STATS`, which Redis does with
     /// `cluster-slot-stats-enabled yes`.
     reported: BTreeMap<u16, Tally>,
+    /// For each slot, the keys whose sizes in `tallies` are only estimates.
+    inexact: BTreeMap<u16, Vec<InexactKey>>,
     /// The server's memory and key counts from `INFO`.
     totals: Totals,
     /// The result so far, without the slot sizes.
@@ -242,8 +254,16 @@ impl<'a> Sampler<'a> {
             expiring_keys: count_expiring_keys(&fields),
             owned_slots: owned_slots.unwrap_or_else(|| Slot::all().count() as u64),
         };
-        let mut sampler =
-            Self { server, connections: Vec::new(), tallies: BTreeMap::new(), reported, totals, sample, stray_keys };
+        let mut sampler = Self {
+            server,
+            connections: Vec::new(),
+            tallies: BTreeMap::new(),
+            reported,
+            inexact: BTreeMap::new(),
+            totals,
+            sample,
+            stray_keys,
+        };
         let keys_max = if effort == Effort::Estimate { KEYS_MAX } else { FEW_KEYS_MAX };
         sampler.measure_first_keys(databases, keys_max).await?;
         Ok(sampler)
@@ -288,6 +308,9 @@ impl<'a> Sampler<'a> {
         let (keys_per_slot, elements) = effort.command_limits();
         for slots in self.group_slots(keys_max, keys_per_slot) {
             let mut tallies = BTreeMap::new();
+            for slot in &slots {
+                self.inexact.remove(slot);
+            }
             for conn in self.connections.clone() {
                 self.measure(&conn, &slots, keys_per_slot, Some(elements), &mut tallies).await?;
             }
@@ -329,10 +352,10 @@ impl<'a> Sampler<'a> {
     /// keys. If `elements` is given, large keys are measured a second time with that many of their elements.
     async fn measure(
         &mut self,
-        conn: &Connection,
+        conn: &Arc<Connection>,
         slots: &[u16],
         keys_per_slot: u64,
-        elements: Option<&str>,
+        elements: Option<u64>,
         tallies: &mut BTreeMap<u16, Tally>,
     ) -> Result<(), NodesError> {
         let count = keys_per_slot.to_string();
@@ -350,14 +373,54 @@ impl<'a> Sampler<'a> {
             let length = usize::try_from(INSPECTED_BYTES_MAX / bytes_per_key.max(1)).unwrap_or(PIPELINE_SIZE);
             let keys;
             (keys, rest) = rest.split_at(length.min(PIPELINE_SIZE).min(rest.len()));
-            let queries = keys.iter().map(|(_, name)| query_size(name, MEMORY_SAMPLES));
+            let queries = keys.iter().map(|(_, name)| query_size(name, FIRST_SAMPLES));
             let mut replies = self.server.pipeline_on(conn, queries.collect()).await?;
             let sizes = replies.iter().flatten().filter_map(number);
             bytes_per_key = sizes.map(|bytes| bytes.min(SAMPLED_BYTES_MAX)).sum::<u64>() / keys.len() as u64;
             if let Some(elements) = elements {
                 inspect_large_keys(self.server, conn, keys, elements, &mut replies).await?;
             }
-            record_sizes(keys, replies, tallies, &mut self.sample.largest);
+            for ((slot, name), reply) in keys.iter().zip(&replies) {
+                if let Some(bytes) = parse_size(reply)
+                    && !is_exact(bytes, elements.unwrap_or(FIRST_SAMPLES))
+                {
+                    let key = InexactKey { conn: Arc::clone(conn), name: name.clone(), bytes };
+                    self.inexact.entry(*slot).or_default().push(key);
+                }
+            }
+            record_sizes(keys, &replies, tallies, &mut self.sample.largest);
+        }
+        Ok(())
+    }
+
+    /// Inspects all elements of the keys that have only an estimate, as long as the server's unexplained data could
+    /// make one of them a big key. That blocks the server for longer than the other steps, so the keys with the fewest
+    /// elements go first. The results so far are kept if the future is dropped.
+    async fn find_hidden_big_keys(&mut self, big_key_bytes: u64) -> Result<(), NodesError> {
+        let mut unexplained_bytes = estimate(&self.tallies, self.totals).unexplained.bytes;
+        let mut keys = Vec::new();
+        for (slot, inexact) in std::mem::take(&mut self.inexact) {
+            keys.extend(inexact.into_iter().map(|key| (slot, key)));
+        }
+        if unexplained_bytes == 0 || keys.is_empty() {
+            return Ok(());
+        }
+        let safe_bytes = safe_key_bytes(&keys[0].1.conn).await;
+        let limit_bytes = big_key_bytes.min(safe_bytes.unwrap_or(u64::MAX));
+        keys.sort_by_key(|(_, key)| key.bytes);
+        for (slot, key) in keys {
+            // The unexplained amount is itself an estimate, so half of the limit is suspicious enough.
+            let may_be_big = key.bytes.saturating_add(unexplained_bytes) > limit_bytes / 2;
+            if unexplained_bytes == 0 || key.bytes > limit_bytes || !may_be_big {
+                continue;
+            }
+            let replies = self.server.pipeline_on(&key.conn, vec![query_size(&key.name, ALL_SAMPLES)]).await?;
+            let Some(bytes) = replies.first().and_then(parse_size) else { continue };
+            let tally = self.tallies.entry(slot).or_default();
+            tally.measured_bytes = tally.measured_bytes.saturating_add(bytes).saturating_sub(key.bytes);
+            unexplained_bytes = unexplained_bytes.saturating_sub(bytes.saturating_sub(key.bytes));
+            self.sample.largest.push(describe_key(slot, &key.name, bytes));
+            keep_largest(&mut self.sample.largest);
         }
         Ok(())
     }
@@ -366,7 +429,7 @@ impl<'a> Sampler<'a> {
 /// Adds the `replies` to `MEMORY USAGE` for `keys` to the tallies of their slots, and to the `largest` keys.
 fn record_sizes(
     keys: &[(u16, Vec<u8>)],
-    replies: Vec<Reply>,
+    replies: &[Reply],
     tallies: &mut BTreeMap<u16, Tally>,
     largest: &mut Vec<LargeKey>,
 ) {
@@ -376,48 +439,41 @@ fn record_sizes(
         let tally = tallies.entry(*slot).or_default();
         tally.unmeasured_keys += u64::from(reply.is_err());
         // The key may have been deleted since it was listed.
-        let Some(bytes) = reply.ok().as_ref().and_then(number) else { continue };
+        let Some(bytes) = parse_size(reply) else { continue };
         tally.measured_keys += 1;
         tally.measured_bytes = tally.measured_bytes.saturating_add(bytes);
         if bytes > threshold_bytes {
-            let prefix = &name[..name.len().min(NAME_MAX)];
-            let more = if prefix.len() < name.len() { "…" } else { "" };
-            largest.push(LargeKey { slot: *slot, name: format!("{}{more}", prefix.escape_ascii()), bytes });
+            largest.push(describe_key(*slot, name, bytes));
         }
     }
     keep_largest(largest);
 }
 
-fn query_size(name: &[u8], elements: &str) -> redis::Cmd {
-    let mut usage = command(&["MEMORY", "USAGE"]);
-    usage.arg(name).arg("SAMPLES").arg(elements);
-    usage
+fn parse_size(reply: &Reply) -> Option<u64> {
+    number(reply.as_ref().ok()?)
 }
 
-/// Measures each key above [`EXACT_BYTES_MAX`] again with `elements` elements, and replaces its entry in `sizes`. The
-/// first measurement extrapolates from [`MEMORY_SAMPLES`] elements, and can miss a few large ones in a collection.
+fn describe_key(slot: u16, name: &[u8], bytes: u64) -> LargeKey {
+    let prefix = &name[..name.len().min(NAME_MAX)];
+    let more = if prefix.len() < name.len() { "…" } else { "" };
+    LargeKey { slot, name: format!("{}{more}", prefix.escape_ascii()), bytes }
+}
+
+/// Measures the keys whose first measurement may be too low again with `elements` elements, and replaces their entries
+/// in `sizes`.
 async fn inspect_large_keys(
     server: &NodeClient<'_>,
     conn: &Connection,
     keys: &[(u16, Vec<u8>)],
-    elements: &str,
+    elements: u64,
     sizes: &mut [Reply],
 ) -> Result<(), NodesError> {
-    let mut batch = Vec::new();
-    let mut batch_bytes = 0_u64;
-    for index in 0..sizes.len() {
-        if let Some(bytes) = sizes[index].as_ref().ok().and_then(number).filter(|bytes| *bytes > EXACT_BYTES_MAX) {
-            batch.push(index);
-            batch_bytes = batch_bytes.saturating_add(bytes);
-        }
-        let is_last = index + 1 == sizes.len();
-        if batch_bytes >= INSPECTED_BYTES_MAX || (is_last && !batch.is_empty()) {
-            let queries = batch.iter().map(|index| query_size(&keys[*index].1, elements)).collect();
-            let replies = server.pipeline_on(conn, queries).await?;
-            for (index, reply) in std::mem::take(&mut batch).into_iter().zip(replies) {
-                sizes[index] = reply;
-            }
-            batch_bytes = 0;
+    let estimates = sizes.iter().map(|reply| parse_size(reply).unwrap_or(0));
+    // No key is left out for its size, because `elements` limits the time that it takes.
+    for group in group_inexact(estimates, u64::MAX, INSPECTED_BYTES_MAX) {
+        let queries = group.iter().map(|index| query_size(&keys[*index].1, elements)).collect();
+        for (index, reply) in group.into_iter().zip(server.pipeline_on(conn, queries).await?) {
+            sizes[index] = reply;
         }
     }
     Ok(())
@@ -425,7 +481,9 @@ async fn inspect_large_keys(
 
 fn keep_largest(keys: &mut Vec<LargeKey>) {
     keys.sort_by(|a, b| (b.bytes, a.slot, &a.name).cmp(&(a.bytes, b.slot, &b.name)));
-    keys.dedup();
+    // A key can be measured several times, with different results.
+    let mut seen = BTreeSet::new();
+    keys.retain(|key| seen.insert((key.slot, key.name.clone())));
     keys.truncate(LARGEST_MAX);
 }
 

@@ -18,6 +18,7 @@ mod former_primary;
 mod half_moved;
 mod hand_over;
 mod hold;
+mod key_sizes;
 mod lease_expiry;
 mod loss_check;
 mod method;

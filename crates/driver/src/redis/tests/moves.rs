@@ -149,7 +149,12 @@ async fn migrate_uses_the_peer_address_only_where_the_password_may_go() {
     source.call(&["CONFIG", "SET", "slowlog-log-slower-than", "0", "slowlog-max-len", "100000"]);
     let networks = Networks { allowed: vec![recorded.parse().unwrap()], own: Vec::new() };
     let credentials = Some(Credentials { username: Some("default".to_owned()), password: Secret::new("any") });
-    let access = ServerAccess { servers: vec![recorded.parse().unwrap()], credentials: credentials.clone(), tls: None };
+    let access = ServerAccess {
+        clusters: Vec::new(),
+        servers: vec![recorded.parse().unwrap()],
+        credentials: credentials.clone(),
+        tls: None,
+    };
     for (slot, settings, expected) in [
         (100, RedisSettings { credentials, ..RedisSettings::default() }, peer),
         (101, RedisSettings { networks, ..RedisSettings::default() }, recorded),

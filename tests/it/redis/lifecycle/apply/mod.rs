@@ -17,6 +17,7 @@ mod requests;
 mod rivals;
 mod retries;
 mod roll;
+mod saves;
 mod settings;
 mod surprises;
 mod switchover;
