@@ -252,8 +252,9 @@ ifndef OLD
 endif
 
 .PHONY: test-releases
-test-releases: redis-server build ## Finish the work that each release has left in tests/fixtures/releases
+test-releases: redis-server build ## Finish the work that each release has left, and restore a backup of format 14
 	tests/upgrade/fixtures check $(DEBUG_DIR)/slotkeeper
+	tests/upgrade/format-14 check $(DEBUG_DIR)/slotkeeper
 
 .PHONY: soak
 soak: soak-members soak-simulation simulate ## Run soak-members, soak-simulation and simulate

@@ -27,11 +27,21 @@ pub enum OpenError {
     #[error(
         "{} was written by an incompatible version of slotkeeper and is unchanged; run that version, or start a new \
          group in an empty data directory and move each cluster to it: a Redis cluster with `cluster adopt`, and any \
-         other with `cluster adopt --nodes` and that version's `topology show -o json` (see docs/how-to/upgrade.md)",
+         other with `cluster adopt --nodes` and that version's `topology show -o json`",
         path.display()
     )]
     OtherFormat {
         /// The data directory or the backup.
+        path: PathBuf,
+    },
+    /// The store has the format of version 0.2.0, whose backups this build can restore. Nothing was written to it.
+    #[error(
+        "{} was written by slotkeeper 0.2.0 and is unchanged; run that version and its `snapshot save`, and then this \
+         version's `snapshot restore` with an empty data directory (see docs/how-to/upgrade.md)",
+        path.display()
+    )]
+    Format14 {
+        /// The data directory.
         path: PathBuf,
     },
     /// The store belongs to another member or group.
@@ -78,7 +88,11 @@ impl OpenError {
         match self {
             Self::Directory { cause, .. } if cause.kind() == std::io::ErrorKind::StorageFull => 10,
             Self::Config(_) | Self::Directory { .. } | Self::Locked { .. } => 2,
-            Self::OtherFormat { .. } | Self::OtherIdentity { .. } | Self::Corrupt { .. } | Self::Start(_) => 10,
+            Self::OtherFormat { .. }
+            | Self::Format14 { .. }
+            | Self::OtherIdentity { .. }
+            | Self::Corrupt { .. }
+            | Self::Start(_) => 10,
             Self::Refused { .. } => 11,
         }
     }

@@ -6,7 +6,7 @@
 //! matches the nodes that the seed reports.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -14,14 +14,21 @@ use std::path::{Path, PathBuf};
 use slotkeeper_cli::local::{LocalError, LocalState};
 use slotkeeper_core::domain::NodeId;
 use tempfile::TempDir;
-use tracing::error;
+use tracing::{Level, error};
 
+use crate::app::args::LogFormat;
+use crate::app::telemetry;
 use crate::controller::Controller;
+use crate::raft::{self, OpenError};
 
 /// The file with one node ID per line.
 const NODES_FILE: &str = "nodes";
 /// The directory of the Raft store.
 const STORE_DIR: &str = "store";
+/// The directory under the root to which states of format 14 are moved. Version 0.2.0 can use it as its root.
+const FORMAT_14_DIR: &str = "0.2.0";
+/// The file in a store of format 14 that a running command has locked.
+const FORMAT_14_LOCK: &str = "slotkeeper.lock";
 /// A new state is named after this many digits of its lowest node ID, so that two first runs choose the same.
 const NAME_DIGITS: usize = 12;
 
@@ -42,6 +49,9 @@ impl StateDir {
             dir.map(Self::Temporary).map_err(|error| describe_error(&std::env::temp_dir(), &error))
         };
         let (LocalState::Kept(root) | LocalState::KeptIfPresent(root)) = state else { return temporary() };
+        if let LocalState::Kept(root) = state {
+            set_format_14_aside(root, nodes)?;
+        }
         match Self::find(root, nodes)? {
             Some(dir) => Ok(dir),
             None if matches!(state, LocalState::KeptIfPresent(_)) => temporary(),
@@ -49,9 +59,16 @@ impl StateDir {
         }
     }
 
-    /// Returns the directory under `root` for the cluster that has `nodes`, if there is one.
+    /// Returns the directory under `root` for the cluster that has `nodes`, if there is one. A state of format 14 does
+    /// not count.
     pub fn find(root: &Path, nodes: &[NodeId]) -> Result<Option<Self>, LocalError> {
-        Ok(find_best_match(root, nodes).map_err(|error| describe_error(root, &error))?.map(Self::Kept))
+        let found = find_best_match(root, nodes).map_err(|error| describe_error(root, &error))?;
+        let Some(dir) = found else { return Ok(None) };
+        if has_format_14(&dir) {
+            report_unused_state("ignoring", &dir, root);
+            return Ok(None);
+        }
+        Ok(Some(Self::Kept(dir)))
     }
 
     pub fn path(&self) -> &Path {
@@ -68,6 +85,44 @@ impl StateDir {
 
 fn describe_error(dir: &Path, error: &io::Error) -> LocalError {
     LocalError::Failed(format!("state directory {}: {error}", dir.display()))
+}
+
+fn has_format_14(dir: &Path) -> bool {
+    matches!(raft::check_format(&dir.join(STORE_DIR)), Err(OpenError::Format14 { .. }))
+}
+
+/// Moves the cluster's state out of the way if it has format 14. The command then starts from what the servers say, as
+/// it does on another machine.
+fn set_format_14_aside(root: &Path, nodes: &[NodeId]) -> Result<(), LocalError> {
+    let found = find_best_match(root, nodes).map_err(|error| describe_error(root, &error))?;
+    let Some(dir) = found.filter(|dir| has_format_14(dir)) else { return Ok(()) };
+    let failed = |error| describe_error(&dir, &error);
+    let lock = File::options().append(true).create(true).open(dir.join(STORE_DIR).join(FORMAT_14_LOCK));
+    let lock = lock.map_err(failed)?;
+    lock.try_lock().map_err(|error| match error {
+        TryLockError::WouldBlock => LocalError::Conflict(format!(
+            "slotkeeper 0.2.0 is working on this cluster: it holds the state in {}",
+            dir.display()
+        )),
+        TryLockError::Error(error) => failed(error),
+    })?;
+    let new_root = root.join(FORMAT_14_DIR);
+    DirBuilder::new().recursive(true).mode(0o700).create(&new_root).map_err(failed)?;
+    let new_dir = choose_unused_dir(&new_root, nodes);
+    fs::rename(&dir, &new_dir).map_err(failed)?;
+    report_unused_state("set aside", &new_dir, &new_root);
+    Ok(())
+}
+
+/// Zones and weights are the only part of a state that the servers do not have.
+fn report_unused_state(verb: &str, dir: &Path, root: &Path) {
+    let message = format!(
+        "{verb} the state of version 0.2.0 in {}\n  its zones and weights no longer apply; to keep them, pass the \
+         output of that version's `cluster export --seed ADDRESS --state-dir {}` to `apply -f`",
+        dir.display(),
+        root.display()
+    );
+    telemetry::report(LogFormat::Text, Level::WARN, &message);
 }
 
 /// Returns the directory whose list shares the most nodes with `nodes`. The shared nodes must be at least half of the
@@ -95,13 +150,17 @@ fn find_best_match(root: &Path, nodes: &[NodeId]) -> io::Result<Option<PathBuf>>
     Ok(best.map(|(_, dir)| dir))
 }
 
-fn create(root: &Path, nodes: &[NodeId]) -> io::Result<PathBuf> {
+fn choose_unused_dir(root: &Path, nodes: &[NodeId]) -> PathBuf {
     let lowest = nodes.iter().min().map_or("", NodeId::as_str);
     let name: String = lowest.chars().take(NAME_DIGITS).collect();
     // If a state has that name, it belongs to a cluster that the node has left, so append a number.
     let mut names = (1..=u32::MAX).map(|number| if number == 1 { name.clone() } else { format!("{name}-{number}") });
     let name = names.find(|name| !root.join(name).join(NODES_FILE).exists()).expect("some name is unused");
-    let dir = root.join(name);
+    root.join(name)
+}
+
+fn create(root: &Path, nodes: &[NodeId]) -> io::Result<PathBuf> {
+    let dir = choose_unused_dir(root, nodes);
     DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
     write_nodes(&dir, nodes)?;
     Ok(dir)

@@ -12,6 +12,7 @@ use std::path::Path;
 use rusqlite::Connection;
 
 use super::files::DATABASE;
+use super::format_14;
 use crate::raft::OpenError;
 use crate::state::BASE_VERSION;
 
@@ -25,7 +26,8 @@ const PREFIX_BYTES: usize = 72;
 /// of the process on that file, including SQLite's.
 ///
 /// # Errors
-/// Returns [`OpenError::OtherFormat`], or [`OpenError::Directory`] if the database cannot be read.
+/// Returns [`OpenError::Format14`] or [`OpenError::OtherFormat`], or [`OpenError::Directory`] if the database cannot be
+/// read.
 pub fn check_format(dir: &Path) -> Result<(), OpenError> {
     let path = dir.join(DATABASE);
     let mut header = [0; PREFIX_BYTES];
@@ -35,10 +37,14 @@ pub fn check_format(dir: &Path) -> Result<(), OpenError> {
             _ => Err(OpenError::Directory { path, cause }),
         };
     }
-    if header.starts_with(SQLITE_MAGIC) && !header.ends_with(&u32::from(BASE_VERSION).to_be_bytes()) {
-        return Err(OpenError::OtherFormat { path: dir.to_owned() });
+    let has_format = |format: u16| header.ends_with(&u32::from(format).to_be_bytes());
+    if !header.starts_with(SQLITE_MAGIC) || has_format(BASE_VERSION) {
+        Ok(())
+    } else if has_format(format_14::FORMAT) {
+        Err(OpenError::Format14 { path: dir.to_owned() })
+    } else {
+        Err(OpenError::OtherFormat { path: dir.to_owned() })
     }
-    Ok(())
 }
 
 /// Records the format in an empty database. Call this before enabling the WAL, so that it reaches the file at once.

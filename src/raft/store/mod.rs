@@ -12,6 +12,7 @@ mod audit;
 pub(crate) mod codec;
 mod files;
 mod format;
+mod format_14;
 mod load;
 pub(crate) mod marker;
 mod memory_log;

@@ -21,6 +21,7 @@ use sha2::{Digest, Sha256};
 use slotkeeper_core::domain::hex;
 
 use super::codec::{self, CodecError};
+use super::format_14;
 use crate::raft::protocol::snapshot_meta;
 use crate::raft::types::SnapshotMeta;
 use crate::state::{AuditRecord, BASE_VERSION, COMMAND_VERSION, State};
@@ -42,7 +43,8 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// The first line of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
-    /// The version of the file format, which must be `BASE_VERSION`. This field must stay first, because of `MAGIC`.
+    /// The version of the file format, which is `BASE_VERSION` except in a backup of format 14. This field must stay
+    /// first, because of `MAGIC`.
     slotkeeper_snapshot: u16,
     /// The slotkeeper version that wrote the snapshot.
     pub(crate) written_by: String,
@@ -76,7 +78,7 @@ pub(crate) struct AuditSpan {
 pub(crate) enum SnapshotError {
     #[error("snapshot format {found} was written by a newer version; this version supports up to {COMMAND_VERSION}")]
     Newer { found: u16 },
-    #[error("snapshot format {found} is not supported; this version reads format {BASE_VERSION}")]
+    #[error("snapshot format {found} is not supported; this version reads the formats 14 and {BASE_VERSION}")]
     OtherFormat { found: u16 },
     #[error("not a slotkeeper snapshot")]
     NotASnapshot,
@@ -235,6 +237,9 @@ impl SnapshotFile {
     pub(crate) fn state(&self) -> Result<State, SnapshotError> {
         let mut text = Vec::new();
         self.range(self.state_at, self.records_at - 1).read_to_end(&mut text)?;
+        if self.header.slotkeeper_snapshot == format_14::FORMAT {
+            text = format_14::convert(&text).map_err(|error| SnapshotError::corrupt("state", error))?;
+        }
         let state: State = codec::decode(&text).map_err(|error| match error {
             CodecError::Newer { found } => SnapshotError::Newer { found },
             CodecError::Malformed(error) => SnapshotError::corrupt("state", error),
@@ -338,7 +343,7 @@ fn check_version(header: &[u8]) -> Result<(), SnapshotError> {
         slotkeeper_snapshot: u16,
     }
     match serde_json::from_slice::<VersionOnly>(header) {
-        Ok(VersionOnly { slotkeeper_snapshot: found }) if found != BASE_VERSION => {
+        Ok(VersionOnly { slotkeeper_snapshot: found }) if ![BASE_VERSION, format_14::FORMAT].contains(&found) => {
             Err(SnapshotError::OtherFormat { found })
         }
         _ => Ok(()),

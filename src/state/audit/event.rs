@@ -135,6 +135,9 @@ pub enum AuditEvent {
     ActionsStarted(ActionBatch),
     LeasesRenewed { actions: Vec<ActionId> },
     LeaseExpired { action: ActionId, mover: Option<PrincipalId> },
+    // The names of these two events in records that come from a backup of format 14. The hashes cover the names.
+    ClaimsRenewed { actions: Vec<ActionId> },
+    ClaimExpired { action: ActionId, mover: Option<PrincipalId> },
     // Clients of a cache can no longer fetch the values of these moved slots from the previous owner.
     OverlapEnded { slots: usize },
     // The leader has moved the cached values of `slots` slots to their new owner, and has given up on `left_slots`.

@@ -148,9 +148,13 @@ impl Display for AuditEvent {
             }
             Self::RolloutAborted => f.write_str("rollout aborted"),
             Self::RolloutRolledBack => f.write_str("rollout rolled back"),
-            Self::LeasesRenewed { actions } => write!(f, "renewed the lease on {}", plural(actions.len(), "action")),
-            Self::LeaseExpired { action, mover: Some(mover) } => write!(f, "the lease of {mover} on {action} expired"),
-            Self::LeaseExpired { action, mover: None } => write!(f, "the lease on {action} expired"),
+            Self::LeasesRenewed { actions } | Self::ClaimsRenewed { actions } => {
+                write!(f, "renewed the lease on {}", plural(actions.len(), "action"))
+            }
+            Self::LeaseExpired { action, mover } | Self::ClaimExpired { action, mover } => match mover {
+                Some(mover) => write!(f, "the lease of {mover} on {action} expired"),
+                None => write!(f, "the lease on {action} expired"),
+            },
             Self::OverlapEnded { slots } => write!(f, "the overlap of {} ended", plural(*slots, "slot")),
             Self::ThrottleSet { slots_per_second } => write!(f, "throttled to {slots_per_second} slots/s"),
             Self::ThrottleCleared { slots_per_second: Some(rate) } => {
