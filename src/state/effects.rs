@@ -29,7 +29,7 @@ pub struct Effects<'a> {
     pub heirs: BTreeSet<&'a ShardId>,
     /// The servers that enter the cluster or return to it, even if they get no slot, each with its shard.
     pub admitted: BTreeMap<&'a NodeId, &'a ShardId>,
-    /// The nodes whose copy is erased or abandoned, each with the shard that it then replicates, or `None` if it leaves.
+    /// The nodes whose copy is erased or abandoned, each with the shard that it then replicates, if it stays.
     pub erased: BTreeMap<&'a NodeId, Option<&'a ShardId>>,
     /// The former primary and the new one, by shard.
     pub promotions: BTreeMap<&'a ShardId, (&'a NodeId, &'a NodeId)>,
@@ -253,8 +253,8 @@ impl PlanRecord {
 
 impl Cluster {
     /// Returns the replicas whose copy `plan` gives up without an action, by draining them, declaring them lost or
-    /// removing them. No server is touched, but none of them can take over afterwards. The cluster must have the changes of
-    /// the plan.
+    /// removing them. No server is touched, but none of them can take over afterwards. The cluster must have the
+    /// changes of the plan.
     ///
     /// The leader gives up only what fails its probes. Redis nodes leave through an action, and cannot be declared lost
     /// while they run.

@@ -1,6 +1,6 @@
 //! Decides who may make the controller use its credentials at a new address.
 //!
-//! Whoever chooses an address can run a server there and read the password. A TLS client certificate cannot be copied
+//! A caller can run a server at an address and read the password there. A TLS client certificate cannot be copied
 //! in that way, but it opens every server that trusts it. So one rule covers both: **a principal may name a new address
 //! only if its scope has every cluster that uses the credentials for that address.**
 //!

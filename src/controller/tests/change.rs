@@ -113,7 +113,11 @@ async fn balanced_cluster_returns_a_reason_instead_of_a_plan() {
     assert_eq!(fixture.group.log().len(), log);
     let replica = Change::AddNode { node: node("node-r", 7400), place: Place::ReplicaOf { shard: id("a") } };
     fixture.join(vec![replica]).await;
-    let changed = fixture.change(vec![Change::DrainNode { node: id("node-r"), lost: false }], balance()).await.unwrap();
+    let drain = Change::DrainNode { node: id("node-r"), lost: false };
+    let record = fixture.change(vec![drain.clone()], balance()).await.unwrap().plan.unwrap();
+    assert!(record.plan.body.actions.is_empty(), "the plan exists only for the review of the lost copy");
+    fixture.configure(|policy| policy.approvals = 0).await.unwrap();
+    let changed = fixture.change(vec![drain], balance()).await.unwrap();
     assert!(changed.plan.is_none() && changed.receipt.is_some(), "the change is committed without a plan");
 }
 

@@ -46,7 +46,7 @@ pub(super) enum Saves {
 
 /// What a step waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Patience {
+enum WaitPolicy {
     /// Every target.
     All,
     /// The targets that are up.
@@ -57,7 +57,7 @@ enum Patience {
     Brief,
 }
 
-impl Patience {
+impl WaitPolicy {
     const fn waits_for(self, state: SaveState, waited_ms: u64) -> bool {
         match state {
             SaveState::Writing | SaveState::Queued => !matches!(self, Self::Brief) || waited_ms < ABORT_WAIT_MS,
@@ -91,9 +91,9 @@ impl RolloutRunner {
         }
         let is_left_over = !is_ending(record) && erased.iter().any(|node| was_emptied_earlier(cluster, body, node));
         let scope = if targets.is_empty() && is_left_over {
-            (list_owners(cluster, record), Patience::Unobstructed)
+            (list_owners(cluster, record), WaitPolicy::Unobstructed)
         } else {
-            (targets, Patience::All)
+            (targets, WaitPolicy::All)
         };
         self.await_saves(scope, cluster, record, driver, local).await == Saves::Settled
     }
@@ -106,13 +106,13 @@ impl RolloutRunner {
         driver: &dyn Driver,
         local: &mut LocalProgress,
     ) -> Saves {
-        let patience = if is_aborting(record) { Patience::Brief } else { Patience::Reachable };
-        self.await_saves((list_targets(cluster, record), patience), cluster, record, driver, local).await
+        let policy = if is_aborting(record) { WaitPolicy::Brief } else { WaitPolicy::Reachable };
+        self.await_saves((list_targets(cluster, record), policy), cluster, record, driver, local).await
     }
 
     async fn await_saves(
         &self,
-        (shards, patience): (BTreeSet<ShardId>, Patience),
+        (shards, policy): (BTreeSet<ShardId>, WaitPolicy),
         cluster: &Cluster,
         record: &PlanRecord,
         driver: &dyn Driver,
@@ -126,7 +126,7 @@ impl RolloutRunner {
         let now_ms = self.now_ms();
         let waited_ms = now_ms - local.saving_since_ms.unwrap_or(now_ms);
         let (awaited, rest): (Vec<_>, Vec<_>) =
-            unsaved.into_iter().partition(|target| patience.waits_for(target.state, waited_ms));
+            unsaved.into_iter().partition(|target| policy.waits_for(target.state, waited_ms));
         if let Some(first) = awaited.first() {
             let is_reported = first.state == SaveState::Obstructed || waited_ms >= REPORT_AFTER_MS;
             let cause = is_reported.then(|| explain_wait(first, awaited.len() - 1, record));
@@ -136,7 +136,7 @@ impl RolloutRunner {
             return Saves::Pending;
         }
         // An abort can come here several times, and must not begin its wait again.
-        if patience != Patience::Brief {
+        if policy != WaitPolicy::Brief {
             local.saving_since_ms = None;
         }
         local.outage = None;
@@ -147,7 +147,7 @@ impl RolloutRunner {
             let message = format!("a restart may lose keys: {}", summarize(first, passed_over.len() - 1));
             self.try_report(record, RunnerStep::Warn(Cause::new(CauseCode::KeysUnsaved, message))).await;
         }
-        if patience == Patience::Reachable && !down.is_empty() { Saves::Outage } else { Saves::Settled }
+        if policy == WaitPolicy::Reachable && !down.is_empty() { Saves::Outage } else { Saves::Settled }
     }
 }
 

@@ -172,7 +172,7 @@ impl DiskReading {
         let (state, reason) = match (verdict, obstacle) {
             (Verdict::Unknown, _) => {
                 let message = format!(
-                    "{node} was not told to save its keys, because it hides whether it has persistence; if it has, \
+                    "{node} was not asked to save its keys, because it hides whether it has persistence; if it has, \
                      run BGSAVE there, and allow CONFIG GET"
                 );
                 (SaveState::Unknown, message.into())
