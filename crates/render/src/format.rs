@@ -152,7 +152,7 @@ pub(crate) fn membership_changes<'a>(
             _ => {}
         }
     }
-    // Only Redis nodes leave through an action. The others are named unless a drain or a promotion explains their leaving.
+    // Only Redis nodes leave through an action. The others are named unless a drain or a promotion explains it.
     let has_promotion = actions.iter().any(|action| matches!(action.kind, ActionKindView::Promote { .. }));
     if intent.drain.is_empty() && !has_promotion {
         removed.extend(&intent.remove);

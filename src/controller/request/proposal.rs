@@ -20,8 +20,8 @@ use crate::controller::{Change, Cluster, ControlError, Derivation, Op, PlanRecor
 const REPLANS_MAX: u32 = 3;
 
 impl Attempt<'_> {
-    /// Proposes the plan for `task`, which was derived from the cluster `initial`. If the task needs neither an action nor
-    /// a review, commits nothing and returns the reason.
+    /// Proposes the plan for `task`, which was derived from the cluster `initial`. If the task needs neither an action
+    /// nor a review, commits nothing and returns the reason.
     pub(in crate::controller) async fn propose(
         self,
         initial: &Cluster,

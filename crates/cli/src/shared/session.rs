@@ -96,7 +96,7 @@ impl Session {
         }
         if args.has_connection_flags() {
             return Err(CliError::invalid(
-                "Redis credentials and --tls need --seed and no --endpoint or --cluster: a controller group has its own",
+                "Redis credentials and --tls need --seed and no --endpoint or --cluster: a controller has its own",
             ));
         }
         let settings = &select_cluster(settings)?;
