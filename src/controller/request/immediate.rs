@@ -10,11 +10,11 @@
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{ClusterName, Goal, NodeId, Rejection, Shortfall};
+use slotkeeper_core::domain::{ClusterName, Goal, NodeId, Rejection, Shortfall, ShortfallCode};
 
 use super::verification::{DriftScope, derive_expectation};
 use super::workers::omit_ejections;
-use super::{Attempt, ChangeResult, Commit, Requests};
+use super::{Attempt, ChangeResult, Commit, Requests, Submission};
 use crate::controller::nodes::address;
 use crate::controller::planning::task::{Strategy, Task};
 use crate::controller::{Caller, Change, Cluster, ControlError, Edit, Op, Previous};
@@ -201,6 +201,21 @@ impl Attempt<'_> {
         })
     }
 
+    /// Completes the `earlier` result that a retry has found. The log does not record whether a request without a plan
+    /// was fulfilled, so this looks at the cluster again.
+    pub(super) async fn answer_retry(self, earlier: ChangeResult) -> ChangeResult {
+        if !earlier.was_settled() {
+            return earlier;
+        }
+        // The first call has closed the plan that the request replaces.
+        let submission = &Submission { previous: None, ..self.submission.clone() };
+        let assessment = match Box::pin(Attempt { submission, ..self }.derive_task(&earlier.cluster)).await {
+            Ok(task) => self.assess(&task, &earlier.cluster, &[]).await,
+            Err(error) => Err(error),
+        };
+        earlier.with_assessment(assessment)
+    }
+
     /// Returns why the request is not fulfilled in `cluster` with the `pending` changes. It can match the record while
     /// one of its servers is down.
     async fn assess(self, task: &Task, cluster: &Cluster, pending: &[Change]) -> Result<Vec<Shortfall>, ControlError> {
@@ -209,6 +224,25 @@ impl Attempt<'_> {
         let assessment =
             requests.find_shortfalls(&cluster.name, pending, expectation.as_ref(), DriftScope::Ignored, None);
         Ok(Box::pin(assessment).await?.shortfalls)
+    }
+}
+
+impl ChangeResult {
+    /// Returns whether the request was committed without a plan.
+    fn was_settled(&self) -> bool {
+        self.receipt.as_ref().is_some_and(|receipt| receipt.plan.is_none())
+    }
+
+    /// Adds the shortfalls of a retried request, unless its plan has the verdict. An error would tell the author that
+    /// nothing has changed, so it becomes a shortfall too.
+    pub(super) fn with_assessment(mut self, assessment: Result<Vec<Shortfall>, ControlError>) -> Self {
+        if self.was_settled() {
+            self.no_plan_reason = Some("an earlier call with this idempotency key has applied the request".to_owned());
+            self.shortfalls = assessment.unwrap_or_else(|error| {
+                vec![ShortfallCode::Unverified.with(format!("cannot tell whether the request still holds: {error}"))]
+            });
+        }
+        self
     }
 }
 

@@ -139,11 +139,16 @@ impl Requests<'_> {
         dry_run: bool,
     ) -> Result<ChangeResult, ControlError> {
         let Submission { request, reason, start, previous, statistics } = submission;
-        if let Some(earlier) = self.find_earlier_result(caller, name).await? {
-            return self.start_if_asked(caller, earlier, start, dry_run).await;
-        }
+        let earlier = self.find_earlier_result(caller, name).await?;
         let cluster = self.controller.cluster(name)?;
-        let (request, notes) = Box::pin(resolve::resolve(self.controller.nodes(), caller, &cluster, request)).await?;
+        let resolved = Box::pin(resolve::resolve(self.controller.nodes(), caller, &cluster, request)).await;
+        let (request, notes) = match (resolved, earlier) {
+            // The first call has taken effect, so its retry must not be refused.
+            (Err(error), Some(earlier)) => {
+                return self.start_if_asked(caller, earlier.with_assessment(Err(error)), start, dry_run).await;
+            }
+            (resolved, _) => resolved?,
+        };
         let submission = Submission { request, reason, start, previous, statistics };
         let mut result = self.plan(caller, name, &submission, dry_run).await?;
         result.notes.extend(notes);
@@ -168,7 +173,7 @@ impl Requests<'_> {
         let mut attempts = 1;
         let result = loop {
             if let Some(earlier) = self.find_earlier_result(caller, name).await? {
-                break earlier;
+                break Box::pin(attempt.answer_retry(earlier)).await;
             }
             let snapshot = self.controller.cluster(name)?;
             match Box::pin(attempt.run(&snapshot)).await {
@@ -219,18 +224,19 @@ impl Requests<'_> {
         id: &PlanId,
         commit: Commit,
     ) -> Result<ChangeResult, ControlError> {
-        if let Some(earlier) = self.find_earlier_result(caller, name).await? {
-            return Ok(earlier);
-        }
+        let earlier = self.find_earlier_result(caller, name).await?;
         let cluster = self.controller.cluster(name)?;
-        caller.check_precondition(&cluster)?;
         let record = cluster.plans.get(id).ok_or_else(|| Rejection::not_found("plan", id))?;
+        let submission = &Submission::repeat(record, Previous::Refreshed(id.clone()));
+        let attempt = Attempt { controller: self.controller, caller, submission, commit };
+        if let Some(earlier) = earlier {
+            return Ok(Box::pin(attempt.answer_retry(earlier)).await);
+        }
+        caller.check_precondition(&cluster)?;
         if !record.is_open() && record.state != PlanState::Aborted {
             let state = record.state;
             return Err(Rejection::PlanState { plan: id.to_string(), state, verb: "refresh".to_owned() }.into());
         }
-        let submission = &Submission::repeat(record, Previous::Refreshed(id.clone()));
-        let attempt = Attempt { controller: self.controller, caller, submission, commit };
         Box::pin(attempt.run(&cluster)).await
     }
 

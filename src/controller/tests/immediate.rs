@@ -26,7 +26,7 @@ fn drain(name: &str, lost: bool, departure: Departure) -> Submission {
     Submission { start: StartMode::OnApproval, ..submit(RequestKind::Change(patch)) }
 }
 
-fn with_key(key: &str) -> Caller {
+pub(super) fn with_key(key: &str) -> Caller {
     Caller { idempotency: Some(Idempotency { key: key.to_owned(), request: key.to_owned() }), ..admin() }
 }
 
@@ -117,7 +117,8 @@ async fn request_without_a_plan_is_one_entry_that_its_retry_finds() {
         Submission { previous: Some(Previous::Amended(mistake.clone())), ..drain("r3", false, Departure::Remove) };
     let entries = fixture.group.log().len();
     for _ in 0..2 {
-        assert!(fixture.send(&with_key("k"), &correction).await.plan.is_none());
+        let result = fixture.send(&with_key("k"), &correction).await;
+        assert!(result.plan.is_none() && result.shortfalls.is_empty(), "{:?}", result.shortfalls);
         let cluster = fixture.cluster();
         assert_eq!(fixture.group.log().len(), entries + 1);
         assert!(!cluster.nodes.contains_key(&id::<NodeId>("r3")) && !cluster.plans[&mistake].is_open());
@@ -161,7 +162,7 @@ async fn refresh_that_ends_a_request_can_be_retried() {
     fixture.join(vec![add_replica("r4", 7104, "c")]).await;
     for _ in 0..2 {
         let result = fixture.controller.requests().refresh(&with_key("k"), &main(), &open, false).await.unwrap();
-        assert!(result.plan.is_none());
+        assert!(result.plan.is_none() && result.shortfalls.is_empty(), "{:?}", result.shortfalls);
         assert_eq!(fixture.cluster().plans[&open].state, PlanState::Done);
     }
 }

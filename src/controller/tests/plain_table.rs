@@ -247,6 +247,35 @@ async fn new_worker_that_fails_gets_its_slots_when_it_passes() {
 }
 
 #[tokio::test]
+async fn retry_of_a_list_without_a_plan_reports_what_still_fails() {
+    let mut workers = Workers::start(3).await;
+    let members = DesiredNodes::Pool { nodes: workers.addresses.clone(), replicas: 0 };
+    let patch = Patch { layout: Some(Layout { members, zones: [].into(), prune: true }), ..Patch::default() };
+    let kind = RequestKind::Rebalance { patch, goal: Goal::EXACT_BALANCE, statistics_sha256: None };
+    let request = crate::controller::UnresolvedRequest { kind, limits: None };
+    let submission =
+        Submission { request, reason: String::new(), start: StartMode::OnApproval, previous: None, statistics: None };
+    let caller = super::immediate::with_key("k");
+
+    let calls = [
+        (vec![2], ShortfallCode::NodeDown),
+        (vec![], ShortfallCode::NodeDown),
+        (vec![0, 1], ShortfallCode::Unverified),
+    ];
+    let entries = workers.fixture.group.log().len();
+    for (dying, expected) in calls {
+        for worker in dying {
+            workers.kill(worker);
+        }
+        let requests = workers.fixture.controller.requests();
+        let result = requests.submit(&caller, &main(), submission.clone(), false).await.unwrap();
+        assert!(result.plan.is_none() && result.no_plan_reason.is_some());
+        assert_eq!(result.shortfalls.iter().map(|shortfall| shortfall.code).collect::<Vec<_>>(), [expected]);
+        assert_eq!(workers.fixture.group.log().len(), entries + 1);
+    }
+}
+
+#[tokio::test]
 async fn list_without_a_healthy_worker_changes_nothing() {
     let mut workers = Workers::start(3).await;
     workers.kill(1);
