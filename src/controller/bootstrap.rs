@@ -32,7 +32,7 @@ impl MemberAdmin<'_> {
     /// of `config` if there is one. All members may call this concurrently.
     ///
     /// A generated token is committed only after `announce` has succeeded with it, so the group cannot be left with a
-    /// token that nobody knows. If the commit fails, the next leader announces its own token.
+    /// token that is stored nowhere. If the commit fails, the next leader announces its own token.
     ///
     /// # Errors
     /// Returns any [`ControlError`] except `Unavailable` and `Timeout`, which are retried.

@@ -36,7 +36,7 @@ pub(super) enum Verdict {
     Unknown,
     /// A later reading must decide.
     Wait,
-    /// The server must be told to write.
+    /// The server writes only on request.
     Request(Request),
 }
 
@@ -118,7 +118,7 @@ impl SaveProof {
         self.obstacle.as_ref()
     }
 
-    /// Waits for the end of a snapshot that has begun after the first reading, whoever has started it.
+    /// Waits for the end of a snapshot that has begun after the first reading. Any client may have requested it.
     fn judge_snapshot(&mut self, info: &Info<'_>) -> Verdict {
         let ended_at_s = info.number("rdb_last_save_time").unwrap_or(0);
         let may_be_outdated = match self.last_snapshot {
