@@ -70,7 +70,8 @@ async fn every_write_to_a_cluster_checks_if_match() {
     }
     assert_eq!(member.get("/v1/audit").await.expect(200), audit);
 
-    // The drain of a replica needs no plan.
+    // Without reviews, the drain of a replica needs no plan.
+    member.skip_reviews().await;
     let drain = ("nodes/80ad6197a3463699a3e5cf35e01b589d759c2136".to_owned(), "drain", json!({"keep": true}), 200);
     for (resource, verb, body, status) in [(format!("plans/{id}"), "refresh", json!({}), 201), drain] {
         let current = member.get(&format!("{CLUSTER}/{resource}")).await;
