@@ -43,6 +43,7 @@ mod sessions;
 mod settings;
 mod staleness;
 mod succession;
+mod time_back;
 mod tokens;
 
 #[cfg(test)]
