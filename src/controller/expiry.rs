@@ -63,10 +63,10 @@ pub(super) async fn expiry_loop(controller: &Controller) {
 /// - A mover's lease.
 /// - The saved receipt of an idempotency key.
 fn has_expired_records(state: &State, now: Instant) -> bool {
-    let mut plans = state.clusters.values().flat_map(|cluster| cluster.plans.values());
-    let has_expired_plan = plans.any(|record| record.is_open() && record.has_expired(now));
-    has_expired_plan
-        || state.clusters.values().any(|cluster| cluster.has_expired_moves(now))
+    state
+        .clusters
+        .values()
+        .any(|cluster| cluster.list_expired_plans(now).next().is_some() || cluster.has_expired_moves(now))
         || state.idempotency.oldest().is_some_and(|(at, _)| at.plus_ms(IDEMPOTENCY_TTL_MS) <= now)
 }
 

@@ -86,11 +86,11 @@ use crate::publish::Publisher;
 use crate::raft::RaftError;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 pub use crate::state::{
-    Addition, Approval, AuditRecord, BoundsChange, Change, Cluster, CommandReceipt, Credential, Departure, Derivation,
-    DesiredNodes, Divergence, Edit, Expectation, Failover, FollowUp, Idempotency, LastingProblem, Layout, LeaseReport,
-    Op, Patch, Place, PlanRecord, Precedence, Precondition, Previous, ProblemSubject, Proposal, Repair,
-    ReplicaMigration, Request, RequestKind, RequestedShard, Resource, Source, StateChange, SteerVerb, Switchover,
-    Token, Transition, UnresolvedRequest, Versioned,
+    Addition, Approval, AuditRecord, BoundsChange, Change, Cluster, CommandReceipt, Course, Credential, Departure,
+    Derivation, DesiredNodes, Divergence, Edit, Ending, Expectation, Failover, FollowUp, Idempotency, LastingProblem,
+    Layout, LeaseReport, Obstacle, Op, Party, Patch, Place, PlanRecord, Precondition, Previous, ProblemSubject,
+    Proposal, Repair, ReplicaMigration, Request, RequestKind, RequestedShard, Resource, Source, Start, StateChange,
+    SteerVerb, Step, Switchover, Token, Transition, UnresolvedRequest, Versioned, Windows,
 };
 use crate::state::{Command, State};
 

@@ -5,7 +5,7 @@
 //! scheduler has nothing to do, the runner therefore asks `IdleTimer`. Once the rollout has not changed for the lease
 //! timeout, the timer returns a step that records a cause.
 
-use slotkeeper_core::domain::{ActionState, Activity, Cause, CauseCode, Instant, PlanState, Remedy, Rollout, opens_at};
+use slotkeeper_core::domain::{ActionState, Activity, Cause, CauseCode, Instant, PlanState, Remedy, Rollout};
 
 use super::scheduler::RunnerStep;
 use crate::controller::{Cluster, PlanRecord};
@@ -39,7 +39,7 @@ impl IdleTimer {
         }
         // Movers cannot lease anything outside the plan's time windows, so that time does not count. `opens_at` returns
         // the next opening if all windows are closed.
-        let awaits_window = is_running && opens_at(record.windows(), now).is_some();
+        let awaits_window = is_running && cluster.find_windows(record).opens_at(now).is_some();
         if self.revision != record.revision || awaits_window {
             *self = Self { revision: record.revision, since_ms: now_ms };
         }

@@ -150,7 +150,7 @@ impl<'a> PlanFacts<'a> {
     fn announce_state(&self, from: Option<PlanState>, to: PlanState, cause: Option<&Cause>) -> Option<Message> {
         let was_blocked = from.is_some_and(PlanState::is_blocked);
         let was_refused =
-            self.record.is_some_and(|record| record.start_failure.is_some() && !record.plan.list_failures().is_empty());
+            self.record.is_some_and(|record| record.refusal().is_some() && !record.plan.list_failures().is_empty());
         let is_ending = self.record.and_then(|record| record.rollout.as_ref()).is_some_and(Rollout::is_ending);
         let mut message = match to {
             // A refused start has a message of its own.

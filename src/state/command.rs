@@ -964,13 +964,14 @@ impl Op {
     fn last_rule_change(&self) -> u16 {
         match self {
             Self::InTerm { what, .. } => what.last_rule_change(),
-            // These can propose, approve or start a plan.
+            // These can propose, approve or start a plan, or give its start up.
             Self::Propose { .. }
             | Self::Approve { .. }
             | Self::Start { .. }
             | Self::Maintain { .. }
             | Self::Eject { .. }
-            | Self::Readmit { .. } => VERSION_18,
+            | Self::Readmit { .. }
+            | Self::ScheduleStart { failure: Some(_), .. } => VERSION_18,
             _ => BASE_VERSION,
         }
     }

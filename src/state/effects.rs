@@ -9,7 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Ack, ActionKind, ActionState, Address, Check, Exposure, FindingCode, HealthStatus, NodeId, NodeRepair, NodeState,
-    Plan, SLOT_COUNT, ShardId, ShardState, Slot, SlotSet,
+    Plan, SLOT_COUNT, ShardId, ShardState, Slot, SlotSet, are_within,
 };
 
 use super::{Cluster, Edit, PlanRecord};
@@ -158,12 +158,13 @@ impl<'a> Effects<'a> {
 
     /// Returns the gravest way in which these effects go beyond those that were `shown` to a reviewer.
     #[must_use]
-    pub fn find_excess(&self, shown: &Self) -> Option<Excess> {
+    pub fn find_excess(&self, shown: &Self, compares_windows: bool) -> Option<Excess> {
         let (new, old) = (self.plan, shown.plan);
         // `within` lowers each limit to that of `old`, so equality means that none was higher. A shorter overlap leaves
         // cache clients less time to read from the previous owner, so it is looser.
-        let is_as_strict =
-            new.limits.within(&old.limits) == new.limits && new.limits.overlap_ms >= old.limits.overlap_ms;
+        let is_as_strict = new.limits.within(&old.limits) == new.limits
+            && new.limits.overlap_ms >= old.limits.overlap_ms
+            && (!compares_windows || are_within(&new.limits.windows, &old.limits.windows));
         // While a dead shard's replacement is reviewed, a rollout can move other slots, and a refresh then divides
         // those of the dead shard differently. If that voided the approval, the outage would last for another review.
         let may_inherit = |heir: &&ShardId| old.body.shards.iter().any(|shard| shard.id == **heir && shard.after > 0);

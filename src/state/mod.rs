@@ -5,6 +5,7 @@
 //!
 //! - `cluster` has the data, and `command` lists the operations on it.
 //! - `apply` has the handler of each operation.
+//! - `course` says whether a plan runs, waits or closes.
 //! - `invariants` says what must hold after every command.
 //!
 //! The files of this module share these terms:
@@ -22,6 +23,7 @@ mod apply;
 mod audit;
 mod cluster;
 mod command;
+mod course;
 mod effects;
 mod event;
 #[cfg(test)]
@@ -33,25 +35,28 @@ mod ownership;
 mod precondition;
 mod problem;
 mod queue;
+mod record;
 mod request;
 mod restore;
 mod sessions;
 mod transitions;
 mod undo;
 mod view;
+mod windows;
 
 pub use audit::{
     ActionBatch, AuditEvent, AuditHead, AuditRecord, BrokenChain, ProposedPlan, RestoreSource, SettingChange,
 };
 pub use cluster::{
-    Approval, ApprovedRoll, CLUSTERS_MAX, Cluster, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_TTL_MS,
-    KeyCount, NODES_MAX, NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
+    ApprovedRoll, CLUSTERS_MAX, Cluster, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_TTL_MS, KeyCount,
+    NODES_MAX, NodeHealth, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
 };
 pub use command::{
     AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, Closing, Command, FailedProbe, Failover, HealthReport,
     Idempotency, LeaseReport, MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, ReplicaMigration,
     StateVersion, SteerVerb, VERSION_18,
 };
+pub use course::{Course, Ending, Obstacle, Party, Step};
 pub use effects::{Effects, Excess, Exposures};
 pub use event::{Applied, CommandReceipt, Event};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};
@@ -60,6 +65,7 @@ pub use ownership::{Overlap, Ownership};
 pub use precondition::{Precondition, Resource};
 pub use problem::{LastingProblem, PROBLEMS_MAX, ProblemSubject};
 pub use queue::{Interruption, Precedence};
+pub use record::{Approval, PlanClosure, PlanRecord, Start};
 pub use request::{
     Addition, BoundsChange, Departure, Derivation, DesiredNodes, Expectation, FollowUp, Layout, Patch, Previous,
     Proposal, Repair, Request, RequestKind, RequestedShard, Switchover, UnresolvedRequest,
@@ -68,3 +74,4 @@ pub use restore::Restoration;
 pub use sessions::{Account, AccountId, Credential, Source};
 pub use transitions::{StateChange, Transition, Transitions};
 pub use undo::{Edit, ShardSettings, UndoLog};
+pub use windows::Windows;

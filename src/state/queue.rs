@@ -6,8 +6,7 @@
 //!   rebalancing is not. The undo log shows which nodes and shards a plan adds or changes.
 //! - A maintenance, if the rollout has yet to change the shards of its nodes.
 //!
-//! An urgent plan that ends an outage, by giving unserved slots an owner, also goes before other urgent work. A queued
-//! plan may have to wait for its time window.
+//! An urgent plan that ends an outage, by giving unserved slots an owner, also goes before other urgent work.
 //!
 //! This file has only queries. After every command, `apply::queue` asks [`Cluster::find_precedence`] again and acts on
 //! the answer, so a leader can fail between any two steps.
@@ -17,9 +16,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionKind, ActionState, Activity, CauseCode, FindingCode, HealthStatus, Instant, Maintenance,
-    MaintenanceState, NodeId, NodeState, PlanBody, PlanId, PlanState, Rejection, Rollout, Shard, ShardId, ShardState,
-    Window, opens_at,
+    Ack, ActionKind, ActionState, Activity, CauseCode, FindingCode, Maintenance, MaintenanceState, NodeId, NodeState,
+    PlanBody, PlanId, PlanState, Rejection, Rollout, Shard, ShardId, ShardState,
 };
 
 use super::{Cluster, Edit, PlanRecord, UndoLog};
@@ -99,9 +97,15 @@ impl Cluster {
         self.first_rollout().map_or(Ok(()), |record| Err(self.refuse_during(record)))
     }
 
+    /// Returns the rollout that keeps the plan of `record` from starting. An urgent plan waits only for the one that is
+    /// acting now, and any other also for the interrupted ones.
+    pub(super) fn find_rollout_ahead(&self, record: &PlanRecord) -> Option<&PlanRecord> {
+        if record.is_urgent { self.active_plan() } else { self.first_rollout() }.map(AsRef::as_ref)
+    }
+
     /// Checks that no rollout keeps the plan of `record` from starting.
     pub(crate) fn ensure_no_earlier_work(&self, record: &PlanRecord) -> Result<(), Rejection> {
-        if record.is_urgent && self.active.is_none() { Ok(()) } else { self.ensure_no_rollout() }
+        self.find_rollout_ahead(record).map_or(Ok(()), |running| Err(self.refuse_during(running)))
     }
 
     /// Returns the rejection of a command that must wait for the rollout of `running`.
@@ -118,7 +122,7 @@ impl Cluster {
             let is_not_queued = !open.is_queued();
             let is_ordinary = !open.is_urgent;
             // An urgent plan that cannot start lets the next one pass, which may be the one that removes the obstacle.
-            let is_delayed = open.is_urgent && open.start_delay.is_some();
+            let is_delayed = open.is_urgent && open.is_delayed();
             let is_no_repair = !open.request.is_repair();
             // Otherwise the oldest goes first. If a request is planned again, the new plan has a new sequence number
             // but the old expiry time, so it keeps its place.
@@ -126,27 +130,6 @@ impl Cluster {
             (is_not_queued, is_ordinary, is_delayed, !open.ends_outage, is_no_repair, age)
         });
         waiting
-    }
-
-    /// Returns whether the plan of `record` may start now, as far as the state can tell: it is queued and current, and
-    /// neither a rollout nor another queued plan goes first.
-    #[must_use]
-    pub fn is_next(&self, record: &PlanRecord, now: Instant) -> bool {
-        let is_due = |open: &PlanRecord| {
-            open.is_queued() && self.find_start_window(open, now).is_none() && self.stale_reasons(open).is_empty()
-        };
-        if self.ensure_no_earlier_work(record).is_err() || !is_due(record) {
-            return false;
-        }
-        let mut ahead = self.list_waiting_plans().into_iter().take_while(|open| open.plan.id != record.plan.id);
-        ahead.all(|open| self.lets_others_pass(open) || !is_due(open))
-    }
-
-    /// Returns whether later plans may start while the leader tries to start this one. They would make it stale, but a
-    /// plan whose new worker fails its probes must not block all other changes of the workers.
-    #[must_use]
-    pub fn lets_others_pass(&self, record: &PlanRecord) -> bool {
-        self.driver.capabilities().runs_at_once && record.start_delay.is_some()
     }
 
     /// Returns whether plan `id` is the latest plan of a maintenance.
@@ -216,7 +199,7 @@ impl Cluster {
         let is_waiting = is_interrupted || cause.is_some();
         let is_stalled = is_interrupted || cause.is_some_and(|cause| cause.code == CauseCode::ActionStalled);
         for ready in self.list_ready_urgent_plans() {
-            let is_delayed = ready.start_delay.is_some();
+            let is_delayed = ready.is_delayed();
             let goes_first = match (ready.ends_outage, record.ends_outage) {
                 // The rollout may remove what delays the plan, so it goes on while it makes progress.
                 (true, false) => !is_delayed || is_waiting,
@@ -410,32 +393,9 @@ impl Cluster {
     pub fn is_lost(&self, node: &NodeId) -> bool {
         self.nodes.get(node).is_some_and(|node| node.value.state == NodeState::Lost)
     }
-
-    /// Returns when the next time window opens, if the plan of `record` runs at once and cannot start before then.
-    #[must_use]
-    pub fn find_start_window(&self, record: &PlanRecord, now: Instant) -> Option<Instant> {
-        if !self.driver.capabilities().runs_at_once {
-            return None;
-        }
-        let opens_at = opens_at(record.windows(), now)?;
-        // The failover of an unhealthy owner may need the nodes that wait for their return.
-        let is_needed_for_failover = record.is_return() && self.has_unhealthy_owner();
-        if is_needed_for_failover { None } else { Some(opens_at) }
-    }
-
-    fn has_unhealthy_owner(&self) -> bool {
-        let mut shards = self.shards.values().zip(self.table.counts());
-        shards.any(|(shard, slots)| slots > 0 && self.health_status(&shard.value.primary) == HealthStatus::Unhealthy)
-    }
 }
 
 impl PlanRecord {
-    /// Returns whether this is a plan with which the leader returns lost nodes to service.
-    fn is_return(&self) -> bool {
-        let returns_node = |edit: &Edit| matches!(edit, Edit::SetState { from: NodeState::Lost, .. });
-        self.plan.author.is_system() && self.edits.iter().any(returns_node)
-    }
-
     /// Returns whether the plan is urgent, and has not yet done what makes it so. The slot moves that a plan has
     /// besides its assignments and repairs are ordinary work.
     #[must_use]
@@ -448,23 +408,5 @@ impl PlanRecord {
             let ends_outage = action.kind.is_repair() || matches!(action.kind, ActionKind::AssignSlots { .. });
             ends_outage && rollout.state_of(action.id) != Some(ActionState::Done)
         })
-    }
-
-    /// Returns the time windows to which the next actions are confined. An empty list means any time.
-    #[must_use]
-    pub fn windows(&self) -> &[Window] {
-        if self.has_urgent_work() { &[] } else { self.ordinary_windows() }
-    }
-
-    /// Returns the time windows for the work of the plan that is not urgent.
-    pub(super) fn ordinary_windows(&self) -> &[Window] {
-        self.later_windows.as_ref().unwrap_or(&self.plan.limits.windows)
-    }
-
-    /// Returns whether the time is over in which this open plan had to be approved and asked to start. A queued plan
-    /// does not expire, just like a rollout that waits.
-    #[must_use]
-    pub fn has_expired(&self, now: Instant) -> bool {
-        now >= self.plan.expires_at && !self.is_queued()
     }
 }

@@ -91,8 +91,8 @@ fn suspend_rollouts(cluster: &mut Cluster) -> Vec<AuditEvent> {
     let running: Vec<_> = cluster.list_rollouts().map(|record| record.plan.id.clone()).collect();
     for id in running {
         let record = Arc::make_mut(cluster.plans.get_mut(&id).expect("the plan is running"));
+        record.change_state(PlanVerb::Restore, "restore").expect("the rollout has not ended");
         let rollout = record.rollout.as_mut().expect("a running plan has a rollout");
-        record.state = record.state.after(PlanVerb::Restore).expect("the rollout has not ended");
         // `cause` says what the rollout was waiting for when the state was saved. The operator now sees a message about
         // the restore instead.
         rollout.cause = None;
@@ -102,14 +102,12 @@ fn suspend_rollouts(cluster: &mut Cluster) -> Vec<AuditEvent> {
     events
 }
 
-/// Cancels the automatic starts, because their plans may have run or been withdrawn since the backup. `start_by` is the
-/// user in whose name the leader would start the plan.
+/// Cancels the automatic starts, because their plans may have run or been withdrawn since the backup.
 fn cancel_starts(cluster: &mut Cluster) {
-    let scheduled = cluster.plans.values().filter(|record| record.start_by.is_some());
+    let scheduled = cluster.plans.values().filter(|record| record.starter().is_some());
     for id in scheduled.map(|record| record.plan.id.clone()).collect::<Vec<_>>() {
         let record = Arc::make_mut(cluster.plans.get_mut(&id).expect("the plan exists"));
-        record.start_by = None;
-        record.start_failure = Some("the controller was restored from a backup".to_owned());
+        record.refuse_start("the controller was restored from a backup".to_owned());
         record.revision += 1;
     }
 }
@@ -172,7 +170,7 @@ mod tests {
         let source = RestoreSource::Snapshot { group: "old".to_owned(), index: 1 };
         state.restore(&Restoration { at: Instant(9), by: &by, reason: "", source, members: &members });
         let record = &state.clusters[&cluster].plans[&name];
-        assert!(!record.starts_on_approval() && record.start_failure.is_some());
+        assert!(!record.starts_on_approval() && record.refusal().is_some());
     }
 
     #[test]

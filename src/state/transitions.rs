@@ -270,12 +270,12 @@ fn list_plan_changes(cluster: &Cluster, old: Option<&PlanRecord>, new: &PlanReco
             ends_request: ends_request(cluster, new),
         });
     }
-    let was_start_refused = old.is_some_and(|old| old.start_failure.is_some());
-    if let Some(reason) = &new.start_failure
+    let was_start_refused = old.is_some_and(|old| old.refusal().is_some());
+    if let Some(reason) = new.refusal()
         && new.is_open()
         && !was_start_refused
     {
-        changes.push(StateChange::StartRefused { plan: plan.clone(), reason: reason.clone() });
+        changes.push(StateChange::StartRefused { plan: plan.clone(), reason: reason.to_owned() });
     }
     if let Some(cause) = find_end_obstacle(new)
         && old.and_then(find_end_obstacle).is_none()

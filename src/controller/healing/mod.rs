@@ -210,7 +210,7 @@ impl Healer {
         if cluster.policy.healing == HealingMode::Report {
             return Some("the cluster only reports its problems now");
         }
-        if own.start_failure.is_some() {
+        if own.refusal().is_some() {
             return Some("the plan could not start");
         }
         if checkup.restraint.is_some() {

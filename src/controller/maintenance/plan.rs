@@ -132,7 +132,8 @@ impl MaintenanceCall<'_> {
                 if matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
                     continue;
                 }
-                let wait = cluster.find_wait(record, self.controller.now());
+                let now = self.controller.now();
+                let wait = cluster.describe_wait(record, &cluster.find_course(record, now), now);
                 let subject = wait.map_or_else(|| "its start".to_owned(), |wait| wait.message);
                 return Err(pending_on(id, format!("the plan {id} waits for {subject}")));
             }

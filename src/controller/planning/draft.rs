@@ -264,7 +264,8 @@ fn run_checks(
         checks.retain(|check| !matches!(check.name, FindingCode::OffBalance | FindingCode::NotEmptied));
     }
     let has_later_moves = body.has_moves() && !cluster.driver.capabilities().runs_at_once;
-    let ignores_time_windows = !task.follows_rollout && cluster.is_urgent(body) && !has_later_moves;
+    let ignores_time_windows =
+        !task.follows_rollout && !task.names_windows && cluster.is_urgent(body) && !has_later_moves;
     if ignores_time_windows {
         checks.retain(|check| check.name != FindingCode::TimeWindows);
     }

@@ -20,6 +20,8 @@ pub struct Task {
     pub difference: Difference,
     /// The limits of the rollout. If `None`, those of the cluster's policy apply.
     pub limits: Option<Limits>,
+    /// Whether the request names the time windows in them.
+    pub names_windows: bool,
     /// The load of each slot, for a plan that balances by load.
     pub statistics: Option<Arc<Statistics>>,
     /// The author's reason for the request. May be empty.
@@ -127,6 +129,7 @@ impl Task {
             strategy,
             difference,
             limits: None,
+            names_windows: false,
             statistics: None,
             reason: String::new(),
             previous: None,

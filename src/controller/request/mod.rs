@@ -11,7 +11,7 @@
 //! | If a rollout is unfinished, decide whether to interrupt it or to wait | `precedence` |
 //! | Commit the plan, or apply the changes at once if they need no action | `proposal`, `reuse`, `immediate` |
 //! | After the rollout, give the verdict or propose a follow-up | `verification` |
-//! | Tell what a plan waits for, and whether it needs a person | `wait` |
+//! | Word what a plan waits for | `wait` |
 //!
 //! For example, a user asks that server X be in the cluster. The task is to add X and give it slots, and the plan has a
 //! join and some moves. Sending the request again returns the same plan, and after the rollout it returns no plan,

@@ -33,6 +33,10 @@ impl Attempt<'_> {
             draft.plan.or(draft.plan_for_review.filter(must_wait))
         });
         match trial {
+            // A request that says when it is to run is not urgent.
+            Ok(Some(_)) if self.submission.request.names_windows() => {
+                Box::pin(self.follow_rollouts(cluster, task)).await
+            }
             // Slots that no node serves cannot wait for their assignment. A plan that interrupts a rollout migrates no
             // slots, so `Remainder` has the request planned again afterwards for its moves.
             Ok(Some(plan)) if asks_for_moves && plan.body.has_assignments() => {
@@ -46,12 +50,14 @@ impl Attempt<'_> {
             // The request only edits the record of nodes and shards, so it takes effect at once, or after its review.
             Ok(None) if !asks_for_moves && !changed_cluster.has_same_members(cluster) && may_overtake => Ok(task),
             // The request waits. So does one whose trial has failed, because it may be possible after the rollouts.
-            _ => {
-                let later = Box::pin(self.derive_task(&cluster.after_rollouts())).await?;
-                // `statistics` has the load of each slot, for a rebalance by load. Keep those already read.
-                Ok(Task { follows_rollout: true, statistics: task.statistics.or(later.statistics), ..later })
-            }
+            _ => Box::pin(self.follow_rollouts(cluster, task)).await,
         }
+    }
+
+    async fn follow_rollouts(self, cluster: &Cluster, task: Task) -> Result<Task, ControlError> {
+        let later = Box::pin(self.derive_task(&cluster.after_rollouts())).await?;
+        // `statistics` has the load of each slot, for a rebalance by load. Keep those already read.
+        Ok(Task { follows_rollout: true, statistics: task.statistics.or(later.statistics), ..later })
     }
 }
 

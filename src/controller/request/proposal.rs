@@ -15,6 +15,7 @@ use crate::controller::planning::inputs::Observations;
 use crate::controller::planning::task::Task;
 use crate::controller::redis::joins;
 use crate::controller::{Change, Cluster, ControlError, Derivation, Op, PlanRecord, Previous};
+use crate::state::COMMAND_VERSION;
 
 /// Maximum number of times that a plan is recomputed because the state changed before the plan was committed.
 const REPLANS_MAX: u32 = 3;
@@ -130,8 +131,14 @@ impl Attempt<'_> {
         let request = Arc::new(self.submission.request.clone());
         let abandoned_replicas = planned.list_abandoned_replicas(&plan);
         let derivation = Arc::new(Derivation { abandoned_replicas, ..self.record_task(&cluster, task, observations) });
-        let record =
-            PlanRecord::new(&at_start, &planned, Arc::clone(&plan), Arc::clone(&request), Arc::clone(&derivation));
+        let record = PlanRecord::new(
+            &at_start,
+            &planned,
+            Arc::clone(&plan),
+            Arc::clone(&request),
+            Arc::clone(&derivation),
+            COMMAND_VERSION,
+        );
         if let Some(open) = open
             && cluster.stale_reasons(&open).is_empty()
             && reuse::is_as_good(&open, &record, &planned, observations, controller.now())

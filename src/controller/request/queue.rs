@@ -2,16 +2,15 @@
 //! the next plan, replaces stale plans, and judges the results of finished ones. `state::apply::queue` has the other
 //! part.
 //!
-//! [`queue_loop`] derives each [`Step`] that is due from the replicated state, so a new leader continues them.
-//!
-//! An urgent plan is next as soon as the acting rollout has stopped for it, and any other plan when all rollouts have
-//! ended.
+//! [`queue_loop`] takes the [`Step`] in the [`Course`] of each plan. That follows from the replicated state, so a new
+//! leader continues the steps.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{self, ClusterName, PlanId, PlanState, Rejection};
+use slotkeeper_core::domain::{ClusterName, PlanId, Rejection};
+use slotkeeper_planner::PlanError;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
@@ -19,10 +18,14 @@ use tracing::warn;
 use super::Commit;
 use super::workers::lists_workers;
 use crate::controller::rollouts::StartFailure;
-use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb};
+use crate::controller::{
+    Caller, Cluster, ControlError, Controller, Course, Ending, Obstacle, Op, PlanRecord, Start, SteerVerb, Step,
+};
 
 /// The minimum time between two looks at the plans.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
+/// A look at many large plans is slow, so the loop also rests this many times as long as its last look has taken.
+const REST_FACTOR: u32 = 10;
 /// The time between two looks at the plans while one waits for its time window, which opens without a log entry.
 const WINDOW_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest delay before a failed step is tried again.
@@ -37,29 +40,8 @@ const REMEDY_TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// The leader stops refreshing a request that has had this many plans, so that refreshes cannot go on forever.
 const PLANS_MAX: usize = 32;
-
-/// What the leader does for a plan.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Step {
-    /// Start an approved plan that was set to start on approval.
-    Start,
-    /// Replace a stale plan that is next with a new one for the same request.
-    Refresh,
-    /// Refresh a plan before it is next, so that its reviewers hear now if they are needed again.
-    RefreshEarly,
-    /// The same after [`SETTLE_TIME`], because other work is about to make the new plan stale too.
-    RefreshLater,
-    /// Commit the verdict on a successful rollout, or propose its follow-up.
-    Conclude,
-    /// Abort a repair that stays blocked, and that no person is watching.
-    Abort,
-}
-
-impl Step {
-    const fn is_early_refresh(self) -> bool {
-        matches!(self, Self::RefreshEarly | Self::RefreshLater)
-    }
-}
+/// The reason of a command may have 1024 bytes, and a character up to four.
+const REASON_CHARS_MAX: usize = 256;
 
 /// Spawns a task for each step that is due while this member is the leader. Never returns.
 pub(in crate::controller) async fn queue_loop(controller: &Controller) {
@@ -70,10 +52,14 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
     let mut under_way = BTreeSet::new();
     loop {
         let clusters = if leading.borrow_and_update().is_some() { controller.clusters() } else { Vec::new() };
+        let began = Instant::now();
         let now = controller.now();
-        let awaits_window = clusters.iter().any(|cluster| has_plan_before_window(cluster, now));
+        let mut awaits_window = false;
         for cluster in clusters {
-            for (step, record) in list_due_steps(&cluster, now) {
+            for record in cluster.plans.values() {
+                let course = cluster.find_course(record, now);
+                awaits_window |= record.is_open() && matches!(course, Course::Waits(Obstacle::Window(_), _));
+                let Some(step) = course.step().filter(|step| *step != Step::Execute) else { continue };
                 let key = (cluster.name.clone(), record.plan.id.clone(), step);
                 let is_new = under_way.insert(key.clone());
                 if is_new {
@@ -85,7 +71,7 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
                 }
             }
         }
-        sleep(SCAN_INTERVAL).await;
+        sleep(SCAN_INTERVAL.max(began.elapsed() * REST_FACTOR)).await;
         tokio::select! {
             Some(ended) = tasks.join_next() => match ended {
                 Ok(key) => _ = under_way.remove(&key),
@@ -100,84 +86,11 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
     }
 }
 
-fn has_plan_before_window(cluster: &Cluster, now: domain::Instant) -> bool {
-    cluster.open_plans().any(|open| open.is_queued() && cluster.find_start_window(open, now).is_some())
-}
-
-/// Returns the steps that are due.
-fn list_due_steps(cluster: &Cluster, now: domain::Instant) -> Vec<(Step, &Arc<PlanRecord>)> {
-    let mut steps = Vec::new();
-    for record in cluster.plans.values().filter(|record| record.awaits_verdict()) {
-        // A follow-up is planned only when no other rollout is changing the cluster.
-        if record.follow_up().is_none() || may_go_first(cluster, record) {
-            steps.push((Step::Conclude, record));
-        }
-    }
-    // Verdicts come first, because the next rollout would change the cluster while it is being judged. Only the end of
-    // an outage cannot wait for them.
-    let is_judging = !steps.is_empty();
-
-    // The leader looks after the plans that start on approval, and after its own. They are in the order of their
-    // starts.
-    let mut is_behind_next = false;
-    for open in cluster.list_waiting_plans().into_iter().filter(|open| open.is_kept_fresh()) {
-        let Some(step) = choose_start_or_refresh(cluster, open, now) else { continue };
-        let is_held = is_behind_next || (is_judging && !open.ends_outage);
-        if may_go_first(cluster, open) && !is_held {
-            steps.push((step, open));
-            is_behind_next = !cluster.lets_others_pass(open);
-        } else if step == Step::Refresh {
-            let is_change_near = is_held || is_change_near(cluster, open);
-            steps.push((if is_change_near { Step::RefreshLater } else { Step::RefreshEarly }, open));
-        }
-    }
-    if let Some(record) = cluster.active_plan().filter(|record| is_blocked_unattended(record)) {
-        steps.push((Step::Abort, record));
-    }
-    steps
-}
-
-/// Returns whether `record` is a blocked repair that only the leader has approved, for example one whose server has
-/// crashed again. After a loss of data, a person must decide how it goes on.
-fn is_blocked_unattended(record: &PlanRecord) -> bool {
-    let is_unattended = is_remedy(record) && record.approvals.iter().all(|approval| approval.by.is_system());
-    let has_lost_keys = record.rollout.as_ref().is_some_and(|rollout| !rollout.data_loss.is_empty());
-    is_unattended && record.state.is_blocked() && !has_lost_keys && record.request.is_repair()
-}
-
-/// Returns whether the leader has proposed the plan for a problem, and proposes another as long as that lasts.
-fn is_remedy(record: &PlanRecord) -> bool {
-    record.plan.author.is_system() && record.plan.driver.capabilities().observes_nodes
-}
-
-fn may_go_first(cluster: &Cluster, record: &PlanRecord) -> bool {
-    cluster.ensure_no_earlier_work(record).is_ok()
-}
-
-/// Returns whether a plan that is not next would soon be stale again, because urgent work is under way.
-fn is_change_near(cluster: &Cluster, open: &PlanRecord) -> bool {
-    if open.is_urgent {
-        return open.state != PlanState::Proposed;
-    }
-    let runs_urgent_work = cluster.active_plan().is_some_and(|active| {
-        active.has_urgent_work() && active.rollout.as_ref().is_some_and(|rollout| rollout.cause.is_none())
-    });
-    runs_urgent_work && !cluster.interrupted.is_empty()
-}
-
-fn choose_start_or_refresh(cluster: &Cluster, open: &PlanRecord, now: domain::Instant) -> Option<Step> {
-    let is_stale = !cluster.stale_reasons(open).is_empty();
-    if !is_stale {
-        let may_start = open.is_queued() && cluster.find_start_window(open, now).is_none();
-        return may_start.then_some(Step::Start);
-    }
-    // A primary that was switched over for maintenance can become the primary again afterwards, which makes the plan
-    // current without a refresh.
-    if cluster.awaits_former_primary(open) { None } else { Some(Step::Refresh) }
-}
-
-fn is_due(controller: &Controller, cluster: &Cluster, step: Step, plan: &PlanId) -> bool {
-    list_due_steps(cluster, controller.now()).iter().any(|(due, record)| *due == step && record.plan.id == *plan)
+/// Returns whether this member is still the leader, and `step` is still due.
+fn is_due(controller: &Controller, name: &ClusterName, step: Step, plan: &PlanId) -> bool {
+    let Ok(cluster) = controller.cluster(name) else { return false };
+    let Some(record) = cluster.plans.get(plan) else { return false };
+    controller.leading().borrow().is_some() && cluster.find_course(record, controller.now()).step() == Some(step)
 }
 
 /// Returns whether `step` is due throughout the time for which it is put off.
@@ -190,8 +103,7 @@ async fn stays_due(controller: &Controller, name: &ClusterName, step: Step, plan
     let deadline = Instant::now() + delay;
     while Instant::now() < deadline {
         sleep(RETRY_DELAY).await;
-        let is_leader = controller.leading().borrow().is_some();
-        if !is_leader || !controller.cluster(name).is_ok_and(|cluster| is_due(controller, &cluster, step, plan)) {
+        if !is_due(controller, name, step, plan) {
             return false;
         }
     }
@@ -211,27 +123,32 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
         let Ok(cluster) = controller.cluster(name) else { return };
         // The loop takes the step again if it is still due once this task has ended. The delay keeps that from
         // spinning.
-        if matches!(step, Step::Conclude | Step::Abort) || !is_due(controller, &cluster, step, plan) {
+        if matches!(step, Step::Conclude | Step::Abort | Step::Withdraw) || !is_due(controller, name, step, plan) {
             return sleep(RETRY_DELAY).await;
         }
         let reason = failure.error.to_string();
         // A plan that is not next yet has time, so it outlasts a trouble that people already know of.
-        if step.is_early_refresh() && failure.may_pass && has_known_trouble(&cluster) {
+        if is_early_refresh(step) && failure.may_pass && has_known_trouble(&cluster) {
             failing_since = Instant::now();
         }
-        match choose_reaction(step, record, &failure, failing_since.elapsed()) {
+        match choose_reaction(&cluster, step, record, &failure, failing_since.elapsed()) {
             Reaction::WaitForServers => {
                 // Record once why the start is delayed, so that users can see what the plan waits for.
                 let current = &cluster.plans[plan];
-                if current.is_queued() && current.start_delay.is_none() {
+                if current.is_queued() && matches!(current.start(), Start::Scheduled { delay: None, .. }) {
                     let op = Op::DelayStart { cluster: name.clone(), plan: plan.clone(), reason };
                     record_failure(controller, plan, op, None).await;
                 }
             }
             Reaction::Retry => {}
+            Reaction::Close => {
+                if withdraw(controller, name, plan, &reason).await.is_ok() {
+                    return;
+                }
+            }
             Reaction::GiveUp => {
                 warn!(cluster = %name, %plan, error = reason, "could not start the plan");
-                let (op, reason) = if is_remedy(record) {
+                let (op, reason) = if record.is_remedy() {
                     (Op::Withdraw { cluster: name.clone(), plan: plan.clone() }, Some("the plan could not start"))
                 } else {
                     (Op::ScheduleStart { cluster: name.clone(), plan: plan.clone(), failure: Some(reason) }, None)
@@ -243,8 +160,7 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
         }
         // The checks put load on the servers, so they become rarer.
         sleep((started.elapsed() / 4).clamp(RETRY_DELAY, RETRY_DELAY_MAX)).await;
-        let is_leader = controller.leading().borrow().is_some();
-        if !is_leader || !controller.cluster(name).is_ok_and(|cluster| is_due(controller, &cluster, step, plan)) {
+        if !is_due(controller, name, step, plan) {
             return;
         }
     }
@@ -258,6 +174,8 @@ enum Reaction {
     /// The controller has a temporary error, such as a missing leader, or other work has changed the cluster during
     /// the refresh.
     Retry,
+    /// The request cannot be planned for the present cluster, so an operator could do nothing with its plan.
+    Close,
     /// The failure is recorded in the plan, which then no longer starts by itself.
     GiveUp,
 }
@@ -267,18 +185,49 @@ fn has_known_trouble(cluster: &Cluster) -> bool {
     is_rollout_waiting || !cluster.problems.is_empty() || !cluster.maintenance.is_empty()
 }
 
-fn choose_reaction(step: Step, record: &PlanRecord, failure: &StartFailure, elapsed: Duration) -> Reaction {
-    let timeout = if is_remedy(record) { REMEDY_TIMEOUT } else { RETRY_TIMEOUT };
+const fn is_early_refresh(step: Step) -> bool {
+    matches!(step, Step::RefreshEarly | Step::RefreshLater)
+}
+
+/// Returns whether a refresh has failed because of the request, and not because of the servers or the controller.
+fn is_request_impossible(cluster: &Cluster, record: &PlanRecord, error: &ControlError) -> bool {
+    match error {
+        ControlError::Planning(
+            PlanError::StatisticsMissing { .. } | PlanError::ColumnMissing { .. } | PlanError::SlotsMissing { .. },
+        ) => false,
+        ControlError::Planning(_) | ControlError::Rejected(Rejection::NotFound { .. } | Rejection::Invalid { .. }) => {
+            true
+        }
+        // A conflict counts if the recorded nodes and shards alone explain it, as when the last shard is to be drained.
+        ControlError::Rejected(rejection) => {
+            cluster.after_rollouts().with_changes(&record.derivation.changes).is_err_and(|own| own == *rejection)
+        }
+        _ => false,
+    }
+}
+
+fn choose_reaction(
+    cluster: &Cluster,
+    step: Step,
+    record: &PlanRecord,
+    failure: &StartFailure,
+    elapsed: Duration,
+) -> Reaction {
+    if step != Step::Start && !record.is_remedy() && is_request_impossible(cluster, record, &failure.error) {
+        // The refresh was for the result of other work, which can still be aborted.
+        return if step == Step::Refresh && !cluster.has_rollout() { Reaction::Close } else { Reaction::Retry };
+    }
+    let timeout = if record.is_remedy() { REMEDY_TIMEOUT } else { RETRY_TIMEOUT };
     if failure.may_pass && elapsed < timeout {
         Reaction::WaitForServers
-    } else if (step.is_early_refresh() && elapsed < SETTLE_TIME) || failure.error.is_transient() {
+    } else if (is_early_refresh(step) && elapsed < SETTLE_TIME) || failure.error.is_transient() {
         Reaction::Retry
     } else {
         Reaction::GiveUp
     }
 }
 
-/// Makes one attempt at `step`. `start_by` is the user who has asked for the plan to start on approval.
+/// Makes one attempt at `step`.
 async fn try_step(
     controller: &Controller,
     name: &ClusterName,
@@ -286,8 +235,18 @@ async fn try_step(
     record: &PlanRecord,
 ) -> Result<(), StartFailure> {
     let system = Caller::system("executor");
-    match (step, record.start_by.clone()) {
+    match (step, record.starter().cloned()) {
         (Step::Conclude, _) => Ok(Box::pin(controller.requests().conclude(&system, name, record)).await?),
+        (Step::Execute, _) => unreachable!("the executor takes this step"),
+        (Step::Withdraw, _) => {
+            let cluster = controller.cluster(name)?;
+            let Course::Closes(Ending::ShardRemoved(shard)) = cluster.find_course(record, controller.now()) else {
+                return Ok(());
+            };
+            let primary = record.plan.nodes.get(shard).and_then(|nodes| nodes.first());
+            let shard = primary.map_or_else(|| shard.to_string(), |primary| primary.address.to_string());
+            Ok(withdraw(controller, name, &record.plan.id, &format!("shard {shard} has left the cluster")).await?)
+        }
         (Step::Abort, _) => {
             let caller = Caller { reason: Some("the repair stayed blocked".to_owned()), ..system };
             let plan = record.plan.id.clone();
@@ -339,6 +298,13 @@ async fn refresh(
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Closes a plan whose request no longer applies.
+async fn withdraw(controller: &Controller, name: &ClusterName, plan: &PlanId, why: &str) -> Result<(), ControlError> {
+    let reason = format!("the request no longer applies: {why}").chars().take(REASON_CHARS_MAX).collect();
+    let caller = Caller { reason: Some(reason), ..Caller::system("executor") };
+    controller.submit(&caller, Op::Withdraw { cluster: name.clone(), plan: plan.clone() }).await.map(drop)
 }
 
 /// Commits why a plan has not started. Returns whether that has succeeded.

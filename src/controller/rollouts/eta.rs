@@ -17,12 +17,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use slotkeeper_core::domain::{
-    Action, ActionState, Activity, CauseCode, ClusterId, Instant, Migrated, PlanId, PlanState, Rollout, opens_at,
+    Action, ActionState, Activity, CauseCode, ClusterId, Instant, Migrated, PlanId, PlanState, Rollout,
     stretch_over_windows,
 };
 use slotkeeper_planner as planner;
 use tokio::time::sleep;
 
+use crate::controller::Cluster;
 use crate::controller::{Controller, PlanRecord, Rollouts};
 
 /// Minimum time between two looks at the rollouts.
@@ -80,7 +81,7 @@ impl Rollouts<'_> {
     /// Returns the minimum and maximum remaining time of a plan's rollout in seconds. Returns `None` if the rollout is
     /// not advancing, or if the plan has no estimate and no speed has been measured.
     #[must_use]
-    pub fn estimate_remaining_seconds(self, record: &PlanRecord) -> Option<(u64, u64)> {
+    pub fn estimate_remaining_seconds(self, cluster: &Cluster, record: &PlanRecord) -> Option<(u64, u64)> {
         let plan = &record.plan;
         if !is_advancing(record) {
             return None;
@@ -92,7 +93,8 @@ impl Rollouts<'_> {
             return None;
         }
         let now = self.controller.now();
-        let position = Position::read(record, rollout, now);
+        let windows = cluster.find_windows(record);
+        let position = Position::read(record, rollout, windows.opens_at(now).is_some());
         // First, the actions that move no slots. The planner needs to know how long each has run, or `None` if it takes
         // no more time.
         let elapsed_ms = |id| {
@@ -122,7 +124,7 @@ impl Rollouts<'_> {
         // Finally, add the time in which the windows are closed. Only an action that has yet to begin waits for a
         // window, and a rollback ignores them.
         let has_pending = plan.body.actions.iter().any(|action| rollout.is_pending(action.id));
-        let windows = if has_pending && !rollout.is_ending() { record.windows() } else { &[] };
+        let windows = if has_pending && !rollout.is_ending() { windows.list() } else { &[] };
         let seconds = |steps_ms| stretch_over_windows(windows, now, slots_ms.saturating_add(steps_ms)).div_ceil(1000);
         Some((seconds(low_ms), seconds(high_ms)))
     }
@@ -160,7 +162,8 @@ pub(in crate::controller) async fn measure_loop(controller: &Controller) {
             for record in cluster.list_rollouts() {
                 let Some(rollout) = &record.rollout else { continue };
                 let now = controller.now();
-                let mut position = Position::read(record, rollout, now);
+                let is_window_closed = cluster.find_windows(record).opens_at(now).is_some();
+                let mut position = Position::read(record, rollout, is_window_closed);
                 // The rollout's own state does not show that an urgent plan has interrupted it.
                 position.is_moving &= !cluster.is_interrupted(&record.plan.id);
                 let key = MeterKey::new(record, rollout);
@@ -198,7 +201,7 @@ struct Position {
 
 impl Position {
     /// Computes the position from the recorded progress of each action of the plan.
-    fn read(record: &PlanRecord, rollout: &Rollout, now: Instant) -> Self {
+    fn read(record: &PlanRecord, rollout: &Rollout, is_window_closed: bool) -> Self {
         let plan = &record.plan;
         let mut total = 0;
         let mut done = 0;
@@ -236,7 +239,7 @@ impl Position {
             (total - done, rollout.total_migrated(), expected)
         };
         let slots_left = slots_left - in_overlap;
-        let is_moving = is_moving_slots(record, rollout, in_flight, now);
+        let is_moving = is_moving_slots(record, rollout, in_flight, is_window_closed);
         Self { slots_done: total - slots_left, slots_left, moved, expected, is_moving }
     }
 
@@ -273,7 +276,7 @@ const fn is_advancing(record: &PlanRecord) -> bool {
 }
 
 /// Returns whether the time that passes now counts towards the measured speed.
-fn is_moving_slots(record: &PlanRecord, rollout: &Rollout, slots_in_flight: u32, now: Instant) -> bool {
+fn is_moving_slots(record: &PlanRecord, rollout: &Rollout, slots_in_flight: u32, is_window_closed: bool) -> bool {
     if !is_advancing(record) {
         return false;
     }
@@ -287,7 +290,6 @@ fn is_moving_slots(record: &PlanRecord, rollout: &Rollout, slots_in_flight: u32,
     let is_between_actions = rollout.in_flight().next().is_none();
     if is_between_actions {
         // Each move has such a gap, so it counts. The wait for the next time window does not.
-        let is_window_closed = opens_at(record.windows(), now).is_some();
         return !is_window_closed;
     }
     // The actions in flight may be joins or others that move no slots. Those have their own estimate.

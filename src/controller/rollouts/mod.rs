@@ -147,7 +147,7 @@ impl Rollouts<'_> {
         };
         let result = match record.state {
             // The request is a repetition, which a platform may send every few seconds, and needs no log entry.
-            _ if record.is_open() && record.start_by.as_ref() == Some(&caller.actor) => return Ok(Arc::clone(record)),
+            _ if record.is_open() && record.starter() == Some(&caller.actor) => return Ok(Arc::clone(record)),
             // Start now, unless that would overtake the plans which wait for the leader to start them.
             PlanState::Approved if !cluster.open_plans().any(|open| open.is_queued()) => {
                 match self.try_start(caller, name, id).await {

@@ -383,7 +383,7 @@ async fn finish_requests(fixture: &Fixture) {
         fixture.run_queue().await;
         let cluster = fixture.cluster();
         let now = fixture.controller.now();
-        let needs_person = |record: &&Arc<PlanRecord>| cluster.needs_person(record, now);
+        let needs_person = |record: &&Arc<PlanRecord>| cluster.find_course(record, now).needs_person();
         if let Some(active) = cluster.active_plan().filter(|active| !needs_person(active)) {
             if let Err(error) = fixture.step_rollout().await {
                 // A failover can make a rollback impossible. An abort is the way on then.

@@ -2,6 +2,7 @@
 
 mod background;
 mod change;
+mod course;
 mod failover;
 mod immediate;
 mod interleaving;

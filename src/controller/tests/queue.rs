@@ -317,7 +317,8 @@ async fn closed_window_holds_a_scale_out_but_not_the_end_of_an_outage() {
     fixture.run_queue().await;
     fixture.step_rollout().await.unwrap_err();
     assert_eq!(fixture.wait_of(&long), Some((WaitKind::Window, None)));
-    let (earliest_s, _) = fixture.controller.rollouts().estimate_remaining_seconds(&fixture.latest(&long)).unwrap();
+    let (earliest_s, _) =
+        fixture.controller.rollouts().estimate_remaining_seconds(&fixture.cluster(), &fixture.latest(&long)).unwrap();
     assert!(earliest_s > 4 * 24 * 3600, "{earliest_s}");
 
     let request = on_approval(&[lose("replica-c"), lose("node-c")]);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ActionKind, Activity, PlanState, WaitKind};
+use slotkeeper_core::domain::{ActionKind, Activity, Closure, PlanState, WaitKind};
 
 use super::*;
 use crate::controller::request::queue::queue_loop;
@@ -22,6 +22,12 @@ fn unscheduled(change: Change) -> Submission {
 
 pub(super) fn scheduled(change: Change) -> Submission {
     Submission { start: StartMode::OnApproval, ..unscheduled(change) }
+}
+
+impl Cluster {
+    pub(super) fn find_wait(&self, record: &PlanRecord, now: Instant) -> Option<slotkeeper_core::domain::Wait> {
+        self.describe_wait(record, &self.find_course(record, now), now)
+    }
 }
 
 impl Fixture {
@@ -71,7 +77,7 @@ impl Fixture {
     /// Returns what the request of `plan` waits for, if it needs a person.
     pub(super) fn need(&self, plan: &PlanId) -> Option<WaitKind> {
         let (cluster, record, now) = (self.cluster(), self.latest(plan), self.controller.now());
-        cluster.needs_person(&record, now).then(|| cluster.find_wait(&record, now).unwrap().kind)
+        cluster.find_course(&record, now).needs_person().then(|| cluster.find_wait(&record, now).unwrap().kind)
     }
 
     pub(super) async fn submit_as_leader(&self, op: Op) {
@@ -219,7 +225,7 @@ async fn request_that_cannot_be_planned_again_does_not_hold_up_the_queue() {
     fixture.run_queue().await;
     fixture.finish_rollout().await;
     fixture.run_queue().await;
-    assert_eq!(fixture.need(&orphan), Some(WaitKind::Operator));
+    assert_eq!(fixture.state(&orphan), PlanState::Closed(Closure::Withdrawn));
     assert_eq!(fixture.latest(&next).state, PlanState::Running(Activity::Moving));
 }
 

@@ -190,7 +190,7 @@ async fn scheduled_start_outlasts_a_sign_out_but_not_a_revocation() {
         }
         let approval = Op::Approve { cluster: main(), plan: plan.clone(), digest: record.digest, acks: [].into() };
         fixture.submit(approval).await.unwrap();
-        assert_eq!(fixture.cluster().plans[&plan].start_failure.is_some(), is_revoked);
+        assert_eq!(fixture.cluster().plans[&plan].refusal().is_some(), is_revoked);
         assert_eq!(fixture.controller.rollouts().start(&caller, &main(), &plan).await.is_err(), is_revoked);
     }
 }

@@ -21,7 +21,7 @@ use slotkeeper_driver::{Driver, DriverError};
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::state::{RolloutRunner, backoff_ms, is_aborting, may_resume_by_itself};
+use super::state::{RolloutRunner, backoff_ms, is_aborting};
 use crate::controller::{Cluster, PlanRecord};
 use crate::executor::scheduler::RunnerStep;
 
@@ -131,7 +131,7 @@ fn list_interference_steps(record: &PlanRecord, cause: Cause) -> Vec<RunnerStep>
         // and block it again. That is done only for these three causes, which can end without an operator, and only if
         // no loss of data awaits an acknowledgement. Any other cause must stay visible.
         Some(Cause { code: CauseCode::FencingFailed | CauseCode::Outage | CauseCode::ActionIncomplete, .. })
-            if may_resume_by_itself(record) =>
+            if record.is_retryable() =>
         {
             vec![RunnerStep::Retry, RunnerStep::Block(cause)]
         }

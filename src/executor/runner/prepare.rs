@@ -86,7 +86,8 @@ impl RolloutRunner {
                 if local.health.may_still_recover(self.now_ms()) {
                     return ControlFlow::Break(WaitFor::Change(Some(RECOVERY_CHECK_MS)));
                 }
-                ControlFlow::Continue(RunnerStep::Block(cause))
+                // If every server replies, no change of their health will lead to another attempt.
+                ControlFlow::Continue(RunnerStep::Block(Cause { may_pass: local.health.has_silent_node(), ..cause }))
             }
             RunnerStep::Complete => self.prepare_completion(cluster, record, driver, local).await,
             step => ControlFlow::Continue(step),

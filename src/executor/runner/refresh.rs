@@ -77,6 +77,7 @@ impl RolloutRunner {
 
     /// Passes the replicated state to `local` and to the running actions, and their reports to `local`.
     pub(super) fn update_progress(&self, cluster: &Cluster, record: &PlanRecord, local: &mut LocalProgress) {
+        local.windows = cluster.find_windows(record);
         local.must_yield = cluster.must_yield();
         local.yields_to_repair = cluster.yields_to_repair();
         let yields_to_outage = cluster.yields_to_outage();

@@ -291,13 +291,6 @@ pub(super) fn is_aborting(record: &PlanRecord) -> bool {
     record.rollout.as_ref().is_some_and(Rollout::is_aborting)
 }
 
-/// Returns whether the rollout is blocked, and the runner may resume it once the fault is gone. That is not allowed
-/// while a report of lost keys waits for an operator to acknowledge it.
-pub(super) fn may_resume_by_itself(record: &PlanRecord) -> bool {
-    let Some(rollout) = &record.rollout else { return false };
-    record.state.is_blocked() && rollout.data_loss.unacknowledged().is_empty()
-}
-
 /// Returns whether a rollback is undoing action `id` at this moment.
 pub(super) fn is_reverting(record: &PlanRecord, id: ActionId) -> bool {
     record.rollout.as_ref().and_then(|rollout| rollout.state_of(id)) == Some(ActionState::Reverting)

@@ -13,7 +13,7 @@ use slotkeeper_driver::nodes::Depth;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::state::{IDLE_CHECK_MS, RolloutRunner, WaitFor, may_resume_by_itself};
+use super::state::{IDLE_CHECK_MS, RolloutRunner, WaitFor};
 use crate::controller::{Cluster, PlanRecord};
 use crate::executor::interrupted::check_interrupted;
 use crate::executor::scheduler::{HealthWatch, LocalProgress, RunnerStep};
@@ -69,7 +69,7 @@ impl RolloutRunner {
         } else if !report.checkpoints.is_empty() {
             Some(RunnerStep::AddCheckpoints(report.checkpoints))
         } else if let Some(cause) = &rollout.cause
-            && may_resume_by_itself(record)
+            && record.is_retryable()
             && (shards.is_resolved(cause).await || has_health_improved(&shards, cause, &mut local.health).await)
         {
             // The rollout is blocked, no loss of data awaits an operator, and the cause, such as an outage, is over.

@@ -21,7 +21,7 @@ mod stops;
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, ActionState, Activity, Cause, CauseCode, Checkpoint, DataLossReport, DriverKind,
     Instant, Limits, Migrated, PlanBody, PlanState, PlanVerb, Remedy, Rollout, ShardId, SlotRange, SlotSet,
-    TargetMemory, opens_at,
+    TargetMemory,
 };
 
 pub use self::limits::surveys_max;
@@ -85,7 +85,7 @@ pub fn next_step(
     if scheduler.has_movers {
         return scheduler.end_if_done(local, &NextWakeup::default()).unwrap_or(RunnerStep::Wait(None));
     }
-    scheduler.choose_step(record, local)
+    scheduler.choose_step(local)
 }
 
 /// The facts from which one step is chosen, besides those in `LocalProgress`.
@@ -111,8 +111,8 @@ struct Scheduler<'a> {
 
 impl Scheduler<'_> {
     /// Returns the most pressing step of a rollout whose actions the runner executes.
-    fn choose_step(&self, record: &PlanRecord, local: &mut LocalProgress) -> RunnerStep {
-        let window_opens = self.find_awaited_window(record);
+    fn choose_step(&self, local: &mut LocalProgress) -> RunnerStep {
+        let window_opens = self.find_awaited_window(local);
         if window_opens.is_some() {
             // These record that a server is overloaded or down. Nothing checks that again until the window opens, so
             // operators would keep seeing a wait that may long be over.
@@ -155,9 +155,9 @@ impl Scheduler<'_> {
     }
 
     /// Returns when the plan's next time window opens, if actions are waiting for it.
-    fn find_awaited_window(&self, record: &PlanRecord) -> Option<Instant> {
+    fn find_awaited_window(&self, local: &LocalProgress) -> Option<Instant> {
         // `opens_at` returns `None` if a window is open now, or the plan has none. Only a running rollout obeys them.
-        let opens = opens_at(record.windows(), self.now)?;
+        let opens = local.windows.opens_at(self.now)?;
         if self.state != PlanState::Running(Activity::Moving) {
             return None;
         }

@@ -22,6 +22,7 @@ use slotkeeper_driver::saves::SaveLog;
 use slotkeeper_driver::{StopSignal, Transfer};
 
 use super::limits;
+use crate::controller::Windows;
 use crate::executor::backoff::{AutomaticBackoff, RecoveryWait};
 use crate::executor::memory::Reservations;
 use crate::executor::rate_limit::SlotRateLimiter;
@@ -144,6 +145,8 @@ pub struct LocalProgress {
 
     // Facts about the cluster, which the runner refreshes before each step.
     //
+    /// The time windows of the plan.
+    pub windows: Windows,
     /// Whether more urgent work, such as a failover plan, waits for the rollout to stop.
     pub must_yield: bool,
     /// Whether that work is a plan that repairs or assigns slots. It will also close the slots that a stuck move has
@@ -218,6 +221,7 @@ impl LocalProgress {
             transfers: BTreeMap::new(),
             saves: SaveLog::default(),
             saving_since_ms: None,
+            windows: Windows::default(),
             must_yield: false,
             yields_to_repair: false,
             yields_to_outage: false,
@@ -426,9 +430,13 @@ impl HealthWatch {
         has_recovery || is_first_look
     }
 
+    pub fn has_silent_node(&self) -> bool {
+        !self.silent.is_empty()
+    }
+
     /// Returns whether some nodes are silent, but not yet for so long that the rollout should be blocked.
     pub fn may_still_recover(&mut self, now_ms: u64) -> bool {
-        !self.silent.is_empty() && now_ms < *self.waiting_since_ms.get_or_insert(now_ms) + RECOVERY_WAIT_MS
+        self.has_silent_node() && now_ms < *self.waiting_since_ms.get_or_insert(now_ms) + RECOVERY_WAIT_MS
     }
 }
 

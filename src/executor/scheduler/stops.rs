@@ -9,7 +9,7 @@
 //!
 //! The runner calls `request_stops` before each decision. A request is never withdrawn.
 
-use slotkeeper_core::domain::{ActionKind, ActionState, Activity, CauseCode, Instant, PlanState, Rollout, opens_at};
+use slotkeeper_core::domain::{ActionKind, ActionState, Activity, CauseCode, Instant, PlanState, Rollout};
 use slotkeeper_driver::StopMode;
 
 use super::LocalProgress;
@@ -34,7 +34,7 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
     }
     let is_overloaded = local.recovery_wait.is_some();
     // `opens_at` returns the start of the next time window, or `None` if moves may run now.
-    let is_outside_windows = opens_at(record.windows(), now).is_some();
+    let is_outside_windows = local.windows.opens_at(now).is_some();
 
     // `jobs` lists the running actions. Moves that were merged into one transfer count as one.
     for id in rollout.jobs() {

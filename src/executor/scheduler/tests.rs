@@ -1,18 +1,18 @@
 //! Scheduler tests with simulated time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionProgress, ActionState, Activity, Cause, CauseCode, ClusterName, DataLossReport, Digest, Plan,
-    PlanState, Remedy, Role, RolloutDirection, SlotSet, StopReason,
+    ActionKind, ActionProgress, ActionState, Activity, Cause, CauseCode, ClusterName, DataLossReport, Plan, PlanState,
+    Remedy, Role, RolloutDirection, SlotSet, StopReason,
 };
 use slotkeeper_driver::StopMode;
 
 use super::*;
-use crate::controller::{Patch, Request, RequestKind};
-use crate::state::State;
+use crate::controller::{Cluster, Patch, Request, RequestKind};
 use crate::state::fixture::{actor, command, create, id, import, plan};
+use crate::state::{COMMAND_VERSION, State};
 
 fn ids(numbers: impl IntoIterator<Item = u32>) -> Vec<ActionId> {
     numbers.into_iter().map(ActionId).collect()
@@ -37,37 +37,17 @@ fn record(kinds: Vec<ActionKind>, limits: impl FnOnce(&mut Limits)) -> PlanRecor
     plan.body.actions = (1..).zip(kinds).map(|(number, kind)| Action { id: ActionId(number), kind }).collect();
     plan.body.waves = plan.body.actions.iter().map(|action| vec![action.id]).collect();
     limits(&mut plan.limits);
-    running(plan)
+    running(cluster, plan)
 }
 
-fn running(plan: Plan) -> PlanRecord {
+fn running(cluster: &Cluster, plan: Plan) -> PlanRecord {
     let rollout = Rollout::new(plan.id.clone(), actor("root", Role::Admin).principal, plan.created_at);
-    PlanRecord {
-        digest: Digest::of_plan(&plan),
-        plan: Arc::new(plan),
-        sequence: 0,
-        revision: 1,
-        request: Arc::new(Request { kind: RequestKind::Change(Patch::default()), limits: None }),
-        derivation: Arc::default(),
-        edits: Arc::default(),
-        earlier: Vec::new(),
-        discarded: Arc::default(),
-        state: PlanState::Running(Activity::Moving),
-        approvals: Vec::new(),
-        acks: BTreeSet::new(),
-        ended: None,
-        next: None,
-        ends_outage: false,
-        exposures: crate::state::Exposures::new(),
-        excess: None,
-        later_windows: None,
-        start_by: None,
-        start_failure: None,
-        start_delay: None,
-        is_urgent: false,
-        rollout: Some(rollout),
-        shortfalls: Vec::new(),
-    }
+    let request = Arc::new(Request { kind: RequestKind::Change(Patch::default()), limits: None });
+    let mut record = PlanRecord::new(cluster, cluster, Arc::new(plan), request, Arc::default(), COMMAND_VERSION);
+    record.is_urgent = false;
+    record.rollout = Some(rollout);
+    record.force_state(PlanState::Running(Activity::Moving));
+    record
 }
 
 fn move_slots(from: &str, to: &str, range: &str) -> ActionKind {
@@ -99,8 +79,14 @@ fn set_actions(record: &mut PlanRecord, state: ActionState, actions: impl IntoIt
     }
 }
 
+fn with_windows(record: &PlanRecord) -> LocalProgress {
+    let mut local = LocalProgress::new(0);
+    local.windows = record.plan.limits.windows.as_slice().into();
+    local
+}
+
 fn set_state(record: &mut PlanRecord, state: PlanState) {
-    record.state = state;
+    record.force_state(state);
     record.rollout.as_mut().unwrap().direction = match state {
         PlanState::Running(Activity::Aborting) | PlanState::Aborted => RolloutDirection::Abort,
         PlanState::Running(Activity::RollingBack) | PlanState::RolledBack => RolloutDirection::Rollback,
@@ -221,9 +207,9 @@ fn restored_rollout_waits_for_an_operator() {
         PlanState::Running(Activity::RollingBack),
     ] {
         set_state(&mut record, state);
-        record.state = PlanState::Stopped(StopReason::Restored);
+        record.force_state(PlanState::Stopped(StopReason::Restored));
         assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Wait(None), "{state:?}");
-        record.state = state;
+        record.force_state(state);
         assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Execute(ids([1])), "{state:?}");
     }
 }
@@ -403,7 +389,7 @@ fn time_windows_restrict_new_actions_but_not_rollbacks() {
         record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |l| l.windows = window());
     let at = |hour: u64, minute: u64| Instant((hour * 60 + minute) * 60_000);
     let decide =
-        |record: &PlanRecord, now| next_step(record, DriverKind::Manual, true, &mut LocalProgress::new(0), 0, now);
+        |record: &PlanRecord, now| next_step(record, DriverKind::Manual, true, &mut with_windows(record), 0, now);
     assert_eq!(decide(&record, at(9, 0)), RunnerStep::Wait(Some(WINDOW_POLL_MS)), "the wall clock may be adjusted");
     assert_eq!(decide(&record, Instant(at(9, 59).0 + 55_000)), RunnerStep::Wait(Some(5_000)));
     assert_eq!(decide(&record, at(10, 0)), RunnerStep::Begin(ids([1, 2])));
@@ -724,7 +710,7 @@ fn move_in_flight_stops_when_it_could_not_begin() {
             record(vec![move_slots("a", "c", "0-63")], |limits| limits.windows = vec![id("thu 00:00-01:00")]);
         set_state(&mut record, state);
         set_actions(&mut record, action, [1]);
-        assert_eq!(requested_stop(&record, &mut LocalProgress::new(0), now), expected, "{state:?} {action:?}");
+        assert_eq!(requested_stop(&record, &mut with_windows(&record), now), expected, "{state:?} {action:?}");
     }
 }
 

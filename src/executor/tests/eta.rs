@@ -4,7 +4,7 @@ use super::*;
 
 fn estimate(fixture: &Fixture) -> Option<u64> {
     let cluster = fixture.cluster();
-    fixture.controller.rollouts().estimate_remaining_seconds(cluster.active_plan()?).map(|(low, _)| low)
+    fixture.controller.rollouts().estimate_remaining_seconds(&cluster, cluster.active_plan()?).map(|(low, _)| low)
 }
 
 /// Starts ten moves of four slots. They run one after the other, and each takes 3 s.

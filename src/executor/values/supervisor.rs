@@ -99,7 +99,7 @@ impl Supervisor {
             if self.routes.borrow().version() != cluster.version() {
                 self.routes.send_replace(Arc::new(Routes::new(cluster.topology())));
             }
-            self.stop_jobs(&work);
+            self.stop_jobs(&cluster, &work);
             self.start_jobs(&cluster, &work);
             if let Err(error) = self.commit_results().await {
                 warn!(cluster = %self.name, %error, "could not record the progress of the cache's values; retrying");
@@ -110,14 +110,14 @@ impl Supervisor {
 
     /// Asks the jobs to stop whose work is gone or paused, or has held up an abort for too long. Each still returns a
     /// result, which `commit_results` handles.
-    fn stop_jobs(&mut self, work: &BTreeMap<Subject, Work>) {
+    fn stop_jobs(&mut self, cluster: &Cluster, work: &BTreeMap<Subject, Work>) {
         let now = self.controller.now();
         for (subject, job) in &mut self.jobs {
             let work = work.get(subject);
             if work.and_then(Work::rollout).is_some_and(Rollout::is_aborting) {
                 job.aborting_since.get_or_insert_with(Instant::now);
             }
-            let is_wanted = work.is_some_and(|work| !work.is_paused(now));
+            let is_wanted = work.is_some_and(|work| !work.is_paused(cluster, now));
             if !is_wanted || job.is_abort_overdue() {
                 job.stop.request(StopMode::CancelTransfer);
             }
@@ -128,7 +128,7 @@ impl Supervisor {
     fn start_jobs(&mut self, cluster: &Arc<Cluster>, work: &BTreeMap<Subject, Work>) {
         self.postponed_since.retain(|subject, _| work.contains_key(subject));
         for (subject, work) in work {
-            if self.jobs.contains_key(subject) || work.is_paused(self.controller.now()) {
+            if self.jobs.contains_key(subject) || work.is_paused(cluster, self.controller.now()) {
                 continue;
             }
             let limits = work.record.as_ref().map_or(&cluster.policy.limits, |record| &record.plan.limits);

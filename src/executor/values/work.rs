@@ -13,9 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{
-    ActionState, Activity, Instant, NodeId, PlanId, PlanState, Rollout, ShardId, SlotSet, opens_at,
-};
+use slotkeeper_core::domain::{ActionState, Activity, Instant, NodeId, PlanId, PlanState, Rollout, ShardId, SlotSet};
 
 use crate::controller::{Cluster, PlanRecord};
 use crate::executor::scheduler::route_of;
@@ -51,7 +49,7 @@ impl Work {
 
     /// Whether the work must wait, because the rollout is paused or it is outside the plan's time windows. A fill is
     /// urgent, and so ignores the windows.
-    pub fn is_paused(&self, now: Instant) -> bool {
+    pub fn is_paused(&self, cluster: &Cluster, now: Instant) -> bool {
         let (Some(record), Some(rollout)) = (&self.record, self.rollout()) else { return false };
         let is_fill = self.slots.is_empty();
         match record.state {
@@ -60,7 +58,7 @@ impl Work {
             // `is_ending` means that an abort or a rollback is under way. Those ignore the windows too.
             _ if rollout.is_ending() || is_fill => false,
             // This returns the next opening if all windows are closed.
-            _ => opens_at(record.windows(), now).is_some(),
+            _ => cluster.find_windows(record).opens_at(now).is_some(),
         }
     }
 }

@@ -197,8 +197,8 @@ fn encode(app: &App, ClusterEvent { cluster, kind }: ClusterEvent) -> Option<Byt
             ("plan", "plan", json!(views::plan_item(&app.config, &current, &record, app.controller.now())))
         }
         EventKind::Rollout(record) => {
-            let eta_seconds = app.controller.rollouts().estimate_remaining_seconds(&record);
             let current = app.controller.cluster(&cluster).ok()?;
+            let eta_seconds = app.controller.rollouts().estimate_remaining_seconds(&current, &record);
             let rollout = record.rollout.as_ref()?;
             let no_actions = |_: &_| false;
             let view = views::rollout(&current, &record, rollout, app.controller.now(), eta_seconds, no_actions);

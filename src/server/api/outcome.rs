@@ -62,11 +62,11 @@ impl App {
         let mut previous = None;
         loop {
             let (cluster, record) = self.find_latest(path)?;
-            let needs_person = cluster.needs_person(&record, self.controller.now());
+            let needs_person = cluster.find_course(&record, self.controller.now()).needs_person();
             // The sequence number identifies the plan, so a new plan that needs an approval also counts as a change.
             // The end of a pause is none, because it asks nothing new of a person.
             let state = record.state.after(PlanVerb::EndPause).unwrap_or(record.state);
-            let current = (record.sequence, state, needs_person, record.start_failure.is_some());
+            let current = (record.sequence, state, needs_person, record.refusal().is_some());
             let has_changed = previous.is_some_and(|previous| previous != current);
             previous = Some(current);
             if record.state.is_final() || (has_changed && needs_person) {

@@ -173,7 +173,7 @@ pub async fn start_rollout(
     // The receipt is `None` if the plan had already started, which counts as a success.
     let receipt = app.accept_repetition(&caller, &path, &op, result)?;
     let (_, record) = app.plan(&path)?;
-    // A plan that runs at once has been queued for its time window.
+    // The plan has been queued, because of its time window or of other work.
     if record.is_queued() {
         return Ok(StatusCode::ACCEPTED.into_response());
     }
@@ -341,15 +341,15 @@ pub(super) fn rollout_view(
 ) -> Result<RolloutView, ApiError> {
     let rollout = record.rollout.as_ref();
     let id = &record.plan.id;
-    let rollout = rollout.ok_or_else(|| match &record.start_failure {
+    let rollout = rollout.ok_or_else(|| match record.refusal() {
         Some(failure) => Rejection::conflict(format!("plan {id} did not start: {failure}")),
         // The plan was set to start by itself, but no longer will, for example because it was rejected.
-        None if record.start_by.is_some() && !record.starts_on_approval() => {
+        None if record.starter().is_some() && !record.starts_on_approval() => {
             Rejection::PlanState { plan: id.to_string(), state: record.state, verb: "show its rollout".to_owned() }
         }
         None => Rejection::not_found("rollout", id),
     });
     let rollout = rollout.map_err(|rejection| ApiError::from(rejection).with_cluster_version(Some(cluster)))?;
-    let eta_seconds = controller.rollouts().estimate_remaining_seconds(record);
+    let eta_seconds = controller.rollouts().estimate_remaining_seconds(cluster, record);
     Ok(views::rollout(cluster, record, rollout, controller.now(), eta_seconds, filter))
 }

@@ -16,7 +16,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use slotkeeper_core::domain::{
-    ClusterName, HealthStatus, Instant, LoadFigures, NodeId, NodeStatus, PlanState, Rollout, opens_at,
+    ClusterName, HealthStatus, Instant, LoadFigures, NodeId, NodeStatus, PlanState, Rollout,
 };
 use slotkeeper_core::wire::ProgressBody;
 
@@ -162,8 +162,9 @@ impl ClusterCollector {
         gauges(encoder, "plans", "Retained plans, by state and reason", plans)?;
 
         let now = self.controller.now();
-        let waiting = self
-            .series(|cluster| cluster.plans.values().filter(|record| cluster.needs_person(record, now)).count() as u64);
+        let waiting = self.series(|cluster| {
+            cluster.plans.values().filter(|record| cluster.find_course(record, now).needs_person()).count() as u64
+        });
         gauges(encoder, "plans_needing_person", "Plans that cannot go on without a person", waiting)?;
 
         let slots = self.series_by("state", |cluster| {
@@ -261,7 +262,7 @@ fn rollouts(cluster: &Cluster) -> impl Iterator<Item = &Rollout> {
 
 /// Returns whether the active rollout may run only at certain times, and `now` is not one of them.
 fn is_outside_windows(cluster: &Cluster, now: Instant) -> bool {
-    cluster.first_rollout().is_some_and(|record| opens_at(record.windows(), now).is_some())
+    cluster.first_rollout().is_some_and(|record| cluster.find_windows(record).opens_at(now).is_some())
 }
 
 /// Returns whether clients of a cache can still fetch values from the previous owners of moved slots.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    Activity, Address, ClusterName, Instant, NodeId, Plan, PlanId, PlanState, Rollout, ShardId, Shortfall, WaitKind,
-    is_redis_id, opens_at,
+    Activity, Address, ClusterName, FindingCode, Instant, NodeId, Plan, PlanId, PlanState, Rollout, ShardId, Shortfall,
+    WaitKind, is_redis_id,
 };
 use slotkeeper_core::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::{
@@ -38,7 +38,7 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
     };
     let PlanItem { href, review_url, title, urgent, waiting_for, needs_person, next, failures, started_at, .. } =
         plan_item(config, cluster, record, now);
-    PlanView {
+    let mut view = PlanView {
         href,
         review_url,
         title,
@@ -46,19 +46,27 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
         waiting_for,
         request: requests::show(&record.request).map(Box::new),
         starts_on_approval: record.starts_on_approval(),
-        start_failure: if record.is_open() { record.start_failure.clone() } else { None },
+        start_failure: if record.is_open() { record.refusal().map(str::to_owned) } else { None },
         needs_person,
         next,
         failures,
         started_at,
         checks: Findings::new(cluster).view_plan(&record.plan),
         ..PlanView::new(&record.plan, status)
+    };
+    let windows = cluster.find_ordinary_windows(record);
+    if record.state.can_act() && windows.list() != record.plan.limits.windows {
+        // The policy has changed since the plan was made.
+        view.limits.windows = windows.list().to_vec();
+        view.checks.retain(|check| check.code != FindingCode::TimeWindows);
     }
+    view
 }
 
 /// Builds a plan's list entry.
 pub fn plan_item(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: Instant) -> PlanItem {
     let plan = &record.plan;
+    let (waiting_for, needs_person) = describe_wait(cluster, record, now);
     PlanItem {
         href: plan_path(&cluster.name, &plan.id),
         review_url: config.public_url.clone().unwrap_or_default() + &review_path(&cluster.name, &plan.id),
@@ -66,8 +74,8 @@ pub fn plan_item(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, 
         required_acks: plan.required_acks().collect(),
         starts_on_approval: record.starts_on_approval(),
         urgent: record.is_urgent,
-        waiting_for: wait(cluster, record, now),
-        needs_person: cluster.needs_person(record, now),
+        waiting_for,
+        needs_person,
         next: record.next.clone(),
         failures: failures(cluster, &record.shortfalls),
         title: stored_plan_title(plan),
@@ -104,9 +112,10 @@ pub fn rollout(
     let begun = progress.actions_done + progress.actions_in_flight + progress.actions_failed;
     let has_actions_to_start =
         record.state_without_interruption() == PlanState::Running(Activity::Moving) && progress.actions_total > begun;
-    let next_window_at = if has_actions_to_start { opens_at(record.windows(), now).map(Into::into) } else { None };
+    let next_window_at =
+        if has_actions_to_start { cluster.find_windows(record).opens_at(now).map(Into::into) } else { None };
     let actions = plan.body.actions.iter().map(|action| RolloutAction::new(action, rollout)).filter(filter).collect();
-    let waiting_for = wait(cluster, record, now);
+    let (waiting_for, needs_person) = describe_wait(cluster, record, now);
     // A rollout that waits for another plan has no estimate, because the duration of that plan is unknown.
     let waits_in_queue = waiting_for.as_ref().is_some_and(WaitView::is_in_queue);
     let eta_seconds = if waits_in_queue { None } else { eta_seconds };
@@ -114,7 +123,7 @@ pub fn rollout(
         plan: plan.id.clone(),
         waiting_for,
         state: record.state,
-        needs_person: cluster.needs_person(record, now),
+        needs_person,
         direction: rollout.direction,
         cause: CauseView::of_rollout(rollout, record.state),
         // The handler fills this in, because it needs the leader's polls.
@@ -167,15 +176,16 @@ fn describe_changes(plan: &Plan, changes: &[Edit]) -> Vec<String> {
     changes.iter().map(|change| change.describe(name_node, name_shard)).collect()
 }
 
-/// Describes what a plan waits for. Names nodes by their addresses.
-fn wait(cluster: &Cluster, record: &PlanRecord, now: Instant) -> Option<WaitView> {
-    let mut wait = cluster.find_wait(record, now)?;
+/// Describes what a plan waits for, and says whether that needs a person. Names nodes by their addresses.
+fn describe_wait(cluster: &Cluster, record: &PlanRecord, now: Instant) -> (Option<WaitView>, bool) {
+    let course = cluster.find_course(record, now);
+    let Some(mut wait) = cluster.describe_wait(record, &course, now) else { return (None, false) };
     // Only these waits quote a check or a cause, which can mention node IDs. The planned topology also has the nodes
     // that have not joined yet.
     if matches!(wait.kind, WaitKind::Operator | WaitKind::Server | WaitKind::Mover) {
         wait.message = Addresses::of_topology(&cluster.planned_topology()).replace_ids(&wait.message);
     }
-    Some(wait.into())
+    (Some(wait.into()), course.needs_person())
 }
 
 /// Describes why a request is not fulfilled. Names nodes by their addresses.

@@ -11,12 +11,10 @@
 //! - `manual` lets external programs move the data. It and `redis` have the capability `moves_data`.
 //! - `cache` changes a slot's owner as soon as the action starts. The action then stays in flight for the overlap.
 //! - `none` ends a rollout in the command that starts it.
-//!
-//! A `PlanVerb` names a transition. `state.after(verb)` returns the next state, or `None` if it is not allowed.
 
 use slotkeeper_core::domain::{
     ActionKind, ActionProgress, ActionState, Activity, DataLoss, Evidence, PlanId, PlanState, PlanVerb, Rejection,
-    Rollout, RolloutDirection, Shortfall, ShortfallCode,
+    Rollout, Shortfall, ShortfallCode, StopReason,
 };
 
 use super::discard::close_undo_log;
@@ -89,12 +87,13 @@ fn must_end_later(cluster: &Cluster, context: &Context<'_>, id: &PlanId, rollout
 /// Takes a rollout from `Pausing` to `Paused` once no data is moving.
 fn end_pause_when_idle(cluster: &mut Cluster, id: &PlanId) {
     let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
-    // Only a rollout that is `Pausing` has this transition.
-    let Some(paused) = cluster.plans[id].state.after(PlanVerb::EndPause) else { return };
+    if cluster.plans[id].state != PlanState::Running(Activity::Pausing) {
+        return;
+    }
     // Without `moves_data`, a move in flight has changed its owner already and only waits for its overlap to end, so
     // the pause need not wait for it.
     if rollout.in_flight().next().is_none() || !cluster.driver.capabilities().moves_data {
-        cluster.record_mut(id).expect("the plan exists").state = paused;
+        change_rollout_state(cluster, id, Some(PlanVerb::EndPause), "pause").expect("the rollout is pausing");
     }
 }
 
@@ -122,7 +121,7 @@ pub(super) fn finish_rollout(
     event: AuditEvent,
 ) -> Vec<AuditEvent> {
     let record = cluster.record_mut(id).expect("the caller checked that the plan exists");
-    record.state = record.state.after(PlanVerb::EndRollout).expect("the caller checked the transition");
+    record.change_state(PlanVerb::EndRollout, "end").expect("the caller checked the transition");
     let rollout = record.rollout.as_mut().expect("the plan is running");
     rollout.ended_at = Some(context.now);
     // Clear what matters only to a running rollout. `evidence` serves to detect lost keys, and `cause` says what
@@ -160,21 +159,28 @@ fn describe_loss(loss: &DataLoss) -> Option<Shortfall> {
     })
 }
 
-/// Puts a plan whose rollout has not ended into `state`. The state also sets the rollout's direction. A rollout that
-/// has yielded to other work stays stopped.
-pub(super) fn set_rollout_state(cluster: &mut Cluster, id: &PlanId, state: PlanState) {
+/// Applies `verb` to the state that an unfinished rollout has apart from an interruption. A rollout that has yielded to
+/// other work is stopped afterwards, and no other. `name` is the operation, for the error.
+pub(super) fn change_rollout_state(
+    cluster: &mut Cluster,
+    id: &PlanId,
+    verb: Option<PlanVerb>,
+    name: &str,
+) -> Result<(), Rejection> {
+    let direction = active_rollout(cluster, id, name)?.direction;
     let is_interrupted = cluster.is_interrupted(id);
-    let record = cluster.record_mut(id).expect("the caller checked that the plan exists");
-    let rollout = record.rollout.as_mut().expect("the caller checked that the plan has a rollout");
-    match state {
-        PlanState::Running(Activity::Aborting) => rollout.direction = RolloutDirection::Abort,
-        PlanState::Running(Activity::RollingBack) => rollout.direction = RolloutDirection::Rollback,
-        _ => {}
+    let record = cluster.record_mut(id)?;
+    if record.state == PlanState::Stopped(StopReason::Interrupted) {
+        record.change_state(PlanVerb::EndInterruption(direction), name)?;
     }
-    record.state = match state.after(PlanVerb::Interrupt) {
-        Some(stopped) if is_interrupted => stopped,
-        _ => state,
-    };
+    if let Some(verb) = verb {
+        record.change_state(verb, name)?;
+    }
+    // A rollout that has stopped for another reason keeps that reason.
+    if is_interrupted && record.state.after(PlanVerb::Interrupt).is_some() {
+        record.change_state(PlanVerb::Interrupt, name)?;
+    }
+    Ok(())
 }
 
 /// Returns the plan's rollout. Fails if it has not started or has ended. `verb` names the caller's operation, such as

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{
     ActionKind, Actor, Address, Check, Closure, FindingCode, HealingMode, HealthStatus, Instant, Limits, NodeId,
-    NodeRepair, NodeState, Plan, PlanId, PlanState, PlanVerb, Rejection, ShardId, Slot, are_within,
+    NodeRepair, NodeState, Plan, PlanId, PlanState, PlanVerb, Rejection, ShardId, Slot, Window, are_within,
 };
 
 use super::Context;
@@ -45,16 +45,16 @@ pub(super) fn grant(cluster: &Cluster, record: &mut PlanRecord, context: &Contex
         record.approvals = select_approvals(&record.plan, &roll.approvals);
         event = Some(AuditEvent::RollContinued { reviewed: roll.reviewed.id.clone() });
     } else if is_covered(cluster, record, &effects, context.version) {
-        let leader = if record.plan.author.is_system() { record.start_by.clone() } else { None };
+        let leader = if record.plan.author.is_system() { record.starter().cloned() } else { None };
         let leader = leader.unwrap_or_else(|| Actor::system("healing"));
         record.approvals.push(Approval { by: leader.principal.clone(), at: now, digest: record.digest });
         // No operator is waiting to start a plan that no person has seen.
-        record.start_by = Some(leader);
+        record.set_starter(Some(leader));
         event = Some(AuditEvent::LeaderApproved);
     } else {
         return None;
     }
-    record.state = record.state.after(PlanVerb::Approve).expect("the plan is proposed");
+    record.change_state(PlanVerb::Approve, "approve").expect("the plan is proposed");
     event
 }
 
@@ -69,7 +69,9 @@ pub(super) fn carry_over(new: &mut PlanRecord, old: &PlanRecord) -> Option<Audit
     }
     let mut exposures = new.exposures.iter();
     let is_more_exposed = exposures.any(|(shard, exposure)| !is_exposure_within(&old.exposures, shard, *exposure));
-    let excess = new.effects().find_excess(&old.effects()).or(is_more_exposed.then_some(Excess::Risk));
+    // Both plans have the same request, so their windows can differ only by the policy's.
+    let excess =
+        new.effects().find_excess(&old.effects(), !new.follows_policy).or(is_more_exposed.then_some(Excess::Risk));
     if let Some(excess) = excess {
         new.excess = Some((old.plan.id.clone(), excess));
         return None;
@@ -149,8 +151,10 @@ impl PlanRecord {
 pub(super) fn check_policy(cluster: &Cluster, record: &PlanRecord) -> Result<(), Rejection> {
     let plan = &record.plan;
     let policy = &cluster.policy;
-    let limits = Limits { windows: record.ordinary_windows().to_vec(), ..plan.limits.clone() };
-    check_limits(&limits, &policy.limits)?;
+    check_limits(&plan.limits, &policy.limits)?;
+    if !record.follows_policy {
+        check_windows(cluster, record.copied_windows())?;
+    }
 
     let effects = record.effects();
     let requires_too_few = plan.approvals_required < policy.approvals && !cluster.is_small(&effects);
@@ -195,11 +199,16 @@ fn check_limits(limits: &Limits, policy: &Limits) -> Result<(), Rejection> {
         let reason = format!("exceeds the policy limit of {}; raise the cluster's pace first", policy.pace.as_str());
         return Err(Rejection::invalid(&field("pace"), &reason));
     }
-    // The windows are the times at which the plan may begin its actions.
-    if !are_within(&limits.windows, &policy.windows) {
-        return Err(Rejection::invalid(&field("windows"), &"must lie within the policy's windows"));
-    }
     Ok(())
+}
+
+/// Checks that `windows` allow no time that the policy forbids.
+pub(super) fn check_windows(cluster: &Cluster, windows: &[Window]) -> Result<(), Rejection> {
+    if are_within(windows, &cluster.policy.limits.windows) {
+        Ok(())
+    } else {
+        Err(Rejection::invalid("limits.windows", &"must lie within the policy's windows"))
+    }
 }
 
 /// Returns whether the leader may approve the plan of `record`, which has `effects`. `cluster` is the present state,

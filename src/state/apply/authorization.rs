@@ -54,7 +54,7 @@ impl State {
     fn is_scheduled_start(&self, by: &Actor, op: &Op) -> bool {
         let Op::Start { cluster, plan } = op else { return false };
         let record = self.clusters.get(cluster).and_then(|cluster| cluster.plans.get(plan));
-        record.is_some_and(|record| record.start_by.as_ref() == Some(by))
+        record.is_some_and(|record| record.starter() == Some(by))
     }
 }
 

@@ -63,14 +63,13 @@ impl State {
         let mut outcome = Outcome::default();
         let mut expired = Vec::new();
         for (name, cluster) in &self.clusters {
-            for record in cluster.open_plans().filter(|record| record.has_expired(now)) {
+            for record in cluster.list_expired_plans(now) {
                 expired.push((name.clone(), record.plan.id.clone()));
             }
         }
         for (name, id) in &expired {
             let ended = self.update_cluster(context, name, |cluster| {
-                let record = cluster.record_mut(id)?;
-                record.state = record.state.after(PlanVerb::Expire).expect("open plans can expire");
+                cluster.record_mut(id)?.change_state(PlanVerb::Expire, "expire")?;
                 let audit = vec![AuditEvent::PlanExpired { cluster: name.clone(), plan: id.clone() }];
                 Ok(plan_outcome(cluster, id, audit))
             });

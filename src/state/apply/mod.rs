@@ -307,7 +307,10 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::Approve { plan, digest, acks, .. } => review::approve(cluster, context, plan, *digest, acks),
         Op::Reject { plan, .. } => review::end(cluster, context, plan, review::Decision::Rejected),
         Op::Withdraw { plan, .. } => review::end(cluster, context, plan, review::Decision::Withdrawn),
-        Op::ScheduleStart { plan, failure, .. } => review::schedule_start(cluster, context, plan, failure.as_deref()),
+        Op::ScheduleStart { plan, failure: None, .. } => review::schedule_start(cluster, context, plan),
+        Op::ScheduleStart { plan, failure: Some(failure), .. } => {
+            review::give_up_start(cluster, context, plan, failure)
+        }
         Op::DelayStart { plan, reason, .. } => review::delay_start(cluster, plan, reason),
         Op::Conclude { plan, shortfalls, .. } => review::conclude(cluster, context, plan, shortfalls),
         Op::Maintain { key, step, .. } => maintenance::advance(cluster, context, key, step),

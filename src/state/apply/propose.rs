@@ -46,7 +46,14 @@ pub(super) fn propose(
     let before = cluster.at_plan_start(derivation.follows_rollout);
     let mut planned = before.clone();
     let log = apply_changes(&mut planned, &derivation.changes)?;
-    let mut record = PlanRecord::new(&before, &planned, Arc::clone(plan), Arc::clone(request), Arc::clone(derivation));
+    let mut record = PlanRecord::new(
+        &before,
+        &planned,
+        Arc::clone(plan),
+        Arc::clone(request),
+        Arc::clone(derivation),
+        context.version,
+    );
     maintenance::adopt_plan(cluster, &record)?;
     // During a rollout, a plan must either interrupt it or be made for the cluster that it will leave.
     if !record.is_urgent && !derivation.follows_rollout {
@@ -61,10 +68,15 @@ pub(super) fn propose(
     check_plan(&planned, context, plan)?;
 
     check_policy(cluster, &record)?;
+    // A later plan of the request keeps its windows, and obeys those of a changed policy too.
+    let predecessor = cluster.find_predecessor(derivation.previous.as_ref());
+    if predecessor.is_none() {
+        approval::check_windows(cluster, &plan.limits.windows)?;
+    }
     check_author(cluster, context, &record)?;
 
     let mut approval_events = Vec::new();
-    if let Some(predecessor) = cluster.find_predecessor(derivation.previous.as_ref()) {
+    if let Some(predecessor) = predecessor {
         approval_events.extend(inherit(&mut record, predecessor, context.now));
     }
     let is_queued_now = queue_if_asked(cluster, context, &mut record);
@@ -112,7 +124,7 @@ fn queue_if_asked(cluster: &Cluster, context: &Context<'_>, record: &mut PlanRec
     }
     // No operator is waiting to start a plan of the leader.
     if let Principal::System { name } = &record.plan.author {
-        record.start_by = Some(Actor::system(name.as_str()));
+        record.set_starter(Some(Actor::system(name.as_str())));
         return true;
     }
     let is_first_plan = matches!(record.derivation.previous, None | Some(Previous::Amended(_)));
@@ -120,7 +132,7 @@ fn queue_if_asked(cluster: &Cluster, context: &Context<'_>, record: &mut PlanRec
     if !is_first_plan || !record.derivation.starts_on_approval || !has_no_next_command {
         return false;
     }
-    record.start_by = Some(context.by.clone());
+    record.set_starter(Some(context.by.clone()));
     true
 }
 
@@ -198,23 +210,15 @@ fn is_duplicate(open: &PlanRecord, new: &PlanRecord) -> bool {
 fn close_previous(cluster: &mut Cluster, new: &PlanRecord) -> Result<Option<PlanId>, Rejection> {
     let Some(previous) = &new.derivation.previous else { return Ok(None) };
     let (Previous::Refreshed(id) | Previous::Amended(id) | Previous::Finished(id)) = previous;
-    let old = cluster.record(id)?;
-    match previous {
-        Previous::Refreshed(_) if old.state == PlanState::Aborted => return Ok(None),
+    let (verb, name) = match previous {
+        Previous::Refreshed(_) if cluster.record(id)?.state == PlanState::Aborted => return Ok(None),
         // The verdict on the old plan is that the new plan continues the work.
-        Previous::Finished(_) if old.awaits_verdict() => {
-            let old = cluster.record_mut(id)?;
-            old.state = old.state.after(PlanVerb::Continue).expect("the plan is verifying");
-            old.next = Some(new.plan.id.clone());
-        }
-        Previous::Finished(_) => return Err(invalid_plan_state(id, old.state, "continue")),
-        Previous::Refreshed(_) | Previous::Amended(_) => {
-            let old = cluster.record_mut(id)?;
-            old.state =
-                old.state.after(PlanVerb::Supersede).ok_or_else(|| invalid_plan_state(id, old.state, "supersede"))?;
-            old.next = Some(new.plan.id.clone());
-        }
-    }
+        Previous::Finished(_) => (PlanVerb::Continue, "continue"),
+        Previous::Refreshed(_) | Previous::Amended(_) => (PlanVerb::Supersede, "supersede"),
+    };
+    let old = cluster.record_mut(id)?;
+    old.change_state(verb, name)?;
+    old.next = Some(new.plan.id.clone());
     Ok(Some(id.clone()))
 }
 
@@ -289,7 +293,7 @@ pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> O
 
     // The new plan expires with the old one. Repeated refreshes could otherwise keep an approval or a scheduled start
     // valid forever. But if a queued plan needs a second review, its reviewers get the full time.
-    let has_inherited = !new.approvals.is_empty() || (new.start_by.is_some() && !old.is_queued());
+    let has_inherited = !new.approvals.is_empty() || (new.starter().is_some() && !old.is_queued());
     let is_exempt_from_review = old.is_queued() && old.approvals.is_empty();
     if (has_inherited || is_exempt_from_review) && now < old.plan.expires_at {
         Arc::make_mut(&mut new.plan).expires_at = new.plan.expires_at.min(old.plan.expires_at);
@@ -297,15 +301,12 @@ pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> O
     event
 }
 
-/// `start_by` is the user in whose name the leader starts a plan once it is approved. A plan with a failed check cannot
-/// start, so it records that failure instead.
+/// A plan with a failed check cannot start, so it records that failure instead.
 fn inherit_scheduled_start(new: &mut PlanRecord, old: &PlanRecord) {
-    if old.start_by.is_none() {
-        return;
-    }
-    match new.plan.list_failures().first() {
-        None => new.start_by.clone_from(&old.start_by),
-        Some(failure) => new.start_failure = Some(failure.clone()),
+    let Some(starter) = old.starter() else { return };
+    match new.plan.list_failures().into_iter().next() {
+        None => new.schedule_start(starter.clone()),
+        Some(failure) => new.refuse_start(failure),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The queue of a cluster: the one place that starts, interrupts and continues rollouts.
 //!
-//! Users, maintenances and the leader only queue a plan, by setting its `start_by`. [`advance_queue`] runs after every
+//! Users, maintenances and the leader only queue a plan, by scheduling its start. [`advance_queue`] runs after every
 //! command that has changed a cluster, and decides what acts next:
 //!
 //! 1. If an urgent plan is queued, `must_yield` is true, and the active rollout begins no more actions. When its last
@@ -14,10 +14,10 @@
 
 use slotkeeper_core::domain::{PlanId, PlanState, Rejection};
 
-use super::active::{active_rollout, active_rollout_mut, end_when_idle, set_rollout_state};
+use super::active::{active_rollout, active_rollout_mut, change_rollout_state, end_when_idle};
 use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome, actions, remainder, review, rollout};
-use crate::state::{AuditEvent, Cluster, Interruption};
+use crate::state::{AuditEvent, Cluster, Interruption, Step};
 
 /// Handles `Op::Start`: queues an approved plan in the name of the submitter.
 pub(super) fn enqueue(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
@@ -29,8 +29,8 @@ pub(super) fn enqueue(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId)
     cluster.ensure_no_earlier_work(record)?;
     check_startable(cluster, record, context.now, "start")?;
 
-    let mut outcome = review::schedule_start(cluster, context, id, None)?;
-    if cluster.is_next(&cluster.plans[id], context.now) {
+    let mut outcome = review::schedule_start(cluster, context, id)?;
+    if is_next(cluster, context, id) {
         // The audit log shows the start instead.
         outcome.audit.clear();
         outcome.events.clear();
@@ -52,7 +52,7 @@ pub(super) fn advance_queue(
     }
 
     if let Some(id) = checked
-        && cluster.is_next(&cluster.plans[id], context.now)
+        && is_next(cluster, context, id)
     {
         outcome.append(rollout::start(cluster, context, id)?);
     }
@@ -68,6 +68,10 @@ pub(super) fn advance_queue(
         outcome.append(continue_next(cluster, context)?);
     }
     Ok(outcome)
+}
+
+fn is_next(cluster: &Cluster, context: &Context<'_>, id: &PlanId) -> bool {
+    cluster.find_course_in(context.version, &cluster.plans[id], context.now).step() == Some(Step::Start)
 }
 
 /// Sets the active rollout aside, unless data is still moving.
@@ -143,7 +147,7 @@ impl Cluster {
         let undo = std::mem::take(&mut self.undo);
         if let Some(plan) = self.active.take() {
             self.interrupted.push(Interruption { plan: plan.clone(), undo });
-            set_rollout_state(self, &plan, self.plans[&plan].state);
+            change_rollout_state(self, &plan, None, "interrupt").expect("the rollout is unfinished");
         }
     }
 
@@ -152,7 +156,7 @@ impl Cluster {
         let Interruption { plan, undo } = self.interrupted.pop()?;
         self.undo = undo;
         self.active = Some(plan.clone());
-        set_rollout_state(self, &plan, self.plans[&plan].state_without_interruption());
+        change_rollout_state(self, &plan, None, "continue").expect("the rollout is unfinished");
         Some(plan)
     }
 }

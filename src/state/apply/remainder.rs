@@ -19,8 +19,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionState, Activity, Cause, CauseCode, NodeId, NodeRepair, NodeState, PlanId,
-    PlanState, Rejection, Rollout, ShardId, ShardState, plural,
+    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, NodeId, NodeRepair, NodeState, PlanId, PlanVerb,
+    Rejection, Rollout, RolloutDirection, ShardId, ShardState, plural,
 };
 
 use super::action_outcomes::{Direction, apply_success};
@@ -89,17 +89,13 @@ pub(super) fn predict_end(copy: &mut Cluster, id: &PlanId) {
     let record = Arc::clone(&copy.plans[id]);
     let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
     prune_undo_log(copy, &record);
-    let state = if rollout.is_aborting() {
-        PlanState::Aborted
-    } else if rollout.is_ending() {
-        // An abort was handled above, so this is a rollback, possibly one that a loss of data has blocked.
-        revert_actions(copy, &record);
-        PlanState::RolledBack
-    } else {
-        run_remaining_actions(copy, &record);
-        PlanState::Running(Activity::Verifying)
-    };
-    copy.record_mut(id).expect("the plan exists").state = state;
+    match rollout.direction {
+        RolloutDirection::Forward => _ = run_remaining_actions(copy, &record),
+        RolloutDirection::Rollback => revert_actions(copy, &record),
+        RolloutDirection::Abort => {}
+    }
+    let ending = copy.record_mut(id).expect("the plan exists");
+    ending.change_state(PlanVerb::SkipToEnd(rollout.direction), "end").expect("the rollout is unfinished");
     copy.active = None;
     // This keeps or undoes the plan's edits, according to the state that was just set.
     close_undo_log(copy, id);

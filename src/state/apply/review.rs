@@ -7,10 +7,11 @@
 //! An approval names the plan's digest, and acknowledges the risks that the plan's checks have named. The plan is
 //! approved once it has the required number of approvals.
 //!
-//! A user can ask for an open plan to start as soon as it is approved, which `start_by` records. The leader then starts
-//! it in that user's name.
+//! A user can ask for an open plan to start as soon as it is approved. The leader then starts it in that user's
+//! name.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use slotkeeper_core::domain::{
     Ack, Digest, Ineligibility, Plan, PlanId, PlanState, PlanVerb, Principal, Rejection, Shortfall,
@@ -18,7 +19,7 @@ use slotkeeper_core::domain::{
 
 use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome, approval, problems};
-use crate::state::{Approval, AuditEvent, Cluster, CommandReceipt, PlanClosure, PlanRecord};
+use crate::state::{Approval, AuditEvent, Cluster, CommandReceipt, PlanClosure, PlanRecord, VERSION_18};
 
 /// Maximum stored length of the reason why a start has failed or is delayed.
 const FAILURE_CHARS_MAX: usize = 1024;
@@ -119,7 +120,7 @@ pub(super) fn conclude(
     // A plan awaits its verdict after its rollout has succeeded. Any other must be open.
     let record = cluster.record_mut(id)?;
     let state = record.state;
-    record.conclude(shortfalls.to_vec()).ok_or_else(|| invalid_plan_state(id, state, "conclude"))?;
+    record.conclude(shortfalls.to_vec())?;
     if state.is_open() {
         let reason = Some("the plan is no longer needed".to_owned());
         record.ended = Some(PlanClosure { by: context.by.principal.clone(), at: context.now, reason });
@@ -145,7 +146,7 @@ pub(super) fn end(
         Decision::Withdrawn => (PlanVerb::Withdraw, "withdraw", AuditEvent::PlanWithdrawn),
     };
     let record = cluster.record_mut(id)?;
-    record.state = record.state.after(verb).ok_or_else(|| invalid_plan_state(id, record.state, name))?;
+    record.change_state(verb, name)?;
     let reason = context.reason.map(str::to_owned);
     record.ended = Some(PlanClosure { by: context.by.principal.clone(), at: context.now, reason });
     // The leader proposes plans by itself, for example to repair a fault. If a person has closed such a plan, the
@@ -154,28 +155,42 @@ pub(super) fn end(
     Ok(plan_outcome(cluster, id, vec![event]))
 }
 
-/// Schedules or cancels the automatic start of a plan.
-///
-/// Without a `failure`, the plan starts in the submitter's name once it is approved. A `failure` cancels that, and says
-/// why: the leader's attempt to start the plan was refused, or the access of the user in `start_by` was revoked.
-pub(super) fn schedule_start(
+/// Has the plan start in the submitter's name once it is approved.
+pub(super) fn schedule_start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
+    let record = cluster.record_mut(id)?;
+    if !record.is_open() {
+        return Err(invalid_plan_state(id, record.state, "start"));
+    }
+    record.schedule_start(context.by.clone());
+    Ok(plan_outcome(cluster, id, vec![AuditEvent::StartScheduled { failure: None }]))
+}
+
+/// Leaves a plan to an operator, because the leader's attempts to start it have failed.
+pub(super) fn give_up_start(
     cluster: &mut Cluster,
     context: &Context<'_>,
     id: &PlanId,
-    failure: Option<&str>,
+    failure: &str,
 ) -> Result<Outcome, Rejection> {
+    let deadline = context.now.plus_ms(cluster.policy.ttl_ms);
     let record = cluster.record_mut(id)?;
-    // Only an open plan can be scheduled. A cancellation is also accepted later, because `start_by` would otherwise
-    // still start the follow-up plan in the name of a user whose access was revoked.
-    let cancels_start = failure.is_some() && record.start_by.is_some();
-    if !record.is_open() && !cancels_start {
+    // The time in the queue was not the operator's, who now gets as much as for a new plan.
+    if record.is_queued() && context.version >= VERSION_18 {
+        Arc::make_mut(&mut record.plan).expires_at = deadline;
+    }
+    cancel_start(cluster, id, failure)
+}
+
+/// Cancels the scheduled start of a plan, and records why.
+pub(super) fn cancel_start(cluster: &mut Cluster, id: &PlanId, failure: &str) -> Result<Outcome, Rejection> {
+    let record = cluster.record_mut(id)?;
+    // A plan that has started counts too, because its follow-up would start in the same name.
+    if !record.is_open() && record.starter().is_none() {
         return Err(invalid_plan_state(id, record.state, "start"));
     }
-    record.start_by = failure.is_none().then(|| context.by.clone());
-    record.start_failure = failure.map(|text| text.chars().take(FAILURE_CHARS_MAX).collect());
-    record.start_delay = None;
-    let event = AuditEvent::StartScheduled { failure: record.start_failure.clone() };
-    Ok(plan_outcome(cluster, id, vec![event]))
+    let failure: String = failure.chars().take(FAILURE_CHARS_MAX).collect();
+    record.refuse_start(failure.clone());
+    Ok(plan_outcome(cluster, id, vec![AuditEvent::StartScheduled { failure: Some(failure) }]))
 }
 
 /// Records why the leader cannot start a queued plan yet.
@@ -185,7 +200,7 @@ pub(super) fn delay_start(cluster: &mut Cluster, id: &PlanId, reason: &str) -> R
         return Err(invalid_plan_state(id, record.state, "start"));
     }
     let reason: String = reason.chars().take(FAILURE_CHARS_MAX).collect();
-    record.start_delay = Some(reason.clone());
+    record.delay_start(reason.clone());
     Ok(plan_outcome(cluster, id, vec![AuditEvent::StartDelayed { reason }]))
 }
 

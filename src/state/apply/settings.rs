@@ -48,8 +48,7 @@ pub(super) fn configure(
     })
 }
 
-/// If the policy's time windows are changed or removed, passes that on to the unfinished plans that have them. Such a
-/// plan could otherwise wait for days for a window that no longer exists.
+/// Passes a change of the policy's time windows on to the unfinished plans that have a copy of them.
 fn update_windows(cluster: &mut Cluster, windows: &[Window]) -> Result<(), Rejection> {
     let former = &cluster.policy.limits.windows;
     if former == windows || former.is_empty() {
@@ -57,7 +56,7 @@ fn update_windows(cluster: &mut Cluster, windows: &[Window]) -> Result<(), Rejec
     }
     let mut plans = Vec::new();
     for record in cluster.plans.values() {
-        if record.state.can_act() && record.ordinary_windows() == former {
+        if record.state.can_act() && !record.follows_policy && record.copied_windows() == former {
             plans.push(record.plan.id.clone());
         }
     }

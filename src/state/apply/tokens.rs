@@ -129,9 +129,9 @@ impl State {
         let mut cancelled = Vec::new();
         for cluster in self.clusters.values() {
             for record in cluster.plans.values() {
-                let Some(starter) = &record.start_by else { continue };
+                let Some(starter) = record.starter() else { continue };
                 // After a plan has succeeded, the leader checks the servers (`awaits_verdict`). If the request is not
-                // fulfilled yet, it starts a further plan in the name of `start_by`, so such a plan counts too.
+                // fulfilled yet, it starts a further plan in the same name, so such a plan counts too.
                 let may_lead_to_start = !record.state.is_final();
                 if may_lead_to_start && starter.principal.is(principal) && self.has_lost_access(starter) {
                     cancelled.push((cluster.name.clone(), record.plan.id.clone()));
@@ -141,10 +141,7 @@ impl State {
         let failure = format!("the access of {principal} was revoked");
         let mut events = Vec::new();
         for (name, plan) in cancelled {
-            // With a failure, `schedule_start` clears the scheduled start and records the reason.
-            let outcome = self.update_cluster(context, &name, |cluster| {
-                review::schedule_start(cluster, context, &plan, Some(&failure))
-            });
+            let outcome = self.update_cluster(context, &name, |cluster| review::cancel_start(cluster, &plan, &failure));
             events.extend(outcome.expect("the plan has a scheduled start").events);
         }
         events

@@ -65,7 +65,7 @@ fn each_cluster_invariant_violation_is_reported() {
         (|c| edit_node(c, 1, |node| node.port = 0), "malformed"),
         (|c| c.active = None, "contradicts `active`"),
         (|c| c.plans_proposed = 0, "invalid sequence number"),
-        (|c| record(c).state = PlanState::Proposed, "contradicts `active`"),
+        (|c| record(c).force_state(PlanState::Proposed), "contradicts `active`"),
         (|c| record(c).rollout = None, "contradicts its rollout"),
         (|c| c.moving.clear(), "do not match the actions in flight"),
         (|c| c.moving.extend(c.moving.clone()), "overlap"),
@@ -158,7 +158,9 @@ fn tamper(c: &mut Cluster, [mutation, x, y]: [usize; 3]) {
         }),
         10 => c.active = [None, Some(id("p-1")), Some(id("p-2")), Some(id("p-9"))][y % 4].clone(),
         11 => c.plans_proposed = (x % 5) as u64,
-        12 => record(c).state = [PlanState::Proposed, PlanState::Running(Activity::Moving), PlanState::Done][x % 3],
+        12 => {
+            record(c).force_state([PlanState::Proposed, PlanState::Running(Activity::Moving), PlanState::Done][x % 3])
+        }
         13 | 14 => {
             let states = [
                 ActionState::Begun,

@@ -194,7 +194,7 @@ pub(super) enum Priority {
 impl Priority {
     fn of(plan: &PlanItem) -> Self {
         if !plan.needs_person {
-            Self::Information
+            if plan.state.is_blocked() { Self::Fault } else { Self::Information }
         } else if plan.urgent && awaits_review(plan) {
             Self::UrgentReview
         } else if plan.state.is_rolling_out() {

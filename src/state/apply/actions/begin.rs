@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, ActionState, Activity, CauseCode, Epoch, PlanId, PlanState, Rejection, Rollout,
-    ShardId, ValueHandling, Version, opens_at, plural,
+    ShardId, ValueHandling, Version, plural,
 };
 
 use super::finish::{complete, membership_event};
@@ -151,9 +151,9 @@ fn check_may_begin(
     }
     // Rollbacks ignore the plan's time windows. `opens_at` returns the next opening if all of them are closed.
     if direction == Direction::Forward
-        && let Some(opens) = opens_at(cluster.plans[id].windows(), context.now)
+        && let Some(opens) = cluster.find_windows(&cluster.plans[id]).opens_at(context.now)
     {
-        let minutes = usize::try_from(opens.since_ms(context.now).div_ceil(MINUTE_MS)).expect("a week at most");
+        let minutes = usize::try_from(opens.since_ms(context.now).div_ceil(MINUTE_MS)).expect("two weeks at most");
         let reason = format!("outside of the plan's time windows; they open in {}", plural(minutes, "minute"));
         return Err(reject(first, reason));
     }

@@ -30,7 +30,7 @@ use crate::state::{AuditEvent, Cluster};
 /// With the driver `none`, the same command also runs all actions and gives the verdict. Clients therefore see only the
 /// slot table before the plan and the one after it.
 pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
-    let starter = cluster.plans[id].start_by.clone().expect("the plan is queued");
+    let starter = cluster.plans[id].starter().cloned().expect("the plan is queued");
     let context = &Context { by: &starter, ..*context };
     let mut outcome = open_rollout(cluster, context, id)?;
 
@@ -78,11 +78,10 @@ fn open_rollout(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Re
     let approvals = cluster.record(id)?.approvals.len();
     probes_and_failover::note_unreviewed_shares(cluster, approvals);
     let record = cluster.record_mut(id)?;
-    record.state = record.state.after(PlanVerb::Start).expect("a queued plan is approved");
+    record.change_state(PlanVerb::Start, "start")?;
     // Some requests need a further plan after this one. The leader starts that in the name of the user who has started
-    // this one, which `start_by` stores from here on.
-    record.start_by = derivation.starts_on_approval.then(|| context.by.clone());
-    record.start_delay = None;
+    // this one.
+    record.set_starter(derivation.starts_on_approval.then(|| context.by.clone()));
     record.rollout = Some(Rollout::new(id.clone(), context.by.principal.clone(), context.now));
     let body = &record.plan.body;
     audit.insert(0, AuditEvent::RolloutStarted { actions: body.actions.len(), slots: body.touched() });

@@ -11,7 +11,7 @@ use slotkeeper_core::domain::{
     PlanState, PlanVerb, Rejection, ShardId, StopReason, TargetMemory,
 };
 
-use crate::state::apply::active::{active_rollout, active_rollout_mut, set_rollout_state};
+use crate::state::apply::active::{active_rollout, active_rollout_mut, change_rollout_state};
 use crate::state::apply::review::plan_outcome;
 use crate::state::apply::staleness::invalid_plan_state;
 use crate::state::apply::{Context, Outcome, TEXT_MAX_BYTES};
@@ -24,14 +24,14 @@ const WARNINGS_MAX: usize = 16;
 pub(in crate::state::apply) fn block(cluster: &mut Cluster, id: &PlanId, cause: &Cause) -> Result<Outcome, Rejection> {
     active_rollout(cluster, id, "block")?;
     let record = &cluster.plans[id];
-    let state = match record.state_without_interruption() {
+    let verb = match record.state_without_interruption() {
         // An abort or a rollback keeps its state. Only its cause is updated.
-        PlanState::Running(Activity::Aborting | Activity::RollingBack) => record.state,
+        PlanState::Running(Activity::Aborting | Activity::RollingBack) => None,
         // The actions in flight continue while a rollout is blocked, and can meet another obstacle.
-        PlanState::Stopped(StopReason::Blocked) if cause.code == CauseCode::ActionIncomplete => record.state,
-        state => state.after(PlanVerb::Block).ok_or_else(|| invalid_plan_state(id, record.state, "block"))?,
+        PlanState::Stopped(StopReason::Blocked) if cause.code == CauseCode::ActionIncomplete => None,
+        _ => Some(PlanVerb::Block),
     };
-    set_rollout_state(cluster, id, state);
+    change_rollout_state(cluster, id, verb, "block")?;
     let rollout = active_rollout_mut(cluster, id)?;
     let cause = cause.truncated(TEXT_MAX_BYTES);
     rollout.cause = Some(cause.clone());
@@ -82,8 +82,8 @@ pub(in crate::state::apply) fn report_data_loss(
     // With the old key counts, the next check would find the same loss again.
     rollout.evidence.forget_keys(&report.slots);
     rollout.data_loss.reports.push(report);
-    if let Some(blocked) = cluster.plans[id].state_without_interruption().after(PlanVerb::ReportDataLoss) {
-        set_rollout_state(cluster, id, blocked);
+    if cluster.plans[id].state_without_interruption().after(PlanVerb::ReportDataLoss).is_some() {
+        change_rollout_state(cluster, id, Some(PlanVerb::ReportDataLoss), "report data loss")?;
     }
     Ok(plan_outcome(cluster, id, vec![event]))
 }

@@ -12,7 +12,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::block;
-use crate::state::apply::active::{active_rollout, active_rollout_mut, end_when_idle, set_rollout_state};
+use crate::state::apply::active::{active_rollout, active_rollout_mut, change_rollout_state, end_when_idle};
 use crate::state::apply::review::plan_outcome;
 use crate::state::apply::staleness::invalid_plan_state;
 use crate::state::apply::{Context, Outcome, problems};
@@ -41,11 +41,12 @@ pub(in crate::state::apply) fn steer(
     let record = &cluster.plans[id];
     // A running action can wait for an ack, for example when it meets a big key, or a node that seems to be dead.
     let action_acks = resolve_action_acks(cluster, acks)?;
-    let state = match next_state(record, rollout, command) {
-        Some(state) => state,
+    let verb = choose_verb(record, rollout, command);
+    let (verb, state) = match record.state_without_interruption().after(verb) {
+        Some(state) => (Some(verb), state),
         // A resume also delivers the acks for which an action in flight waits. That can happen in any state, even
         // during an abort or a rollback, so such a resume is accepted and leaves the state as it is.
-        None if command == SteerVerb::Resume && !action_acks.is_empty() => record.state_without_interruption(),
+        None if command == SteerVerb::Resume && !action_acks.is_empty() => (None, record.state_without_interruption()),
         None => return Err(invalid_plan_state(id, record.state, name)),
     };
     if command == SteerVerb::RollBack {
@@ -60,7 +61,7 @@ pub(in crate::state::apply) fn steer(
         return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing: vec![ack] });
     }
 
-    set_rollout_state(cluster, id, state);
+    change_rollout_state(cluster, id, verb, name)?;
     let rollout = active_rollout_mut(cluster, id)?;
     if moves_slots {
         // The check above has passed, so all reports so far count as acknowledged.
@@ -117,30 +118,14 @@ pub(in crate::state::apply) fn stop_for_new_risk(
     Ok(block(cluster, id, &cause)?.audit)
 }
 
-/// Returns the state after the operator's `command`, or `None` if the command is not allowed now.
-fn next_state(record: &PlanRecord, rollout: &Rollout, command: SteerVerb) -> Option<PlanState> {
-    let verb = match command {
-        // An operator must be able to keep a blocked rollout from resuming by itself.
-        SteerVerb::Pause if resumes_by_itself(record.state, rollout) => {
-            return Some(PlanState::Running(Activity::Pausing));
-        }
+fn choose_verb(record: &PlanRecord, rollout: &Rollout, command: SteerVerb) -> PlanVerb {
+    match command {
+        SteerVerb::Pause if record.is_retryable() => PlanVerb::PauseBlocked,
         SteerVerb::Pause => PlanVerb::Pause,
         SteerVerb::Resume => PlanVerb::Resume(rollout.direction),
         SteerVerb::Abort => PlanVerb::Abort,
         SteerVerb::RollBack => PlanVerb::RollBack,
-    };
-    record.state_without_interruption().after(verb)
-}
-
-/// Returns whether the rollout is blocked by a cause that another attempt can end, so that [`retry`] resumes it. Other
-/// causes, such as a full target, need an operator.
-fn resumes_by_itself(state: PlanState, rollout: &Rollout) -> bool {
-    use CauseCode::{ActionFailed, ActionIncomplete, FencingFailed, MoverFailed, Outage, VerificationFailed};
-    if !state.is_blocked() || !rollout.data_loss.unacknowledged().is_empty() {
-        return false;
     }
-    let Some(cause) = &rollout.cause else { return false };
-    matches!(cause.code, ActionFailed | ActionIncomplete | FencingFailed | MoverFailed | Outage | VerificationFailed)
 }
 
 /// Clears what held the rollout in its former state, now that `command` has led to `state`.
@@ -175,7 +160,7 @@ pub(in crate::state::apply) fn retry(
     // An urgent plan can have given the shard another replica.
     let record = &cluster.plans[id];
     let is_risk_gone = record.is_blocked_by_new_risk() && cluster.list_new_exposures(record, &record.acks).is_empty();
-    if is_risk_gone || resumes_by_itself(state, rollout) {
+    if is_risk_gone || record.is_retryable() {
         return steer(cluster, context, id, SteerVerb::Resume, &BTreeSet::new());
     }
     let has_failures = rollout.in_state(&[ActionState::Failed]).next().is_some();

@@ -209,7 +209,7 @@ impl<'a> SwitchoverSession<'a> {
         reason: &str,
     ) -> Result<Review, CliError> {
         let Session { api, local, .. } = self.session;
-        let is_stopped = plan.state.is_rolling_out() && plan.needs_person;
+        let is_stopped = plan.state.is_blocked() || (plan.state.is_rolling_out() && plan.needs_person);
         let again = "run this command again to continue, or end the maintenance to cancel";
         match plan.state {
             PlanState::Proposed if local.is_some() => {

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
-use crate::domain::{DriverKind, Invalid, PlanBody, WINDOWS_MAX, Window, are_within, double_option};
+use crate::domain::{DriverKind, Invalid, PlanBody, WINDOWS_MAX, Window, double_option};
 
 /// Concurrency and rate limits of a rollout. A plan's approval covers these limits, so an operator can later slow
 /// the rollout down, but cannot speed it up beyond them.
@@ -85,15 +85,13 @@ impl Limits {
 
     /// Returns these limits, lowered where they exceed `policy`, the limits that are configured for the cluster.
     ///
-    /// Keeps the time windows if they lie within the policy's windows, and otherwise uses the policy's. The overlap is
-    /// not a limit on speed, and stays as it is.
+    /// The overlap and the time windows are no limits on speed, and stay as they are.
     #[must_use]
     pub fn within(&self, policy: &Self) -> Self {
         // `None` means that there is no limit, so any number is lower.
         fn lower<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
             one.into_iter().chain(other).min()
         }
-        let windows = if are_within(&self.windows, &policy.windows) { &self.windows } else { &policy.windows };
         Self {
             moves_per_source: self.moves_per_source.min(policy.moves_per_source),
             moves_per_target: self.moves_per_target.min(policy.moves_per_target),
@@ -102,7 +100,7 @@ impl Limits {
             bytes_per_second: lower(self.bytes_per_second, policy.bytes_per_second),
             overlap_ms: self.overlap_ms,
             pace: self.pace.min(policy.pace),
-            windows: windows.clone(),
+            windows: self.windows.clone(),
         }
     }
 

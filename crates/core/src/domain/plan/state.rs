@@ -101,6 +101,8 @@ pub enum PlanVerb {
     Start,
     /// An operator paused the rollout.
     Pause,
+    /// An operator paused a blocked rollout, so that it does not resume by itself.
+    PauseBlocked,
     /// The last action in flight ended after a pause.
     EndPause,
     /// The rollout goes on in its direction, because of an operator or because its obstacle is gone.
@@ -109,8 +111,10 @@ pub enum PlanVerb {
     Block,
     /// The driver found evidence of lost keys.
     ReportDataLoss,
-    /// The rollout has yielded to other work. [`PlanState::without_interruption`] takes this back.
+    /// The rollout has yielded to other work.
     Interrupt,
+    /// That work has ended, and the rollout goes on in its direction.
+    EndInterruption(RolloutDirection),
     /// The controller was restored from a backup.
     Restore,
     /// An operator requested an abort.
@@ -119,6 +123,8 @@ pub enum PlanVerb {
     RollBack,
     /// The rollout has no work left in its direction.
     EndRollout,
+    /// In a prediction, the rollout has reached the end of its direction, whatever stops it now.
+    SkipToEnd(RolloutDirection),
     /// The request is fulfilled.
     Fulfill,
     /// A follow-up plan was proposed.
@@ -169,15 +175,14 @@ impl PlanState {
             (Proposed | Approved, PlanVerb::Supersede) => Closed(Closure::Superseded),
             (Approved, PlanVerb::Start) => Running(Moving),
 
-            (Running(Moving), PlanVerb::Pause) => Running(Pausing),
+            (Running(Moving), PlanVerb::Pause) | (Stopped(Blocked), PlanVerb::PauseBlocked) => Running(Pausing),
             (Running(Pausing), PlanVerb::EndPause) => Stopped(Paused),
             (Running(Moving), PlanVerb::Block)
             | (Running(Moving | Pausing | RollingBack) | Stopped(Paused), PlanVerb::ReportDataLoss) => Stopped(Blocked),
             (Running(Moving | Aborting | RollingBack), PlanVerb::Interrupt) => Stopped(Interrupted),
             (Running(Moving | Pausing | Aborting | RollingBack) | Stopped(_), PlanVerb::Restore) => Stopped(Restored),
-            (Running(Pausing) | Stopped(Paused | Blocked | Restored), PlanVerb::Resume(direction)) => {
-                Running(direction.activity())
-            }
+            (Running(Pausing) | Stopped(Paused | Blocked | Restored), PlanVerb::Resume(direction))
+            | (Stopped(Interrupted), PlanVerb::EndInterruption(direction)) => Running(direction.activity()),
             (Running(Moving | Pausing | RollingBack) | Stopped(Paused | Blocked | Restored), PlanVerb::Abort) => {
                 Running(Aborting)
             }
@@ -188,6 +193,9 @@ impl PlanState {
             (Running(Moving), PlanVerb::EndRollout) => Running(Verifying),
             (Running(Aborting), PlanVerb::EndRollout) => Self::Aborted,
             (Running(RollingBack), PlanVerb::EndRollout) => Self::RolledBack,
+            (_, PlanVerb::SkipToEnd(direction)) if self.is_rolling_out() => {
+                return Running(direction.activity()).after(PlanVerb::EndRollout);
+            }
             (Running(Verifying), PlanVerb::Continue) => Self::Continued,
             // An open plan ends in this way if its request no longer needs a plan.
             (Proposed | Approved | Running(Verifying), PlanVerb::Fulfill) => Self::Done,
@@ -200,9 +208,9 @@ impl PlanState {
     /// commands an interrupted rollout accepts, and the rollout has it again when it continues.
     #[must_use]
     pub const fn without_interruption(self, direction: RolloutDirection) -> Self {
-        match self {
-            Self::Stopped(StopReason::Interrupted) => Self::Running(direction.activity()),
-            state => state,
+        match self.after(PlanVerb::EndInterruption(direction)) {
+            Some(running) => running,
+            None => self,
         }
     }
 
