@@ -74,4 +74,4 @@ pub use restore::Restoration;
 pub use sessions::{Account, AccountId, Credential, Source};
 pub use transitions::{StateChange, Transition, Transitions};
 pub use undo::{Edit, ShardSettings, UndoLog};
-pub use windows::Windows;
+pub use windows::{NO_COMMON_WINDOW, Windows};

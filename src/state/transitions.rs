@@ -14,7 +14,7 @@ use slotkeeper_core::domain::{
     Rollout, ShardId, SharedMap, Shortfall,
 };
 
-use super::{Cluster, Divergence, LastingProblem, PlanRecord};
+use super::{Cluster, Divergence, LastingProblem, NO_COMMON_WINDOW, PlanRecord};
 
 /// Number of recent transitions to keep. A typical plan produces five between its proposal and its end.
 const RETAINED: u64 = 1024;
@@ -60,7 +60,7 @@ pub enum StateChange {
         /// What has prevented the start.
         reason: String,
     },
-    /// An abort or a rollback cannot go on. Unlike other rollouts, it keeps its state.
+    /// A plan cannot go on, but keeps its state: an abort, a rollback, or a plan whose windows never open.
     EndBlocked {
         /// The plan.
         plan: PlanId,
@@ -164,6 +164,7 @@ impl Transitions {
                 changes.extend(list_plan_changes(after, old.map(Arc::as_ref), new));
             }
         }
+        changes.extend(list_window_conflicts(before, after, at));
         for change in changes {
             self.push(Transition {
                 seq: self.last_seq + 1,
@@ -251,6 +252,23 @@ fn list_problem_changes(before: &Cluster, after: &Cluster) -> Vec<StateChange> {
             }
             Some(_) => {}
         }
+    }
+    changes
+}
+
+/// Returns a change for each plan that the policy's time windows have just left no time to run.
+fn list_window_conflicts(before: &Cluster, after: &Cluster, at: Instant) -> Vec<StateChange> {
+    let mut changes = Vec::new();
+    if before.policy.limits.windows == after.policy.limits.windows && before.plans_proposed == after.plans_proposed {
+        return changes;
+    }
+    let has_no_time = |cluster: &Cluster, id: &PlanId| {
+        let record = cluster.plans.get(id).filter(|record| record.state.can_act());
+        record.is_some_and(|record| cluster.find_windows(record).never_open(at))
+    };
+    for id in after.plans.keys().filter(|id| has_no_time(after, id) && !has_no_time(before, id)) {
+        let cause = Cause::new(CauseCode::ActionRejected, NO_COMMON_WINDOW);
+        changes.push(StateChange::EndBlocked { plan: id.clone(), cause });
     }
     changes
 }

@@ -7,6 +7,9 @@ use slotkeeper_core::domain::{HealthStatus, Instant, NodeState, Window, opens_at
 
 use super::{Cluster, Edit, PlanRecord, Request};
 
+/// Why a plan whose windows never open cannot run.
+pub const NO_COMMON_WINDOW: &str = "the time windows of the request and those of the cluster never overlap";
+
 const WEEK_MS: u64 = 7 * 24 * 3_600_000;
 
 /// The time windows of a plan. It may act while both lists allow that. An empty list allows any time.

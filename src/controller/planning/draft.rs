@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Base, Check, Exposure, Finding, FindingCode, Goal, Instant, Intent, Invalid, Limits, NodeId, NodeState, Plan,
-    PlanBody, PlanId, Rejection, Shard, ShardBounds, ShardChange, ShardId, ShardState, Statistics, Weight,
+    ActionKind, Base, Check, Exposure, Finding, FindingCode, Goal, Instant, Intent, Invalid, Limits, NodeId, NodeState,
+    Plan, PlanBody, PlanId, Rejection, Shard, ShardBounds, ShardChange, ShardId, ShardState, Statistics, Weight,
 };
 use slotkeeper_planner as planner;
 use slotkeeper_planner::{Facts, Input, ReviewInput, Roles};
@@ -89,6 +89,7 @@ pub fn draft(
 
     add_estimates(&mut body, cluster, &shards, &limits, facts);
     let checks = run_checks(cluster, input, task, &scope, &body, &limits, facts);
+    check_named_rates(cluster, task, &body, &checks)?;
     restore_bounds(cluster, &mut body);
 
     // A plan that continues a request keeps the author of that request, whoever has asked for the new plan.
@@ -227,6 +228,24 @@ fn check_size(plan: &Plan, nodes: usize) -> Result<(), Rejection> {
     Err(Rejection::LimitExceeded { what, limit: limit as u64 })
 }
 
+/// Refuses a rate that the request names, and that the plan would not keep to.
+fn check_named_rates(cluster: &Cluster, task: &Task, body: &PlanBody, checks: &[Check]) -> Result<(), Rejection> {
+    let refuse = |field, why: &str| Err(Rejection::invalid(field, &format!("cannot be kept, because {why}; omit it")));
+    let is_unenforced = body.touched() > 0 && checks.iter().any(|check| check.name == FindingCode::UnenforcedLimit);
+    if task.named_limits.slots_per_second.flatten().is_some() {
+        if is_unenforced && cluster.driver.capabilities().external_movers {
+            return refuse("limits.slots_per_second", "the movers decide how fast slots move");
+        }
+        if body.actions.iter().any(|action| matches!(action.kind, ActionKind::AssignSlots { from: Some(_), .. })) {
+            return refuse("limits.slots_per_second", "the slots of a lost shard get their new owners at once");
+        }
+    }
+    if is_unenforced && task.named_limits.bytes_per_second.flatten().is_some() {
+        return refuse("limits.bytes_per_second", "the controller does not move the data of this cluster");
+    }
+    Ok(())
+}
+
 /// Runs the review checks on `body`, and leaves out the results that do not concern this plan.
 fn run_checks(
     cluster: &Cluster,
@@ -264,8 +283,8 @@ fn run_checks(
         checks.retain(|check| !matches!(check.name, FindingCode::OffBalance | FindingCode::NotEmptied));
     }
     let has_later_moves = body.has_moves() && !cluster.driver.capabilities().runs_at_once;
-    let ignores_time_windows =
-        !task.follows_rollout && !task.names_windows && cluster.is_urgent(body) && !has_later_moves;
+    let names_windows = task.named_limits.windows.as_ref().is_some_and(|windows| !windows.is_empty());
+    let ignores_time_windows = !task.follows_rollout && !names_windows && cluster.is_urgent(body) && !has_later_moves;
     if ignores_time_windows {
         checks.retain(|check| check.name != FindingCode::TimeWindows);
     }

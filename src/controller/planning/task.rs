@@ -9,7 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Address, Goal, Limits, NodeId, PlanId, Resize, ShardId, SlotMove, Statistics};
+use slotkeeper_core::domain::{
+    Address, Goal, Limits, NodeId, PlanId, RequestedLimits, Resize, ShardId, SlotMove, Statistics,
+};
 
 use crate::controller::{Change, Expectation, FollowUp, Previous, Switchover};
 
@@ -20,8 +22,8 @@ pub struct Task {
     pub difference: Difference,
     /// The limits of the rollout. If `None`, those of the cluster's policy apply.
     pub limits: Option<Limits>,
-    /// Whether the request names the time windows in them.
-    pub names_windows: bool,
+    /// Those of them that the request names.
+    pub named_limits: RequestedLimits,
     /// The load of each slot, for a plan that balances by load.
     pub statistics: Option<Arc<Statistics>>,
     /// The author's reason for the request. May be empty.
@@ -129,7 +131,7 @@ impl Task {
             strategy,
             difference,
             limits: None,
-            names_windows: false,
+            named_limits: RequestedLimits::default(),
             statistics: None,
             reason: String::new(),
             previous: None,

@@ -124,7 +124,7 @@ impl Attempt<'_> {
             strategy,
             difference,
             limits,
-            names_windows: submission.request.names_windows(),
+            named_limits: submission.request.limits.clone().unwrap_or_default(),
             statistics,
             reason: submission.reason.clone(),
             roll: cluster.find_predecessor(previous.as_ref()).and_then(|old| old.plan.intent.roll.clone()),

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use slotkeeper_core::domain::{Instant, MaintenanceTarget, Wait, WaitKind, plural};
 
 use crate::controller::{Cluster, Course, Obstacle, Party, PlanRecord, Previous};
+use crate::state::NO_COMMON_WINDOW;
 
 impl Cluster {
     /// Returns what the plan of `record` waits for, or `None` if it makes progress or has ended.
@@ -20,9 +21,7 @@ impl Cluster {
             }
             Obstacle::FailedChecks(checks) => operator(format!("the plan cannot start: {}", checks.join("; "))),
             Obstacle::Stale(change) => operator(format!("the plan needs a refresh: {change}")),
-            Obstacle::NoCommonWindow => {
-                operator("the time windows of the request and those of the cluster never overlap".to_owned())
-            }
+            Obstacle::NoCommonWindow => operator(NO_COMMON_WINDOW.to_owned()),
             Obstacle::Review => WaitKind::Review.with(self.describe_review(record)),
             Obstacle::Start => WaitKind::Start.with("an operator to start it"),
             Obstacle::Resume => WaitKind::Operator.with("an operator to resume it"),

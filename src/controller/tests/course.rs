@@ -102,6 +102,35 @@ async fn request_keeps_to_its_own_windows_and_to_the_policys() {
     assert_eq!((fixture.wait_kind(&plan), fixture.need(&plan)), (Some(WaitKind::Window), None));
     fixture.set_windows(&["mon 00:00-24:00"]).await;
     assert_eq!(fixture.need(&plan), Some(WaitKind::Operator));
+    let transitions = fixture.controller.rollouts().transitions();
+    let last = transitions.next_after(transitions.seq_before(fixture.controller.now())).unwrap();
+    assert!(matches!(last.change, StateChange::EndBlocked { .. }), "{last:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn rate_that_a_plan_would_not_keep_to_is_refused() {
+    let slots = RequestedLimits { slots_per_second: Some(Some(30)), ..RequestedLimits::default() };
+    let bytes = RequestedLimits { bytes_per_second: Some(Some(1_000_000)), ..RequestedLimits::default() };
+    let drain = |lost| Change::DrainNode { node: id("node-b"), lost };
+    for (driver, change, limits, refused_field) in [
+        (DriverKind::Manual, drain(false), &slots, Some("limits.slots_per_second")),
+        (DriverKind::Manual, drain(false), &bytes, Some("limits.bytes_per_second")),
+        (DriverKind::Redis, drain(true), &slots, Some("limits.slots_per_second")),
+        (DriverKind::Cache, drain(true), &slots, Some("limits.slots_per_second")),
+        (DriverKind::Redis, drain(false), &slots, None),
+        (DriverKind::Redis, drain(false), &bytes, None),
+        (DriverKind::Cache, drain(false), &slots, None),
+    ] {
+        let fixture = Fixture::of(driver, &THIRDS).await;
+        let mut submission = ask_for(&[change]);
+        submission.request.limits = Some(limits.clone());
+        let error = fixture.controller.requests().plan(&admin(), &main(), &submission, true).await.err();
+        let message = error.map(|error| error.to_string());
+        assert_eq!(message.is_some(), refused_field.is_some(), "{driver:?}: {message:?}");
+        if let (Some(message), Some(field)) = (message, refused_field) {
+            assert!(message.contains(field) && message.contains("cannot be kept"), "{message}");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
