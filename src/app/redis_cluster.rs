@@ -49,11 +49,12 @@ fn wait_until_healthy(
     let deadline = Instant::now() + time_limit;
     for connection in connections {
         loop {
+            let is_last = Instant::now() > deadline;
             let info: String = cmd("CLUSTER").arg("INFO").query(connection)?;
             if is_healthy(&info, count) {
                 break;
             }
-            if Instant::now() > deadline {
+            if is_last {
                 return Err(ClusterTimeout(info).into());
             }
             std::thread::sleep(Duration::from_millis(50));

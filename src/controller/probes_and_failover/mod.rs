@@ -79,8 +79,8 @@ impl HealthChecker {
             // An error means that the cluster is gone or that the leadership could not be confirmed. The next round
             // tries again.
             let replication_errors = Box::pin(self.redirect_replicas()).await.unwrap_or_default();
-            let results = Box::pin(self.probe_nodes(&cluster, replication_errors)).await;
             let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let results = Box::pin(self.probe_nodes(&cluster, replication_errors)).await;
             let passed = list_passed(&results).cloned().collect();
             let round_outcome = Box::pin(self.handle_round(results, now_ms)).await;
             let restarts_outcome = Box::pin(self.notice_restarts(passed)).await;

@@ -68,11 +68,14 @@ impl Requests<'_> {
         let mut has_tried_repair = false;
         let has_skipped = record.rollout.as_ref().is_some_and(|rollout| rollout.obsolete.values().any(|ran| !ran));
         loop {
+            // Only a look that begins after the deadline can fail the request. A pause of this process lets the
+            // deadline pass, and also makes the queries in flight time out.
+            let waited = started.elapsed();
             let Assessment { mut shortfalls, can_repair, timeout } =
                 self.find_shortfalls(name, &[], expectation, scope, shards.as_ref()).await?;
-            let has_timed_out = started.elapsed() >= timeout;
+            let has_timed_out = waited >= timeout;
             // A repair is tried early, and once more at the end, when a failover may have cleared its way.
-            let is_repair_due = has_timed_out || (!has_tried_repair && started.elapsed() >= GOSSIP_TIMEOUT);
+            let is_repair_due = has_timed_out || (!has_tried_repair && waited >= GOSSIP_TIMEOUT);
             let needs_follow_up = match record.follow_up() {
                 // The plan was known to do only a part of the request. For example, a server must leave the cluster
                 // before it can join in another role.

@@ -226,3 +226,41 @@ async fn new_unacknowledged_warning_prevents_the_start() {
     let ControlError::Rejected(Rejection::ChecksFailed { failed, .. }) = &error else { panic!("{error}") };
     assert!(failed.iter().any(|reason| reason.starts_with("big-key: slot 5: \"cart\" 65 MiB")), "{failed:?}");
 }
+
+/// Healthy nodes, whose first survey times out because the controller is paused in its middle.
+struct PausedSurvey {
+    nodes: IsolatedNode,
+    has_paused: std::sync::atomic::AtomicBool,
+}
+
+impl ObserveOnlyDriver for PausedSurvey {
+    fn survey<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Survey> {
+        Box::pin(async move {
+            let mut survey = self.nodes.survey(topology).await;
+            if !self.has_paused.swap(true, Ordering::Relaxed) {
+                sleep(Duration::from_secs(40)).await;
+                for node in survey.nodes.values_mut() {
+                    node.report = Err(NodesError::Unavailable("no answer within 1500 ms".to_owned()));
+                }
+            }
+            survey
+        })
+    }
+
+    fn sample<'a>(&'a self, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {
+        self.nodes.sample(slots)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_during_the_verification_does_not_fail_the_plan() {
+    let fixture = Fixture::of(DriverKind::Redis, &[("a", "0-99"), ("b", "100-16383")]).await;
+    let plan = fixture.ask_and_approve("ann", rebalance(Goal::Budget { max_moves: 10 })).await;
+    fixture.submit(Op::Start { cluster: main(), plan: plan.clone() }).await.unwrap();
+    fixture.finish_rollout().await;
+    let nodes = Arc::new(PausedSurvey { nodes: IsolatedNode(id("nobody")), has_paused: false.into() });
+    fixture.controller.nodes().set_drivers([(DriverKind::Redis, Arc::clone(&nodes) as Arc<dyn Driver>)].into());
+    fixture.run_queue().await;
+    assert!(nodes.has_paused.load(Ordering::Relaxed));
+    assert_eq!(fixture.state(&plan), slotkeeper_core::domain::PlanState::Done);
+}

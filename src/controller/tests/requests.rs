@@ -99,7 +99,7 @@ impl Fixture {
     }
 
     /// Completes the active rollout as the executor would.
-    async fn finish_rollout(&self) {
+    pub(super) async fn finish_rollout(&self) {
         let record = Arc::clone(self.cluster().active_plan().unwrap());
         let plan = || record.plan.id.clone();
         for action in record.plan.body.waves.iter().flatten() {

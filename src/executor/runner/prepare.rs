@@ -80,10 +80,11 @@ impl RolloutRunner {
             // A server that is back within seconds is no reason to block the rollout, and to call a person.
             RunnerStep::Block(cause) if cause.may_pass && !is_ending(record) => {
                 let shards = self.shards(cluster, record, driver);
+                let looked_at_ms = self.now_ms();
                 if has_health_improved(&shards, &cause, &mut local.health).await {
                     return ControlFlow::Continue(RunnerStep::Retry);
                 }
-                if local.health.may_still_recover(self.now_ms()) {
+                if local.health.may_still_recover(looked_at_ms) {
                     return ControlFlow::Break(WaitFor::Change(Some(RECOVERY_CHECK_MS)));
                 }
                 // If every server replies, no change of their health will lead to another attempt.
@@ -172,6 +173,7 @@ impl RolloutRunner {
         driver: &dyn Driver,
         local: &mut LocalProgress,
     ) -> Option<RunnerStep> {
+        let looked_at_ms = self.now_ms();
         // 1. Have the shards lost keys that were moved to them? The check queues any loss in `self.progress`.
         let report = self.shards(cluster, record, driver).check(&ids).await;
         // The scheduler commits a loss of data next, which blocks the rollout.
@@ -200,7 +202,7 @@ impl RolloutRunner {
         };
         // 4. Is a shard down?
         if let Some(outage) = outage {
-            return self.wait_for_outage(&outage, outage_since_ms, local);
+            return self.wait_for_outage(&outage, outage_since_ms, looked_at_ms, local);
         }
         // 5. Do the targets of the moves have enough free memory?
         self.reserve_memory(step, &self.shards(cluster, record, driver), outage_since_ms, local).await
@@ -215,6 +217,7 @@ impl RolloutRunner {
         outage_since_ms: Option<u64>,
         local: &mut LocalProgress,
     ) -> Option<RunnerStep> {
+        let looked_at_ms = self.now_ms();
         let admission = local.reservations.admit(step, shards).await;
         match admission {
             // The target is full. A rollback has no blocked state, so it waits and shows the cause.
@@ -228,7 +231,7 @@ impl RolloutRunner {
                 self.wait_for_memory(OUTAGE_CHECK_MS, None, local);
                 None
             }
-            Err(error) => self.wait_for_outage(&error.to_string().into(), outage_since_ms, local),
+            Err(error) => self.wait_for_outage(&error.to_string().into(), outage_since_ms, looked_at_ms, local),
         }
     }
 
@@ -240,13 +243,19 @@ impl RolloutRunner {
     }
 
     /// Schedules the next check of a shard that is down, or returns the step that blocks the rollout. `since_ms` is
-    /// when an earlier check first saw the outage.
-    fn wait_for_outage(&self, outage: &Reason, since_ms: Option<u64>, local: &mut LocalProgress) -> Option<RunnerStep> {
+    /// when an earlier check first saw the outage, and `looked_at_ms` is when this check began.
+    fn wait_for_outage(
+        &self,
+        outage: &Reason,
+        since_ms: Option<u64>,
+        looked_at_ms: u64,
+        local: &mut LocalProgress,
+    ) -> Option<RunnerStep> {
         let now_ms = self.now_ms();
         let since_ms = since_ms.unwrap_or(now_ms);
         let cause = outage.to_cause(CauseCode::Outage);
         // A node whose address has just changed gets more time, because its peers need that to accept it again.
-        if now_ms - since_ms >= OUTAGE_BLOCK_MS && !self.is_rejoining() {
+        if looked_at_ms >= since_ms + OUTAGE_BLOCK_MS && !self.is_rejoining() {
             return Some(RunnerStep::Block(cause));
         }
         let cause = if now_ms - since_ms >= OUTAGE_REPORT_MS { Some(cause) } else { None };

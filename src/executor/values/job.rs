@@ -96,8 +96,9 @@ impl JobRunner {
     async fn move_with_retries(&mut self, source: &Node, mut slots: SlotSet, mut delay: Duration) -> Vec<Remainder> {
         let mut given_up = Vec::new();
         while !slots.is_empty() {
+            let began_at = Instant::now();
             let remainders = self.try_move(source, &slots, delay).await;
-            let may_retry = self.may_retry();
+            let may_retry = self.may_retry(began_at);
             slots = SlotSet::new();
             for remainder in remainders {
                 if may_retry && matches!(remainder.error, ValueError::Unavailable(_)) {
@@ -125,8 +126,9 @@ impl JobRunner {
     /// Fills `replica`. Returns a description of the few values that it had to leave out.
     pub async fn fill(mut self, primary: Node, replica: Node) -> Result<Option<String>, ValueError> {
         loop {
+            let began_at = Instant::now();
             match self.try_fill(&primary, &replica).await {
-                Err(ValueError::Unavailable(_)) if self.may_retry() => {}
+                Err(ValueError::Unavailable(_)) if self.may_retry(began_at) => {}
                 result => return result,
             }
         }
@@ -152,12 +154,12 @@ impl JobRunner {
     }
 
     /// Notes a failed attempt, and returns whether another one is worthwhile.
-    fn may_retry(&mut self) -> bool {
+    fn may_retry(&mut self, attempt_began_at: Instant) -> bool {
         let moved = self.job.counters.keys.load(Ordering::Relaxed);
         // If values have moved since the failures began, this failure begins a new outage.
         self.outage.take_if(|(_, moved_before)| *moved_before < moved);
         let (since, _) = self.outage.get_or_insert_with(|| (Instant::now(), moved));
-        since.elapsed() < OUTAGE_MAX
+        attempt_began_at.saturating_duration_since(*since) < OUTAGE_MAX
     }
 
     /// Returns how to reach the servers, if the job may read the values on `source`.

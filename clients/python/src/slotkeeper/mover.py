@@ -51,6 +51,7 @@ class _Controllers:
         with self._lock:
             while True:
                 endpoint = self._endpoints[0]
+                is_last = time.monotonic() >= deadline
                 try:
                     if body is None:
                         return endpoint.get(self._prefix + path, REQUEST_TIMEOUT_SECONDS) or {}
@@ -60,7 +61,7 @@ class _Controllers:
                     if _is_refusal(error):
                         raise
                     self._endpoints.append(self._endpoints.pop(0))
-                    if time.monotonic() >= deadline:
+                    if is_last:
                         raise SlotkeeperError(f"no controller answers; {endpoint.url}: {error}") from error
                 time.sleep(RETRY_DELAY_SECONDS)
 

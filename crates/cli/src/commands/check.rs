@@ -405,8 +405,9 @@ fn read_nodes(api: &Api) -> Result<Vec<NodeView>, CliError> {
     let is_polled = |node: &NodeView| node.status.as_ref().is_some_and(|status| status.condition != Condition::Unknown);
     let mut nodes = api.call_while("checking the nodes", async {
         loop {
+            let is_last = Instant::now() >= deadline;
             let nodes = api.cluster.nodes().await?;
-            if nodes.iter().all(is_polled) || Instant::now() >= deadline {
+            if nodes.iter().all(is_polled) || is_last {
                 return Ok(nodes);
             }
             tokio::time::sleep(STATUS_POLL_INTERVAL).await;

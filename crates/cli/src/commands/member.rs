@@ -262,6 +262,7 @@ fn promote_when_ready(args: &AddArgs, added: &MemberAdded, api: &Api, settings: 
     let deadline = Instant::now() + args.wait;
     let mut last_status = String::new();
     loop {
+        let is_last = Instant::now() >= deadline;
         let members = api.call(api.client.members())?;
         let Some(member) = members.iter().find(|member| member.id == id) else {
             return Err(CliError::conflict(format!("member {id} was removed before it could be promoted")));
@@ -282,7 +283,7 @@ fn promote_when_ready(args: &AddArgs, added: &MemberAdded, api: &Api, settings: 
                 Err(error) => return Err(error),
             }
         }
-        if Instant::now() >= deadline {
+        if is_last {
             return Err(CliError::Exit(
                 Exit::Unavailable,
                 format!("member {id} {last_status}: not promoted within {:?}", args.wait),

@@ -268,6 +268,7 @@ impl Memcached {
         let order = if self.release >= HASH_DUMP_RELEASE_MIN { "hash" } else { "all" };
         let started = Instant::now();
         loop {
+            let is_last = started.elapsed() >= CRAWLER_WAIT_MAX;
             self.send(format!("lru_crawler metadump {order}\r\n").as_bytes()).await?;
             self.read_line(DUMP_TIMEOUT).await?;
             // Newer releases confirm the command.
@@ -282,7 +283,7 @@ impl Memcached {
             if sink.is_stopped() {
                 return Err(ValueError::Stopped);
             }
-            if started.elapsed() >= CRAWLER_WAIT_MAX {
+            if is_last {
                 return Err(self.refuse("cannot list its keys, because its LRU crawler stays busy"));
             }
             sleep(CRAWLER_POLL_INTERVAL).await;

@@ -262,7 +262,8 @@ impl Replicas<'_> {
             let Err(lag) = info.and_then(|info| check_position(&info, checkpoint)) else {
                 return Ok(Confirmation::Given);
             };
-            let is_late = timer.has_lasted(CONFIRM_TIMEOUT);
+            // The first position was read before the timer was made.
+            let is_late = polls > 0 && timer.has_lasted(CONFIRM_TIMEOUT);
             // Ask whether the replica can be elected only if it has no link, or has lagged until the time limit. A
             // linked replica usually confirms sooner than its settings could be read.
             let is_unlinked_at_first = polls == 0 && matches!(lag, Lag::Unlinked | Lag::Synchronizing);

@@ -2,6 +2,9 @@
 //!
 //! A [`PollTimer`] cancels nothing, and never shortens a pause. Each loop tests its timeout itself, because only the
 //! loop knows at which step it is safe to stop.
+//!
+//! A loop gives up only after an attempt that *began* after its deadline. If this process is paused during an attempt,
+//! that attempt times out and the deadline passes, although the servers may be fine.
 
 use std::time::Duration;
 
@@ -23,6 +26,7 @@ pub(super) enum Interval {
 pub(super) struct PollTimer {
     interval: Interval,
     started_at: Instant,
+    attempt_began_at: Instant,
     last_pause: Option<Duration>,
 }
 
@@ -33,8 +37,8 @@ impl PollTimer {
     }
 
     /// Starts a timer whose time counts from an earlier event, such as the start of an outage.
-    pub(super) const fn start_at(started_at: Instant, interval: Interval) -> Self {
-        Self { interval, started_at, last_pause: None }
+    pub(super) fn start_at(started_at: Instant, interval: Interval) -> Self {
+        Self { interval, started_at, attempt_began_at: Instant::now(), last_pause: None }
     }
 
     pub(super) const fn started_at(&self) -> Instant {
@@ -45,10 +49,20 @@ impl PollTimer {
         self.started_at.elapsed()
     }
 
-    /// Returns whether at least `duration` has elapsed. The caller passes its timeout each time, because an abort or a
-    /// reload of the settings can change it.
+    /// Notes that an attempt begins. [`Self::pause`] does this too.
+    pub(super) fn begin_attempt(&mut self) {
+        self.attempt_began_at = Instant::now();
+    }
+
+    /// Returns how long ago `time` was when the current attempt began.
+    pub(super) fn age_of(&self, time: Instant) -> Duration {
+        self.attempt_began_at.saturating_duration_since(time)
+    }
+
+    /// Returns whether at least `duration` had elapsed when the current attempt began. The caller passes its timeout
+    /// each time, because an abort or a reload of the settings can change it.
     pub(super) fn has_lasted(&self, duration: Duration) -> bool {
-        self.elapsed() >= duration
+        self.age_of(self.started_at) >= duration
     }
 
     /// Counts the elapsed time from now. A doubling interval keeps its length.
@@ -65,6 +79,7 @@ impl PollTimer {
         };
         self.last_pause = Some(pause);
         sleep(pause).await;
+        self.begin_attempt();
     }
 }
 
@@ -103,6 +118,17 @@ mod tests {
                 assert_eq!(measure_pause_ms(&mut timer).await, expected_ms, "{interval:?}");
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attempt_that_began_before_the_deadline_is_not_the_last() {
+        let mut timer = PollTimer::start(Interval::Fixed(MIN));
+        sleep(10 * MAX).await;
+        assert!(!timer.has_lasted(MAX));
+        timer.pause().await;
+        assert!(timer.has_lasted(MAX));
+        // An outage that is known to be old needs only one attempt.
+        assert!(PollTimer::start_at(timer.started_at(), Interval::Fixed(MIN)).has_lasted(MAX));
     }
 
     #[tokio::test(start_paused = true)]

@@ -68,6 +68,7 @@ pub async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<RolloutV
     // The time since which all remaining slots have been in flight.
     let mut finishing_since: Option<Instant> = None;
     loop {
+        let silent_for = last_response.elapsed();
         match handle.rollout().await {
             Ok(rollout) => {
                 last_response = Instant::now();
@@ -82,7 +83,7 @@ pub async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<RolloutV
                     return Ok(rollout);
                 }
             }
-            Err(error) if is_transient(&error) && last_response.elapsed() < RETRY_TIMEOUT => {
+            Err(error) if is_transient(&error) && silent_for < RETRY_TIMEOUT => {
                 display.report_outage(&error);
             }
             Err(error) => return Err(CliError::from(error)),
@@ -116,9 +117,10 @@ pub async fn poll_outcome(
     let started = Instant::now();
     let mut last_response = started;
     loop {
+        let silent_for = last_response.elapsed();
         match handle.outcome().await {
             Ok(outcome) if is_waiting(&outcome) => last_response = Instant::now(),
-            Err(error) if is_transient(&error) && last_response.elapsed() < RETRY_TIMEOUT => {}
+            Err(error) if is_transient(&error) && silent_for < RETRY_TIMEOUT => {}
             result => return result,
         }
         tokio::time::sleep((started.elapsed() / 2).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;

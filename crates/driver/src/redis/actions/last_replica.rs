@@ -43,7 +43,7 @@ pub(in crate::redis) async fn wait_for_other_copy(
         if job.is_ending() || job.must_make_way() {
             return Err(DriverError::Failed(reason));
         }
-        if timer.has_lasted(hints::REPORT_AFTER) {
+        if timer.elapsed() >= hints::REPORT_AFTER {
             job.progress.set_waiting_since(job.action.id, reason, progressed_at);
         }
         timer.pause().await;

@@ -67,6 +67,7 @@ pub(crate) async fn promote(
         Promotion { pool, job, shard, former, to, started_at, requested_at: None, informed: Vec::new(), timer };
     loop {
         job.lease.held().await;
+        promotion.timer.begin_attempt();
         let reason = match promotion.advance().await {
             Ok(Step::Done) => return Ok(()),
             Ok(Step::Requested) => continue,
@@ -222,11 +223,11 @@ impl Promotion<'_> {
 
     /// Returns whether the last `CLUSTER FAILOVER` may still take effect.
     fn is_request_pending(&self) -> bool {
-        self.requested_at.is_some_and(|at| at.elapsed() <= REQUEST_LIFETIME)
+        self.requested_at.is_some_and(|at| self.timer.age_of(at) <= REQUEST_LIFETIME)
     }
 
     fn is_stalled(&self) -> bool {
-        self.timer.elapsed() > self.pool.settings().action_timeouts.stall
+        self.timer.has_lasted(self.pool.settings().action_timeouts.stall)
     }
 }
 

@@ -125,7 +125,7 @@ impl Suspensions {
                 }
             }
             has_waited = true;
-            if timer.has_lasted(hints::REPORT_AFTER) {
+            if timer.elapsed() >= hints::REPORT_AFTER {
                 let reason = format!("the spare replica {spare} has not heard of the new roles in shard {}", shard.id);
                 job.progress.set_waiting(job.action.id, Some(reason.into()));
             }

@@ -70,7 +70,7 @@ pub(crate) async fn set_replica_of(
             let reason = reason.context(format_args!("the copy to {node} makes way for an urgent plan"));
             return Err(abandon(pool, job, node, shard, reason).await);
         }
-        if timer.elapsed() > pool.settings().action_timeouts.stall {
+        if timer.has_lasted(pool.settings().action_timeouts.stall) {
             let reason = reason.context(format_args!("{node} did not become a replica of shard {}", shard.id));
             // `is_ending()` notices an abort or a rollback that begins while this job runs, but is always false for a
             // job that undoes an action. The field `ending` covers that case.
@@ -260,7 +260,7 @@ async fn revert_replica(pool: &ConnectionPool, job: &Job, node: &Node, original:
         {
             return true;
         }
-        if timer.elapsed() > REVERT_TIMEOUT {
+        if timer.has_lasted(REVERT_TIMEOUT) {
             return current.is_err();
         }
         timer.pause().await;

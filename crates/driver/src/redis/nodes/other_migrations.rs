@@ -123,7 +123,7 @@ async fn find_migration(servers: &Servers, cluster: Option<&ClusterId>, address:
         return Ok(Some(task));
     }
     let mut timer = PollTimer::start(POLL_INTERVAL);
-    while !timer.has_lasted(OBSERVATION_MAX) {
+    loop {
         // Before this time, `idle=0` can stem from a command that was sent before the observation began.
         let is_conclusive = timer.has_lasted(IDLE_RESOLUTION);
         let clients = list_clients(servers, address).await?;
@@ -131,6 +131,9 @@ async fn find_migration(servers: &Servers, cluster: Option<&ClusterId>, address:
         let Some(latest) = migrators.min_by_key(|migrator| migrator.idle_s) else { break };
         if is_conclusive && latest.idle_s == 0 {
             return Ok(Some(format!("{} is migrating slots on {address}", latest.description)));
+        }
+        if timer.has_lasted(OBSERVATION_MAX) {
+            break;
         }
         timer.pause().await;
     }

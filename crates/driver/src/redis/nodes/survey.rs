@@ -192,7 +192,7 @@ impl Servers {
             && may_retry(timer)
         {
             timer.pause().await;
-            report = self.read_report(&address, depth, factor).await;
+            report = self.read_report(&address, depth, if may_retry(timer) { factor } else { 1 }).await;
         }
         let server = self.client(&address).with_timeout(QUERY_TIMEOUT);
         if let Ok(report) = &mut report

@@ -118,7 +118,7 @@ impl SlotAssignment<'_> {
                 Err(NodeError::Transient(reason)) if self.job.must_make_way() && sent == 0 => {
                     return self.resolve_failure(kind, DriverError::Failed(reason)).await;
                 }
-                Err(NodeError::Transient(reason)) if timer.elapsed() > self.pool.settings().action_timeouts.stall => {
+                Err(NodeError::Transient(reason)) if timer.has_lasted(self.pool.settings().action_timeouts.stall) => {
                     if !self.job.ending {
                         return Err(DriverError::Incomplete(reason));
                     }

@@ -115,9 +115,9 @@ impl AtomicMigration<'_> {
             // Continue only while this controller is the Raft leader.
             self.job.lease.held().await;
             self.schedule_cancellation(&mut state);
-            let polled_at = Instant::now();
+            state.polled_at = Instant::now();
             let observed = self.observe(&slots, &mut state).await;
-            let read_time = polled_at.elapsed();
+            let read_time = state.polled_at.elapsed();
             let result = match observed {
                 Ok(Some(observed)) => self.act_on(&observed, &slots, &mut state).await,
                 // The slots have moved, and the emptied source has become a replica.
@@ -133,7 +133,7 @@ impl AtomicMigration<'_> {
                 }
                 Err(Interrupt::Finished(outcome)) => return Ok(outcome),
                 Err(Interrupt::Driver(error)) => return Err(error),
-                Err(Interrupt::Node(error)) if self.may_retry(&error, last_success) => {
+                Err(Interrupt::Node(error)) if self.may_retry(&error, state.age_of(last_success)) => {
                     hints::report_wait(self.job, last_success, || self.with_context(&slots, error.reason()));
                 }
                 // No poll has got as far as a step, so the nodes may no longer support atomic migration.
@@ -170,10 +170,10 @@ impl AtomicMigration<'_> {
 
     /// Returns whether polling continues after `error`. `last_success` is the last time that a whole poll has
     /// succeeded, so a server that answers the queries but keeps refusing a step also ends the attempt.
-    fn may_retry(&self, error: &NodeError, last_success: Instant) -> bool {
+    fn may_retry(&self, error: &NodeError, failing_for: Duration) -> bool {
         match error {
             NodeError::Permanent(_) => false,
-            NodeError::Transient(_) => last_success.elapsed() < hints::stall_timeout(self.pool, self.job),
+            NodeError::Transient(_) => failing_for < hints::stall_timeout(self.pool, self.job),
         }
     }
 
@@ -225,6 +225,9 @@ fn is_about_open_slots(reason: &str) -> bool {
 
 /// What one attempt remembers between its polls. The fields are grouped by the code that mainly uses them.
 struct PollState {
+    /// When the current poll began.
+    polled_at: Instant,
+
     // `observe`
     /// The primary of the source shard at the last poll.
     last_source: NodeId,
@@ -321,9 +324,15 @@ enum Child {
 }
 
 impl PollState {
+    /// Returns how long ago `time` was when the current poll began. Timeouts use this, for the reason given in `wait`.
+    fn age_of(&self, time: Instant) -> Duration {
+        self.polled_at.saturating_duration_since(time)
+    }
+
     fn new(dialect: Dialect, from: &TopologyShard, to: &TopologyShard, slots: &SlotSet) -> Self {
         let task_runner = if dialect == Dialect::Valkey { &from.primary } else { &to.primary };
         Self {
+            polled_at: Instant::now(),
             last_source: from.primary.id.clone(),
             last_target: to.primary.id.clone(),
             task_runner: task_runner.clone(),
@@ -404,7 +413,7 @@ impl AtomicMigration<'_> {
             }
             // Only one of the two nodes names the target as the owner so far.
             Next::Settle => {
-                if since.elapsed() >= self.pool.settings().action_timeouts.stall {
+                if state.age_of(since) >= self.pool.settings().action_timeouts.stall {
                     return Err(self.incomplete(slots, HAND_OVER_PENDING));
                 }
             }

@@ -111,7 +111,7 @@ impl AtomicMigration<'_> {
             state.permit = None;
             let has_stalled = state
                 .target_obstacle_since
-                .is_some_and(|since| since.elapsed() >= hints::stall_timeout(self.pool, self.job));
+                .is_some_and(|since| state.age_of(since) >= hints::stall_timeout(self.pool, self.job));
             if !has_stalled {
                 return Ok(NextPoll::Later);
             }
@@ -186,8 +186,8 @@ impl AtomicMigration<'_> {
     /// Waits for a task that this attempt cannot cancel, within the limit of a transfer. `state.start_obstacle` says
     /// why.
     pub(super) fn wait_for_other_task(&self, slots: &SlotSet, state: &mut PollState) -> Result<NextPoll, Interrupt> {
-        let waited = state.other_task_since.get_or_insert_with(Instant::now).elapsed();
-        if waited < self.pool.settings().action_timeouts.transfer {
+        let since = *state.other_task_since.get_or_insert_with(Instant::now);
+        if state.age_of(since) < self.pool.settings().action_timeouts.transfer {
             return Ok(NextPoll::Later);
         }
         Err(self.incomplete(slots, &state.start_obstacle))

@@ -83,7 +83,7 @@ impl AtomicMigration<'_> {
 
     /// Returns whether the task has kept `status` for too long, or waits for a snapshot that its source never begins.
     async fn has_stalled(&self, observed: &Observation, status: &str, since: Instant, state: &mut PollState) -> bool {
-        since.elapsed() >= self.time_limit(status) || self.never_forks(observed, status, since, state).await
+        state.age_of(since) >= self.time_limit(status) || self.never_forks(observed, status, since, state).await
     }
 
     /// Returns how long a task may keep `status`. It gets the long limit of a whole transfer if the status is expected
@@ -134,7 +134,7 @@ impl AtomicMigration<'_> {
         if state.child.is_none_or(|child| child == Child::Working) {
             state.fork_blocked_at = Some(Instant::now());
         }
-        state.fork_blocked_at.map_or(since, |at| at.max(since)).elapsed() >= limit
+        state.age_of(state.fork_blocked_at.map_or(since, |at| at.max(since))) >= limit
     }
 
     /// Returns whether the task waits for the source's child process. A server has only one at a time, and uses it for

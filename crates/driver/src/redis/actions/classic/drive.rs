@@ -172,7 +172,7 @@ impl ClassicMigration<'_> {
         }
         hints::report_wait(job, state.stall_timer.started_at(), || self.describe_stall(&state.remaining, error).reason);
         // Block the slots that have been in an unexpected state for longer than gossip can explain.
-        self.problems.expire_obstacles(state.destination);
+        self.problems.expire_obstacles(state.destination, &state.stall_timer);
         // A failover of the source ends the pause, because the move can continue with the new primary.
         tokio::select! {
             () = state.stall_timer.pause() => {}

@@ -17,6 +17,7 @@ use crate::Reason;
 use crate::reason::merge_remedies;
 use crate::redis::hints;
 use crate::redis::probe::NodeError;
+use crate::redis::wait::PollTimer;
 
 /// How long to wait for gossip to resolve an unexpected slot state (an `Obstacle`) before the slot counts as blocked.
 pub(super) const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -119,9 +120,9 @@ impl Problems {
 
     /// Marks slots as blocked if their unexpected state has lasted too long to be explained by delayed gossip.
     /// `destination` is where the slots should end up: `Target` normally, and `Source` in a rollback.
-    pub(super) fn expire_obstacles(&mut self, destination: Destination) {
+    pub(super) fn expire_obstacles(&mut self, destination: Destination, timer: &PollTimer) {
         self.obstacles.retain(|slot, entry| {
-            if entry.since.elapsed() < OBSTACLE_TIMEOUT {
+            if timer.age_of(entry.since) < OBSTACLE_TIMEOUT {
                 return true;
             }
             let is_newly_foreign = entry.foreign && !self.foreign.contains(slot);
