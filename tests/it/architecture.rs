@@ -392,8 +392,14 @@ const API_TEXT_DIRS: &[&str] = &[
 ];
 
 /// Marks the lines whose text only the CLI shows. The last two are refusals of `apply --seed` without its state.
-const CLI_TEXT_MARKS: &[&str] =
-    &["origin.select(", "and_for_shell(", "`--drain {address}`", "`--drain-shard {primary}`"];
+const CLI_TEXT_MARKS: &[&str] = &[
+    "origin.select(",
+    "and_for_shell(",
+    ".by_command(",
+    ".by_request(",
+    "`--drain {address}`",
+    "`--drain-shard {primary}`",
+];
 
 fn advises_cli(line: &str) -> bool {
     let has_flag = [" --", "`--", "\"--", " (--", ">--"]

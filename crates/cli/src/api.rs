@@ -10,14 +10,15 @@ use std::time::Duration;
 use secrecy::ExposeSecret as _;
 use slotkeeper_client::{Client, ClientError, ClusterClient};
 use slotkeeper_core::domain::{Address, ClusterName, NodeId, Permission, ShardId};
-use slotkeeper_core::wire::{ClusterView, Problem};
+use slotkeeper_core::wire::{ClusterView, Problem, RemedyView};
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::has_redis_id;
 use tokio::runtime::Runtime;
 
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
-use crate::term::output::{Output, OutputFormat, resolve_prefix};
+use crate::shared::hints;
+use crate::term::output::{OutputFormat, resolve_prefix};
 
 /// How long to wait for the addresses of the nodes. Without them, messages show IDs.
 const ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,10 +44,7 @@ pub struct Api {
     runtime: Runtime,
     pub client: Client,
     pub cluster: ClusterClient,
-    output: Output,
-    /// Set if `select_cluster` could not reach a controller. `call` then fails with this message at once, instead of
-    /// waiting for the same failure again.
-    connection_error: Option<String>,
+    settings: Settings,
 }
 
 impl Api {
@@ -73,13 +71,7 @@ impl Api {
     pub fn with_client(client: Client, cluster: &str, settings: &Settings) -> Result<Self, CliError> {
         let cluster = client.cluster(&ClusterName::new(cluster)?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(Self {
-            runtime,
-            client,
-            cluster,
-            output: settings.output,
-            connection_error: settings.connection_error.clone(),
-        })
+        Ok(Self { runtime, client, cluster, settings: settings.clone() })
     }
 
     /// Blocks on a request and maps its error to an exit code.
@@ -93,10 +85,10 @@ impl Api {
         activity: &str,
         request: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, CliError> {
-        if let Some(message) = &self.connection_error {
+        if let Some(message) = &self.settings.connection_error {
             return Err(CliError::Exit(Exit::Unavailable, message.clone()));
         }
-        self.try_while(activity, request).map_err(CliError::from)
+        self.try_while(activity, request).map_err(|error| with_next_command(error, &self.settings, |_| None))
     }
 
     /// Like [`Self::call_while`], but returns the SDK's error for the caller to inspect. Node IDs in its text are
@@ -106,7 +98,7 @@ impl Api {
         activity: &str,
         request: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        let mut result = self.output.while_waiting(activity, || self.wait(request));
+        let mut result = self.settings.output.while_waiting(activity, || self.wait(request));
         if let Err(ClientError::Problem(problem)) = &mut result
             && std::iter::once(&problem.detail).chain(&problem.changes).any(|text| has_redis_id(text))
         {
@@ -126,11 +118,11 @@ impl Api {
 
     /// Reads the addresses of a cluster's nodes. Returns none if the output format keeps IDs or the request fails.
     pub fn addresses(&self, cluster: &ClusterClient) -> Addresses {
-        if self.output.format != OutputFormat::Table {
+        if self.settings.output.format != OutputFormat::Table {
             return Addresses::default();
         }
         let request = async { tokio::time::timeout(ADDRESSES_TIMEOUT, cluster.nodes()).await };
-        match self.output.while_waiting(CONTROLLER_WAIT, || self.wait(request)) {
+        match self.settings.output.while_waiting(CONTROLLER_WAIT, || self.wait(request)) {
             Ok(Ok(nodes)) => Addresses::of_nodes(&nodes),
             _ => Addresses::default(),
         }
@@ -189,16 +181,20 @@ impl From<ClientError> for CliError {
     }
 }
 
-/// Converts an API error and appends the follow-up command that `next` suggests, if any.
+/// Converts an API error, and names the commands of its hint. Appends the follow-up command that `next` suggests, or
+/// else the one that suits the error's code.
 pub fn with_next_command(
-    error: ClientError,
+    mut error: ClientError,
     settings: &Settings,
     next: impl FnOnce(&Problem) -> Option<String>,
 ) -> CliError {
-    let next = match &error {
-        ClientError::Problem(problem) => next(problem),
-        _ => None,
-    };
+    let ClientError::Problem(problem) = &mut error else { return error.into() };
+    if let Some(RemedyView { hint, data: Some(remedy), .. }) = &mut problem.remedy {
+        *hint = hints::render(remedy, settings);
+    }
+    // These commands need a group.
+    let next =
+        if settings.seed_flags.is_some() { None } else { next(problem).or_else(|| hints::after_refusal(problem)) };
     match (CliError::from(error), next) {
         (CliError::Exit(exit, message), Some(next)) => {
             CliError::Exit(exit, format!("{message}\n  next: slotkeeper{} {next}", settings.global_flags()))

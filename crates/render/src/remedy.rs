@@ -37,9 +37,12 @@ impl Shell<'_> {
         // `ShellText` mentions the running command, so only the CLI shows it. `step.arguments()` returns a subcommand
         // with its flags, such as `plan create --repair`.
         let parts = remedy.phrases().into_iter().map(|phrase| match (phrase, self) {
-            (Phrase::GroupText(_), Self::Seed { .. }) => String::new(),
+            (Phrase::GroupText(_) | Phrase::GroupCommand(_), Self::Seed { .. }) => String::new(),
             (Phrase::Text(text) | Phrase::GroupText(text), _) => text,
             (Phrase::ShellText(text), _) => text.to_owned(),
+            (Phrase::Request(request), Self::Seed { flags, .. }) => format!(" (`slotkeeper apply{flags}{request}`)"),
+            (Phrase::Request(request), Self::Group(flags)) => format!(" (`slotkeeper{flags} plan create{request}`)"),
+            (Phrase::GroupCommand(arguments), Self::Group(flags)) => format!(" (`slotkeeper{flags} {arguments}`)"),
             (Phrase::Step(step), Self::Seed { flags, request }) => render_for_seed(&step, flags, request),
             (Phrase::Step(step), Self::Group(flags)) => format!("run `slotkeeper{flags} {}`", step.arguments()),
         });
@@ -81,7 +84,7 @@ fn render_for_seed(step: &RemedyStep, flags: &str, request: &str) -> String {
 pub(crate) fn hint(remedy: &Remedy) -> Markup {
     let parts = remedy.phrases().into_iter().map(|phrase| match phrase {
         Phrase::Text(text) | Phrase::GroupText(text) => code_spans(&text).0,
-        Phrase::ShellText(_) => String::new(),
+        Phrase::ShellText(_) | Phrase::Request(_) | Phrase::GroupCommand(_) => String::new(),
         Phrase::Step(step) => render_for_console(&step),
     });
     Markup(parts.collect())
@@ -129,7 +132,8 @@ mod tests {
         );
         assert_eq!(
             Shell::Group(" --cluster b").render(&remedy),
-            "change allow_networks in [redis], or the node's address; or \
+            "change allow_networks in [redis], or the node's address \
+             (`slotkeeper --cluster b node set NODE --host HOST`); or \
              run `slotkeeper --cluster b rollout abort`, then run `slotkeeper --cluster b plan create --repair`"
         );
         let html = hint(&remedy).0;
@@ -151,6 +155,8 @@ mod tests {
             Remedy::Rebalance,
             Remedy::BalancePrimaries,
             Remedy::AcceptBigKey,
+            Remedy::AcceptRisk(slotkeeper_core::domain::Ack::HiddenKeys),
+            Remedy::StartMover,
             Remedy::ReviewRestore,
             Remedy::AbortAndProposeRest,
         ]);

@@ -3,6 +3,7 @@
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
+use std::time::Duration;
 
 use super::*;
 use crate::support::harness::{BINARY, TIMEOUT};
@@ -105,6 +106,15 @@ impl BackgroundCommand {
     /// Sends SIGINT. Returns the exit code (`None` if the signal killed the process) and stderr.
     fn interrupt(mut self) -> (Option<i32>, String) {
         Command::new("kill").args(["-INT", &self.child.id().to_string()]).status().unwrap();
+        self.wait()
+    }
+
+    fn wait_at_most(&mut self, limit: Duration) -> (Option<i32>, String) {
+        let started = std::time::Instant::now();
+        while self.child.try_wait().unwrap().is_none() {
+            assert!(started.elapsed() < limit, "the command is still running");
+            std::thread::sleep(Duration::from_millis(20));
+        }
         self.wait()
     }
 
@@ -461,4 +471,29 @@ async fn rollouts_are_watched_and_controlled() {
     let fill = cli_json(m, &["node", "undrain", "new-1"])["plan"].clone();
     assert_prints(m, &["plan", "withdraw", text(&fill, "id")], &["is closed (withdrawn)"]);
     assert_eq!(cli_json(m, &["node", "show", "new-1"])["state"], "draining");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn apply_with_an_ack_approves_or_fails_at_once() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = start_with_cluster(temp_dir.path()).await;
+    let m = &member;
+    set_limits(m, json!({"slots_per_second": null, "overlap": "0s"})).await;
+    let apply = ["apply", "--add", "127.0.0.1:21003,name=new-1", "--yes", "--ack", "less-durable"];
+
+    m.cli_ok(&["cluster", "set", "--author-may-approve", "false"]);
+    let (code, error) = BackgroundCommand::start(m, &apply).wait_at_most(TIMEOUT);
+    assert!(code == Some(4) && error.contains("self-approval") && error.contains(" plan approve p-"), "{error}");
+    let plan = &cli_json(m, &["plan", "list"])[0];
+    assert!(plan["state"] == "proposed" && plan["starts_on_approval"] != true, "{plan}");
+
+    // A refusal that the waiting plan causes names the command that withdraws it.
+    let withdraw = format!(" plan withdraw {}`", text(plan, "id"));
+    assert!(assert_exit(m, &["cluster", "set", "--driver", "manual", "--yes"], 3).contains(&withdraw));
+    m.cli_ok(&["plan", "withdraw", text(plan, "id")]);
+
+    m.cli_ok(&["cluster", "set", "--author-may-approve", "true"]);
+    let (code, error) = BackgroundCommand::start(m, &apply).wait_at_most(TIMEOUT);
+    assert_eq!(code, Some(0), "{error}");
+    assert_eq!(cli_json(m, &["shard", "list"]).as_array().unwrap().len(), 4);
 }

@@ -103,8 +103,9 @@ fn remove(args: &NodeRemoveArgs, api: &Api, settings: &Settings) -> Result<(), C
     // The controller removes a node by draining it, but a user who asks for a removal does not expect slots to move.
     if node.role == NodeRole::Primary && api.call(api.cluster.shard(&node.shard))?.slots > 0 {
         return Err(CliError::conflict(format!(
-            "node \"{}\" is in use: it serves slots; drain it instead",
-            node.address
+            "node \"{0}\" is in use: it serves slots; drain it instead\n  next: slotkeeper{1} plan create --drain {0}",
+            node.address,
+            settings.global_flags()
         )));
     }
     confirm(settings, &format!("Remove node {} from cluster {}?", prompt_label(&node), settings.cluster))?;

@@ -13,7 +13,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::Remedy;
-use slotkeeper_core::wire::CauseView;
+use slotkeeper_core::wire::{CauseView, Problem};
 use slotkeeper_render::remedy::Shell;
 
 use crate::settings::Settings;
@@ -42,6 +42,25 @@ pub fn render(remedy: &Remedy, settings: &Settings) -> String {
         None => Shell::Group(&global_flags),
     };
     shell.render(remedy)
+}
+
+/// Returns what to type after `slotkeeper` when the API has refused a request with `problem`.
+pub fn after_refusal(problem: &Problem) -> Option<String> {
+    let plan = problem.next.as_ref().or(problem.plan.as_ref());
+    match problem.code.as_str() {
+        // The plan's page ends with the command that fits its state, its checks and its digest.
+        "acknowledgement-missing"
+        | "checks-failed"
+        | "digest-mismatch"
+        | "invalid-plan-state"
+        | "maintenance-pending" => Some(format!("plan show {}", plan?)),
+        "plan-stale" => Some(format!("plan refresh {}", plan.map_or("PLAN", String::as_str))),
+        "rollout-active" => Some(format!("rollout watch {}    # then repeat this command", plan?)),
+        "maintenance-refused" => Some("check".to_owned()),
+        "last-admin-token" => Some("token create NAME --role admin".to_owned()),
+        "forbidden" => Some("whoami    # shows your roles".to_owned()),
+        _ => None,
+    }
 }
 
 /// Terminal output that consists of ordinary text and hints. Hints contain commands that operators paste into a shell,
@@ -106,10 +125,12 @@ impl fmt::Write for HintedText {
 mod tests {
     use clap::{Args as _, Subcommand as _};
     use serde_json::{from_value, json};
-    use slotkeeper_core::domain::{Ack, Address, Condition, RolloutDirection, Slot};
+    use slotkeeper_client::ClientError;
+    use slotkeeper_core::domain::{Ack, Address, Condition, LimitKind, RolloutDirection, Slot};
     use slotkeeper_core::wire::{AdoptRequest, FindingView, NodePatch, PlanRequest, RemedyView, SteerRequest};
 
     use super::*;
+    use crate::error::CliError;
     use crate::settings::GlobalArgs;
 
     #[test]
@@ -152,7 +173,19 @@ mod tests {
             Remedy::InspectMove(Slot::new(5).unwrap()),
             Remedy::Undrain("n".parse().unwrap()),
             Remedy::AbortAndProposeRest,
+            Remedy::AbortAndRepeat,
+            Remedy::AbortAndReplan,
+            Remedy::AcceptRisk(Ack::HiddenKeys),
+            Remedy::AllowAddress,
+            Remedy::StartMover,
+            Remedy::Treat(Condition::OutOfMemory),
+            Remedy::AwaitRecovery { limit: LimitKind::Latency, is_unreachable: true },
+            Remedy::AwaitRecovery { limit: LimitKind::Memory, is_unreachable: true },
+            Remedy::AwaitRecovery { limit: LimitKind::ReplicaLag, is_unreachable: true },
         ];
+        for remedy in &for_rollouts {
+            assert!(Shell::Group("").render(remedy).contains("`slotkeeper "), "{remedy:?} names no command");
+        }
         let all = Remedy::All(remedies().into_iter().map(|(remedy, _)| remedy).chain(for_rollouts).collect());
         let all = all.during(Some((&"p-1".parse().unwrap(), RolloutDirection::Forward)));
         let (seed, group) = (" --seed h:1", " --cluster b");
@@ -168,6 +201,52 @@ mod tests {
                 assert!(parsed.is_ok(), "{command}: {parsed:?}");
             }
         }
+    }
+
+    /// Returns what the CLI prints if the API refuses a request about plan `p-1` of cluster `b`.
+    fn print_refusal(problem: Problem, seed_flags: Option<&str>) -> String {
+        let mut settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
+        (settings.cluster, settings.seed_flags) = ("b".to_owned(), seed_flags.map(str::to_owned));
+        let problem = Problem { plan: Some("p-1".to_owned()), ..problem };
+        match crate::api::with_next_command(ClientError::Problem(problem.into()), &settings, |_| None) {
+            CliError::Exit(_, message) => message,
+            CliError::ClosedPipe => unreachable!(),
+        }
+    }
+
+    #[test]
+    fn remedy_of_a_refusal_names_its_command() {
+        let remedy = Some(RemedyView::new(&Remedy::Repair, &"b".parse().unwrap(), None));
+        for (seed_flags, command) in [
+            (None, "slotkeeper --cluster b plan create --repair"),
+            (Some(" --seed h:1"), "slotkeeper apply --seed h:1 --repair"),
+        ] {
+            let text = print_refusal(Problem { remedy: remedy.clone(), ..Problem::default() }, seed_flags);
+            assert!(text.ends_with(&format!("\n  hint: run `{command}`")), "{text}");
+        }
+    }
+
+    #[test]
+    fn every_documented_refusal_names_a_command_or_is_exempt() {
+        // The remedy is another input, another person or time, or it depends on the command, which then adds it.
+        let exempt = "approval-refused self-approval host-refused sign-in-refused sign-in-failed action-refused \
+                      already-exists conflict in-use limit-exceeded node-unreachable";
+        let program =
+            crate::ClientCommand::augment_subcommands(GlobalArgs::augment_args(clap::Command::new("slotkeeper")));
+        let mut named = 0;
+        for row in include_str!("../../../../docs/reference/errors.md").lines() {
+            let cells: Vec<&str> = row.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect();
+            let [_, code, "403" | "409", ..] = cells[..] else { continue };
+            let text = print_refusal(Problem { code: code.to_owned(), ..Problem::default() }, None);
+            let command = text.split_once("\n  next: ").and_then(|(_, next)| next.split('#').next());
+            assert_eq!(command.is_none(), exempt.split(' ').any(|name| name == code), "{text}");
+            if let Some(command) = command {
+                assert!(command.starts_with("slotkeeper --cluster b "), "{command}");
+                program.clone().try_get_matches_from(command.split_whitespace()).unwrap();
+                named += 1;
+            }
+        }
+        assert_eq!(named, 10);
     }
 
     #[test]

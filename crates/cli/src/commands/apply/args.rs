@@ -61,7 +61,7 @@ pub struct ApplyArgs {
     /// List every shard, range and check
     #[arg(long)]
     pub full: bool,
-    /// Acknowledge a warning by its name
+    /// Acknowledge a warning by its name, and approve the plan
     #[arg(long, value_name = "NAME")]
     pub ack: Vec<Ack>,
     /// Abort the unfinished rollout, which keeps the moved slots, and do nothing else

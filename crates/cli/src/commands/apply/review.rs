@@ -249,8 +249,10 @@ fn required_acks(plan: &PlanView) -> impl Iterator<Item = Ack> {
 
 /// Gets a stored plan approved, and waits until it may start.
 ///
-/// With a local controller, the command approves the plan itself. With a group, it prints a link and waits for the
-/// group's approvers. The plan may then have to wait in the queue. If the cluster changes meanwhile, the controller
+/// With a local controller, the command approves the plan itself. With a group, it does so only if the user passes
+/// `--ack`, and otherwise prints a link and waits for the group's approvers.
+///
+/// The plan may then have to wait in the queue. If the cluster changes meanwhile, the controller
 /// replaces it with a refreshed plan.
 impl Apply<'_> {
     /// Gets a stored plan approved, and runs it. `confirmed` is the preview that the user has agreed to, if any. Unless
@@ -288,7 +290,7 @@ impl Apply<'_> {
         self.execute(&handle)
     }
 
-    /// Approves a local plan. Each warning that needs an acknowledgement gets its own question or flag.
+    /// Approves a plan. Each warning that needs an acknowledgement gets its own question or flag.
     fn approve(&self, handle: &PlanHandle, plan: &PlanView) -> Result<(), CliError> {
         let Self { api, args, settings, .. } = *self;
         // The user may have approved it in the console.
@@ -334,6 +336,13 @@ impl Apply<'_> {
     fn run_in_group(&self, plan: &PlanView, start: &ReasonRequest, has_other_rollout: bool) -> Result<(), CliError> {
         let Self { api, settings, .. } = *self;
         let handle = api.cluster.plan(&plan.id);
+        // An acknowledgement is part of an approval. The plan is not set to start yet, so a refusal leaves nothing that
+        // could run after this command has failed.
+        let approves = !self.args.ack.is_empty();
+        if approves {
+            self.approve(&handle, plan).map_err(|error| explain_refused_ack(error, plan, settings))?;
+        }
+        let plan = &api.call(handle.show())?;
         // A plan that must wait is set to start by itself. Reviewers then see that their approval starts the rollout.
         if plan.state == PlanState::Proposed || has_other_rollout {
             api.call(handle.start_on_approval(start))?;
@@ -343,7 +352,11 @@ impl Apply<'_> {
         let handle = api.cluster.plan(&newest.id);
         if newest.id != plan.id {
             settings.output.note(&format!("The cluster has changed, and plan {} has replaced {}.", newest.id, plan.id));
-            self.report.borrow_mut().plan = Some(api.call(handle.show())?);
+            let refreshed = api.call(handle.show())?;
+            if approves && newest.state == PlanState::Proposed {
+                return self.run_plan(refreshed, None);
+            }
+            self.report.borrow_mut().plan = Some(refreshed);
         }
         // A waiting plan is done without a rollout if its refresh finds nothing left to do.
         if newest.state == PlanState::Done && newest.started_at.is_none() {
@@ -361,7 +374,8 @@ impl Apply<'_> {
         // A plan is open until it starts or is closed. If it is approved but not set to start, the caller starts it.
         let is_waiting = |outcome: &OutcomeView| {
             let awaits_review = outcome.waiting_for.as_ref().is_some_and(|wait| wait.code == WaitKind::Review);
-            outcome.plan.starts_on_approval || awaits_review
+            let needs_own_approval = awaits_review && outcome.plan.id != *handle.id() && !self.args.ack.is_empty();
+            !needs_own_approval && (outcome.plan.starts_on_approval || awaits_review)
         };
         let outcome = wait_in_queue(self.api, handle, &activity, self.settings, is_waiting)?;
         match describe_obstacle(&outcome, &self.api.add_node_addresses(self.settings)) {
@@ -388,6 +402,14 @@ fn optional_acks(plan: &PlanView) -> Vec<Ack> {
 /// Returns whether the plan connects servers that do not know each other, with `CLUSTER MEET`.
 fn introduces_nodes(plan: &PlanView) -> bool {
     plan.actions.iter().any(|action| matches!(action.kind, ActionKindView::RepairNode { repair: NodeRepair::Meet, .. }))
+}
+
+/// Says who can acknowledge the warnings of `plan`, if `error` means that the user may not approve it.
+fn explain_refused_ack(error: CliError, plan: &PlanView, settings: &Settings) -> CliError {
+    let CliError::Exit(Exit::Denied, message) = error else { return error };
+    let next = slotkeeper_render::screen::next(plan, &settings.global_flags()).join("\n");
+    let hint = "--ack approves the plan; repeat the command without it to wait for an approver, who runs the following";
+    CliError::Exit(Exit::Denied, format!("{message}\n  hint: {hint}\n{next}"))
 }
 
 /// Prints the link to the plan's review page, and the command to approve it if that needs acknowledgements.

@@ -9,6 +9,7 @@ use std::net::ToSocketAddrs as _;
 use std::path::PathBuf;
 
 use clap::Args;
+use slotkeeper_client::ClusterClient;
 use slotkeeper_core::domain::{Address, ClusterName, DriverKind, Host, NodeId, Weight, Zone};
 use slotkeeper_core::wire::{
     AdoptRequest, AdoptResponse, ClusterCreate, ClusterView, DesiredState, NodeRole, NodeView,
@@ -104,7 +105,7 @@ fn replace_topology(request: &AdoptRequest, api: &Api, settings: &Settings) -> R
     let name = api.cluster.name();
     confirm(settings, &format!("Replace the topology of cluster {name} with the adopted one?"))?;
     let response = api.call_while(ADOPTING, api.cluster.adopt(request));
-    response.map_err(|error| add_withdrawal_hint(error, api, settings))
+    response.map_err(|error| add_withdrawal_hint(error, api, &api.cluster, settings))
 }
 
 /// Creates the cluster if it is missing, and adopts the servers into it. A failure undoes the creation.
@@ -317,12 +318,12 @@ pub fn report(response: &AdoptResponse, source: ImportSource, api: &Api, setting
     show_problems(api, settings).map_err(|error| error.context("the cluster was adopted, but it could not be checked"))
 }
 
-/// Adds a hint to the conflict error of `cluster adopt --replace`. The controller refuses to replace the topology while
-/// a plan waits for approval or for its start, so the hint shows how to withdraw that plan. Returns any other error
-/// unchanged.
-pub fn add_withdrawal_hint(error: CliError, api: &Api, settings: &Settings) -> CliError {
+/// Adds a hint to the conflict error of `cluster adopt --replace` or `cluster set`. The controller refuses some of
+/// their changes while a plan waits for approval or for its start, so the hint shows how to withdraw that plan. Returns
+/// any other error unchanged.
+pub fn add_withdrawal_hint(error: CliError, api: &Api, cluster: &ClusterClient, settings: &Settings) -> CliError {
     let CliError::Exit(Exit::Conflict, message) = &error else { return error };
-    let plans = api.call(api.cluster.plans()).unwrap_or_default();
+    let plans = api.call(cluster.plans()).unwrap_or_default();
     let mut waiting = plans.iter().filter(|plan| plan.state.is_open());
     let Some(plan) = waiting.next() else { return error };
     let command = format!("slotkeeper{} plan withdraw {}", settings.global_flags(), plan.id);

@@ -365,7 +365,9 @@ fn set(args: &ClusterSetArgs, cluster: &ClusterClient, api: &Api, settings: &Set
         settings.output.note(&warning);
         confirm(settings, "Change the cluster?")?;
     }
-    show(&api.call(cluster.configure(before.revision, &patch))?, settings)
+    let after = api.call(cluster.configure(before.revision, &patch));
+    let settings = &settings.for_cluster(&before.name);
+    show(&after.map_err(|error| adopt::add_withdrawal_hint(error, api, cluster, settings))?, settings)
 }
 
 /// Returns whether `patch` changes where the clients of a cache store their keys, so that they would miss the values

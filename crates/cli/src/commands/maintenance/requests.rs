@@ -18,6 +18,7 @@ use slotkeeper_core::wire::{
 use slotkeeper_render::screen::plan_title;
 
 use super::WaitReporter;
+use crate::api::with_next_command;
 use crate::commands::rollout::{RETRY_TIMEOUT, is_transient};
 use crate::error::{CliError, Exit};
 use crate::shared::hints;
@@ -139,6 +140,7 @@ impl<'a> SwitchoverSession<'a> {
         // would find no plan and propose a new one, so the command would never notice the rejection.
         let mut refusal_under_review = None;
         loop {
+            let asked_at = Instant::now();
             let error = match refusal_under_review.take() {
                 Some(error) => error,
                 None => match api.wait(send()) {
@@ -151,7 +153,7 @@ impl<'a> SwitchoverSession<'a> {
             // This is true if no controller could answer, as during a leader election.
             let is_unanswered = is_transient(&error);
             let may_wait = match &error {
-                _ if is_unanswered => answered_at.elapsed() < RETRY_TIMEOUT,
+                _ if is_unanswered => asked_at - answered_at < RETRY_TIMEOUT,
                 ClientError::Problem(refusal) => {
                     answered_at = Instant::now();
                     reason.clone_from(&refusal.detail);
@@ -161,9 +163,9 @@ impl<'a> SwitchoverSession<'a> {
                 _ => false,
             };
             if !may_wait {
-                return Err(self.replace_ids_in_error(error.into()));
+                return Err(self.replace_ids_in_error(with_next_command(error, settings, |_| None)));
             }
-            if started.elapsed() >= timeout {
+            if asked_at - started >= timeout {
                 let gave_up = format!("still waiting after {} s", started.elapsed().as_secs());
                 return Err(self.replace_ids_in_error(CliError::from(error).context(gave_up)));
             }

@@ -109,14 +109,12 @@ fn show_queued(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<()
 
 /// Converts the API error from `plan approve` or `plan start` to a CLI error that suggests which command to run next.
 fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> CliError {
-    api::with_next_command(error, settings, |problem| match (problem.code.as_str(), problem.state.as_deref()) {
+    api::with_next_command(error, settings, |problem| match problem.code.as_str() {
         _ if problem.next.is_some() => problem.next.as_ref().map(|next| format!("plan show {next}")),
-        ("plan-stale", _) => Some(format!("plan refresh {}", plan.id())),
-        // `plan show` prints the approval command with the digest and required acknowledgements.
-        ("invalid-plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),
+        "plan-stale" => Some(format!("plan refresh {}", plan.id())),
         // A plan keeps the approval policy that it was created under. A policy change therefore takes effect only after
         // `plan refresh`.
-        ("self-approval", _) => Some(format!(
+        "self-approval" => Some(format!(
             "cluster set --author-may-approve true && slotkeeper{} plan refresh {}    # only if no other \
              approver is available: requires an admin and applies to all later plans",
             settings.global_flags(),

@@ -94,6 +94,7 @@ fn steer_error(error: ClientError, verb: Steer, plan: &PlanId, settings: &Settin
         ("invalid-plan-state", Steer::Pause, Some(PlanState::Running(Activity::RollingBack))) => {
             Some(format!("rollout abort {plan}    # stops the rollback"))
         }
+        ("conflict", Steer::RollBack, _) => Some(format!("rollout abort {plan}    # keeps the moved slots")),
         // A finished rollout can only be undone by a new plan.
         ("invalid-plan-state", Steer::RollBack, Some(state)) if state.is_complete() || state == PlanState::Aborted => {
             Some(format!("plan create --revert {plan}"))

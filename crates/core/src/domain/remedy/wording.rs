@@ -19,6 +19,10 @@ pub enum Phrase {
     GroupText(String),
     /// Prose about the command that is running, which only the CLI shows.
     ShellText(&'static str),
+    /// The flags of the request that the preceding prose advises, such as ` --add HOST:PORT`. Only the CLI shows them.
+    Request(&'static str),
+    /// The same for another command, which needs a group.
+    GroupCommand(String),
     /// An imperative clause, such as "run ..." or "choose ...", which each user interface words for itself.
     Step(Step),
 }
@@ -36,7 +40,7 @@ impl fmt::Display for Remedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.phrases().iter().try_for_each(|phrase| match phrase {
             Phrase::Text(text) | Phrase::GroupText(text) => f.write_str(text),
-            Phrase::ShellText(_) => Ok(()),
+            Phrase::ShellText(_) | Phrase::Request(_) | Phrase::GroupCommand(_) => Ok(()),
             Phrase::Step(step) => write!(f, "{step}"),
         })
     }
@@ -143,9 +147,10 @@ impl Writer<'_> {
             Remedy::GrantPermissions(tables) => say("on both servers, grant the user of ")
                 .and(if tables.is_empty() { say("this controller") } else { say(tables.join(" and that of ")) })
                 .and(" the permissions listed by the acl-permissions check"),
-            Remedy::AllowAddress => {
-                say("change ").and_for_group("allow_networks in [redis], or ").and("the node's address")
-            }
+            Remedy::AllowAddress => say("change ")
+                .and_for_group("allow_networks in [redis], or ")
+                .and("the node's address")
+                .by_command("node set NODE --host HOST"),
             Remedy::UseReachableAddress => say("give the node an address that the other nodes can reach"),
             Remedy::ConnectServers => say("check that the servers can reach each other"),
             Remedy::CheckTransfer => say("check the logs of both servers, and the network between them"),
@@ -239,14 +244,18 @@ impl Writer<'_> {
                 .and(self.describe(&Remedy::AcceptEvictions))
                 .and("; or ")
                 .and(self.abort()),
-            Remedy::StartMover => say("start a mover with a token of the role mover, or read its log"),
+            Remedy::StartMover => say("start a mover with a token of the role mover")
+                .by_command("token create NAME --role mover")
+                .and(", or read its log"),
             Remedy::ReviewRestore => say("to compare the nodes with the slot table, ")
                 .and(Step::Check)
                 .and(", then ")
                 .and(Step::RESUME)
                 .and(" or ")
                 .and(self.abort()),
-            Remedy::AcceptRisk(ack) => say("add a replica to that shard, which lets the rollout continue, or ")
+            Remedy::AcceptRisk(ack) => say("add a replica to that shard")
+                .by_request(" --add HOST:PORT,replica-of=HOST:PORT")
+                .and(", which lets the rollout continue, or ")
                 .and(Step::Resume { ack: Some(ack.clone()) })
                 .and(" to accept the risk, or ")
                 .and(self.abort()),
@@ -305,7 +314,12 @@ impl Writer<'_> {
         if !is_unreachable {
             return sentence;
         }
-        sentence.and("; if the node is permanently lost, ").and_for_group("set the limit to none or ").and(self.abort())
+        sentence
+            .and("; if the node is permanently lost, ")
+            .and_for_group("set the limit to none")
+            .by_command(format!("cluster set --{} none", setting.replace('_', "-")))
+            .and_for_group(" or ")
+            .and(self.abort())
     }
 
     fn describe_loss(&self, ack: &Ack, in_flight: Option<&Remedy>) -> Sentence {
@@ -355,7 +369,9 @@ fn describe_treatment(condition: Condition) -> Sentence {
         Condition::RefusingConnections => say("close client connections, or change the setting that the error names"),
         Condition::AuthenticationFailed => say("check the controller's password and ACL user"),
         Condition::WrongIdentity => say(Step::Check).and(", which compares the server with what its peers know"),
-        Condition::OutOfMemory => say("raise maxmemory, or add a shard to spread the keys"),
+        Condition::OutOfMemory => {
+            say("raise maxmemory, or add a shard to spread the keys").by_request(" --add HOST:PORT")
+        }
         Condition::RefusingWrites => say("fix what the error names; the node then accepts writes again"),
         Condition::ReplicationDown => say("the replica's log says why it does not replicate its shard"),
         Condition::Synchronizing => say("wait until the replica has copied its primary's data"),
@@ -408,6 +424,16 @@ impl Sentence {
     /// Appends prose that only the users of the CLI see.
     fn and_for_shell(mut self, text: &'static str) -> Self {
         self.0.push(Phrase::ShellText(text));
+        self
+    }
+
+    fn by_request(mut self, flags: &'static str) -> Self {
+        self.0.push(Phrase::Request(flags));
+        self
+    }
+
+    fn by_command(mut self, arguments: impl Into<String>) -> Self {
+        self.0.push(Phrase::GroupCommand(arguments.into()));
         self
     }
 
