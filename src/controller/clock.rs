@@ -95,12 +95,12 @@ struct Estimate {
     /// The group time at the monotonic time `at`.
     time: Instant,
     at: time::Instant,
-    /// When the group time last jumped, or else when this member first learned it.
+    /// When the group time last jumped ahead, or else when this member first learned it.
     steady_since: time::Instant,
     has_jumped: bool,
 }
 
-/// How long the group time has advanced without a jump.
+/// How long the group time has advanced without a jump ahead.
 #[derive(Clone, Copy)]
 pub(super) struct Steady {
     pub(super) duration: Duration,
@@ -161,7 +161,8 @@ impl Clock {
         }
         let at = time::Instant::now();
         let estimate = match *self.source.borrow() {
-            Source::Group(previous) if jump.is_none() => Estimate { time, at, ..previous },
+            // Nothing expires early after a jump back, so it starts no new period.
+            Source::Group(previous) if jump.is_none() || Some(time) < expected => Estimate { time, at, ..previous },
             _ => Estimate { time, at, steady_since: at, has_jumped: jump.is_some() },
         };
         self.source.send_replace(Source::Group(estimate));

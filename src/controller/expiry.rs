@@ -2,7 +2,7 @@
 //! the leader commits a command for that.
 //!
 //! The expiry uses the group time (see `clock`). A deletion cannot be undone, so the expiry pauses after that time has
-//! jumped.
+//! jumped ahead.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ pub(super) const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 const EXPIRED_LISTED: Duration = Duration::from_secs(7 * 24 * 3600);
 /// If more tokens than this have expired, the oldest are removed before `EXPIRED_LISTED` has passed.
 const EXPIRED_LISTED_MAX: usize = 256;
-/// How long nothing is deleted after the group time has jumped, so that an operator can correct wrong clocks.
+/// How long nothing is deleted after the group time has jumped ahead, so that an operator can correct wrong clocks.
 const JUMP_HOLD: Duration = Duration::from_secs(3600);
 /// The most tokens that one round of the expiry removes. Each takes a Raft command.
 const TOKEN_BATCH_SIZE: usize = 8;
@@ -40,10 +40,15 @@ pub(super) async fn expiry_loop(controller: &Controller) {
         let steady = controller.read(|state| controller.inner.clock.steady(state.now));
         let Some(steady) = steady else { continue };
         let has_jumped_recently = steady.after_jump && steady.duration < JUMP_HOLD;
+        let mut expire = Vec::new();
         if has_jumped_recently {
-            continue;
+            // A lease that ends too early costs only another attempt, because its mover is fenced.
+            for cluster in controller.clusters().iter().filter(|cluster| !cluster.find_expired_leases(now).is_empty()) {
+                expire.push(Op::ExpireLeases { cluster: cluster.name.clone() });
+            }
+        } else if controller.read(|state| has_expired_records(state, now)) {
+            expire.push(Op::Expire);
         }
-        let expire = controller.read(|state| has_expired_records(state, now)).then_some(Op::Expire);
         let tokens = controller.read(|state| tokens_to_purge(state, now, steady.duration));
         // `may_be_last: false` keeps the protection against revoking the last admin token.
         let revoke = tokens.into_iter().map(|id| Op::RevokeToken { id, may_be_last: false });

@@ -41,7 +41,9 @@ impl IdleTimer {
         // the next opening if all windows are closed.
         let awaits_window = is_running && cluster.find_windows(record).opens_at(now).is_some();
         if self.revision != record.revision || awaits_window {
-            *self = Self { revision: record.revision, since_ms: now_ms };
+            // Neither does the wait after a failed attempt, whose error says more than that no mover leases anything.
+            let delay_ms = rollout.lease_delays.iter().map(|delay| delay.remaining_ms(now)).max().unwrap_or(0);
+            *self = Self { revision: record.revision, since_ms: now_ms + delay_ms };
         }
         let due_ms = self.since_ms + cluster.policy.lease_timeout_ms.max(IDLE_TIMEOUT_MIN_MS);
         if now_ms < due_ms {

@@ -563,6 +563,11 @@ pub enum Op {
     },
     /// Expire plans and idempotency keys. Submitted by the leader.
     Expire,
+    /// Release the expired leases. Submitted by the leader while it withholds `Expire` after a jump of the group time.
+    ExpireLeases {
+        /// The cluster.
+        cluster: ClusterName,
+    },
     /// Move `State::now` back. Submitted by the leader when that time is far ahead of the clocks of most voters.
     SetTimeBack {
         /// The new time.
@@ -953,7 +958,7 @@ impl Op {
     pub fn version(&self) -> u16 {
         match self {
             Self::InTerm { what, .. } => what.version(),
-            Self::Settle { .. } => VERSION_18,
+            Self::Settle { .. } | Self::ExpireLeases { .. } => VERSION_18,
             Self::Propose { derivation, .. } if !derivation.abandoned_replicas.is_empty() => VERSION_18,
             _ => BASE_VERSION,
         }
@@ -971,7 +976,10 @@ impl Op {
             | Self::Maintain { .. }
             | Self::Eject { .. }
             | Self::Readmit { .. }
-            | Self::ScheduleStart { failure: Some(_), .. } => VERSION_18,
+            | Self::ScheduleStart { failure: Some(_), .. }
+            // These can delay a lease, or correct the stored times.
+            | Self::ReportLease { .. }
+            | Self::SetTimeBack { .. } => VERSION_18,
             _ => BASE_VERSION,
         }
     }
@@ -1047,7 +1055,7 @@ impl Op {
             Self::ReportDivergence { .. } => "member.divergence",
             Self::Eject { .. } => "node.eject",
             Self::Readmit { .. } | Self::ReturnReplicas { .. } => "node.readmit",
-            Self::Expire => "expire",
+            Self::Expire | Self::ExpireLeases { .. } => "expire",
             Self::SetTimeBack { .. } => "group.set_time",
             Self::Member { change } => match change {
                 MemberChange::Add { .. } => "member.add",
@@ -1115,6 +1123,7 @@ impl Op {
             | Self::EndFill { cluster, .. }
             | Self::ReportRunIds { cluster, .. }
             | Self::ReturnReplicas { cluster }
+            | Self::ExpireLeases { cluster }
             | Self::SetTargetMemory { cluster, .. }
             | Self::Retry { cluster, .. }
             | Self::Block { cluster, .. }
@@ -1216,6 +1225,7 @@ impl Op {
             | Self::EndFill { .. }
             | Self::ReportRunIds { .. }
             | Self::ReturnReplicas { .. }
+            | Self::ExpireLeases { .. }
             | Self::SetTargetMemory { .. }
             | Self::Retry { .. }
             | Self::Complete { .. }

@@ -164,6 +164,24 @@ async fn nothing_expires_for_an_hour_after_a_jump() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lease_of_a_dead_mover_expires_in_time_after_a_jump_in_either_direction() {
+    for jump_ms in [-3_600_000, 3_600_000] {
+        let fixture = Fixture::of(DriverKind::Manual, &THIRDS).await;
+        let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
+        let (_stop, stopped) = watch::channel(false);
+        let _background = fixture.controller.spawn_background(stopped);
+        pass(&fixture, 0).await;
+        fixture.begin(&record, 1).await;
+        let count_leases = || fixture.cluster().active_plan().unwrap().rollout.as_ref().unwrap().in_flight().count();
+        assert_eq!(count_leases(), 1);
+        fixture.clock_ms.store(START_MS.saturating_add_signed(jump_ms), Ordering::Relaxed);
+        pass(&fixture, 0).await;
+        pass(&fixture, fixture.cluster().policy.lease_timeout_ms).await;
+        assert_eq!(count_leases(), 0, "after a jump of {jump_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn token_survives_a_start_with_a_wrong_clock() {
     let fixture = Fixture::empty();
     let end = Some(Instant(START_MS + 30 * DAY_MS));

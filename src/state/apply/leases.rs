@@ -5,12 +5,16 @@
 //! 2. The mover renews the lease with progress reports, and ends it with a report of success or failure.
 //! 3. If the reports stop, the leader submits `Op::Expire`. The lease is then released, and any mover can begin the
 //!    action again.
+//!
+//! Each attempt publishes two topologies, and so wakes every client twice. Repeated failures therefore delay the next
+//! lease. The delay covers the action's whole route, because what stops one move also stops the others between the same
+//! shards.
 
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionProgress, ActionState, Cause, CauseCode, Instant, Migrated, PlanId, Rejection, Role,
-    RolloutDirection, Version,
+    Action, ActionId, ActionProgress, ActionState, Cause, CauseCode, Instant, LeaseDelay, Migrated, PlanBody, PlanId,
+    Rejection, Role, Rollout, RolloutDirection, Version,
 };
 
 use super::action_outcomes::{Direction, apply_failure};
@@ -19,7 +23,13 @@ use super::active::{active_rollout, active_rollout_mut, end_when_idle};
 use super::review::plan_outcome;
 use super::roles::{find_blocker, is_overtaken};
 use super::{Context, Outcome, TEXT_MAX_BYTES};
-use crate::state::{AuditEvent, Cluster, LeaseReport};
+use crate::state::{AuditEvent, Cluster, LeaseReport, VERSION_18};
+
+/// The wait after the second failure on a route. It doubles with each further one, up to `DELAY_MAX_MS`.
+const DELAY_MIN_MS: u64 = 1000;
+const DELAY_MAX_MS: u64 = 30_000;
+/// If many routes fail, their waits grow further, until all of them together make one attempt in this time.
+const ATTEMPT_SPACING_MS: u64 = 5000;
 
 /// Applies the report of a mover, unless the lease with the number `fence` has ended.
 ///
@@ -50,6 +60,7 @@ pub(super) fn report_lease(
         }
     }
 
+    let plan = Arc::clone(&cluster.plans[id].plan);
     let rollout = active_rollout_mut(cluster, id)?;
     rollout.migrated.keys = rollout.migrated.keys.saturating_add(copied.keys);
     rollout.migrated.bytes = rollout.migrated.bytes.saturating_add(copied.bytes);
@@ -57,6 +68,9 @@ pub(super) fn report_lease(
     // a later attempt copies something or ends.
     if copied.keys > 0 || *report != LeaseReport::Working {
         rollout.cause.take_if(|cause| cause.code == CauseCode::ActionWaiting && cause.action == Some(action));
+    }
+    if context.version >= VERSION_18 && *report != LeaseReport::Working {
+        update_delays(rollout, &plan.body, action, report, context.now);
     }
     match report {
         LeaseReport::Working => {
@@ -71,15 +85,48 @@ pub(super) fn report_lease(
         }
         // Only this attempt has failed, and any mover may make another.
         LeaseReport::Interrupted(error) => {
-            let cause =
-                Cause::new(CauseCode::ActionWaiting, error.as_str()).truncated(TEXT_MAX_BYTES).for_action(action);
             // A rollout shows one cause. If it already has one, that stays.
-            let cause = Some(rollout.cause.get_or_insert(cause).clone());
+            let cause = Some(rollout.cause.get_or_insert(explain_wait(action, error)).clone());
             release(cluster, context, id, &actions[0])?;
             // A pause, an abort or a rollback may have been waiting for this lease. `end_when_idle` completes it.
             Ok(end_when_idle(cluster, context, id, vec![AuditEvent::RolloutWaiting { cause }]))
         }
     }
+}
+
+fn explain_wait(action: ActionId, error: &str) -> Cause {
+    Cause::new(CauseCode::ActionWaiting, error).truncated(TEXT_MAX_BYTES).for_action(action)
+}
+
+/// Lengthens the delay of the route of `action` after a failure, and ends it after a success.
+fn update_delays(rollout: &mut Rollout, body: &PlanBody, action: ActionId, report: &LeaseReport, now: Instant) {
+    let delays = &mut rollout.lease_delays;
+    let wait_max_ms = DELAY_MAX_MS.max(ATTEMPT_SPACING_MS * delays.len() as u64);
+    let earlier = delays.extract_if(.., |delay| is_same_route(body, delay.action, action)).next();
+    let wait_ms = earlier.map_or(0, |delay| (delay.wait_ms * 2).clamp(DELAY_MIN_MS, wait_max_ms));
+    let delay = |cause| LeaseDelay { action, since: now, wait_ms, cause };
+    match report {
+        LeaseReport::Interrupted(error) => delays.push(delay(Some(explain_wait(action, error)))),
+        LeaseReport::Failed(_) => delays.push(delay(None)),
+        LeaseReport::Working | LeaseReport::Done { .. } => {}
+    }
+    // Another route may still wait.
+    if rollout.cause.is_none() {
+        rollout.cause = delays.iter().rev().find_map(|delay| delay.cause.clone());
+    }
+}
+
+/// Refuses a lease on `action` while its route is delayed.
+pub(super) fn check_delay(rollout: &Rollout, body: &PlanBody, action: ActionId, now: Instant) -> Result<(), Rejection> {
+    let delay = rollout.lease_delays.iter().find(|delay| is_same_route(body, delay.action, action));
+    let Some(delay) = delay.filter(|delay| delay.remaining_ms(now) > 0) else { return Ok(()) };
+    let seconds = delay.remaining_ms(now).div_ceil(1000);
+    Err(reject(action, format!("an attempt at {} has failed; the next can begin in {seconds} s", delay.action)))
+}
+
+fn is_same_route(body: &PlanBody, first: ActionId, second: ActionId) -> bool {
+    let route = |id| body.action(id).map(|Action { kind, .. }| (kind.source(), kind.target(), kind.nodes()));
+    route(first) == route(second)
 }
 
 impl Cluster {

@@ -189,7 +189,7 @@ impl State {
                 self.import_topology(context, cluster, predecessor, import)
             }
             Op::Expire => Ok(self.expire(context)),
-            Op::SetTimeBack { to } => Ok(self.set_time_back(*to)),
+            Op::SetTimeBack { to } => Ok(self.set_time_back(context, *to)),
             Op::Member { change } => self.change_members(context, change),
             Op::Note { what } => Ok(members::note(what)),
             Op::ReportMembers { silent } => {
@@ -359,6 +359,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::ReportProblems { found, ended, .. } => problems::report_problems(cluster, context, found, ended),
         Op::Eject { nodes, proposal, .. } => probes_and_failover::eject(cluster, context, nodes, proposal.as_ref()),
         Op::Readmit { nodes, proposal, .. } => probes_and_failover::readmit(cluster, context, nodes, proposal),
+        Op::ExpireLeases { .. } => leases::expire_leases(cluster, context),
         Op::ReturnReplicas { .. } => Ok(cache_values::return_replicas(cluster)),
         Op::EndOverlaps { shard, .. } => Ok(cache_values::give_up_previous_owner(cluster, shard)),
         Op::EndFill { node, number, is_complete, .. } => {

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionId, Activity, Actor, Cause, CauseCode, DriverKind, Epoch, Host, Node, NodeState, PlanState, Rejection,
-    Rollout, Slot, Weight,
+    ActionId, Activity, Actor, Cause, CauseCode, DriverKind, Epoch, Host, Instant, Migrated, Node, NodeState,
+    PlanState, Rejection, Rollout, Slot, Weight,
 };
 
 use crate::state::fixture::{command, create, id, import, plan};
-use crate::state::{Applied, AuditHead, Change, Cluster, Command, Failover, Op, Place, State, SteerVerb};
+use crate::state::{Applied, AuditHead, Change, Cluster, Command, Failover, LeaseReport, Op, Place, State, SteerVerb};
 
 struct Fixture {
     state: State,
@@ -320,4 +320,83 @@ fn failover_to_a_lost_node_clears_its_lost_state() {
 
 fn use_redis() -> Op {
     Op::ConfigureCluster { name: id("main"), if_match: None, driver: Some(DriverKind::Redis), policy: None }
+}
+
+impl Fixture {
+    /// Applies `op` with the newest rules, and without letting time pass. Returns whether it is accepted.
+    fn try_now(&mut self, op: Op) -> bool {
+        let by = if op.permission().is_none() { Actor::system("clock") } else { command(0, Op::Expire).by };
+        let command = Command { version: op.version_in(u16::MAX), by, ..command(self.seconds, op) };
+        self.state.apply(&command).outcome.is_ok()
+    }
+
+    fn try_lease(&mut self, action: &str) -> bool {
+        self.try_now(Op::Begin { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(id(action))] })
+    }
+
+    fn report(&mut self, action: &str, report: LeaseReport) {
+        let (action, copied) = (ActionId(id(action)), Migrated::default());
+        assert!(self.try_now(Op::ReportLease {
+            cluster: id("main"),
+            plan: id("p-1"),
+            action,
+            fence: None,
+            copied,
+            report
+        }));
+    }
+
+    fn only_cluster(&self) -> &Cluster {
+        self.state.clusters.values().next().unwrap()
+    }
+
+    /// Starts a rollout with one action on each of two routes.
+    fn with_two_routes() -> Self {
+        let mut fixture = Fixture::new();
+        fixture.accept(create("main", DriverKind::Manual));
+        fixture.accept(import("main", &[("a", "0-99"), ("b", "100-199"), ("c", "200-299"), ("d", "300-16383")]));
+        let plan = Arc::new(plan(fixture.only_cluster(), "p-1", &[("a", "b", "0-9"), ("c", "d", "200-209")]));
+        fixture.accept(Op::propose(id("main"), Vec::new(), plan));
+        fixture.accept(Op::Start { cluster: id("main"), plan: id("p-1") });
+        fixture
+    }
+}
+
+#[test]
+fn failing_mover_waits_longer_each_time_and_its_error_stays_visible() {
+    let mut fixture = Fixture::with_two_routes();
+    let cause = |fixture: &Fixture| fixture.only_cluster().active_plan().unwrap().effective_cause().unwrap().message;
+    assert!(fixture.try_lease("2"));
+    fixture.report("2", LeaseReport::Interrupted("d is down".to_owned()));
+    let (began, mut attempts) = (fixture.seconds, Vec::new());
+    while attempts.len() < 9 {
+        if fixture.try_lease("1") {
+            attempts.push(fixture.seconds - began);
+            fixture.report("1", LeaseReport::Interrupted("b is down".to_owned()));
+        }
+        fixture.seconds += 1;
+    }
+    assert_eq!(attempts, [0, 1, 2, 4, 8, 16, 32, 62, 92]);
+    assert_eq!(cause(&fixture), "d is down");
+    assert!(fixture.try_lease("2"));
+    fixture.report("2", LeaseReport::Done { undone: None });
+    assert_eq!(cause(&fixture), "b is down");
+}
+
+#[test]
+fn corrected_clock_keeps_the_order_of_events_and_the_earlier_times() {
+    let mut fixture = Fixture::with_two_routes();
+    let record = Arc::clone(fixture.only_cluster().active_plan().unwrap());
+    for action in ["2", "1"] {
+        fixture.seconds += 3600;
+        assert!(fixture.try_lease(action));
+    }
+    fixture.seconds = 60;
+    let to = command(60, Op::Expire).at;
+    assert!(fixture.try_now(Op::SetTimeBack { to }));
+    let corrected = fixture.only_cluster().active_plan().unwrap();
+    let rollout = corrected.rollout.as_ref().unwrap();
+    let leased_at: Vec<_> = rollout.actions.values().map(|progress| progress.since).collect();
+    assert_eq!(leased_at, [to, Instant(to.0 - 1)]);
+    assert_eq!((&corrected.plan, rollout.started_at), (&record.plan, record.rollout.as_ref().unwrap().started_at));
 }

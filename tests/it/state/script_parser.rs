@@ -76,7 +76,16 @@ pub fn command(state: &State, line: &str, at: Instant) -> Command {
     let words = Words::of(line);
     let system = matches!(
         words.word(0),
-        "block" | "complete" | "observe" | "migrations" | "expire" | "health" | "eject" | "readmit" | "end-overlaps"
+        "set-time"
+            | "block"
+            | "complete"
+            | "observe"
+            | "migrations"
+            | "expire"
+            | "health"
+            | "eject"
+            | "readmit"
+            | "end-overlaps"
     );
     let by = words.get::<String>("by").map_or_else(
         || if system { Actor::system("executor") } else { actor("root", Role::Admin) },
@@ -191,7 +200,9 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         "observe" => Op::Observe { cluster: name(), failovers: parse_failovers(&words.bare[2..]) },
         "migrations" => Op::ObserveMigrations { cluster: name(), migrations: parse_migrations(&words.bare[2..]) },
         "addresses" => Op::ObserveAddresses { cluster: name(), addresses: observed_addresses(&words.bare[2..]) },
+        "expire" if words.has("leases") => Op::ExpireLeases { cluster: id(&words.get::<String>("in").unwrap()) },
         "expire" => Op::Expire,
+        "set-time" => Op::SetTimeBack { to: at },
         "end-overlaps" => Op::EndOverlaps { cluster: name(), shard: id(words.word(2)) },
         "token" => Op::CreateToken {
             id: id(words.word(1)),

@@ -4,9 +4,11 @@
 //! the expected response, events and audit record. `> show CLUSTER` prints the state. `make bless` updates the expected
 //! output.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
+use serde_json::{Value, json};
 use slotkeeper::state::{Applied, AuditHead, Cluster, Command, Event, PlanRecord, State};
 use slotkeeper_core::domain::{ActionState, ClusterName, Instant, NodeState, PlanId, Rollout, ShardState};
 
@@ -263,5 +265,51 @@ fn scripts_produce_expected_output() {
             path.display(),
             difference.map_or(0, |line| line + 1)
         );
+    }
+}
+
+/// Adds the paths of the numbers in `value` that exceed `limit`, with the last two field names of each.
+fn find_large_numbers(value: &Value, path: (&str, &str), limit: u64, found: &mut BTreeSet<String>) {
+    match value {
+        Value::Number(number) if number.as_u64() > Some(limit) => _ = found.insert(format!("{}.{}", path.0, path.1)),
+        Value::Array(items) => items.iter().for_each(|item| find_large_numbers(item, path, limit, found)),
+        Value::Object(fields) => {
+            for (name, field) in fields {
+                // The keys of a map are no field names.
+                let is_map = MAPS.contains(&path.1) && path.0 != path.1;
+                let next = if is_map { (path.1, path.1) } else { (path.1, name.as_str()) };
+                find_large_numbers(field, next, limit, found);
+            }
+        }
+        _ => {}
+    }
+}
+
+const MAPS: [&str; 4] = ["clusters", "entries", "tokens", "actions"];
+
+/// Runs every script with a clock that is centuries ahead, and corrects it after each command. A new stored time fails
+/// this test until `set_time_back` corrects it, or it is listed here.
+#[test]
+fn corrected_clock_leaves_no_deadline_in_the_future() {
+    const AHEAD_SECONDS: u64 = 10_000 * 7 * 86_400;
+    let (mut before, mut after) = (BTreeSet::new(), BTreeSet::new());
+    for path in list_scripts() {
+        let mut runner = ScriptRunner { seconds: START_SECONDS + AHEAD_SECONDS, ..ScriptRunner::default() };
+        for line in std::fs::read_to_string(path).unwrap().lines().filter_map(|line| line.strip_prefix("> ")) {
+            runner.execute(line);
+            let mut state = runner.state.clone();
+            find_large_numbers(&json!(state), ("", ""), AHEAD_SECONDS * 500, &mut before);
+            let correction = command(&state, "set-time version=18", Instant(START_SECONDS * 1000));
+            state.apply(&correction).outcome.unwrap();
+            find_large_numbers(&json!(state), ("", ""), AHEAD_SECONDS * 500, &mut after);
+        }
+    }
+    // No rule reads these.
+    assert_eq!(
+        Vec::from_iter(&after),
+        ["approvals.at", "clusters.created_at", "ended.at", "entries.at", "tokens.created_at"]
+    );
+    for time in ["actions.since", "plan.expires_at", "maintenance.due_at", "overlaps.until", "lease_delays.since"] {
+        assert!(before.contains(time), "no script stores {time}: {before:?}");
     }
 }

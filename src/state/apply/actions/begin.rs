@@ -15,6 +15,7 @@ use super::finish::{complete, membership_event};
 use super::{BEGIN_VERB, is_in, reject, resolve, set_progress, unchanged};
 use crate::state::apply::action_outcomes::{Direction, apply_start};
 use crate::state::apply::active::{active_rollout, active_rollout_mut, end_when_idle};
+use crate::state::apply::leases::check_delay;
 use crate::state::apply::roles::{find_blocker, is_overtaken};
 use crate::state::apply::{Context, Outcome};
 use crate::state::{ActionBatch, AuditEvent, Cluster};
@@ -148,6 +149,7 @@ fn check_may_begin(
     }
     for action in pending {
         check_action_state(rollout, action.id, direction)?;
+        check_delay(rollout, &cluster.plans[id].plan.body, action.id, context.now)?;
     }
     // Rollbacks ignore the plan's time windows. `opens_at` returns the next opening if all of them are closed.
     if direction == Direction::Forward

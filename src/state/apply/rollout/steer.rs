@@ -137,6 +137,7 @@ fn enter_state(rollout: &mut Rollout, state: PlanState, command: SteerVerb, reas
         _ => rollout.reason = reason.map(str::to_owned),
     }
     rollout.cause = None;
+    rollout.lease_delays.clear();
     if state == PlanState::Running(Activity::Moving) {
         // Retry failed actions. Their errors remain in the audit log.
         rollout.actions.forget_failed();

@@ -41,6 +41,27 @@ pub struct ActionProgress {
     pub moved: SlotSet,
 }
 
+/// The wait after a mover's failed attempt, during which no action on the same route can be leased.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseDelay {
+    /// The action that has failed last.
+    pub action: ActionId,
+    /// Time of that failure.
+    pub since: Instant,
+    /// The length of the wait.
+    pub wait_ms: u64,
+    /// The mover's error, if it will try again.
+    pub cause: Option<Cause>,
+}
+
+impl LeaseDelay {
+    /// Returns how much of the wait is left at `now`.
+    #[must_use]
+    pub const fn remaining_ms(&self, now: Instant) -> u64 {
+        self.since.plus_ms(self.wait_ms).since_ms(now)
+    }
+}
+
 /// The state of a started action. Pending actions have no state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -125,6 +125,14 @@ impl Evidence {
         self.checkpoints.insert(shard.clone(), Arc::new(checkpoints));
     }
 
+    /// Replaces the times of the checkpoints. `correct` must keep their order.
+    pub fn correct_times(&mut self, mut correct: impl FnMut(Instant) -> Instant) {
+        for (shard, known) in &self.checkpoints.clone() {
+            let corrected = known.iter().map(|(time, checkpoint)| (correct(*time), checkpoint.clone()));
+            self.checkpoints.insert(shard.clone(), Arc::new(corrected.collect()));
+        }
+    }
+
     /// Returns the checkpoints of `shard` with the times of their commits, oldest first, if it receives slots.
     #[must_use]
     pub fn checkpoints_of(&self, shard: &ShardId) -> Option<&[(Instant, Checkpoint)]> {

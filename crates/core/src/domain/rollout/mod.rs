@@ -17,7 +17,7 @@ mod migration;
 mod progress;
 mod window;
 
-pub use action_progress::{ActionProgress, ActionState, RolloutActions};
+pub use action_progress::{ActionProgress, ActionState, LeaseDelay, RolloutActions};
 pub use backoff::BackoffLimits;
 pub use cause::{Cause, CauseCode};
 pub use data_loss::{DataLoss, DataLossReport, LossKind};

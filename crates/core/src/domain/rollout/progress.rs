@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
 use crate::domain::{
-    ActionId, ActionState, Activity, Cause, DataLoss, Evidence, Instant, PlanId, Principal, RolloutActions, SharedMap,
-    SlotSet,
+    ActionId, ActionState, Activity, Cause, DataLoss, Evidence, Instant, LeaseDelay, PlanId, Principal, RolloutActions,
+    SharedMap, SlotSet,
 };
 
 /// The end that a rollout heads for, or has reached. A rollout keeps its direction while it is stopped.
@@ -83,6 +83,9 @@ pub struct Rollout {
     /// rollout last until it has done that or has given up.
     #[serde(default, skip_serializing_if = "SlotSet::is_empty")]
     pub unmoved_values: SlotSet,
+    /// Movers only: one entry for each route on which the last attempt has failed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lease_delays: Vec<LeaseDelay>,
     /// Progress of every action that was begun.
     pub actions: RolloutActions,
 }
@@ -108,6 +111,7 @@ impl Rollout {
             obsolete: SharedMap::new(),
             overlap_ends_at: None,
             unmoved_values: SlotSet::new(),
+            lease_delays: Vec::new(),
             actions: RolloutActions::default(),
         }
     }
