@@ -119,7 +119,14 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
     }
     let mut failing_since = Instant::now();
     loop {
-        let Err(failure) = try_step(controller, name, step, record).await else { return };
+        let failure = match try_step(controller, name, step, record).await {
+            Err(failure) => failure,
+            // An equal request is running, so the plan stays stale until that has ended.
+            Ok(()) if is_early_refresh(step) && is_due(controller, name, step, plan) => {
+                return sleep(RETRY_DELAY_MAX).await;
+            }
+            Ok(()) => return,
+        };
         let Ok(cluster) = controller.cluster(name) else { return };
         // The loop takes the step again if it is still due once this task has ended. The delay keeps that from
         // spinning.

@@ -443,12 +443,12 @@ pub fn has_ended(outcome: &Value) -> bool {
 }
 
 fn is_in_progress(outcome: &Value) -> bool {
-    !has_ended(outcome) && outcome["needs_person"] == false
+    !has_ended(outcome) && outcome["needs_person"] == false && !is_stuck(outcome)
 }
 
-/// Returns whether the request of `outcome` needs a person for more than a review or a start.
+/// Returns whether the request of `outcome` is blocked, or needs a person for more than a review or a start.
 pub fn is_stuck(outcome: &Value) -> bool {
-    outcome["needs_person"] == true && !matches!(outcome["waiting_for"]["code"].as_str(), Some("review" | "start"))
+    outcome["state_reason"] == "blocked" || outcome["waiting_for"]["code"] == "operator"
 }
 
 /// Returns whether `resource` shows a plan that has failed because it has lost keys, or may have.

@@ -212,7 +212,7 @@ async fn join_of_a_replica_yields_to_the_removal_of_its_dead_primary() {
     let is_replica = || fixture.cluster.view(spare).iter().any(|line| line.flags.contains(&"slave".to_owned()));
     eventually("the sync begins", || async { is_replica() }).await;
     fixture.kill(TARGET).await;
-    fixture.wait_for_outcome(&join, "the join stalls", |outcome| outcome["needs_person"] == true).await;
+    fixture.wait_for_outcome(&join, "the join stalls", |outcome| outcome["state_reason"] == "blocked").await;
 
     fixture.run_urgent(json!({"drain": [fixture.address(TARGET)], "lost": true})).await;
     fixture.wait_for_outcome(&join, "the request fails", |outcome| outcome["state"] == "failed").await;
