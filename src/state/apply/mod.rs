@@ -289,6 +289,7 @@ impl State {
 }
 
 /// Calls the handler of an operation that changes one existing cluster.
+#[expect(clippy::too_many_lines, reason = "a table with one handler for each operation")]
 fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) -> Result<Outcome, Rejection> {
     match op {
         // Requests that take effect without a plan.
