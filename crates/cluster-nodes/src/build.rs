@@ -39,12 +39,13 @@ pub(super) fn adopt(
         let seed = view(text, default_host)?;
         let views = [&[&seed], others].concat();
         // The merge corrects roles and slot owners, and `is_contested` tells whether two nodes claim the same slot. It
-        // also clears open slots and the `orphaned` marks, so the checks for those below can fail only for a file.
+        // also clears open slots, invalid hosts and `orphaned` marks, so their checks below can fail only for a file.
         let notes;
         (notes, is_contested) = super::merge::merge(&mut lines, &views);
         corrections.extend(notes);
     }
 
+    check_hosts(&lines)?;
     check_no_orphans(&lines)?;
     check_roles(&lines)?;
     check_primaries(&lines)?;
@@ -112,6 +113,16 @@ fn insert_located(lines: &mut Lines, Located { address, text }: &Located) -> Res
     let line = Line { host: Some(address.host.clone()), port: address.port, myself, ..line };
     lines.insert(line.id.clone(), (number, line));
     Ok(Some(note))
+}
+
+/// Rejects a host that is neither an IP address nor a host name.
+fn check_hosts(lines: &Lines) -> Result<(), ParseError> {
+    for (number, line) in lines.values() {
+        if let Some(text) = &line.invalid_host {
+            Host::new(text).map_err(|invalid| malformed(*number, invalid.to_string()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Rejects a healthy replica whose primary field is `-`.

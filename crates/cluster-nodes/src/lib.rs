@@ -127,6 +127,8 @@ pub struct NodeEntry {
     pub id: NodeId,
     /// The host that clients connect to, if known.
     pub host: Option<Host>,
+    /// What the node announces as its host, if that is neither an IP address nor a host name.
+    pub invalid_host: Option<String>,
     /// The announced host name.
     pub hostname: Option<Host>,
     /// The client port, or 0 if it is unknown. A server learns the TLS port of a peer only after their handshake.

@@ -22,6 +22,7 @@ pub(super) type Lines = BTreeMap<NodeId, (usize, Line)>;
 pub(super) struct Line {
     pub(super) id: NodeId,
     pub(super) host: Option<Host>,
+    pub(super) invalid_host: Option<String>,
     /// The announced host name.
     pub(super) name: Option<Host>,
     pub(super) port: u16,
@@ -114,6 +115,12 @@ pub(super) fn parse(line: &[u8], default_host: Option<&Host>) -> Result<Line, St
     if fields[0] == "vars" {
         return Err("this is a nodes.conf file, not CLUSTER NODES output".to_owned());
     }
+    // A server can announce any text as its host, also one with spaces. The address ends with the ports.
+    let joined_address;
+    if let Some(last @ 2..) = fields.iter().position(|field| find_ports(field).is_some()) {
+        joined_address = fields[1..=last].join(" ");
+        fields.splice(1..=last, [joined_address.as_str()]);
+    }
     if fields.len() < FIELDS {
         return Err(format!("{} fields, expected at least {FIELDS}: {}", fields.len(), quote(line)));
     }
@@ -122,7 +129,8 @@ pub(super) fn parse(line: &[u8], default_host: Option<&Host>) -> Result<Line, St
     let (myself, role_flag, health) = flags(fields[2])?;
     let role = role(role_flag, fields[3])?;
     let orphaned = role_flag == RoleFlag::Replica && role == LineRole::Unknown && health == FlagHealth::Good;
-    let (host, name, port) = address(fields[1], health, if myself { default_host } else { None })?;
+    let Endpoint { host, invalid_host, name, port } =
+        address(fields[1], health, if myself { default_host } else { None })?;
     for (name, digits) in [("ping", fields[4]), ("pong", fields[5]), ("epoch", fields[6])] {
         if !is_number(digits) {
             return Err(format!("the {name} field {} is not a number", quote(digits.as_bytes())));
@@ -139,6 +147,7 @@ pub(super) fn parse(line: &[u8], default_host: Option<&Host>) -> Result<Line, St
     Ok(Line {
         id,
         host,
+        invalid_host,
         name,
         port,
         myself,
@@ -180,15 +189,27 @@ fn error_text(invalid: Invalid) -> String {
     invalid.to_string()
 }
 
-/// Parses `host:port[@bus][,hostname[,aux=value…]]` into `(host, hostname, port)`. Redis prints IPv6 hosts without
-/// brackets. If `host` is empty, uses `default_host`, or else `hostname`.
-fn address(
-    text: &str,
-    health: FlagHealth,
-    default_host: Option<&Host>,
-) -> Result<(Option<Host>, Option<Host>, u16), String> {
-    let (endpoint, extras) = text.split_once(',').unwrap_or((text, ""));
-    let (client, bus) = endpoint.split_once('@').unwrap_or((endpoint, "0"));
+/// The address field of a line.
+struct Endpoint {
+    host: Option<Host>,
+    invalid_host: Option<String>,
+    name: Option<Host>,
+    port: u16,
+}
+
+/// Returns the position of the `@` in the first `:port@bus` of `text`.
+fn find_ports(text: &str) -> Option<usize> {
+    let mut signs = text.match_indices('@').map(|(at, _)| at);
+    signs.find(|at| text[..*at].rsplit_once(':').is_some_and(|(_, port)| is_number(port)))
+}
+
+/// Parses `host:port[@bus][,hostname[,aux=value…]]`. Redis prints IPv6 hosts without brackets. If `host` is empty or
+/// invalid, uses `default_host`, or else `hostname`.
+fn address(text: &str, health: FlagHealth, default_host: Option<&Host>) -> Result<Endpoint, String> {
+    // An invalid host can contain the separators too.
+    let ports = find_ports(text).unwrap_or(0);
+    let (endpoint, extras) = text.split_at(text[ports..].find(',').map_or(text.len(), |comma| ports + comma));
+    let (client, bus) = endpoint.rsplit_once('@').unwrap_or((endpoint, "0"));
     let (host, port) = client.rsplit_once(':').ok_or_else(|| format!("{} is not host:port", quote(text.as_bytes())))?;
     let parse_port = |digits: &str| match digits.parse::<u16>() {
         Ok(port) if is_number(digits) => Ok(port),
@@ -196,19 +217,19 @@ fn address(
     };
     parse_port(bus)?;
     let port = parse_port(port)?;
-    let hostname = extras.split(',').next().filter(|name| !name.is_empty() && !name.contains('='));
+    let hostname = extras.split(',').nth(1).filter(|name| !name.is_empty() && !name.contains('='));
     // Ignore an invalid host name instead of failing. Redis checks only the characters of an announced name, so it
     // accepts names such as `a..b`.
-    let hostname = hostname.and_then(|name| Host::new(name).ok());
-    let host = if host.is_empty() { None } else { Some(Host::new(host).map_err(error_text)?) };
-    let host = host.or_else(|| default_host.cloned()).or_else(|| hostname.clone());
-    if health == FlagHealth::Addressless {
-        return Ok((host, hostname, port));
-    }
-    if host.is_none() {
+    let name = hostname.and_then(|name| Host::new(name).ok());
+    // Redis does not check `cluster-announce-ip` at all, and every node lists the value. An error would make the output
+    // of all of them unreadable.
+    let valid_host = Host::new(host).ok();
+    let invalid_host = (valid_host.is_none() && !host.is_empty()).then(|| host.to_owned());
+    let host = valid_host.or_else(|| default_host.cloned()).or_else(|| name.clone());
+    if host.is_none() && invalid_host.is_none() && health != FlagHealth::Addressless {
         return Err(format!("the node's host is empty ({}): specify a default host", quote(text.as_bytes())));
     }
-    Ok((host, hostname, port))
+    Ok(Endpoint { host, invalid_host, name, port })
 }
 
 /// The role according to the flags field alone.

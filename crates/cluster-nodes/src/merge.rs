@@ -64,12 +64,21 @@ pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> (Vec<String>, bool) {
             lines.insert(id.clone(), (0, Line::from(entry)));
         }
     }
+    let mut notes = Vec::new();
     for (id, (_, line)) in lines.iter_mut() {
         line.ranges = ranges_of(owned.remove(id).unwrap_or_default());
         line.open = Vec::new();
         // This flag marks a running replica whose primary the seed does not know. The roles are decided again here.
         line.orphaned = false;
-        correct_role(line, reporters.get(id).copied(), views);
+        let own_entry = reporters.get(id).copied();
+        if let Some(text) = line.invalid_host.take() {
+            notes.push(format!("node {id} announces {text:?}, which is no address; correct its cluster-announce-ip"));
+            line.host = line.host.take().or_else(|| own_entry?.host.clone());
+            if line.host.is_none() {
+                line.health = FlagHealth::Addressless;
+            }
+        }
+        correct_role(line, own_entry, views);
     }
     flatten_replication(lines);
     // A running replica whose primary no node knows is imported as an empty primary. A repair can attach it later.
@@ -78,7 +87,7 @@ pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> (Vec<String>, bool) {
             line.role = LineRole::Master;
         }
     }
-    let notes = keep_dead_primaries(lines, may_hold_keys, &reporters);
+    notes.extend(keep_dead_primaries(lines, may_hold_keys, &reporters));
     let is_contested = !rivals.is_empty();
     (notes, is_contested)
 }
@@ -111,6 +120,7 @@ impl From<&NodeEntry> for Line {
         Self {
             id: entry.id.clone(),
             host: entry.host.clone(),
+            invalid_host: entry.invalid_host.clone(),
             name: None,
             port: entry.port,
             myself: false,

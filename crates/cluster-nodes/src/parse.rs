@@ -105,6 +105,7 @@ impl From<Line> for NodeEntry {
         let Line {
             id,
             host,
+            invalid_host,
             name,
             port,
             myself,
@@ -121,6 +122,7 @@ impl From<Line> for NodeEntry {
         Self {
             id,
             host,
+            invalid_host,
             hostname: name,
             port,
             myself,

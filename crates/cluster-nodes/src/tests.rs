@@ -409,3 +409,36 @@ proptest! {
         }
     }
 }
+
+/// Redis prints `cluster-announce-ip` as it was set.
+const INVALID_HOSTS: [&str; 6] =
+    ["$(POD_IP)", "{{ pod_ip }}", "10.0.0.2 10.0.0.3 ", " 10.0.0.2", "10.0.0.2,10.0.0.3", "redis@10.0.0.2"];
+
+#[test]
+fn invalid_host_affects_only_its_own_entry() {
+    for host in INVALID_HOSTS {
+        let odd = line(B, &format!("{host}:7001@17001,,shard-id=abc"), "master", "-", "10-16383");
+        let text = primary(A, 7000, "0-9") + &odd;
+        let [first, second] = &view(text.as_bytes(), None).unwrap().nodes[..] else { panic!("{text}") };
+        assert_eq!((first.host.as_ref().map(Host::as_str), &first.invalid_host), (Some("10.0.0.1"), &None));
+        assert_eq!((&second.host, second.invalid_host.as_deref(), second.port), (&None, Some(host), 7001));
+        assert_eq!((second.slot_count(), second.is_healthy()), (16374, true));
+        assert!(parse_error(&text).starts_with("line 2: host: "), "a file can be corrected");
+    }
+}
+
+#[test]
+fn running_cluster_is_imported_despite_an_invalid_host() {
+    let text = |me: &str| {
+        let flags = |id: &str, role: &str| if id == me { format!("myself,{role}") } else { role.to_owned() };
+        line(A, "10.0.0.1:7000@17000", &flags(A, "master"), "-", "0-16383")
+            + &line(B, "$(POD_IP):7001@17001", &flags(B, "slave"), A, "")
+    };
+    let import = |seed: &str, host: &str| {
+        let imported = adopt_running(text(seed).as_bytes(), Some(&Host::new(host).unwrap()), &[], &[]).unwrap();
+        assert!(imported.notes.iter().any(|note| note.contains("announces \"$(POD_IP)\"")), "{:?}", imported.notes);
+        imported.nodes.iter().map(ToString::to_string).collect::<Vec<_>>()
+    };
+    assert_eq!(import(A, "10.0.0.1"), ["10.0.0.1:7000"]);
+    assert_eq!(import(B, "10.0.0.2"), ["10.0.0.1:7000", "10.0.0.2:7001"]);
+}

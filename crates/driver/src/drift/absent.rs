@@ -6,6 +6,7 @@ use slotkeeper_core::domain::{
     Absence, Address, Condition, Drift, Finding, Host, NodeId, Outage, Remedy, SlotSet, Topology, Until,
 };
 
+use super::addresses::describe_invalid_host;
 use super::departed::{find_new_identity, has_departed, is_needed, list_isolated};
 use super::index::SurveyIndex;
 use super::members::has_expected_id;
@@ -53,9 +54,16 @@ fn find_absence(index: &SurveyIndex<'_>, id: &NodeId, node: &NodeSurvey) -> Opti
             Some(Absence::OtherId { is_empty })
         }
         Ok(None) => Some(Absence::NoId),
-        Err(_) if node.address.is_placeholder() => Some(Absence::NoAddress),
+        Err(_) if node.address.is_placeholder() => {
+            Some(find_invalid_host(index, id).map_or(Absence::NoAddress, Absence::NoReply))
+        }
         Err(error) => Some(Absence::NoReply(error.to_string())),
     }
+}
+
+/// Describes the invalid host under which a peer lists a running `node`.
+fn find_invalid_host(index: &SurveyIndex<'_>, node: &NodeId) -> Option<String> {
+    index.readings.iter().find_map(|(_, reading)| describe_invalid_host(reading.entry(node)?))
 }
 
 /// Whether the server replies from outside the cluster, and no recorded slot depends on it.
@@ -103,6 +111,9 @@ fn find_outage(index: &SurveyIndex<'_>, node: &NodeId, slots: usize) -> Option<O
 fn choose_remedy(index: &SurveyIndex<'_>, id: &NodeId, node: &NodeSurvey) -> Remedy {
     if node.report.is_ok() && can_take_back(index, id) {
         return Remedy::Repair;
+    }
+    if find_invalid_host(index, id).is_some() {
+        return Remedy::UseReachableAddress;
     }
     let peers = index.connected_peers(id);
     if let Some(to) = peers.first().and_then(|peer| find_new_address(index, id, peer)) {

@@ -39,12 +39,18 @@ pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a
 }
 
 /// Whether a peer's `entry` for a node lacks the address that the node reports in its `own_reading`. Returns `false` if
-/// the node reports no address.
+/// the node reports no address, or an invalid one, which no `CLUSTER MEET` would correct.
 fn has_stale_address(entry: &NodeEntry, own_reading: &Reading) -> bool {
     let Some(endpoints) = &own_reading.facts.endpoints else { return false };
-    let Some(own_entry) = own_reading.own_entry() else { return false };
+    let Some(own_entry) = own_reading.own_entry().filter(|entry| entry.invalid_host.is_none()) else { return false };
     let has_current_host = entry.host.as_ref().is_some_and(|host| endpoints.hosts.contains(host));
     entry.health == FlagHealth::Addressless || entry.port != own_entry.port || !has_current_host
+}
+
+/// Says that the node of `entry` announces an invalid host, if it does and is not taken for dead.
+pub(super) fn describe_invalid_host(entry: &NodeEntry) -> Option<String> {
+    let text = entry.invalid_host.as_ref()?;
+    entry.is_healthy().then(|| format!("it announces {text:?}, which is no address; see its cluster-announce-ip"))
 }
 
 /// Returns a disconnected replica that has keys, or cannot be asked, although its primary is empty and owns slots.

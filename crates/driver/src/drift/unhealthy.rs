@@ -7,6 +7,7 @@ use slotkeeper_core::domain::{
     Condition, Drift, Finding, FindingCode, Node, NodeId, NodeState, Remedy, Slot, SlotSet, Topology, Until,
 };
 
+use super::addresses::describe_invalid_host;
 use super::roles::may_follow_another_shard;
 use super::{ExpectedChanges, is_node_absent, new_drift};
 use crate::nodes::Survey;
@@ -28,6 +29,15 @@ pub fn unhealthy_nodes(
     for shard in &topology.shards {
         for node in shard.nodes().filter(|node| node.state != NodeState::Lost && !absent.contains(&node.id)) {
             let Some(report) = survey.report(&node.id) else { continue };
+            let describe = |detail, remedy| Drift {
+                node: Some(node.id.clone()),
+                shard: Some(shard.id.clone()),
+                remedy,
+                ..new_drift(Finding::Unhealthy { node: node.to_string(), detail })
+            };
+            if let Some(detail) = report.own_entry().and_then(describe_invalid_host) {
+                unhealthy.push(describe(detail, Remedy::UseReachableAddress));
+            }
             let Some(diagnosis) = &report.facts.diagnosis else { continue };
             let is_explained = match diagnosis.condition {
                 Condition::Synchronizing => true,
@@ -38,15 +48,9 @@ pub fn unhealthy_nodes(
                 }
                 _ => false,
             };
-            if is_explained {
-                continue;
+            if !is_explained {
+                unhealthy.push(describe(diagnosis.detail.clone(), choose_remedy(found, &node.id, diagnosis.condition)));
             }
-            unhealthy.push(Drift {
-                node: Some(node.id.clone()),
-                shard: Some(shard.id.clone()),
-                remedy: choose_remedy(found, &node.id, diagnosis.condition),
-                ..new_drift(Finding::Unhealthy { node: node.to_string(), detail: diagnosis.detail.clone() })
-            });
         }
     }
     unhealthy.sort_by_cached_key(|drift| drift.node.as_ref().map(|node| survey.nodes[node].condition()));

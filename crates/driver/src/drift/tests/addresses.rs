@@ -61,3 +61,22 @@ fn node_that_has_missed_a_moved_owner_needs_no_slot_repairs() {
     assert_eq!(count_repairs("10.0.0.9:7@10007 master - 0 0 1 disconnected"), 0);
     assert_eq!(count_repairs("127.0.0.1:21000@31000 master - 0 0 1 connected"), 5461);
 }
+
+/// An import cannot reach such a node, so it omits a replica and gives a primary a placeholder.
+#[test]
+fn invalid_host_of_a_node_that_was_never_reached_is_named() {
+    for (node, port) in [(R1, 21010), (P1, 21000)] {
+        let mut topology = topology();
+        let shard = topology.shards.iter_mut().find(|shard| shard.primary.id == id(P1)).unwrap();
+        if node == R1 {
+            shard.replicas.clear();
+        } else {
+            shard.primary.host = slotkeeper_core::domain::Host::new(&format!("{P1}.invalid")).unwrap();
+        }
+        let texts = NodeOutputs::of(&HEALTHY.replace(&format!("127.0.0.1:{port}"), &format!("$(POD_IP):{port}")));
+        let found = drift(&topology, &texts.survey(&topology, &[node]), &ExpectedChanges::default());
+        let [item] = &found[..] else { panic!("{found:#?}") };
+        assert_eq!((&item.node, &item.remedy), (&Some(id(node)), &Remedy::UseReachableAddress));
+        assert!(item.to_string().contains("announces \"$(POD_IP)\""), "{item}");
+    }
+}
