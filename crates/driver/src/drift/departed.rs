@@ -12,10 +12,10 @@ pub(super) fn has_departed(index: &SurveyIndex<'_>, node: &NodeId) -> bool {
     !index.is_member(node) && (has_expected_id(node, report) || report.node_count() == 1)
 }
 
-/// Returns the active nodes that have kept their ID but have no peers and no slots, as after `CLUSTER RESET SOFT`.
+/// Returns the needed nodes that have kept their ID but have no peers and no slots, as after `CLUSTER RESET SOFT`.
 pub(super) fn list_isolated<'a>(index: &SurveyIndex<'a>) -> impl Iterator<Item = &'a NodeId> {
-    let active = index.topology.nodes().filter(|node| node.state == NodeState::Active).map(|node| &node.id);
-    active.filter(move |node| is_isolated(index, node))
+    let nodes = index.topology.nodes().map(|node| &node.id);
+    nodes.filter(move |node| is_isolated(index, node) && is_needed(index, node))
 }
 
 fn is_isolated(index: &SurveyIndex<'_>, node: &NodeId) -> bool {
@@ -37,18 +37,17 @@ pub(super) fn find_new_identity<'a>(index: &SurveyIndex<'a>, node: &NodeId) -> O
     if is_gone && is_needed(index, node) { Some(id) } else { None }
 }
 
-/// Whether the cluster still depends on a node: it is active, or it is a replica of a draining shard that has yet
-/// to give its slots away.
+/// Whether the cluster still depends on a node: it is active, or its drain has yet to hand over its work.
 pub(super) fn is_needed(index: &SurveyIndex<'_>, id: &NodeId) -> bool {
     for shard in &index.topology.shards {
         let Some(node) = shard.nodes().find(|node| node.id == *id) else { continue };
         return match node.state {
             NodeState::Active => true,
-            // A draining node is about to be removed. A replica is still needed if its whole shard is draining,
-            // because it protects the shard's keys until they have moved.
+            // A draining primary serves its slots until it has none. If its whole shard is draining, the replicas
+            // protect their keys for as long.
             NodeState::Draining => {
-                let is_replica = shard.primary.id != *id && shard.primary.state == NodeState::Draining;
-                is_replica && shard.state == ShardState::Draining && index.topology.table.count_of(&shard.id) > 0
+                let serves = shard.primary.state == NodeState::Draining && index.topology.table.count_of(&shard.id) > 0;
+                serves && (shard.primary.id == *id || shard.state == ShardState::Draining)
             }
             NodeState::Lost => false,
         };

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use slotkeeper_cluster_nodes::{FlagHealth, LineRole, NodeEntry};
 use slotkeeper_core::domain::{NodeId, NodeRepair, NodeState, Topology, TopologyShard};
 
-use super::departed::{find_new_identity, list_isolated};
+use super::departed::{find_new_identity, is_needed, list_isolated};
 use super::failover::find_failover;
 use super::index::SurveyIndex;
 use crate::nodes::Survey;
@@ -125,13 +125,17 @@ fn dials_old_address(survey: &Survey, node: &NodeId, primary: &NodeId) -> bool {
 /// Whether a repair can safely make `node` a replica of `shard` again. The topology must list `node` as a replica of
 /// `shard`, while it does not actually replicate that shard's primary.
 pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &NodeId) -> bool {
-    // A draining replica may stay as it is, unless it runs as a primary with open slots. The repair of a slot visits
-    // only the primary of each shard, so nothing else would close them.
-    let has_open_slots =
-        index.reading(node).is_some_and(|reading| reading.has_primary_role() && reading.open_slots().next().is_some());
-    let is_needed = |state| state == NodeState::Active || (state == NodeState::Draining && has_open_slots);
-    let is_replica = shard.replicas.iter().any(|replica| replica.id == *node && is_needed(replica.state));
-    if !is_replica || !is_detached_and_free(index, shard, node) {
+    let Some(replica) = shard.replicas.iter().find(|replica| replica.id == *node) else { return false };
+    let must_return = match replica.state {
+        NodeState::Active => true,
+        // A draining replica may stay as it is, unless it runs as a primary and is needed or has open slots. The repair
+        // of a slot visits only the primary of each shard, so nothing else would close them.
+        NodeState::Draining => index.survey.report(node).is_some_and(|reading| {
+            reading.has_primary_role() && (reading.open_slots().next().is_some() || is_needed(index, node))
+        }),
+        NodeState::Lost => false,
+    };
+    if !must_return || !is_detached_and_free(index, shard, node) {
         return false;
     }
     // The recorded primary must still be the shard's primary, as far as the nodes tell.

@@ -56,6 +56,47 @@ fn reset_primary_makes_its_slots_unavailable() {
     assert_eq!(found[0].remedy, Remedy::Repair);
 }
 
+#[test]
+fn reset_server_is_taken_back_until_its_drain_has_handed_over_its_work() {
+    // The nodes that are draining, whether their shard has slots, the reset node, and whether a repair takes it back.
+    for (draining, has_slots, (node, port), is_needed) in [
+        (&[P1, R1][..], true, (P1, 21000), true),
+        (&[P1, R1], true, (R1, 21010), true),
+        (&[P1], true, (P1, 21000), true),
+        (&[R1], true, (R1, 21010), false),
+        (&[P1, R1], false, (P1, 21000), false),
+    ] {
+        let mut topology = topology();
+        let mut texts = NodeOutputs::of(HEALTHY);
+        let shard = topology.shards.iter_mut().find(|shard| shard.primary.id == id(P1)).unwrap();
+        for member in shard.replicas.iter_mut().chain([&mut shard.primary]) {
+            if draining.contains(&member.id.as_str()) {
+                member.state = NodeState::Draining;
+            }
+        }
+        if draining.len() == 2 {
+            shard.state = ShardState::Draining;
+        }
+        if !has_slots {
+            topology.table.assign("0-5460".parse().unwrap(), Some(&ShardId::new(P2).unwrap())).unwrap();
+            texts.edit(&ALL, " 0-5460", "");
+            texts.edit(&ALL, " 5461-10922", " 0-10922");
+        }
+        for text in texts.0.values_mut() {
+            let disconnect = |line: &str| line.replace(" connected", " disconnected");
+            let lines =
+                text.lines().map(|line| if line.starts_with(node) { disconnect(line) } else { line.to_owned() });
+            *text = lines.collect::<Vec<_>>().join("\n");
+        }
+        for own_id in [NEW, node] {
+            texts.0.insert(node, alone(own_id, port));
+            let found = drift(&topology, &texts.survey(&topology, &[]), &ExpectedChanges::default());
+            let item = found.iter().find(|item| item.node == Some(id(node))).unwrap();
+            assert_eq!(item.remedy == Remedy::Repair, is_needed, "{draining:?} {own_id}: {found:#?}");
+        }
+    }
+}
+
 /// Two of the three shards failed over without the controller noticing. Only one node still lists the dead primaries.
 #[test]
 fn nodes_remain_members_after_most_primaries_are_replaced() {
