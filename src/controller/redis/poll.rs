@@ -95,7 +95,8 @@ impl<'a> Observer<'a> {
             drift.retain(|item| problems.contains(item));
             let checkup = Checkup::of_survey(&current, &topology, &survey, &problems);
             let failovers = drift::failovers(&topology, &survey, &expected_changes);
-            let migrations = drift::replica_migrations(&topology, &survey, &expected_changes);
+            let is_at_rest = !current.has_rollout() && !current.plans.values().any(|record| record.awaits_verdict());
+            let migrations = drift::replica_migrations(&topology, &survey, &expected_changes, is_at_rest);
             (drift, checkup, failovers, migrations, survey)
         });
         // `off_thread` fails only if its task is cancelled at shutdown, so the error can be ignored.
@@ -150,7 +151,7 @@ impl<'a> Observer<'a> {
     }
 
     /// Commits that Redis has moved replicas to other shards (`cluster-allow-replica-migration`). `found` has only the
-    /// moves that no repair can undo: the replica was promoted in its new shard, or replicas have swapped shards.
+    /// moves that no repair can undo.
     async fn record_migrations(
         self,
         term: u64,

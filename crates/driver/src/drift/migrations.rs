@@ -2,12 +2,13 @@
 //! topology after each survey.
 //!
 //! With `cluster-allow-replica-migration yes`, which is the default, a replica leaves its primary for one that has no
-//! replica. A repair normally moves it back with `CLUSTER REPLICATE`. In two cases it cannot, so the topology must
+//! replica. A repair normally moves it back with `CLUSTER REPLICATE`. In three cases it cannot, so the topology must
 //! follow the servers:
 //!
 //! - The replica has become the primary of the other shard.
 //! - Replicas have swapped shards. Each is then the only replica of its new primary, and a repair would leave those
 //!   primaries without a copy while their replicas synchronize.
+//! - A spare replica has gone to a shard that has none on record, and would be that shard's only copy for good.
 
 use slotkeeper_cluster_nodes::LineRole;
 use slotkeeper_core::domain::{Node, NodeId, NodeState, ShardId, Topology, TopologyShard};
@@ -34,11 +35,15 @@ pub struct ObservedMigration {
 ///
 /// A promoted replica is recorded in two steps. This makes it a replica of its new shard, and a later survey then finds
 /// an ordinary failover in that shard.
+///
+/// A spare replica is recorded only if the cluster `is_at_rest`. Unfinished work may still give the shard a replica of
+/// its own, or take the spare's sibling away.
 #[must_use]
 pub fn replica_migrations(
     topology: &Topology,
     survey: &Survey,
     expected_changes: &ExpectedChanges,
+    is_at_rest: bool,
 ) -> Vec<ObservedMigration> {
     let index = SurveyIndex::new(topology, survey);
     let mut migrations = Vec::new();
@@ -60,10 +65,22 @@ pub fn replica_migrations(
     if let Some(swap) = find_swap(&migrations) {
         return swap;
     }
-    // Without a swap, record only the replicas that were promoted. Any other one has gone to a primary whose own
-    // replica is down. It should stay there for now, and a repair moves it back when that replica has returned.
-    migrations.retain(|migration| index.role(&migration.node) == Some(&LineRole::Master));
+    // Any other replica has gone to a primary whose own replica is down. It should stay there for now, and a repair
+    // moves it back when that replica has returned.
+    migrations.retain(|migration| {
+        let is_promoted = index.role(&migration.node) == Some(&LineRole::Master);
+        is_promoted || (is_at_rest && is_spare_at_bare_shard(&index, migration))
+    });
     migrations
+}
+
+/// Whether the new shard has no replica on record, and the former one keeps a replica of its running primary.
+fn is_spare_at_bare_shard(index: &SurveyIndex<'_>, migration: &ObservedMigration) -> bool {
+    let find = |id: &ShardId| index.topology.shards.iter().find(|shard| shard.id == *id);
+    let (Some(home), Some(actual)) = (find(&migration.from), find(&migration.to)) else { return false };
+    let at_home = LineRole::ReplicaOf(home.primary.id.clone());
+    let has_sibling = home.replicas.iter().any(|node| is_active(node) && index.role(&node.id) == Some(&at_home));
+    actual.replicas.is_empty() && has_sibling && index.is_member(&home.primary.id)
 }
 
 fn is_active(node: &Node) -> bool {

@@ -312,7 +312,7 @@ impl Redis {
                 for node in job.list_leaving_nodes() {
                     self.restore_before_reset(job, node).await;
                 }
-                membership::undo_join(&self.servers, job).await
+                membership::undo_join(&self.pool, &self.servers, job).await
             }
             ActionKind::Join { node, replica_of } => {
                 membership::join(&self.pool, &self.servers, job, node, replica_of.as_ref()).await

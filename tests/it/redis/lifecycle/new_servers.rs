@@ -48,6 +48,50 @@ async fn servers_leave_during_a_rollback() {
     fixture.join(&primary).await;
 }
 
+fn list_replicas(fixture: &Fixture, primary: usize) -> Vec<u16> {
+    let upstream = format!("master_port:{}\r", fixture.cluster.servers[primary].port);
+    let follows = |server: &&Server| server.query(&["INFO", "replication"]).text().contains(&upstream);
+    fixture.cluster.servers.iter().filter(follows).map(|server| server.port).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn spare_replica_returns_from_a_shard_that_is_rolled_back() {
+    const HOME: usize = 0;
+    const SPARE: usize = 3;
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(dir.path(), 3, 1).await;
+    let second = fixture.cluster.add_server();
+    let servers = &fixture.cluster.servers;
+    let add = format!("{},replica-of={}", servers[second].address(), servers[HOME].id());
+    fixture.apply(&["plan", "create", "--add", &add]).await;
+    let before = list_replicas(&fixture, HOME);
+
+    // The slots come from another shard than that of the spare, which would follow the last of them back there.
+    let new = Server::start(dir.path(), &Options::default());
+    let plan = json!({
+        "add": [{"host": "127.0.0.1", "port": new.port}],
+        "move_slots": {"ranges": [[16000, 16383]], "to": new.address()},
+        "limits": {"slots_per_second": 2, "slots_per_move": 2},
+    });
+    let path = fixture.start(&fixture.propose(plan).await).await;
+    eventually("slots have moved", || async {
+        fixture.member.get(&path).await.expect(200)["progress"]["slots_done"] != 0
+    })
+    .await;
+    // Redis would do the same after some seconds, with whichever spare has the lower ID.
+    servers[SPARE].query(&["CONFIG", "SET", "cluster-allow-replica-migration", "yes"]);
+    servers[SPARE].query(&["CLUSTER", "REPLICATE", &new.id()]);
+    eventually("the new primary has the spare", || async {
+        new.query(&["CLUSTER", "NODES"]).text().contains(&format!("slave {}", new.id()))
+    })
+    .await;
+
+    fixture.member.post(&format!("{path}/rollback"), json!({})).await.expect(200);
+    fixture.wait_for_state(&path, "rolled_back").await;
+    assert_eq!(list_replicas(&fixture, HOME), before);
+    fixture.wait_for_drift(&[]).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_keeps_a_server_with_keys_until_it_is_empty_across_a_restart() {
     let dir = tempfile::tempdir().unwrap();

@@ -82,7 +82,7 @@ fn takeover_by_another_shard_is_not_a_failover() {
 /// Returns `NODE FROM TO` for each migration that must be recorded.
 fn detected_migrations(texts: &NodeOutputs) -> Vec<String> {
     let topology = topology();
-    let found = replica_migrations(&topology, &texts.survey(&topology, &[]), &ExpectedChanges::default());
+    let found = replica_migrations(&topology, &texts.survey(&topology, &[]), &ExpectedChanges::default(), true);
     found.iter().map(|ObservedMigration { node, from, to }| format!("{node} {from} {to}")).collect()
 }
 
@@ -97,6 +97,24 @@ fn swap_of_replicas_is_recorded_but_a_stand_in_is_not() {
     let swapped = swapped.replace("SWAPPED", &format!("slave {P3}"));
     let found: BTreeSet<String> = detected_migrations(&NodeOutputs::of(&swapped)).into_iter().collect();
     assert_eq!(found, [format!("{R2} {P2} {P3}"), format!("{R3} {P3} {P2}")].into());
+}
+
+#[test]
+fn spare_at_a_shard_without_replicas_is_recorded_once_the_cluster_is_at_rest() {
+    // R3 is on record as the second replica of P2, and follows P3.
+    let mut topology = topology();
+    let spare = topology.shards.iter_mut().find(|shard| shard.primary.id == id(P3)).unwrap().replicas.remove(0);
+    topology.shards.iter_mut().find(|shard| shard.primary.id == id(P2)).unwrap().replicas.push(spare);
+    let detect = |unreachable: &[&str], is_at_rest| {
+        let survey = NodeOutputs::of(HEALTHY).survey(&topology, unreachable);
+        let found = replica_migrations(&topology, &survey, &ExpectedChanges::default(), is_at_rest);
+        found.iter().map(|ObservedMigration { node, from, to }| format!("{node} {from} {to}")).collect::<Vec<_>>()
+    };
+    assert_eq!(detect(&[], true), [format!("{R3} {P2} {P3}")]);
+    assert_eq!(detect(&[], false), [""; 0]);
+    for down in [P2, R2] {
+        assert_eq!(detect(&[down], true), [""; 0], "its own shard needs it without {down}");
+    }
 }
 
 /// P1 was drained, automatically became a replica of P2, and was then promoted.

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::clients;
 use super::last_replica::wait_for_other_copy;
-use super::replica_recall::recall_replicas;
+use super::replica_recall::{begin_recall, recall_replicas};
 use super::roles;
 use crate::drift::{has_expected_id, runs};
 use crate::nodes::{Depth, LeaseGuard, NodesError};
@@ -80,7 +80,7 @@ pub(in crate::redis) async fn join(
         JoinProgress::Known if job.is_ending() => {
             let is_involved = |id: &NodeId| id == node || job.has_joined(id);
             let members = Topology::clone(&job.planned).without(|id| !is_involved(id));
-            match leave(servers, job, members, node).await {
+            match leave(pool, servers, job, members, node).await {
                 Ok(()) => {}
                 // A node that is down cannot forget the replica. It goes on record, so that a rollback waits for it.
                 Err(NodesError::Unavailable(_)) if replica_of.is_some() => {
@@ -160,10 +160,18 @@ pub(in crate::redis) async fn meet(servers: &Servers, job: &Job, node: &NodeId) 
 }
 
 /// Rolls back a join. If it has founded a shard, the whole shard leaves, whichever nodes and roles it has by now.
-pub(in crate::redis) async fn undo_join(servers: &Servers, job: &Job) -> Result<(), DriverError> {
+pub(in crate::redis) async fn undo_join(
+    pool: &ConnectionPool,
+    servers: &Servers,
+    job: &Job,
+) -> Result<(), DriverError> {
     let mut topology = Topology::clone(&job.topology);
     for node in job.list_leaving_nodes() {
-        let result = leave(servers, job, topology.clone(), node).await;
+        // The node may be the last copy of its shard, until a replica that it has displaced is back.
+        if let Err(error) = recall_replicas(pool, job, node).await {
+            job.warn(&format!("a replica has migrated to another shard: {error}; check the cluster"));
+        }
+        let result = leave(pool, servers, job, topology.clone(), node).await;
         result.map_err(|error| DriverError::Failed(Reason::new(error.to_string(), advise_on_failed_undo(job))))?;
         topology = topology.without(|id| id == node);
     }
@@ -181,13 +189,20 @@ fn advise_on_failed_undo(job: &Job) -> Remedy {
 }
 
 /// Takes the node `id` out of the cluster again. `topology` has that node and those that must forget it.
-async fn leave(servers: &Servers, job: &Job, topology: Topology, id: &NodeId) -> Result<(), NodesError> {
+async fn leave(
+    pool: &ConnectionPool,
+    servers: &Servers,
+    job: &Job,
+    topology: Topology,
+    id: &NodeId,
+) -> Result<(), NodesError> {
     let topology = mark_lost_nodes(servers, job, topology).await;
     let node = topology.nodes().find(|node| node.id == *id);
     let node = node.ok_or_else(|| NodesError::Refused(format!("the cluster has no node {id}")))?;
     for warning in servers.undo_join(&guard(job), &topology, node).await? {
         job.warn(&warning);
     }
+    begin_recall(pool, job, id).await;
     Ok(())
 }
 

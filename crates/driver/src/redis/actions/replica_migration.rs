@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use slotkeeper_core::domain::{ClusterId, Node, NodeId, NodeState, Slot, SlotSet, TopologyShard};
 use tracing::{info, warn};
 
-use super::replica_recall::try_probe;
+use super::replica_recall::{dismiss_guests, try_probe};
 use super::replication_state::replicates;
 use super::roles::set_replica_of;
 use crate::Job;
@@ -57,6 +57,7 @@ impl Suspensions {
         if leaving.len() < table.count_of(&source.id) as usize {
             return;
         }
+        dismiss_guests(pool, job, source).await;
         self.suspend_shard(pool, job, source).await;
     }
 

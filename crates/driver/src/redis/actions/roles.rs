@@ -83,6 +83,16 @@ pub(crate) async fn set_replica_of(
     }
 }
 
+/// Tells `node` to replicate `shard` if that is safe now, and does not wait for its copy.
+pub(super) async fn begin_replication(
+    pool: &ConnectionPool,
+    job: &Job,
+    node: &Node,
+    shard: &TopologyShard,
+) -> Result<(), NodeError> {
+    advance_replication(pool, job, node, shard).await.map(drop)
+}
+
 /// Makes a replica of `shard` whose link is down use the address that it has learned for its primary.
 ///
 /// The primary can have a new address that the replica knows from gossip, while its replication link still dials the

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use redis::cmd;
 use slotkeeper_cluster_nodes::LineRole;
-use slotkeeper_core::domain::{ActionKind, CauseCode, Topology, TopologyShard};
+use slotkeeper_core::domain::{ActionKind, CauseCode, NodeState, Topology, TopologyShard};
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 use tokio::time::timeout;
 
 use super::fixture::{Cluster, Server, driver, key_in};
 use crate::nodes::Depth;
 use crate::redis::{ActionTimeouts, ConnectionPool, Failpoints, Redis, RedisSettings};
-use crate::{Driver as _, DriverError, Job};
+use crate::{Direction, Driver as _, DriverError, Job};
 
 const SLOT: u16 = 100;
 const RECEIVER: usize = 0;
@@ -316,6 +316,20 @@ async fn removal_recalls_the_replica_that_an_emptied_primary_has_displaced() {
     cluster.execute(&cluster.job_for(&Arc::new(topology), ActionKind::Remove { node })).await.unwrap();
     assert!(replicates(&cluster.servers[replica], &cluster.servers[0]));
 }
+
+async fn rollback_of_a_replacement_recalls_the_replica_that_has_migrated(flavor: Flavor) {
+    let (cluster, topology, [old, new]) = let_spare_migrate(flavor);
+    let mut topology = Topology::clone(&topology);
+    let mut replicas = topology.shards.iter_mut().flat_map(|shard| &mut shard.replicas);
+    replicas.find(|node| node.id == cluster.servers[old].id()).unwrap().state = NodeState::Draining;
+    let join = ActionKind::Join { node: cluster.servers[new].id(), replica_of: Some(cluster.shard(0)) };
+    let job = Job { direction: Direction::Back, ending: true, ..cluster.job_for(&Arc::new(topology), join) };
+    cluster.execute(&job).await.unwrap();
+    assert!(replicates(&cluster.servers[old], &cluster.servers[0]));
+    assert!(cluster.servers[old].text(&["INFO", "replication"]).contains("master_link_status:up"));
+    assert_eq!(cluster.servers[new].view().nodes.len(), 1);
+}
+test_on!(rollback_of_a_replacement_recalls_the_replica_that_has_migrated: redis7; matrix: redis8, valkey);
 
 async fn promotion_recalls_the_replica_that_has_migrated(flavor: Flavor) {
     let (cluster, topology, [new, _]) = let_spare_migrate(flavor);
