@@ -316,7 +316,7 @@ fn add_context(message: &mut Message, problem: &LastingProblem, cluster: &Cluste
             let primary = &cluster.nodes[&shard.value.primary].value;
             format!("Shard {primary} is nearly out of memory. It serves reads, and refuses writes once it is full.")
         }),
-        ProblemSubject::Cluster | ProblemSubject::Redundancy(_) => None,
+        ProblemSubject::Cluster | ProblemSubject::Redundancy(_) | ProblemSubject::Risk(_) => None,
     };
     if let Some(headline) = headline {
         message.lines.insert(0, headline);
@@ -417,6 +417,7 @@ fn describe_problem(kind: &'static str, label: &str, text: &str, problem: &Lasti
         ProblemSubject::Node(node) => format!("node/{node}"),
         ProblemSubject::Redundancy(shard) => format!("redundancy/{shard}"),
         ProblemSubject::Memory(shard) => format!("memory/{shard}"),
+        ProblemSubject::Risk(code) => format!("risk/{code}"),
     };
     let finding = &problem.finding;
     let hint = finding.remedy.as_ref().map(ToString::to_string).filter(|hint| !hint.is_empty());

@@ -959,6 +959,11 @@ impl Op {
         match self {
             Self::InTerm { what, .. } => what.version(),
             Self::Settle { .. } | Self::ExpireLeases { .. } => VERSION_18,
+            Self::ReportProblems { found, ended, .. } => {
+                let subjects = found.iter().map(|(subject, _)| subject).chain(ended);
+                subjects.map(ProblemSubject::version).max().unwrap_or(BASE_VERSION)
+            }
+            Self::ExplainProblem { subject, .. } => subject.version(),
             Self::Propose { derivation, .. } if !derivation.abandoned_replicas.is_empty() => VERSION_18,
             _ => BASE_VERSION,
         }

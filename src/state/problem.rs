@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{Check, FindingCode, Instant, NodeId, Remedy, ShardId};
 
-use super::Cluster;
+use super::{BASE_VERSION, Cluster, VERSION_18};
 
 /// Maximum number of problems per cluster. The outage of a zone would otherwise flood the webhook.
 pub const PROBLEMS_MAX: usize = 32;
@@ -23,6 +23,16 @@ pub enum ProblemSubject {
     Redundancy(ShardId),
     /// A shard that will soon refuse writes.
     Memory(ShardId),
+    /// Any other standing risk that has a remedy, such as too many primaries on one host.
+    Risk(FindingCode),
+}
+
+impl ProblemSubject {
+    /// Returns the first command version that has this subject.
+    #[must_use]
+    pub const fn version(&self) -> u16 {
+        if matches!(self, Self::Risk(_)) { VERSION_18 } else { BASE_VERSION }
+    }
 }
 
 /// A problem that has lasted.
@@ -70,5 +80,27 @@ impl Cluster {
     #[must_use]
     pub fn is_outage(&self, problem: &LastingProblem) -> bool {
         matches!(&problem.subject, ProblemSubject::Node(node) if problem.is_absence() && self.serves_slots(node))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Op;
+    use crate::state::fixture::id;
+
+    #[test]
+    fn only_a_report_of_a_standing_risk_needs_an_upgraded_group() {
+        let code = FindingCode::PrimariesConcentrated;
+        for (subject, version) in [(ProblemSubject::Cluster, 17), (ProblemSubject::Risk(code), 18)] {
+            let found = vec![(subject.clone(), Check::warn(code, "crowded"))];
+            for op in [
+                Op::ReportProblems { cluster: id("main"), found, ended: Vec::new() },
+                Op::ReportProblems { cluster: id("main"), found: Vec::new(), ended: vec![subject.clone()] },
+                Op::ExplainProblem { cluster: id("main"), subject, obstacle: None },
+            ] {
+                assert_eq!(op.version(), version, "{op:?}");
+            }
+        }
     }
 }

@@ -12,6 +12,7 @@ use slotkeeper_driver::nodes::Survey;
 use slotkeeper_planner as planner;
 
 use crate::controller::redis::expected_drift::is_progressing;
+use crate::controller::redis::survey::list_standing_risks;
 use crate::controller::{Cluster, ProblemSubject};
 
 /// What is wrong with a cluster at one moment.
@@ -113,6 +114,7 @@ impl Checkup {
         for shard in &owners {
             checkup.add_copies(cluster, shard, survey);
         }
+        checkup.add_risks(cluster, list_standing_risks(cluster, topology, survey));
 
         // A leader that reaches at most half of the primaries may itself be cut off. It reports only that, instead of
         // one finding for each node. The others still count towards their grace periods.
@@ -124,6 +126,23 @@ impl Checkup {
             checkup.restraint = Some(Restraint::PartialView);
         }
         checkup
+    }
+
+    /// Adds each of the standing `risks` that has a remedy.
+    fn add_risks(&mut self, cluster: &Cluster, risks: Vec<Check>) {
+        // A rollout or a maintenance passes through layouts that do not last, so no such problem begins during one.
+        let is_changing = cluster.has_rollout() || !cluster.maintenance.is_empty();
+        for risk in risks.into_iter().filter(|risk| risk.remedy.is_some()) {
+            let subject = match risk.name {
+                // Each shard or node has its own finding for the first two. The remedy of the third is a guess: the
+                // server may be a backup tool, whose problem would never end.
+                FindingCode::Memory | FindingCode::ReplicaLag | FindingCode::UnknownReplica => continue,
+                code => ProblemSubject::Risk(code),
+            };
+            if !is_changing || cluster.problems.iter().any(|problem| problem.subject == subject) {
+                self.findings.insert(subject, risk);
+            }
+        }
     }
 
     /// Adds the replicas of `shard` that are receiving a full copy. A copy that fails begins again at once, so only its

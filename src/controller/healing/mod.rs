@@ -1,8 +1,8 @@
 //! Records the problems of a cluster that last, and proposes plans that end them.
 //!
-//! Each finding has a *subject*: a node, the memory or the redundancy of a shard, or the cluster as a whole. A subject
-//! has at most one finding at a time. The leader can follow three kinds of remedy by itself, which [`Treatment`] lists.
-//! Any other needs a person.
+//! Each finding has a *subject*: a node, the memory or the redundancy of a shard, another standing risk, or the cluster
+//! as a whole. A subject has at most one finding at a time. [`Treatment`] lists the remedies that the leader can plan
+//! by itself. Any other needs a person.
 //!
 //! The executor runs one [`Healer`] per cluster while this member is the Raft leader. Once per second, it takes these
 //! steps:
@@ -39,7 +39,7 @@ pub use self::tracker::Treatment;
 use self::tracker::{ProblemTracker, ProblemUpdate};
 use super::{
     Caller, Cluster, ControlError, Controller, LastingProblem, Op, Patch, PlanRecord, ProblemSubject, Repair, Request,
-    RequestKind, Submission,
+    RequestKind, Submission, Switchover,
 };
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -116,7 +116,10 @@ impl Healer {
     }
 
     async fn record_problems(&mut self, cluster: &Cluster, checkup: &Checkup) -> Result<(), ControlError> {
-        let ProblemUpdate { found, ended } = self.tracker.record(checkup, &cluster.problems, self.started.elapsed());
+        let ProblemUpdate { mut found, ended } =
+            self.tracker.record(checkup, &cluster.problems, self.started.elapsed());
+        // A partly upgraded group would refuse the whole report because of one subject that it cannot store.
+        found.retain(|(subject, _)| subject.version() <= self.controller.inner.group.feature_level());
         if found.is_empty() && ended.is_empty() {
             return Ok(());
         }
@@ -269,6 +272,7 @@ fn find_treatment(own: &PlanRecord) -> Treatment {
     match own.request.kind {
         RequestKind::Repair(_) => Treatment::Repair,
         RequestKind::Rebalance { .. } => Treatment::Rebalance,
+        RequestKind::Switchover(_) => Treatment::Spread,
         _ => Treatment::Removal,
     }
 }
@@ -330,6 +334,7 @@ fn build_request(cluster: &Cluster, treatment: Treatment, problem: &LastingProbl
             goal: Goal::BalanceLoad { metric: LoadMetric::Bytes, tolerance: Tolerance::LOAD_DEFAULT },
             statistics_sha256: None,
         },
+        Treatment::Spread => RequestKind::Switchover(Switchover::Balance),
     };
     Request { kind, limits: None }
 }

@@ -38,6 +38,8 @@ pub enum Treatment {
     Removal,
     /// A rebalance by memory.
     Rebalance,
+    /// Switchovers that spread the primaries.
+    Spread,
 }
 
 impl Treatment {
@@ -48,6 +50,7 @@ impl Treatment {
             remedy if remedy.is_repair() => Some(Self::Repair),
             Remedy::Remove(_) => Some(Self::Removal),
             Remedy::RebalanceMemory => Some(Self::Rebalance),
+            Remedy::BalancePrimaries => Some(Self::Spread),
             _ => None,
         }
     }

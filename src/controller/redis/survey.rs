@@ -585,18 +585,26 @@ impl NodeQueries<'_> {
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
             drift.extend(drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift));
             remove_planned_drift(&after, &mut drift);
-            // The warnings are about risks that last, such as a shard whose nodes share a host. None of them depends on
-            // whether a lost node is in fact running, so `|_| false` skips that question.
-            let facts = Facts { nodes: collect_node_facts(&after, &survey.nodes, |_| false), ..Facts::default() };
-            let mut warnings = planner::standing_warnings(&topology, &facts, &after.reserved_nodes());
+            let mut warnings = list_standing_risks(&after, &topology, &survey);
             warnings.extend(holder.map(|holder| Finding::HeldByOther(holder.to_string()).into()));
             warnings.extend(leftover_settings.into_iter().map(|change| Finding::LeftoverSetting(change).into()));
             warnings.extend(wrong_ports.into_iter().map(|fault| Finding::WrongPort(fault).into()));
-            let node_timeout_ms = facts.nodes.values().filter_map(|node| node.node_timeout_ms).max();
+            let node_timeout_ms = survey.reports().filter_map(|(_, report)| report.facts.node_timeout_ms).max();
             DriftReport { version, nodes, drift, conditions, warnings, node_timeout_ms }
         });
         Ok(report.await)
     }
+}
+
+/// Returns the risks that last, such as a shard whose nodes share a host.
+pub(in crate::controller) fn list_standing_risks(
+    cluster: &Cluster,
+    topology: &Topology,
+    survey: &Survey,
+) -> Vec<Check> {
+    // None of them depends on whether a lost node is in fact running, so `|_| false` skips that question.
+    let facts = Facts { nodes: collect_node_facts(cluster, &survey.nodes, |_| false), ..Facts::default() };
+    planner::standing_warnings(topology, &facts, &cluster.reserved_nodes())
 }
 
 /// Returns the node to ask who has the hold: one that has replied, and preferably knows peers. A server without peers

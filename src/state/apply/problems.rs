@@ -3,10 +3,10 @@
 //! The leader can propose a plan to end a problem. If a person rejects or stops that plan, the problem is marked as
 //! *declined*, and the leader does not propose the plan again.
 
-use slotkeeper_core::domain::{Check, HealthStatus, NodeState, PlanId, Rejection};
+use slotkeeper_core::domain::{Check, HealthStatus, NodeState, PlanId, Rejection, Remedy};
 
 use super::{Context, Outcome, rollout};
-use crate::state::{AuditEvent, Cluster, Edit, LastingProblem, PROBLEMS_MAX, ProblemSubject};
+use crate::state::{AuditEvent, Cluster, Edit, LastingProblem, PROBLEMS_MAX, ProblemSubject, RequestKind, Switchover};
 
 const OBSTACLE_CHARS_MAX: usize = 500;
 
@@ -98,11 +98,15 @@ pub(super) fn note_refusal(cluster: &mut Cluster, context: &Context<'_>, id: &Pl
     if !is_refused_by_person || !is_leader_plan {
         return;
     }
-    // One repair fixes all problems that call for a repair, so refusing it declines them all. Refusing any other plan,
-    // such as a removal or a rebalance, declines all problems that do not call for a repair.
+    // One repair fixes all problems that call for a repair, so refusing it declines them all. The same holds for a
+    // switchover. Refusing any other plan, such as a removal or a rebalance, declines all other problems.
     let is_repair = record.request.is_repair();
-    for problem in cluster.problems.iter_mut().filter(|problem| problem.calls_for_repair() == is_repair) {
-        problem.is_declined = true;
+    let is_switchover = record.request.kind == RequestKind::Switchover(Switchover::Balance);
+    for problem in &mut cluster.problems {
+        let calls_for_switchover = problem.finding.remedy.as_deref() == Some(&Remedy::BalancePrimaries);
+        if problem.calls_for_repair() == is_repair && calls_for_switchover == is_switchover {
+            problem.is_declined = true;
+        }
     }
     // The leader can propose to declare a dead cache or worker node lost before 30 s have passed. There is no problem
     // to mark yet, so the node's health record keeps the refusal.

@@ -301,6 +301,72 @@ async fn healed_replica_of_a_draining_shard_stays_if_the_drain_is_aborted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn draining_primary_that_returns_empty_gets_a_repair_and_its_drain_ends() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start_with_webhook(dir.path(), 3, 0).await;
+    fixture.cluster.skip_final_check("the drained server has left the cluster");
+    let shard = fixture.cluster.servers[PRIMARY].address();
+    let plan = fixture.propose(json!({"drain_shards": [shard], "limits": {"slots_per_second": 500}})).await;
+    let rollout = fixture.start(&plan).await;
+    accept_until(&mut receiver, "plan.awaiting_review").await;
+    eventually("slots have moved", || async {
+        fixture.member.get(&rollout).await.expect(200)["progress"]["slots_done"] != 0
+    })
+    .await;
+    restart_empty(&mut fixture, PRIMARY);
+
+    accept_until(&mut receiver, "problem.began").await;
+    let (_, review) = accept_until(&mut receiver, "plan.awaiting_review").await.pop().unwrap();
+    assert_eq!(review["data"]["author"], "system:healing");
+    fixture.approve(&read_plan(&fixture, &review["data"]).await).await;
+    assert_eq!(accept_unattended_end(&mut receiver).await, "done");
+    // The approval of the drain does not cover the removal of a node that did not exist then.
+    let (_, review) = accept_until(&mut receiver, "plan.awaiting_review").await.pop().unwrap();
+    fixture.execute(&read_plan(&fixture, &review["data"]).await).await;
+    fixture.wait_for_drift(&[]).await;
+    assert_eq!(fixture.cluster.view(1).len(), 2);
+    assert!(fixture.cluster.servers[1].query(&["CLUSTER", "INFO"]).text().contains("cluster_slots_ok:16384"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn primaries_that_a_failover_has_crowded_into_one_zone_are_spread_after_a_review() {
+    let dir = tempfile::tempdir().unwrap();
+    let (fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    let servers = &fixture.cluster.servers;
+    for (server, zone) in servers.iter().zip(["a", "b", "c", "b", "c", "a"]) {
+        fixture.member.patch(&format!("{CLUSTER}/nodes/{}", server.id()), json!({"zone": zone})).await.expect(200);
+    }
+    servers[REPLICA].query(&["CLUSTER", "FAILOVER"]);
+    expect_next(&mut receiver, "failover").await;
+
+    let began = expect_next(&mut receiver, "problem.began").await;
+    assert_eq!(began["code"], "primaries-concentrated");
+    let plan = read_plan(&fixture, &expect_next(&mut receiver, "plan.awaiting_review").await).await;
+    let read_role = || servers[PRIMARY].query(&["ROLE"]).array().remove(0).text();
+    assert_eq!(read_role(), "slave");
+    fixture.approve(&plan).await;
+    let (_, ended) = accept_until(&mut receiver, "problem.ended").await.pop().unwrap();
+    assert_eq!(ended["data"]["problem"], began["problem"]);
+    assert_eq!(read_role(), "master");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_that_announces_no_address_is_the_only_problem() {
+    let dir = tempfile::tempdir().unwrap();
+    let (fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    let replica = &fixture.cluster.servers[REPLICA];
+    replica.query(&["CONFIG", "SET", "cluster-announce-ip", "$(POD_IP)"]);
+
+    let began = expect_next(&mut receiver, "problem.began").await;
+    assert!(began["message"].as_str().unwrap().contains("announces \"$(POD_IP)\""), "{began}");
+    assert!(fixture.cluster.servers[PRIMARY].query(&["CLUSTER", "NODES"]).text().contains("$(POD_IP)"));
+    assert_eq!(fixture.wait_for_drift(&["unhealthy-node"]).await[0]["nodes"], json!([replica.id()]));
+    replica.query(&["CONFIG", "SET", "cluster-announce-ip", "127.0.0.1"]);
+    expect_next(&mut receiver, "problem.ended").await;
+    assert_eq!(list_plans(&fixture).await, [] as [Value; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rejected_plan_is_not_proposed_again() {
     let dir = tempfile::tempdir().unwrap();
     let (mut fixture, mut receiver) = start(dir.path(), json!({})).await;
