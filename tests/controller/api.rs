@@ -3,6 +3,7 @@
 //! The types have only the fields that the people and the rules read. They are separate from the product's wire types,
 //! so that the simulation sees what any client sees, and stops if a field that it relies on goes away.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use axum::Router;
@@ -14,6 +15,7 @@ use serde_json::Value;
 use slotkeeper_core::domain::{SlotRange, SlotSet};
 use tower::ServiceExt as _;
 
+use crate::forgery::Forgery;
 use crate::model::{ServerNumber, find_number};
 use crate::timeline::{Healing, Person};
 
@@ -22,8 +24,28 @@ pub const CLUSTER: &str = "/v1/clusters/main";
 pub struct Api {
     pub router: Router,
     pub tokens: BTreeMap<Person, String>,
+    /// The faults that a test has planted between the controller and the rules.
+    pub forgeries: RefCell<Vec<Forgery>>,
 }
 
+/// A request to the API.
+#[derive(Clone, Debug)]
+pub struct Message {
+    pub by: Person,
+    pub method: String,
+    pub path: String,
+    pub body: Value,
+    /// The idempotency key.
+    pub key: Option<String>,
+}
+
+impl Message {
+    pub fn new(by: Person, method: &str, path: &str, body: Value) -> Self {
+        Self { by, method: method.to_owned(), path: path.to_owned(), body, key: None }
+    }
+}
+
+#[derive(Clone, Debug)]
 pub struct Reply {
     pub status: StatusCode,
     pub body: Value,
@@ -47,14 +69,28 @@ impl Reply {
 
 impl Api {
     pub async fn send(&self, person: Person, method: &str, path: &str, body: &Value) -> Reply {
-        let (status, bytes) = self.exchange(person, method, path, Body::from(body.to_string())).await;
+        self.deliver(Message::new(person, method, path, body.clone())).await
+    }
+
+    pub async fn deliver(&self, mut message: Message) -> Reply {
+        self.forgeries.borrow().iter().for_each(|forgery| forgery.change_request(&mut message));
+        let (status, bytes) = self.exchange(&message).await;
         let body = if bytes.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(&bytes) };
-        Reply { status, body: body.expect("the reply is JSON") }
+        let mut reply = Reply { status, body: body.expect("the reply is JSON") };
+        self.forgeries.borrow().iter().for_each(|forgery| forgery.change_reply(&message.path, &mut reply));
+        reply
     }
 
     /// Reads a path below the cluster. Returns `None` while the group has no leader.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
-        let (status, bytes) = self.exchange(Person::Admin, "GET", &format!("{CLUSTER}{path}"), Body::empty()).await;
+        let message = Message::new(Person::Admin, "GET", &format!("{CLUSTER}{path}"), Value::Null);
+        // A run spends most of its time here, so only a forged reply is parsed twice.
+        let (status, bytes) = if self.forgeries.borrow().is_empty() {
+            self.exchange(&message).await
+        } else {
+            let reply = self.deliver(message).await;
+            (reply.status, reply.body.to_string().into())
+        };
         if status == StatusCode::SERVICE_UNAVAILABLE {
             return None;
         }
@@ -64,13 +100,17 @@ impl Api {
         }
     }
 
-    async fn exchange(&self, person: Person, method: &str, path: &str, body: Body) -> (StatusCode, Bytes) {
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
+    async fn exchange(&self, message: &Message) -> (StatusCode, Bytes) {
+        let mut request = Request::builder()
+            .method(message.method.as_str())
+            .uri(&message.path)
             .header("host", "localhost")
-            .header("authorization", format!("Bearer {}", self.tokens[&person]))
+            .header("authorization", format!("Bearer {}", self.tokens[&message.by]))
             .header("content-type", "application/json");
+        if let Some(key) = &message.key {
+            request = request.header("idempotency-key", key);
+        }
+        let body = if message.method == "GET" { Body::empty() } else { Body::from(message.body.to_string()) };
         let Ok(response) = self.router.clone().oneshot(request.body(body).unwrap()).await;
         (response.status(), to_bytes(response.into_body(), usize::MAX).await.unwrap())
     }
@@ -84,6 +124,7 @@ pub struct Page<T> {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct Cluster {
     pub policy: Policy,
+    pub active_plan: Option<String>,
     #[serde(default)]
     pub problems: Vec<Finding>,
     #[serde(default)]
@@ -259,10 +300,6 @@ impl Plan {
         self.shards.iter().flat_map(|shard| &shard.addresses).filter_map(|address| find_number(address))
     }
 
-    pub fn list_removed_nodes(&self) -> impl Iterator<Item = &String> {
-        self.actions.iter().filter(|action| action.kind == "remove").filter_map(|action| action.node.as_ref())
-    }
-
     /// Returns the slots that the plan takes from a lost shard.
     pub fn list_abandoned_slots(&self) -> SlotSet {
         let mut slots = SlotSet::new();
@@ -298,6 +335,8 @@ pub struct Action {
 #[derive(Clone, Debug, Deserialize)]
 pub struct PlanShard {
     pub id: String,
+    /// The number of its slots before the plan.
+    pub before: usize,
     #[serde(default)]
     pub nodes: Vec<String>,
     #[serde(default)]
@@ -383,6 +422,17 @@ pub struct Rollout {
     pub overlap_ends_at: Option<String>,
     #[serde(default)]
     pub data_loss: Vec<DataLoss>,
+    /// The actions that are in flight or have failed.
+    #[serde(default)]
+    pub actions: Vec<RolloutAction>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct RolloutAction {
+    pub id: String,
+    pub fence: Option<String>,
+    #[serde(flatten)]
+    pub action: Action,
 }
 
 impl Rollout {
@@ -403,7 +453,9 @@ pub struct Cause {
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct Progress {
+    pub actions_in_flight: usize,
     pub actions_done: usize,
+    pub actions_failed: usize,
     pub slots_done: usize,
 }
 

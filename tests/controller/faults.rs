@@ -9,7 +9,62 @@ pub struct Fault {
     pub timeline: &'static str,
 }
 
-pub const OPEN_FAULTS: &[Fault] = &[];
+pub const OPEN_FAULTS: &[Fault] = &[
+    // Each attempt of a failing mover makes two topologies, without a delay.
+    Fault {
+        violation: "topology-floods",
+        timeline: r#"
+            approvals=0 driver=manual healing=report replicas=0 review_s=2 shards=2
+            00:01:00 stop for_s=120 power=refusing returns=empty server=3
+            00:01:01 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"start":true}
+        "#,
+    },
+    // A draining primary that returns empty gets no repair.
+    Fault {
+        violation: "problem-gets-no-plan:emptied-primary",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=0 review_s=2 shards=4
+            00:01:00 request by=ann name=r1 body={"drain":["10.0.0.4:6379"],"limits":{"slots_per_second":30},"start":true}
+            00:01:20 stop for_s=2 power=refusing returns=empty server=4
+        "#,
+    },
+    // A query that times out because the controller was paused fails a good plan.
+    Fault {
+        violation: "failed-but-servers-run",
+        timeline: r#"
+            approvals=0 driver=redis healing=report replicas=0 review_s=2 shards=3
+            00:01:00 suspend during=verification for_s=40
+            00:01:01 request by=ann name=r1 body={"move_slots":{"ranges":[[0,3]],"to":"10.0.0.2:6379"},"start":true}
+        "#,
+    },
+    // A corrected clock prolongs the lease of a dead mover.
+    Fault {
+        violation: "lease-outlasts-mover:after-clock-step",
+        timeline: r#"
+            approvals=0 driver=manual healing=report replicas=0 review_s=2 shards=2
+            00:01:00 mover fault=dies for_s=3600
+            00:01:01 request by=ann name=r1 body={"move_slots":{"ranges":[[0,9]],"to":"10.0.0.2:6379"},"start":true}
+            00:01:05 step-clock by_s=-3600
+        "#,
+    },
+    // An assignment ignores the rate that its request names.
+    Fault {
+        violation: "slots-move-too-fast:urgent",
+        timeline: r#"
+            approvals=1 driver=cache healing=report replicas=0 review_s=2 shards=3
+            00:01:00 stop for_s=3600 power=refusing returns=empty server=3
+            00:01:20 request by=ann name=r1 body={"drain":["10.0.0.3:6379"],"limits":{"slots_per_second":30},"lost":true,"start":true}
+        "#,
+    },
+    // Movers get leases at any rate, although the request names one.
+    Fault {
+        violation: "slots-move-too-fast:movers",
+        timeline: r#"
+            approvals=0 driver=manual healing=report replicas=0 review_s=2 shards=2
+            00:01:00 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"limits":{"slots_per_second":30},"start":true}
+        "#,
+    },
+];
 
 /// Each comment says what used to happen.
 pub const FIXED_FAULTS: &[Fault] = &[
@@ -720,6 +775,66 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:02:11 request by=ann name=r11 body={"drain":["10.0.0.2:6379"],"limits":{"slots_per_second":100},"start":true}
             00:02:12 stop for_s=3600 power=silent returns=empty server=2
             00:02:58 policy patch={"limits":{"windows":["thu 02:00-04:00"]}}
+        "#,
+    },
+    // A plan that has waited for its window expires when its start is refused.
+    Fault {
+        violation: "queued-approval-lapses:expired",
+        timeline: r#"
+            approvals=1 driver=none healing=report replicas=0 review_s=2 shards=2
+            00:01:00 policy patch={"limits":{"windows":["thu 02:00-04:00"]}}
+            00:01:01 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"start":true}
+            73:59:00 stop for_s=300 power=refusing returns=empty server=3
+            74:06:00 wait
+        "#,
+    },
+    // A rollout ignores a window that was removed and set again.
+    Fault {
+        violation: "action-begins-outside-window:policy",
+        timeline: r#"
+            approvals=0 driver=cache healing=report replicas=0 review_s=2 shards=2
+            00:01:00 policy patch={"limits":{"windows":["thu 02:00-04:00"]}}
+            00:01:01 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"limits":{"slots_per_second":30},"start":true}
+            00:01:10 policy patch={"limits":{"windows":[]}}
+            00:01:20 policy patch={"limits":{"windows":["thu 02:00-04:00"]}}
+        "#,
+    },
+    // An urgent plan ignores the window that its request names.
+    Fault {
+        violation: "action-begins-outside-window:urgent-request",
+        timeline: r#"
+            approvals=0 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:00 request by=ann name=r1 body={"switchover":{"shard":"10.0.0.4:6379","to":"10.0.0.4:6379"},"limits":{"windows":["thu 02:00-04:00"]},"start":true}
+        "#,
+    },
+    // An approved reweight of a shard that another plan has removed stays open.
+    Fault {
+        violation: "void-request-stays-open",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=0 review_s=2 shards=3
+            00:01:00 request by=ann name=r1 body={"reweight":{"10.0.0.3:6379":2}}
+            00:01:01 request by=bob name=r2 body={"drain":["10.0.0.3:6379"],"start":true}
+            00:01:05 steer request=r1 verb=start
+            00:02:00 wait
+        "#,
+    },
+    // A rollout that resumes when its target returns says that it needs a person.
+    Fault {
+        violation: "goes-on-without-needed-person:blocked",
+        timeline: r#"
+            approvals=0 driver=cache healing=report replicas=0 review_s=2 shards=2
+            00:01:00 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"limits":{"slots_per_second":100},"start":true}
+            00:01:05 stop for_s=200 power=refusing returns=empty server=3
+        "#,
+    },
+    // A stale plan waits for a review, and yet needs no person.
+    Fault {
+        violation: "person-and-wait-disagree:only-waits",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=0 review_s=20 shards=3
+            00:01:00 request by=bob name=r1 body={"drain":["10.0.0.3:6379"],"start":true}
+            00:01:01 request by=ann name=r2 body={"reweight":{"10.0.0.3:6379":2},"start":true}
+            00:08:00 wait
         "#,
     },
 ];

@@ -14,12 +14,13 @@ use crate::api::Node;
 use crate::clock::{DAY_S, HOUR_S};
 use crate::model::{CopySpeed, Power, Return, ServerNumber, find_number};
 use crate::records::PlanRecord;
-use crate::timeline::{Departure, DriverName, Event, Healing, Person, Setup, Verb};
+use crate::timeline::{Departure, DriverName, Event, Healing, MoverFault, Person, Query, Setup, Verb};
 use crate::world::{Answer, World};
 
 const EVENTS_MIN: usize = 30;
 const DURATION_MIN_S: u64 = 3 * DAY_S;
 const SPARES_FOR_ON_CALL: usize = 8;
+const CLOCK_STEPS_S: [i64; 4] = [20, 45, 3600, 26 * 3600];
 const WINDOWS: [&str; 3] = ["mon-sun 02:00-04:00", "mon-fri 20:00-23:00", "thu 02:00-04:00"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
@@ -49,6 +50,10 @@ enum Kind {
     DropUser,
     OtherTool,
     Election,
+    LoseReply,
+    StepClock,
+    Suspend,
+    Mover,
 }
 
 impl Kind {
@@ -60,8 +65,14 @@ impl Kind {
     const fn weigh(self, driver: DriverName) -> f64 {
         match (self, driver) {
             (Self::Steer | Self::Crash | Self::Restart, _) | (Self::List, DriverName::None) => 0.6,
+            (Self::Mover, DriverName::Manual) => 0.9,
             (Self::GiveUp | Self::AddShard | Self::Resize, _) => 0.45,
-            (Self::Repair | Self::Copies | Self::Fill | Self::DropUser | Self::OtherTool, DriverName::Cache)
+            (
+                Self::Repair | Self::Copies | Self::Fill | Self::DropUser | Self::OtherTool,
+                DriverName::Cache | DriverName::Manual,
+            )
+            | (Self::Mover, _)
+            | (Self::Suspend | Self::Maintenance, DriverName::Manual)
             | (
                 Self::Repair
                 | Self::Copies
@@ -214,7 +225,15 @@ impl Generator {
                 let leaves = [Departure::Never, Departure::Never, Departure::AfterFirstCall, Departure::AfterRestart];
                 Event::Maintenance { server: self.pick_server(world)?, leaves: self.pick(&leaves) }
             }
-            Kind::Policy => Event::Policy { patch: self.draw_policy() },
+            Kind::Policy => {
+                let patch = self.draw_policy();
+                // Someone lifts the windows for a moment.
+                let windows = &world.records().cluster.policy.limits.windows;
+                if patch["limits"]["windows"] == json!([]) && self.chance(0.5) {
+                    self.sequel = Some(Event::Policy { patch: json!({"limits": {"windows": windows}}) });
+                }
+                Event::Policy { patch }
+            }
             Kind::ReviewerLeaves => Event::ReviewerLeaves { for_s: self.pick(&[600, 8 * HOUR_S, 2 * DAY_S]) },
             Kind::Crash | Kind::Restart => self.draw_stop(world, kind)?,
             Kind::Copies => {
@@ -232,8 +251,37 @@ impl Generator {
                 }
             }
             Kind::Election => Event::Election,
+            Kind::LoseReply => {
+                self.sequel = self.draw_write(world);
+                Event::LoseReply {
+                    after_ms: self.pick(&[1, 3, 5, 7, 9, 9000, 9000, 9000]),
+                    retry_s: self.pick(&[1, 20, 600]),
+                }
+            }
+            Kind::StepClock => Event::StepClock { by_s: self.pick(&[-1, 1]) * self.pick(&CLOCK_STEPS_S) },
+            Kind::Suspend => {
+                let during = self.pick(&[Query::Any, Query::Verification]);
+                if during == Query::Verification {
+                    self.sequel = self.draw_write(world);
+                }
+                Event::Suspend { during, for_s: self.pick(&[5, 40, 600]) }
+            }
+            Kind::Mover => {
+                let faults =
+                    [MoverFault::Fails, MoverFault::GivesUp, MoverFault::Lingers, MoverFault::Dies, MoverFault::Dies];
+                self.sequel = self.draw_write(world);
+                Event::Mover { fault: self.pick(&faults), for_s: self.pick(&[10, 90, HOUR_S]) }
+            }
             _ => self.draw_request(world, kind)?,
         })
+    }
+
+    /// Draws something that a person sends, for a fault that needs work to meet.
+    fn draw_write(&mut self, world: &World) -> Option<Event> {
+        let mut kinds = self.kinds.clone();
+        kinds.retain(|kind| kind.is_request() || matches!(kind, Kind::Steer | Kind::Policy));
+        let kind = self.pick(&kinds);
+        self.draw_kind(world, kind)
     }
 
     fn draw_stop(&mut self, world: &World, kind: Kind) -> Option<Event> {
@@ -243,7 +291,7 @@ impl Generator {
             DriverName::Redis => {
                 self.pick(&[Return::WithFiles, Return::WithFiles, Return::Moved, Return::WithoutKeys, Return::Empty])
             }
-            DriverName::Cache | DriverName::None => Return::Empty,
+            DriverName::Cache | DriverName::Manual | DriverName::None => Return::Empty,
         };
         // Someone who gives up dead servers often does so at once.
         if kind == Kind::Crash && self.kinds.contains(&Kind::GiveUp) && self.chance(0.6) {
@@ -463,22 +511,29 @@ fn list_requests(world: &World, is_unfinished: bool) -> Vec<(String, Person, Str
 }
 
 fn draw_setup(random: &mut StdRng) -> Setup {
-    let driver = *[DriverName::Redis, DriverName::Redis, DriverName::Redis, DriverName::Cache, DriverName::None]
-        .choose(random)
-        .unwrap();
+    let drivers = [
+        DriverName::Redis,
+        DriverName::Redis,
+        DriverName::Redis,
+        DriverName::Cache,
+        DriverName::Manual,
+        DriverName::None,
+    ];
+    let driver = *drivers.choose(random).unwrap();
     let replicas: &[usize] = match driver {
         DriverName::Redis => &[0, 1, 1, 2],
-        DriverName::Cache => &[0, 0, 1],
+        DriverName::Cache | DriverName::Manual => &[0, 0, 1],
         DriverName::None => &[0],
     };
     let approvals = *[0, 1, 1].choose(random).unwrap();
     let has_size_policy = approvals > 0 && random.random_bool(0.2);
+    let healing = *[Healing::Report, Healing::Propose, Healing::Automatic, Healing::Automatic].choose(random).unwrap();
     Setup {
         driver,
         shards: 3,
         replicas: *replicas.choose(random).unwrap(),
         approvals,
-        healing: *[Healing::Report, Healing::Propose, Healing::Automatic, Healing::Automatic].choose(random).unwrap(),
+        healing: if driver == DriverName::Manual { Healing::Report } else { healing },
         review_s: *[2, 2, 2, 20, 300].choose(random).unwrap(),
         auto_approve_max_slots: has_size_policy.then(|| *[0, 3000].choose(random).unwrap()),
     }

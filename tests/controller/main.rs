@@ -7,22 +7,26 @@
 //! |---|---|
 //! | What happens in a run | `timeline`, drawn by `generator` and made short by `shrink` |
 //! | The controller | `member`, reached through `api` and followed by `records` |
-//! | Its surroundings | `model`, `people` and `clock`, which share a `world` |
+//! | Its surroundings | `model`, `people` with their `retries`, `movers` and `clock`, which share a `world` |
 //! | One run | `run`, judged by `rules` |
-//! | The tests | `simulation` with `faults` and `coverage`, and `real_servers` |
+//! | The tests | `simulation` with `faults` and `coverage`, `planted` with `forgery`, and `real_servers` |
 
 mod api;
 mod clock;
 mod coverage;
 mod faults;
+mod forgery;
 mod generator;
 mod member;
 mod model;
+mod movers;
 mod people;
+mod planted;
 mod real_servers;
 #[path = "../it/recorded_log.rs"]
 mod recorded_log;
 mod records;
+mod retries;
 mod rules;
 mod run;
 mod shrink;

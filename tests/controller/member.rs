@@ -1,8 +1,10 @@
 //! Starts the controller under test: the tasks of `slotkeeper serve`, with one Raft log in memory.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -17,7 +19,8 @@ use slotkeeper::state::Command;
 use slotkeeper::{executor, notifications, server};
 use slotkeeper_core::domain;
 use slotkeeper_driver::health::Prober;
-use slotkeeper_driver::{Driver, TableOnly};
+use slotkeeper_driver::{Driver, Manual, TableOnly};
+use strum::VariantArray as _;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -54,6 +57,10 @@ pub struct Member {
     pub controller: Controller,
     /// The messages that nobody has taken yet.
     pub inbox: Arc<Mutex<Vec<Notification>>>,
+    /// Whether the leader does not learn that its next message has arrived.
+    loses_receipt: Arc<AtomicBool>,
+    /// How far the wall clock is ahead.
+    clock_offset_s: Arc<AtomicI64>,
     group: InMemoryGroup,
     tasks: Vec<JoinHandle<()>>,
     _stop: watch::Sender<bool>,
@@ -64,24 +71,40 @@ impl Member {
         let group = InMemoryGroup::new();
         group.set_commit_ms(COMMIT_MS);
         let started = Instant::now();
-        let clock = move || domain::Instant(START_UNIX_MS + u64::try_from(started.elapsed().as_millis()).unwrap());
+        let clock_offset_s = Arc::new(AtomicI64::new(0));
+        let offset_s = Arc::clone(&clock_offset_s);
+        let clock = move || {
+            let true_ms = START_UNIX_MS + u64::try_from(started.elapsed().as_millis()).unwrap();
+            domain::Instant(true_ms.saturating_add_signed(1000 * offset_s.load(Ordering::Relaxed)))
+        };
         let random = Mutex::new(StdRng::seed_from_u64(0));
         let controller = Controller::with_sources(group.clone(), clock, move || random.lock().random());
 
         let (stop, stopping) = watch::channel(false);
         let inbox = Arc::default();
-        let drivers = executor::drivers([redis, Arc::new(TableOnly)]);
+        let loses_receipt = Arc::default();
+        let webhook = create_webhook(Arc::clone(&inbox), Arc::clone(&loses_receipt));
+        let drivers = executor::drivers([redis, Arc::new(Manual), Arc::new(TableOnly)]);
         controller.nodes().set_drivers(drivers.clone());
         let tasks = vec![
             controller.spawn_background(stopping.clone()),
-            notifications::spawn(controller.clone(), Some(create_webhook(Arc::clone(&inbox))), stopping.clone()),
+            notifications::spawn(controller.clone(), Some(webhook), stopping.clone()),
             executor::observe(controller.clone(), OBSERVE_INTERVAL, stopping.clone()),
             executor::heal(controller.clone(), stopping.clone()),
             executor::move_values(controller.clone(), Arc::clone(&prober), PathBuf::new(), stopping.clone()),
             executor::check_health(controller.clone(), prober, stopping.clone()),
             executor::spawn(controller.clone(), drivers, stopping),
         ];
-        Self { api: sign_in(&controller).await, controller, inbox, group, tasks, _stop: stop }
+        Self {
+            api: sign_in(&controller).await,
+            controller,
+            inbox,
+            loses_receipt,
+            clock_offset_s,
+            group,
+            tasks,
+            _stop: stop,
+        }
     }
 
     /// Ends the term, and begins the next one a little later.
@@ -93,6 +116,23 @@ impl Member {
             sleep(ELECTION_TIME).await;
             group.set_leading(Some(term + 1));
         });
+    }
+
+    pub async fn wait_for_leader(&self) {
+        drop(self.controller.leading().wait_for(Option::is_some).await);
+    }
+
+    pub fn lose_next_receipt(&self) {
+        self.loses_receipt.store(true, Ordering::Relaxed);
+    }
+
+    /// Moves the wall clock. The monotonic clock stays as it is.
+    pub fn step_clock(&self, by_s: i64) {
+        self.clock_offset_s.fetch_add(by_s, Ordering::Relaxed);
+    }
+
+    pub fn read_clock_offset_s(&self) -> i64 {
+        self.clock_offset_s.load(Ordering::Relaxed)
     }
 
     pub fn hash_state(&self) -> String {
@@ -109,14 +149,15 @@ impl Member {
     }
 }
 
-fn create_webhook(inbox: Arc<Mutex<Vec<Notification>>>) -> Webhook {
+fn create_webhook(inbox: Arc<Mutex<Vec<Notification>>>, loses_receipt: Arc<AtomicBool>) -> Webhook {
     let url = "http://pager.invalid/".parse().unwrap();
     let config = WebhookConfig { url, keys: Vec::new(), retry_period: Duration::from_secs(3600) };
     let webhook = Webhook::new(config, "http://console.invalid".to_owned()).unwrap();
     webhook.with_transport(Arc::new(move |request| {
         let body = request.body().and_then(reqwest::Body::as_bytes).expect("a notification has a body");
         inbox.lock().push(serde_json::from_slice(body).expect("a notification has the documented fields"));
-        Box::pin(async { axum::http::Response::new("").into() })
+        let status = if loses_receipt.swap(false, Ordering::Relaxed) { 504 } else { 200 };
+        Box::pin(async move { axum::http::Response::builder().status(status).body("").unwrap().into() })
     }))
 }
 
@@ -129,12 +170,14 @@ async fn sign_in(controller: &Controller) -> Api {
         Ok(())
     };
     controller.member_admin().bootstrap(&config, keep_token).await.unwrap();
-    let mut api = Api { router: server::router(controller.clone(), ServerConfig::default()), tokens };
-    for person in [Person::Ann, Person::Bob, Person::Autoscaler, Person::OnCall, Person::Reviewer] {
+    let router = server::router(controller.clone(), ServerConfig::default());
+    let mut api = Api { router, tokens, forgeries: RefCell::default() };
+    for &person in Person::VARIANTS.iter().filter(|person| **person != Person::Admin) {
         let role = match person {
             Person::Reviewer => "approver",
             // Some remedies adopt the cluster again.
             Person::OnCall => "admin",
+            Person::FirstMover | Person::SecondMover => "mover",
             _ => "operator",
         };
         let body = json!({"name": name_of(person), "role": role});

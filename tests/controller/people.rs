@@ -5,12 +5,19 @@
 //!   request twice, and then end it.
 //! - When the faults have ended, the other operators finish what they have left open.
 
-use serde_json::{Map, Value, json};
+use std::time::Duration;
 
-use crate::api::{CLUSTER, Call, Node, Outcome, Plan, Reply, Rollout};
+use serde_json::{Map, Value, json};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::api::{CLUSTER, Call, Message, Node, Outcome, Plan, Reply, Rollout};
+use crate::forgery::Forgery;
 use crate::member::Notification;
 use crate::model::{CopySpeed, Power, Return, SERVER_COUNT, ServerNumber};
-use crate::timeline::{Departure, Event, Person, Verb, name_of};
+use crate::movers::Lease;
+use crate::retries::Loss;
+use crate::rules::{Breach, Exemption};
+use crate::timeline::{Departure, Event, Person, Query, Verb, name_of};
 use crate::world::{Answer, SentRequest, World};
 
 /// How long the operator on call takes to react. Each further attempt takes twice as long.
@@ -21,6 +28,8 @@ const RESUME_ATTEMPTS: u32 = 2;
 const RESTART_S: u64 = 20;
 /// The caller of a maintenance waits 2, 4, 8 and so on seconds between calls, up to this power of two.
 const MAINTENANCE_DELAY_EXPONENT_MAX: u32 = 14;
+/// A pause of the controller does not happen if its query has not begun within this time.
+const QUERY_WAIT_MAX: Duration = Duration::from_secs(120);
 pub const THROTTLED_SLOTS_PER_SECOND: usize = 40;
 
 #[derive(Clone, Debug)]
@@ -46,6 +55,17 @@ pub enum Task {
         plan: String,
         attempt: u32,
     },
+    Retry {
+        message: Message,
+        first: Reply,
+    },
+    Move {
+        mover: Person,
+    },
+    ReviveMover {
+        lease: Lease,
+    },
+    Forge(&'static [Forgery]),
     EndFaults,
     TidyUp,
     /// The autoscaler sends its newest list again.
@@ -66,6 +86,10 @@ impl World {
             }
             Task::TreatProblems { attempt } => self.treat_problems(attempt).await,
             Task::Unblock { plan, attempt } => self.unblock(plan, attempt).await,
+            Task::Retry { message, first } => self.retry(message, first).await,
+            Task::Move { mover } => self.work(mover).await,
+            Task::ReviveMover { lease } => self.revive_mover(lease).await,
+            Task::Forge(forgeries) => self.forge(forgeries).await,
             Task::EndFaults => self.end_faults(),
             Task::TidyUp => self.tidy_up().await,
             Task::RepeatList => self.repeat_list().await,
@@ -127,7 +151,36 @@ impl World {
                 }
             }
             Event::Election => self.member.elect(),
+            Event::LoseReply { after_ms, retry_s } => {
+                self.member.lose_next_receipt();
+                self.journal.borrow_mut().loss = Some(Loss { after_ms, retry_s });
+            }
+            Event::StepClock { by_s } => {
+                self.journal.borrow_mut().clock_stepped_s = Some(self.clock.now_s());
+                self.member.step_clock(by_s);
+            }
+            Event::Suspend { during, for_s } => self.suspend(during, for_s).await,
+            Event::Mover { fault, for_s } => self.movers.borrow_mut().plant(fault, for_s, self.clock.now_s()),
             Event::Wait => {}
+        }
+    }
+
+    async fn suspend(&self, during: Query, for_s: u64) {
+        let query = async {
+            loop {
+                self.servers.wait_for_query().await;
+                // The rules read the API in this time, and the query is still in flight afterwards.
+                sleep(Duration::from_millis(1)).await;
+                if during == Query::Any || self.records().list_unfinished().any(|own| own.plan.state.is("verifying")) {
+                    return;
+                }
+            }
+        };
+        if timeout(QUERY_WAIT_MAX, query).await.is_ok() {
+            self.log(&format!("the controller is paused for {for_s} s"));
+            self.journal.borrow_mut().events += 1;
+            self.servers.read().pauses += 1;
+            self.clock.skip_to(Instant::now() + Duration::from_secs(for_s)).await;
         }
     }
 
@@ -151,12 +204,16 @@ impl World {
 
     /// Sends a request to a path below the cluster.
     async fn call(&self, by: Person, method: &str, path: &str, body: Value) -> Reply {
-        let reply = self.member.api.send(by, method, &format!("{CLUSTER}{path}"), &body).await;
+        self.journal.borrow_mut().calls += 1;
+        self.journal.borrow_mut().open_calls += 1;
+        let reply = self.deliver(Message::new(by, method, &format!("{CLUSTER}{path}"), body)).await;
+        self.journal.borrow_mut().calls += 1;
+        self.journal.borrow_mut().open_calls -= 1;
         let result = reply.body["plan"]["id"].as_str().or(reply.body["detail"].as_str()).unwrap_or_default();
         let status = reply.status.as_u16();
         self.log(&format!("  {}: {method} {path} -> {status} {} {result}", name_of(by), reply.code()));
         if matches!(reply.code(), "internal" | "plan-defect" | "malformed") {
-            self.report(6, &format!("request-fails:{}", reply.code()), result);
+            self.report(Breach::RequestFails, reply.code(), result);
         }
         reply
     }
@@ -182,7 +239,9 @@ impl World {
             }
         }
         let nodes = self.records().nodes.clone();
+        self.journal.borrow_mut().unanswered += 1;
         let reply = self.call(by, "POST", "/plans", sent).await;
+        self.journal.borrow_mut().unanswered -= 1;
         let has_failures = reply.body["failures"].as_array().is_some_and(|shortfalls| !shortfalls.is_empty());
         let answer = match reply.body["plan"]["id"].as_str() {
             Some(plan) => Answer::Plan(plan.to_owned()),
@@ -235,16 +294,15 @@ impl World {
         self.cover("verb", "repeat");
         let Some(first) = self.member.api.get::<Outcome>(&format!("/plans/{plan}/outcome")).await else { return };
         let Some(second) = self.member.api.get::<Outcome>(&format!("/plans/{repeated}/outcome")).await else { return };
-        // Another person's rollout may have begun to do the same since.
         let is_done_by_other = !running.contains(&first.plan.id) && running.contains(&second.plan.id);
         if !first.is_final()
             && first.plan.id != second.plan.id
-            && nodes_before == self.records().nodes
-            && !has_new_meaning
-            && !is_done_by_other
+            && !self
+                .exempts(Exemption::RepetitionMeansOtherNodes, has_new_meaning || nodes_before != self.records().nodes)
+            && !self.exempts(Exemption::RepetitionJoinsOtherRollout, is_done_by_other)
         {
             let detail = format!("{plan} is unfinished, and the same request has got {repeated}");
-            self.report(5, "repeated-request-is-another", &detail);
+            self.report(Breach::RepeatedRequestIsAnother, "", &detail);
         }
     }
 
@@ -258,6 +316,7 @@ impl World {
             Verb::Pause => (by, "rollout/pause"),
             Verb::Resume => {
                 let ack = self.records().plans[plan].rollout.as_ref().and_then(|rollout| rollout.required_ack.clone());
+                self.journal.borrow_mut().acknowledged.extend(ack.clone().map(|ack| (plan.to_owned(), ack)));
                 body["acks"] = json!(Vec::from_iter(ack));
                 (by, "rollout/resume")
             }
@@ -448,7 +507,11 @@ impl World {
     fn end_faults(&self) {
         self.log("the faults end");
         self.journal.borrow_mut().reviewer_returns_s = 0;
-        for task in self.cancel(|task| matches!(task, Task::StartServer { .. } | Task::Review { .. })) {
+        self.journal.borrow_mut().loss = None;
+        self.movers.borrow_mut().end_faults();
+        let is_pending =
+            |task: &Task| matches!(task, Task::StartServer { .. } | Task::Review { .. } | Task::ReviveMover { .. });
+        for task in self.cancel(is_pending) {
             self.schedule(0, task);
         }
         self.servers.change(|model| {

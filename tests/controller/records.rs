@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use crate::api::{Api, Cluster, Node, Outcome, Page, Plan, PlanItem, Rollout, Shard, Topology};
-use crate::clock::{HOUR_S, HOURS_PER_WEEK, is_window_open};
 use crate::model::{ServerNumber, find_number};
 use crate::timeline::Healing;
 
@@ -29,8 +28,6 @@ pub struct PlanRecord {
     pub request: String,
     /// The policy when the plan was proposed.
     pub healing: Healing,
-    /// The plan's time windows, or the policy's if those were the same and have changed (`control-rollout.md`).
-    pub windows: Vec<String>,
     /// The outcome of the request. It is outdated once `outcome.plan` is a later plan.
     pub outcome: Outcome,
     pub rollout: Option<Rollout>,
@@ -80,8 +77,7 @@ impl Records {
     /// Reads everything again, and adds the IDs of the plans that may have changed to `updated`. An open plan is read
     /// in full only if its state has changed, or if `is_thorough`. Returns `None` if the group has no leader.
     pub async fn update(&mut self, api: &Api, is_thorough: bool, updated: &mut Vec<String>) -> Option<()> {
-        let former = std::mem::replace(&mut self.cluster, api.get("").await?);
-        self.update_windows(&former.policy.limits.windows);
+        self.cluster = api.get("").await?;
         let mut limit = NEW_PLANS_USUAL;
         let newest = loop {
             let page: Page<PlanItem> = api.get(&format!("/plans?limit={limit}")).await?;
@@ -108,20 +104,9 @@ impl Records {
         Some(())
     }
 
-    fn update_windows(&mut self, former: &[String]) {
-        let present = &self.cluster.policy.limits.windows;
-        if former == present || former.is_empty() {
-            return;
-        }
-        for record in self.plans.values_mut().filter(|record| record.windows == former) {
-            record.windows.clone_from(present);
-        }
-    }
-
     async fn add_plan(&mut self, api: &Api, id: String) -> Option<()> {
         let plan: Plan = api.get(&format!("/plans/{id}")).await?;
         let record = PlanRecord {
-            windows: plan.limits.windows.clone(),
             plan,
             sequence: self.plans.len(),
             request: id.clone(),
@@ -164,18 +149,6 @@ impl Records {
     pub fn find_newest(&self, id: &str) -> Option<&PlanRecord> {
         let request = &self.plans.get(id)?.request;
         self.plans.values().filter(|record| record.request == *request).max_by_key(|record| record.sequence)
-    }
-
-    /// Returns when the window of an unfinished plan next opens.
-    pub fn find_next_window_s(&self, now_s: u64) -> Option<u64> {
-        if self.list_unfinished().all(|record| record.windows.is_empty()) {
-            return None;
-        }
-        let mut hours = (now_s / HOUR_S + 1..=now_s / HOUR_S + HOURS_PER_WEEK).map(|hour| hour * HOUR_S);
-        hours.find(|at_s| {
-            let mut windows = self.list_unfinished().map(|record| &record.windows);
-            windows.any(|windows| is_window_open(windows, *at_s) && !is_window_open(windows, at_s - HOUR_S))
-        })
     }
 
     pub fn find_node(&self, id: &str) -> &Node {

@@ -14,10 +14,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::clock::{DAY_S, HOUR_S};
+use crate::forgery::Forgery;
 use crate::generator::Generator;
 use crate::people::Task;
-use crate::rules::{Rules, Violation};
-use crate::timeline::{Step, Timeline};
+use crate::rules::{Breach, Rules, Violation};
+use crate::timeline::{DriverName, Step, Timeline};
 use crate::world::World;
 
 /// The clock skips after this long without a change. It covers the grace period of a problem and its plan.
@@ -35,6 +36,9 @@ const TIDY_UP_S: u64 = 120;
 const RECOVERY_MAX_S: u64 = 16 * DAY_S;
 /// A run in which the controller never comes to rest ends after this much of its time.
 const AWAKE_MAX_S: u64 = 8 * HOUR_S;
+
+/// When a planted fault takes effect.
+const FORGERY_S: u64 = 30;
 
 /// Where the events come from.
 enum Script {
@@ -62,15 +66,20 @@ impl Report {
 }
 
 pub fn run_seed(seed: u64) -> Report {
-    run(Script::Seed(Box::new(Generator::new(seed))), None)
+    run(Script::Seed(Box::new(Generator::new(seed))), None, &[])
 }
 
 /// Runs `timeline`. Ends early at a violation that has the name `until`.
 pub fn replay(timeline: Timeline, until: Option<&str>) -> Report {
-    run(Script::Replay(timeline), until)
+    run(Script::Replay(timeline), until, &[])
 }
 
-fn run(script: Script, until: Option<&str>) -> Report {
+/// Like [`replay`], but `forgeries` take effect at `FORGERY_S`.
+pub fn replay_forged(timeline: Timeline, until: &str, forgeries: &'static [Forgery]) -> Report {
+    run(Script::Replay(timeline), Some(until), forgeries)
+}
+
+fn run(script: Script, until: Option<&str>, forgeries: &'static [Forgery]) -> Report {
     // The seed of the runtime decides among the ready branches of each `select!`. It is the same for all runs, so that
     // a timeline alone determines its run.
     let mut builder = Builder::new_current_thread();
@@ -83,18 +92,23 @@ fn run(script: Script, until: Option<&str>) -> Report {
     let world = runtime.block_on(World::new(setup));
     let mut steps = Vec::new();
     let result = catch_unwind(AssertUnwindSafe(|| {
-        runtime.block_on(async { Run::new(&world, script, &mut steps).run(until).await });
+        runtime.block_on(async {
+            if !forgeries.is_empty() {
+                world.schedule(FORGERY_S.saturating_sub(world.clock.now_s()), Task::Forge(forgeries));
+            }
+            Run::new(&world, script, &mut steps).run(until).await;
+        });
     }));
     let _guard = runtime.enter();
     if let Err(panic) = result {
         let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-        world.report(6, "panic", text.unwrap_or_default());
+        world.report(Breach::Panic, "", text.unwrap_or_default());
     }
     let journal = world.journal.take();
     Report {
         timeline: Timeline { setup: world.setup.clone(), steps },
         violations: journal.violations,
-        coverage: journal.coverage,
+        coverage: world.coverage.take(),
         log: journal.log,
         state_hash: world.member.hash_state(),
         commands: world.member.list_commands(),
@@ -153,6 +167,7 @@ impl<'a> Run<'a> {
             if has_found || !self.advance_phase() {
                 return;
             }
+            world.wake_movers();
             while let Some(task) = world.take_due_task() {
                 self.tasks.push(Box::pin(world.perform(task)));
             }
@@ -184,10 +199,12 @@ impl<'a> Run<'a> {
             self.applied.mark_unchanged();
             has_read = true;
             while world.records.borrow_mut().update(&world.member.api, is_thorough, &mut updated).await.is_none() {
-                drop(world.member.controller.leading().wait_for(Option::is_some).await);
+                world.member.wait_for_leader().await;
             }
         }
-        let notifications = std::mem::take(&mut *world.member.inbox.lock());
+        world.note_stopped_servers();
+        let mut notifications = std::mem::take(&mut *world.member.inbox.lock());
+        world.member.api.forgeries.borrow().iter().for_each(|forgery| forgery.change_inbox(&mut notifications));
         for notification in notifications {
             self.rules.judge_notification(world, &notification);
             world.receive(notification);
@@ -223,7 +240,7 @@ impl<'a> Run<'a> {
             world.schedule(0, Task::Event(event));
         }
         if world.clock.awake_s() > AWAKE_MAX_S {
-            world.report(10, "never-at-rest", "the controller keeps changing something");
+            world.report(Breach::NeverAtRest, "", "the controller keeps changing something");
             return false;
         }
         if now_s < self.find_next_phase_s() {
@@ -266,7 +283,7 @@ impl<'a> Run<'a> {
         let now_s = world.clock.now_s();
         let mut until_s = self.find_next_phase_s().min(now_s + SKIP_MAX_S);
         until_s = until_s.min(world.find_next_task_s().unwrap_or(until_s));
-        if let Some(opens_s) = world.records().find_next_window_s(now_s) {
+        if let Some(opens_s) = world.find_next_window_s() {
             until_s = until_s.min(opens_s);
         }
         let mut until: Instant = world.clock.to_instant(until_s);
@@ -285,9 +302,15 @@ fn take_fingerprint(world: &World) -> u64 {
     let journal = world.journal.borrow();
     let records = world.records();
     (journal.events, journal.notifications.len(), world.servers.read().version).hash(&mut hasher);
-    (records.topology.epoch, records.plans.len(), records.cluster.maintenance.len()).hash(&mut hasher);
+    (records.plans.len(), records.cluster.maintenance.len()).hash(&mut hasher);
+    // The attempts of a mover change the epoch and the wait, for as long as a server is down.
+    let has_movers = world.setup.driver == DriverName::Manual;
+    if !has_movers {
+        records.topology.epoch.hash(&mut hasher);
+    }
     for record in records.list_unfinished() {
-        (&record.plan.state, record.outcome.needs_person, record.outcome.wait_code()).hash(&mut hasher);
+        let wait = if has_movers && record.rollout.is_some() { "" } else { record.outcome.wait_code() };
+        (&record.plan.state, record.outcome.needs_person, wait).hash(&mut hasher);
         if let Some(rollout) = &record.rollout {
             (&rollout.state, rollout.progress.actions_done).hash(&mut hasher);
         }

@@ -1,6 +1,6 @@
 //! The tests of the simulation. `make simulate` passes its arguments to the first one, as `SIMULATION_…` variables.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,18 +10,18 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 use crate::clock::DAY_S;
-use crate::coverage;
+use crate::coverage::{self, RARE_EXEMPTIONS};
 use crate::faults::{FIXED_FAULTS, OPEN_FAULTS, is_open};
 use crate::generator::Generator;
 use crate::recorded_log::check_logs;
 use crate::rules::Violation;
 use crate::run::{Report, replay, run_seed};
 use crate::shrink::shrink;
-use crate::timeline::{DriverName, Timeline};
+use crate::timeline::{DriverName, Timeline, name_of};
 
 /// `make test` runs this many seeds, which take about a minute.
 const FIXED_SEEDS: u64 = 24;
-/// A series of this many seeds must reach everything in `coverage`.
+/// A series of this many seeds must reach everything in `coverage`, and need each exemption.
 const COVERING_SEEDS: u64 = 1000;
 const SEEDS_PER_PROGRESS_LINE: u64 = 100;
 /// The futures of an unoptimized build are large.
@@ -43,9 +43,31 @@ fn seeds_show_only_open_faults() {
     let new: Vec<_> = series.violations.iter().filter(|(name, _)| !is_open(name)).collect();
     let commands: Vec<_> = new.iter().map(|(name, runs)| format!("{name}: make simulate SEED={}", runs[0].0)).collect();
     assert!(commands.is_empty(), "the seeds show new violations:\n{}", commands.join("\n"));
-    let mut missed = coverage::list_expected();
-    missed.retain(|name| !series.coverage.contains_key(name));
-    assert!(count < COVERING_SEEDS || missed.is_empty(), "no seed has reached {missed:?}");
+    if count >= COVERING_SEEDS {
+        let mut missed = coverage::list_expected();
+        missed.extend(list_exemptions_without_timeline());
+        missed.retain(|name| !series.coverage.contains_key(name));
+        assert!(missed.is_empty(), "no seed has reached {missed:?}");
+    }
+}
+
+/// Returns the exemptions that no written timeline needs.
+fn list_exemptions_without_timeline() -> Vec<String> {
+    let mut timelines: Vec<&str> = FIXED_FAULTS.iter().map(|fault| fault.timeline).collect();
+    timelines.extend(RARE_EXEMPTIONS.iter().map(|(_, timeline)| timeline));
+    let reached = map_in_parallel(&timelines, |timeline| replay(timeline.parse().unwrap(), None).coverage);
+    let mut names = coverage::list_exemptions();
+    names.retain(|name| reached.iter().all(|coverage| !coverage.contains(name)));
+    names
+}
+
+#[test]
+fn rare_exemptions_are_needed_by_their_timelines() {
+    let reports = map_in_parallel(RARE_EXEMPTIONS, |(_, timeline)| replay(timeline.parse().unwrap(), None));
+    for ((exemption, timeline), report) in RARE_EXEMPTIONS.iter().zip(reports) {
+        assert!(report.coverage.contains(&format!("exemption {}", name_of(exemption))), "{exemption:?}{timeline}");
+        assert_eq!(report.violations.iter().find(|violation| !is_open(&violation.name)), None, "{timeline}");
+    }
 }
 
 #[test]
@@ -60,16 +82,22 @@ fn faults_occur_until_they_are_fixed() {
     assert!(gone.is_empty(), "these timelines no longer show their violation:\n{}", gone.join("\n"));
 
     let reports = map_in_parallel(FIXED_FAULTS, |fault| replay(fault.timeline.parse().unwrap(), None));
+    let needed: BTreeSet<_> = reports.iter().flat_map(|report| &report.coverage).collect();
+    println!("The timelines reach {needed:?}");
+    let mut wrong = Vec::new();
     for (fault, report) in FIXED_FAULTS.iter().zip(reports) {
         let is_wrong = |violation: &&Violation| violation.name == fault.violation || !is_open(&violation.name);
-        assert_eq!(report.violations.iter().find(is_wrong), None, "{}", fault.timeline);
+        for Violation { name, detail, .. } in report.violations.iter().filter(is_wrong) {
+            wrong.push(format!("{name}: {detail}{}", fault.timeline));
+        }
     }
+    assert!(wrong.is_empty(), "these timelines show a violation:\n{}", wrong.join("\n"));
 }
 
 /// The runs share a process and have different threads, so this also finds a dependence on either.
 #[test]
 fn seed_and_its_printed_timeline_give_the_same_run() {
-    let drivers = [DriverName::Redis, DriverName::Cache, DriverName::None];
+    let drivers = [DriverName::Redis, DriverName::Cache, DriverName::Manual, DriverName::None];
     let originals = map_in_parallel(&drivers, |driver| {
         run_seed((0..FIXED_SEEDS).find(|seed| Generator::new(*seed).setup.driver == *driver).unwrap())
     });
@@ -117,14 +145,18 @@ fn read_number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a number, but is `{text}`")))
 }
 
-/// Prints one run. Then shrinks the violation that `VIOLATION` names, or else each new one, and fails if one is new.
+/// Prints one run. Then shrinks the violation that `VIOLATION` names, or else each new one, unless it is `none`.
+/// Fails if a violation is new.
 fn explain(run: impl Fn() -> Report + Sync) {
     let report = map_in_parallel(&[()], |()| run()).remove(0);
     println!("The timeline:\n{}\nThe log:\n{}", report.timeline, report.log.join("\n"));
     let mut names: Vec<String> = report.violations.iter().map(|violation| violation.name.clone()).collect();
     println!("\nThe violations: {names:?}");
+    let exemptions: Vec<&str> = report.coverage.iter().filter_map(|name| name.strip_prefix("exemption ")).collect();
+    println!("The exemptions: {exemptions:?}");
     let has_new = names.iter().any(|name| !is_open(name));
     match read_variable("VIOLATION") {
+        Some(name) if name == "none" => names.clear(),
         Some(name) if names.contains(&name) => names = vec![name],
         Some(name) => panic!("the run does not show {name}"),
         None => names.retain(|name| !is_open(name)),
@@ -179,6 +211,10 @@ impl Series {
         for name in coverage::list_expected() {
             _ = writeln!(text, "{:6}  {name}", self.coverage.get(&name).unwrap_or(&0));
         }
+        text.push_str("\nSeeds that have needed each exemption from a rule:\n");
+        for name in coverage::list_exemptions() {
+            _ = writeln!(text, "{:6}  {name}", self.coverage.get(&name).unwrap_or(&0));
+        }
         text.push_str("\nSeeds that have shown each violation:\n");
         for (name, runs) in &self.violations {
             let label = if is_open(name) { "open" } else { "NEW" };
@@ -190,7 +226,7 @@ impl Series {
 }
 
 /// Calls `work` for each input, on all cores, and returns the results in order.
-fn map_in_parallel<T: Sync, R: Send>(inputs: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+pub fn map_in_parallel<T: Sync, R: Send>(inputs: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let next = AtomicUsize::new(0);
     let results = Mutex::new(BTreeMap::new());
     let take_inputs = || {

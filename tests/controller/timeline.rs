@@ -16,8 +16,9 @@ use anyhow::{Context as _, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use strum::VariantArray;
 
-use crate::clock::list_open_hours;
+use crate::clock::{DAY_S, HOUR_S, list_open_hours};
 use crate::model::{CopySpeed, Power, Return, SERVER_COUNT, ServerNumber};
 
 #[derive(Clone, Debug, PartialEq)]
@@ -54,6 +55,7 @@ pub struct Setup {
 pub enum DriverName {
     Redis,
     Cache,
+    Manual,
     None,
 }
 
@@ -66,7 +68,7 @@ pub enum Healing {
 }
 
 /// The holder of a token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, VariantArray)]
 #[serde(rename_all = "kebab-case")]
 pub enum Person {
     Admin,
@@ -75,6 +77,8 @@ pub enum Person {
     Autoscaler,
     OnCall,
     Reviewer,
+    FirstMover,
+    SecondMover,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -108,6 +112,15 @@ pub enum Event {
     RemoveReplica { server: ServerNumber },
     /// The group elects a leader, whose tasks start with empty memory.
     Election,
+    /// The connection of the next write breaks after `after_ms`. If the write has ended by then, its retry follows
+    /// after `retry_s`. The reply to the next notification is lost too.
+    LoseReply { after_ms: u64, retry_s: u64 },
+    /// The wall clocks of all members jump forward or back.
+    StepClock { by_s: i64 },
+    /// The process of the controller is paused in its next query of that kind, which then times out.
+    Suspend { during: Query, for_s: u64 },
+    /// A mover of the driver `manual` has a fault. `for_s` applies to `fails` and `dies`.
+    Mover { fault: MoverFault, for_s: u64 },
     /// Nothing happens. The faults last until the last event.
     Wait,
 }
@@ -126,6 +139,27 @@ pub enum Verb {
     Throttle,
     Abort,
     Rollback,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Query {
+    Any,
+    /// One that begins while the leader verifies a rollout.
+    Verification,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MoverFault {
+    /// Every attempt fails, and the movers try again.
+    Fails,
+    /// The next attempt fails, and its mover leaves the action to an operator.
+    GivesUp,
+    /// The next action outlasts the timeout of its lease, which the mover renews.
+    Lingers,
+    /// The mover of the next action falls silent. Afterwards, it reports the action as done.
+    Dies,
 }
 
 /// When the caller of a maintenance goes away.
@@ -253,6 +287,7 @@ impl FromStr for Timeline {
 fn check_setup(setup: &Setup) -> anyhow::Result<()> {
     let servers = setup.shards.saturating_mul(setup.replicas.saturating_add(1));
     ensure!((1..=SERVER_COUNT).contains(&servers), "the shards must have from 1 to {SERVER_COUNT} servers in all");
+    ensure!(setup.driver != DriverName::Manual || setup.healing == Healing::Report, "`manual` can only report");
     ensure!(setup.approvals <= 1, "there is only one reviewer");
     Ok(())
 }
@@ -270,8 +305,10 @@ fn check_step(step: &Step, earlier: &[Step]) -> anyhow::Result<()> {
     }
     match &step.event {
         Event::Stop { power: Power::Running, .. } => bail!("a stopped server is `refusing` or `silent`"),
+        Event::LoseReply { retry_s, .. } => ensure!(*retry_s <= HOUR_S, "a retry must follow within an hour"),
+        Event::StepClock { by_s } => ensure!(by_s.unsigned_abs() <= 7 * DAY_S, "a step can be at most a week"),
         Event::Policy { patch } => {
-            for setting in ["approvals", "auto_approve_max_slots"] {
+            for setting in ["approvals", "auto_approve_max_slots", "lease_timeout"] {
                 ensure!(patch.get(setting).is_none(), "only the setup can set `{setting}`");
             }
         }

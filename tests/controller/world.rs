@@ -2,21 +2,30 @@
 
 use std::cell::{Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
 use std::sync::Arc;
 
+use serde::Deserialize;
 use serde_json::{Value, json};
+use slotkeeper_core::domain::SLOT_COUNT;
 
 use crate::api::{CLUSTER, Node, Outcome, Plan};
-use crate::clock::Clock;
+use crate::clock::{Clock, HOUR_S, HOURS_PER_WEEK, is_window_open};
 use crate::member::{Member, Notification};
 use crate::model::{SERVER_COUNT, ServerNumber, Servers, make_address};
+use crate::movers::{LEASE_TIMEOUT_S, Movers};
 use crate::people::Task;
-use crate::records::Records;
-use crate::rules::Violation;
-use crate::timeline::{DriverName, Person, Setup, format_time};
+use crate::records::{PlanRecord, Records};
+use crate::retries::Loss;
+use crate::rules::{Breach, Exemption, Violation};
+use crate::timeline::{DriverName, Person, Setup, format_time, name_of};
 
 /// Above the default, because further moves of the same kind cost time and show nothing new.
 const SLOTS_PER_MOVE: usize = 256;
+/// What the wall clock shows at the start. It is a whole number of weeks, and leaves room for steps back.
+const WALL_CLOCK_START_S: u64 = 1000 * HOURS_PER_WEEK * HOUR_S;
+/// For how long after its return the controller may still act on the failure of a server.
+const FAILURE_MEMORY_S: u64 = 60;
 
 pub struct World {
     pub setup: Setup,
@@ -26,6 +35,11 @@ pub struct World {
     /// What the API showed after the last log entry.
     pub records: RefCell<Records>,
     pub journal: RefCell<Journal>,
+    pub movers: RefCell<Movers>,
+    /// The kinds of request, state and wait that have occurred, and the exemptions that the rules have needed.
+    pub coverage: RefCell<BTreeSet<String>>,
+    /// When each server was last down, in the controller's time awake.
+    down_at_s: RefCell<BTreeMap<ServerNumber, u64>>,
     /// The tasks that are due, by their time in seconds and the order in which they were added.
     agenda: RefCell<BTreeMap<(u64, usize), Task>>,
 }
@@ -49,6 +63,15 @@ pub struct Journal {
     pub was_remedy_accepted: Option<bool>,
     /// The plans whose rollout a person has throttled.
     pub throttled: BTreeSet<String>,
+    /// The plans whose rollout a person has resumed with an acknowledgement, and its text.
+    pub acknowledged: BTreeSet<(String, String)>,
+    /// Counts the writes that people have begun or ended.
+    pub calls: usize,
+    pub open_calls: usize,
+    /// The requests that are not in `requests` yet, because they have no reply.
+    pub unanswered: usize,
+    pub loss: Option<Loss>,
+    pub clock_stepped_s: Option<u64>,
     pub has_faults: bool,
     /// When a fault has last happened, or a person has last steered a plan.
     pub disturbed_s: u64,
@@ -56,8 +79,6 @@ pub struct Journal {
     pub events: usize,
     pub reviewer_returns_s: u64,
     pub violations: Vec<Violation>,
-    /// The kinds of request, state and wait that have occurred.
-    pub coverage: BTreeSet<String>,
     pub log: Vec<String>,
     tasks: usize,
 }
@@ -71,6 +92,14 @@ pub struct SentRequest {
     pub nodes: Vec<Node>,
 }
 
+/// The limits that a request names.
+#[derive(Default, Deserialize)]
+pub struct NamedLimits {
+    pub slots_per_second: Option<usize>,
+    #[serde(default)]
+    pub windows: Vec<String>,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Plan(String),
@@ -80,6 +109,12 @@ pub enum Answer {
     FallsShort,
     /// Has the code of the error.
     Refused(String),
+}
+
+impl Answer {
+    pub const fn is_refusal(&self) -> bool {
+        matches!(self, Self::Refused(_) | Self::FallsShort)
+    }
 }
 
 impl World {
@@ -92,11 +127,68 @@ impl World {
         let mut records = Records::new(&member.api).await.expect("the group has a leader");
         records.update(&member.api, true, &mut Vec::new()).await;
         let records = RefCell::new(records);
-        Self { setup, member, servers, clock, records, journal: RefCell::default(), agenda: RefCell::default() }
+        Self {
+            setup,
+            member,
+            servers,
+            clock,
+            records,
+            journal: RefCell::default(),
+            movers: RefCell::default(),
+            coverage: RefCell::default(),
+            down_at_s: RefCell::default(),
+            agenda: RefCell::default(),
+        }
     }
 
     pub fn records(&self) -> Ref<'_, Records> {
         self.records.borrow()
+    }
+
+    /// Returns what the wall clocks of the members show. It is Monday at midnight at each multiple of a week.
+    pub fn read_wall_clock_s(&self) -> u64 {
+        (WALL_CLOCK_START_S + self.clock.now_s()).saturating_add_signed(self.member.read_clock_offset_s())
+    }
+
+    /// Returns the limits of the newest request that has got the plan of `record`, or an earlier plan that leads to it.
+    pub fn find_named_limits(&self, record: &PlanRecord) -> NamedLimits {
+        let journal = self.journal.borrow();
+        let limits = journal.find_request(&self.records(), record).and_then(|request| request.body.get("limits"));
+        limits.map_or_else(NamedLimits::default, |limits| NamedLimits::deserialize(limits).expect("they were accepted"))
+    }
+
+    /// Returns when a window next opens for which an unfinished plan can be waiting.
+    pub fn find_next_window_s(&self) -> Option<u64> {
+        let records = self.records();
+        let mut lists: Vec<_> =
+            records.list_unfinished().map(|record| self.find_named_limits(record).windows).collect();
+        if lists.is_empty() {
+            return None;
+        }
+        lists.push(records.cluster.policy.limits.windows.clone());
+        lists.retain(|windows| !windows.is_empty());
+        let wall_s = self.read_wall_clock_s();
+        let mut hours = (1..=HOURS_PER_WEEK).map(|hours| (wall_s / HOUR_S + hours) * HOUR_S);
+        let opens_s = hours.find(|at_s| {
+            lists.iter().any(|windows| is_window_open(windows, *at_s) && !is_window_open(windows, at_s - HOUR_S))
+        })?;
+        Some(self.clock.now_s() + opens_s - wall_s)
+    }
+
+    pub fn note_stopped_servers(&self) {
+        let model = self.servers.read();
+        for server in (1..=SERVER_COUNT).filter(|server| !model.is_running(*server)) {
+            self.down_at_s.borrow_mut().insert(server, self.clock.awake_s());
+        }
+    }
+
+    /// Returns whether the server is down, or was so recently that the controller may still take it for down.
+    pub fn was_down_lately(&self, server: ServerNumber) -> bool {
+        self.down_at_s.borrow().get(&server).is_some_and(|at_s| self.clock.awake_s() <= at_s + FAILURE_MEMORY_S)
+    }
+
+    pub fn has_failed_lately(&self, node: &Node) -> bool {
+        node.server().is_none_or(|server| self.was_down_lately(server))
     }
 
     /// Returns the addresses of the running servers that no node and no unfinished plan has.
@@ -136,15 +228,24 @@ impl World {
     }
 
     pub fn cover(&self, what: &str, which: &str) {
-        self.journal.borrow_mut().coverage.insert(format!("{what} {which}"));
+        self.coverage.borrow_mut().insert(format!("{what} {which}"));
     }
 
-    /// Records a violation of a rule, unless the run has one with this `name` already.
-    pub fn report(&self, rule: u8, name: &str, detail: &str) {
+    /// Returns `applies`, and counts the exemption if it does.
+    pub fn exempts(&self, exemption: Exemption, applies: bool) -> bool {
+        if applies {
+            self.cover("exemption", &name_of(exemption));
+        }
+        applies
+    }
+
+    /// Records a violation, unless the run has one with the same name already. `situation` can be empty.
+    pub fn report(&self, breach: Breach, situation: &str, detail: &str) {
+        let name = if situation.is_empty() { name_of(breach) } else { format!("{}:{situation}", name_of(breach)) };
         if self.journal.borrow().violations.iter().all(|violation| violation.name != name) {
+            let rule = breach.rule();
             self.log(&format!("VIOLATION of rule {rule}, {name}: {detail}"));
-            let violation =
-                Violation { rule, name: name.to_owned(), detail: detail.to_owned(), at_s: self.clock.now_s() };
+            let violation = Violation { rule, name, detail: detail.to_owned(), at_s: self.clock.now_s() };
             self.journal.borrow_mut().violations.push(violation);
         }
     }
@@ -159,10 +260,15 @@ async fn create_cluster(member: &Member, servers: &Servers, setup: &Setup) {
     } else {
         policy["limits"] = json!({"slots_per_move": SLOTS_PER_MOVE});
     }
+    if setup.driver == DriverName::Manual {
+        policy["lease_timeout"] = json!(format!("{LEASE_TIMEOUT_S}s"));
+    }
     send("POST", "/v1/clusters", json!({"name": "main", "driver": setup.driver, "policy": policy})).await;
     if setup.driver == DriverName::Redis {
         servers.change(|model| model.form_cluster(setup.shards, setup.replicas));
         send("POST", &format!("{CLUSTER}/adopt"), json!({"seed": make_address(0, 1)})).await;
+    } else if setup.driver == DriverName::Manual {
+        send("POST", &format!("{CLUSTER}/adopt"), json!({"nodes_text": print_first_nodes(setup)})).await;
     } else {
         let mut nodes = Vec::new();
         for index in 0..setup.shards * (1 + setup.replicas) {
@@ -182,7 +288,32 @@ async fn create_cluster(member: &Member, servers: &Servers, setup: &Setup) {
     send("PATCH", CLUSTER, json!({"policy": policy})).await;
 }
 
+/// Describes the cluster of `setup` in the format of `CLUSTER NODES`, so that it needs no mover to come about.
+fn print_first_nodes(setup: &Setup) -> String {
+    let mut text = String::new();
+    for index in 0..setup.shards * (1 + setup.replicas) {
+        let shard = index % setup.shards;
+        let role = if index == shard {
+            let first = shard * SLOT_COUNT / setup.shards;
+            let last = (shard + 1) * SLOT_COUNT / setup.shards - 1;
+            format!("master - 0 0 1 connected {first}-{last}")
+        } else {
+            format!("slave {:f<40} 0 0 1 connected", format!("{:02}a", shard + 1))
+        };
+        _ = writeln!(text, "{:f<40} {}@1 {role}", format!("{:02}a", index + 1), make_address(0, index + 1));
+    }
+    text
+}
+
 impl Journal {
+    /// Returns the newest request that has got the plan of `record`, or an earlier plan that leads to it.
+    pub fn find_request(&self, records: &Records, record: &PlanRecord) -> Option<&SentRequest> {
+        self.requests.iter().rfind(|request| {
+            let Answer::Plan(plan) = &request.answer else { return false };
+            records.plans.get(plan).is_some_and(|own| own.request == record.request && own.sequence <= record.sequence)
+        })
+    }
+
     /// Returns whether the webhook has had a message of this type about `plan`.
     pub fn has_announced(&self, kind: &str, plan: &str) -> bool {
         self.notifications.iter().any(|notification| notification.kind == kind && notification.field("plan") == plan)

@@ -12,7 +12,6 @@ use slotkeeper_driver::hold::Holder;
 use slotkeeper_driver::nodes::{Candidate, Depth, Discovery, NodesError, OtherMigrations, Resize, Survey};
 use slotkeeper_driver::reading::Reading;
 use slotkeeper_driver::{LeaseGuard, NodeAdmin};
-use tokio::time::sleep;
 
 use super::{Model, Power, Server, Servers};
 
@@ -21,17 +20,23 @@ pub(super) const ROUND_TRIP: Duration = Duration::from_millis(2);
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl Servers {
-    /// Waits for as long as queries to `addresses` take.
-    async fn dial(&self, addresses: Vec<Address>) {
+    /// Waits for as long as queries to `addresses` take. Returns false if they have all timed out.
+    async fn dial(&self, addresses: Vec<Address>) -> bool {
         let is_silent = |address| self.read().find_at(address).is_none_or(|server| server.power == Power::Silent);
         let has_silent = addresses.iter().filter(|address| !address.is_placeholder()).any(is_silent);
-        sleep(if has_silent { QUERY_TIMEOUT } else { ROUND_TRIP }).await;
+        self.await_reply(if has_silent { QUERY_TIMEOUT } else { ROUND_TRIP }).await
     }
 
     pub(super) async fn query(&self, address: &Address) -> Result<Reading, NodesError> {
-        self.dial(vec![address.clone()]).await;
+        if !self.dial(vec![address.clone()]).await {
+            return Err(time_out(address));
+        }
         self.read().query(address)
     }
+}
+
+fn time_out(address: &Address) -> NodesError {
+    NodesError::Unavailable(format!("{address} has not replied in time"))
 }
 
 impl Model {
@@ -186,8 +191,10 @@ impl NodeAdmin for Servers {
     fn survey<'a>(&'a self, topology: &'a Topology, _: Depth) -> BoxFuture<'a, Survey> {
         Box::pin(async move {
             // The running servers reply at once, so their replies are old when a silent address has timed out.
-            let survey = self.read().survey(topology);
-            self.dial(topology.nodes().map(Address::from).collect()).await;
+            let mut survey = self.read().survey(topology);
+            if !self.dial(topology.nodes().map(Address::from).collect()).await {
+                survey.nodes.values_mut().for_each(|node| node.report = Err(time_out(&node.address)));
+            }
             survey
         })
     }

@@ -23,7 +23,8 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{Address, NodeId, SLOT_COUNT, Slot, SlotSet};
 use slotkeeper_driver::reading::Reading;
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
 
 /// The servers that are in no shard at the start run empty.
 pub const SERVER_COUNT: usize = 24;
@@ -95,6 +96,8 @@ pub struct Server {
     linked_until: Option<Instant>,
     /// The slots whose key the server has.
     keys: SlotSet,
+    /// The keys that it has lost in its last restart.
+    pub lost_keys: SlotSet,
     /// A replica needs a full copy unless it has the history of its primary.
     history: u64,
     has_application_user: bool,
@@ -159,6 +162,9 @@ pub struct Model {
     /// Counts the changes.
     pub version: u64,
     pub deeds: Vec<Deed>,
+    /// Counts the pauses of the controller.
+    pub pauses: u64,
+    query_begins: Arc<Notify>,
 }
 
 /// The handle through which the controller, the people and the rules reach the model.
@@ -182,6 +188,8 @@ impl Servers {
             replies: BTreeMap::new(),
             version: 0,
             deeds: Vec::new(),
+            pauses: 0,
+            query_begins: Arc::default(),
         };
         for number in 1..=SERVER_COUNT {
             let server = Server {
@@ -193,6 +201,7 @@ impl Servers {
                 link: Link::Down,
                 linked_until: None,
                 keys: SlotSet::new(),
+                lost_keys: SlotSet::new(),
                 history: model.serial,
                 has_application_user: true,
             };
@@ -208,6 +217,20 @@ impl Servers {
             model.settle();
         }
         model
+    }
+
+    pub async fn wait_for_query(&self) {
+        let query_begins = Arc::clone(&self.read().query_begins);
+        query_begins.notified().await;
+    }
+
+    /// Waits for the reply to a query. Returns false if the controller has been paused meanwhile: its timeout then
+    /// fires before it reads the reply.
+    async fn await_reply(&self, duration: Duration) -> bool {
+        let pauses = self.read().pauses;
+        self.read().query_begins.notify_waiters();
+        sleep(duration).await;
+        self.read().pauses == pauses
     }
 
     /// Changes the model, and lets the servers react.
@@ -278,13 +301,18 @@ impl Model {
         served == SLOT_COUNT
     }
 
-    /// Returns the slots that the servers give to the node `id`, whatever the controller has recorded.
-    pub fn list_owned_slots(&self, id: &str) -> SlotSet {
-        self.entries
-            .iter()
-            .find(|(known, _)| known.as_str() == id)
-            .map(|(_, entry)| entry.slots.clone())
-            .unwrap_or_default()
+    /// Returns whether another tool has left a slot open or moved one, or clients have filled a primary.
+    pub fn has_drifted(&self) -> bool {
+        let is_full = self.key_bytes.values().any(|bytes| *bytes > KEY_BYTES);
+        is_full || !self.foreign_slots.is_empty() || self.entries.values().any(|entry| entry.open.is_some())
+    }
+
+    /// Returns whether the servers give slots to the node `id`, although its server runs under another ID.
+    pub fn is_emptied_owner(&self, id: &str, address: &str) -> bool {
+        let mut entries = self.entries.iter();
+        self.answers(address)
+            && !self.runs_node(id, address)
+            && entries.any(|(known, entry)| known.as_str() == id && !entry.slots.is_empty())
     }
 
     /// Returns the slots whose running owner lacks their key.
@@ -370,6 +398,7 @@ impl Model {
         // Whoever has given up a server does not start it again with its old files.
         let is_forgotten = !self.entries.contains_key(&self.server(number).id);
         let has_keys = !self.server(number).keys.is_empty();
+        let keys = self.server(number).keys.clone();
         if how == Return::Empty || (is_forgotten && has_keys) {
             self.servers[number - 1].id = self.draw_id(number);
             self.flush(number);
@@ -377,6 +406,9 @@ impl Model {
             self.flush(number);
         }
         let server = &mut self.servers[number - 1];
+        if has_keys && server.keys.is_empty() {
+            server.lost_keys = keys;
+        }
         if self.entries.get(&server.id).is_some_and(|entry| entry.primary.is_none()) {
             // A primary may have lost the writes since its last snapshot.
             self.unproven_keys.insert_all(&self.moved_keys.intersection(&server.keys));

@@ -7,7 +7,7 @@ use futures::future::{BoxFuture, ready};
 use slotkeeper_core::domain::{Address, HealthPolicy, Node, SlotSet};
 use slotkeeper_driver::cache::{Protocol, Remainder, ValueError, ValueJob, ValueMover};
 use slotkeeper_driver::health::{CacheServer, ProbeError, Prober, ReplicationSource, WriteAccess};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::admin::ROUND_TRIP;
 use super::{Power, Servers};
@@ -34,8 +34,9 @@ impl Prober for Servers {
     fn probe<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Result<(), ProbeError>> {
         Box::pin(async move {
             let power = self.read_power(&node.into());
-            sleep(if power == Power::Silent { Duration::from_millis(policy.timeout_ms) } else { ROUND_TRIP }).await;
-            if power == Power::Running { Ok(()) } else { Err(ProbeError::Failed("no reply".to_owned())) }
+            let time = if power == Power::Silent { Duration::from_millis(policy.timeout_ms) } else { ROUND_TRIP };
+            let has_replied = self.await_reply(time).await && power == Power::Running;
+            if has_replied { Ok(()) } else { Err(ProbeError::Failed("no reply".to_owned())) }
         })
     }
 

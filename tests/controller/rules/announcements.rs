@@ -6,19 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use slotkeeper_core::domain::{Slot, SlotSet};
 
 use super::healing::is_at_rest;
-use super::{Deadlines, is_view_partial, list_outages};
+use super::{Breach, Deadlines, Exemption, is_view_partial, list_outages, names_shard};
 use crate::api::Shard;
 use crate::member::Notification;
-use crate::model::{CopySpeed, Link};
+use crate::model::{CopySpeed, Link, find_number};
 use crate::records::{PlanRecord, Records};
 use crate::timeline::DriverName;
 use crate::world::World;
 
 const ANNOUNCEMENT_MAX_S: u64 = 90;
-/// The acknowledgements that tell a reviewer of lost keys.
 const FIRST_COPY_FAILS: &str = "new-replica-cannot-synchronize";
 /// After this time without progress, a rollout counts as stalled.
 const STALL_S: u64 = 30;
+/// The acknowledgements that tell a reviewer of lost keys.
 const LOSS_ACKS: [&str; 4] = ["data-loss", "stale-replica", "replica-ahead", "unknown-owner"];
 
 #[derive(Default)]
@@ -42,11 +42,11 @@ pub struct Announcements {
 
 impl Announcements {
     pub fn judge_notification(&mut self, world: &World, notification: &Notification) {
-        // An election can repeat the last message.
         let is_same = |last: &Notification| {
             last.timestamp == notification.timestamp && last.data == notification.data && last.kind == notification.kind
         };
-        if world.journal.borrow().notifications.last().is_some_and(is_same) {
+        let is_repeated = world.journal.borrow().notifications.last().is_some_and(is_same);
+        if world.exempts(Exemption::MessageArrivesTwice, is_repeated) {
             return;
         }
         let problem = notification.field("problem").to_owned();
@@ -54,35 +54,26 @@ impl Announcements {
         match notification.kind.as_str() {
             "problem.began" => {
                 let code = notification.field("code");
-                // A reviewer can accept a shard without a replica, and a person can leave a node drained.
-                if !world.journal.borrow().has_faults && code != "single-node-shard" {
-                    world.report(8, &format!("problem-without-fault:{code}"), notification.field("message"));
+                if !world.journal.borrow().has_faults
+                    && !world.exempts(Exemption::ShardLacksReplicaByChoice, code == "single-node-shard")
+                {
+                    world.report(Breach::ProblemWithoutFault, code, notification.field("message"));
                 }
                 self.problems.insert(problem, notification.field("message").to_owned());
             }
             "keys.lost" => {
                 if !world.journal.borrow().has_faults {
-                    world.report(8, "problem-without-fault:keys-lost", &notification.text);
+                    world.report(Breach::ProblemWithoutFault, "keys-lost", &notification.text);
                 }
-                let (records, shard) = (world.records(), notification.field("shard"));
-                self.note_named_shards(&records, shard);
-                for node in records.nodes.iter().filter(|node| node.shard == shard) {
-                    self.reported.insert_all(&world.servers.read().list_owned_slots(&node.id));
-                }
-                // A rollout may have moved some of the emptied slots away since.
-                let actions = records
-                    .plans
-                    .values()
-                    .filter(|record| record.is_unfinished())
-                    .flat_map(|record| &record.plan.actions);
-                for action in actions.filter(|action| action.from.as_deref() == Some(shard)) {
-                    self.reported.insert_all(&action.ranges);
+                // The message is about the keys that the named primary had before its restart.
+                if let Some(server) = find_number(notification.field("primary")) {
+                    self.reported.insert_all(&world.servers.read().server(server).lost_keys);
                 }
             }
             "problem.ended" => drop(self.problems.remove(&problem)),
             "plan.awaiting_review" => self.judge_review(world, plan),
             "request.finished" if world.journal.borrow().has_announced("request.finished", plan) => {
-                world.report(8, "announced-twice:end", &notification.text);
+                world.report(Breach::AnnouncedTwice, "end", &notification.text);
             }
             _ => {}
         }
@@ -97,11 +88,16 @@ impl Announcements {
         let was_needless = previous.started_at.is_none() && matches!(previous.state.name.as_str(), "done" | "failed");
         let was_replaced = was_needless || matches!(previous.state.word(), "superseded" | "withdrawn");
         let is_same = previous.actions == current.actions && previous.required_acks == current.required_acks;
-        let is_by_leader = previous.is_by_leader() && current.is_by_leader() && !world.journal.borrow().has_declined;
-        // A new fault can keep a plan from starting for a while, and a person can replace it.
-        let is_undisturbed = world.journal.borrow().disturbed_s < at_s;
-        if was_replaced && is_same && is_by_leader && is_undisturbed && now_s < at_s + ANNOUNCEMENT_MAX_S {
-            world.report(8, "announced-twice:review", &format!("{} and {id}: {}", previous.id, current.title));
+        let is_by_leader = previous.is_by_leader() && current.is_by_leader();
+        let is_disturbed = world.journal.borrow().has_declined || world.journal.borrow().disturbed_s >= at_s;
+        let is_soon = now_s < at_s + ANNOUNCEMENT_MAX_S;
+        if was_replaced
+            && is_same
+            && is_by_leader
+            && is_soon
+            && !world.exempts(Exemption::ReviewIsDisturbed, is_disturbed)
+        {
+            world.report(Breach::AnnouncedTwice, "review", &format!("{} and {id}: {}", previous.id, current.title));
         }
     }
 
@@ -124,7 +120,7 @@ impl Announcements {
     }
 
     fn note_named_shards(&mut self, records: &Records, message: &str) {
-        for shard in records.shards.iter().filter(|shard| names_shard(records, shard, message)) {
+        for shard in records.shards.iter().filter(|shard| names_shard(records, &shard.id, message)) {
             self.reported.insert_all(&shard.ranges);
         }
     }
@@ -142,15 +138,20 @@ impl Announcements {
             let primary = &records.find_node(&shard.primary).address;
             let trouble = if outages.contains(primary) { Some("outage") } else { self.find_lost_replica(world, shard) };
             let Some(trouble) = trouble else { continue };
-            let is_announced = self.problems.iter().any(|(problem, message)| {
-                problem.starts_with("cluster/") || names_shard(&records, shard, &format!("{problem} {message}"))
-            });
+            let mut problems = self.problems.iter();
+            let is_announced = problems
+                .any(|(problem, message)| names_shard(&records, &shard.id, &format!("{problem} {message}")))
+                || world.exempts(
+                    Exemption::ClusterProblemCoversShard,
+                    self.problems.keys().any(|problem| problem.starts_with("cluster/")),
+                )
+                || world.exempts(Exemption::ServersAreNotProbed, world.setup.driver == DriverName::Manual);
             // Decision 0027: a new leader begins the grace period again.
             let term = *world.member.controller.leading().borrow();
             let limit_s = if trouble == FIRST_COPY_FAILS { STALL_S + ANNOUNCEMENT_MAX_S } else { ANNOUNCEMENT_MAX_S };
             if !is_announced && deadlines.is_overdue(format!("{} {trouble} {term:?}", shard.id), limit_s) {
                 let situation = if has_view_changed { "view-changes" } else { trouble };
-                world.report(8, &format!("unannounced:{situation}"), &format!("{trouble} in the shard of {primary}"));
+                world.report(Breach::Unannounced, situation, &format!("{trouble} in the shard of {primary}"));
             }
         }
         self.judge_keys(world, deadlines);
@@ -162,13 +163,13 @@ impl Announcements {
         self.ended.retain(|plan| !world.journal.borrow().has_announced("request.finished", plan));
         for plan in &self.ended {
             if deadlines.is_overdue(format!("{plan} has ended"), ANNOUNCEMENT_MAX_S) {
-                world.report(8, "unannounced:end-of-request", &world.records().plans[plan].describe());
+                world.report(Breach::Unannounced, "end-of-request", &world.records().plans[plan].describe());
             }
         }
         if self.problems.len() > world.records().cluster.problems.len()
             && deadlines.is_overdue("a problem has ended".to_owned(), ANNOUNCEMENT_MAX_S)
         {
-            world.report(8, "unannounced:end-of-problem", &format!("{:?}", self.problems));
+            world.report(Breach::Unannounced, "end-of-problem", &format!("{:?}", self.problems));
         }
     }
 
@@ -182,10 +183,15 @@ impl Announcements {
             let link = replica.server().filter(|_| is_running).map(|number| model.server(number).link);
             let has_maintenance =
                 records.cluster.maintenance.iter().any(|entry| entry.addresses.contains(&replica.address));
+            let is_useless = !matches!(link, Some(Link::Up | Link::Down));
             trouble = match link {
-                _ if has_maintenance => return None,
-                // A person has taken the node out of service.
-                None | Some(Link::Copying { .. }) if replica.state != "active" => continue,
+                _ if has_maintenance => {
+                    world.exempts(Exemption::ReplicaIsInMaintenance, is_useless);
+                    return None;
+                }
+                _ if world.exempts(Exemption::ReplicaIsOutOfService, is_useless && replica.state != "active") => {
+                    continue;
+                }
                 Some(link) if link == Link::Up || world.setup.driver != DriverName::Redis => {
                     self.replicated.insert(shard.id.clone());
                     return None;
@@ -194,8 +200,11 @@ impl Announcements {
                     Some(FIRST_COPY_FAILS)
                 }
                 Some(Link::Copying { speed: CopySpeed::Failing, .. }) => Some("last-replica-cannot-synchronize"),
-                // The rollout that adds the replica shows its first copy.
-                Some(Link::Copying { .. }) if is_being_added(&records, &replica.id) => return None,
+                Some(Link::Copying { .. })
+                    if world.exempts(Exemption::RolloutShowsFirstCopy, is_being_added(&records, &replica.id)) =>
+                {
+                    return None;
+                }
                 Some(Link::Copying { .. }) => Some("last-replica-synchronizes"),
                 _ => trouble.or(Some("last-replica-is-down")),
             };
@@ -223,8 +232,8 @@ impl Announcements {
             && deadlines.is_overdue(format!("the key of slot {slot} is missing"), ANNOUNCEMENT_MAX_S)
         {
             world.report(
-                4,
-                "keys-lost-without-report",
+                Breach::KeysLostWithoutReport,
+                "",
                 &format!("{} keys, the first in slot {slot}", unreported.len()),
             );
             self.reported.insert_all(&unreported);
@@ -236,10 +245,4 @@ fn is_being_added(records: &Records, node: &str) -> bool {
     let rollouts = records.list_unfinished().filter(|record| record.rollout.is_some());
     let mut actions = rollouts.flat_map(|record| &record.plan.actions);
     actions.any(|action| action.kind == "join" && action.node.as_deref() == Some(node))
-}
-
-fn names_shard(records: &Records, shard: &Shard, text: &str) -> bool {
-    let mut nodes = records.nodes.iter().filter(|node| node.shard == shard.id);
-    text.contains(&shard.id)
-        || nodes.any(|node| text.contains(&node.address) || text.contains(&format!("/{}/", node.id)))
 }

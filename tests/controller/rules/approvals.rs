@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::SlotSet;
 
-use crate::api::{Finding, Node, Plan};
-use crate::clock::{HOUR_S, HOURS_PER_WEEK, is_window_open};
+use super::{Breach, Exemption, names_shard};
+use crate::api::{Action, Finding, Node, Plan};
 use crate::member::Notification;
 use crate::model::{Deed, DeedKind, ServerNumber};
 use crate::records::PlanRecord;
 use crate::timeline::{DriverName, Healing};
 use crate::world::World;
+
+const NO_REPLICA: &str = "single-node-shard";
 
 #[derive(Default)]
 pub struct Approvals {
@@ -18,8 +20,10 @@ pub struct Approvals {
     started: BTreeSet<String>,
     /// Those of them that a person, the policy or the leader was entitled to approve.
     approved: BTreeSet<String>,
-    /// For each plan, the nodes that were announced as having left before it was made.
-    departed: BTreeMap<String, Vec<String>>,
+    /// For each plan, whether it only ejected failed servers or let them return when it was made.
+    was_failover: BTreeMap<String, bool>,
+    /// For each plan, the shards that had an active replica when it was made.
+    replicated: BTreeMap<String, BTreeSet<String>>,
     /// For each plan, whether it would lock the application out when it was made.
     had_lockout: BTreeMap<String, bool>,
     /// The servers that a person has let into the cluster, and nobody has removed since.
@@ -40,7 +44,10 @@ impl Approvals {
     }
 
     pub fn judge_plan(&mut self, world: &World, record: &PlanRecord) {
-        self.departed.entry(record.plan.id.clone()).or_insert_with(|| list_departed(world));
+        let id = &record.plan.id;
+        self.replicated.entry(id.clone()).or_insert_with(|| list_replicated(&self.nodes));
+        let was_failover =
+            *self.was_failover.entry(id.clone()).or_insert_with(|| is_failover(world, &self.nodes, &record.plan));
         let had_lockout = *self.had_lockout.entry(record.plan.id.clone()).or_insert_with(|| locks_out(world, record));
         if record.rollout.is_none() || !self.started.insert(record.plan.id.clone()) {
             return;
@@ -51,26 +58,22 @@ impl Approvals {
         }
         // One look could fall between a change of the server and the controller's next check.
         if plan.is_approved_by_leader() && had_lockout && locks_out(world, record) {
-            world.report(1, "leader-approves-harm:lockout", &record.describe());
+            world.report(Breach::LeaderApprovesHarm, "lockout", &record.describe());
         }
         let reviewed = list_reviewed(world, record);
-        let is_accepted = reviewed.iter().any(|seen| find_excess(plan, seen).is_none()) || is_trusted(world, plan);
-        if is_accepted || may_leader_approve(world, record) {
+        let is_accepted =
+            reviewed.iter().any(|seen| find_excess(plan, seen).is_none()) || is_trusted(world, &self.nodes, plan);
+        if !is_accepted && may_leader_approve(world, record, was_failover) {
             self.approved.insert(plan.id.clone());
-        }
-        // A request that needs no action and brings no server needs a review only for the replicas that it gives up,
-        // which `copies` judges.
-        let members = list_servers(&self.nodes);
-        if plan.actions.is_empty() && plan.list_servers().all(|server| members.contains(&server)) {
             return;
         }
         if is_accepted {
-            self.admitted.extend(plan.list_servers());
-        } else if !self.is_approved(plan) {
+            self.approved.insert(plan.id.clone());
+        } else if !world.exempts(Exemption::PlanOnlyEditsRecords, only_edits_records(world, &self.nodes, plan)) {
             let excess = reviewed.last().and_then(|seen| find_excess(plan, seen)).unwrap_or("no-review");
-            world.report(1, &format!("plan-exceeds-approval:{excess}"), &record.describe());
-            self.admitted.extend(plan.list_servers());
+            world.report(Breach::PlanExceedsApproval, excess, &record.describe());
         }
+        self.admitted.extend(plan.list_servers());
     }
 
     /// Judges which servers have become nodes, and what the plans have done to the model.
@@ -81,9 +84,10 @@ impl Approvals {
         let before = list_servers(&self.nodes);
         let after = list_servers(&world.records().nodes);
         for server in after.difference(&before) {
-            // Without reviews, each operator may admit servers.
-            if self.admitted.insert(*server) && world.setup.approvals > 0 {
-                world.report(1, "server-admitted-without-approval", &format!("server {server} has become a node"));
+            if self.admitted.insert(*server)
+                && !world.exempts(Exemption::PolicyNeedsNoReview, world.setup.approvals == 0)
+            {
+                world.report(Breach::ServerAdmittedWithoutApproval, "", &format!("server {server} has become a node"));
             }
         }
         for server in before.difference(&after) {
@@ -101,32 +105,44 @@ impl Approvals {
         let record = &records.plans[plan];
         let detail = format!("server {server}, by {}", record.describe());
         match kind {
-            // A person's plan may finish a join that someone has disturbed.
-            DeedKind::Joined if self.admitted.insert(*server) && !is_added_by_person(record, *server) => {
-                world.report(1, "removed-server-joined-without-approval", &detail);
-            }
-            DeedKind::ErasedLastReplica if self.is_risk(record, *server) => {
-                // The plan itself can have asked, or one that has changed the shard since that plan was made.
-                let mut later = records.plans.values().filter(|other| other.sequence >= record.sequence);
-                if !later.any(|other| other.rollout.is_some() && other.plan.requires_ack("single-node-shard")) {
-                    world.report(1, "last-replica-erased-without-acknowledgement", &detail);
+            DeedKind::Joined => {
+                let is_new = self.admitted.insert(*server);
+                if is_new && !world.exempts(Exemption::PersonFinishesJoin, is_added_by_person(record, *server)) {
+                    world.report(Breach::RemovedServerJoinedWithoutApproval, "", &detail);
                 }
             }
-            DeedKind::Joined | DeedKind::ErasedLastReplica => {}
+            DeedKind::ErasedLastReplica => {
+                let erased = self.nodes.iter().find(|node| node.server() == Some(*server));
+                let shard = &erased.expect("a plan erases only a node").shard;
+                // The controller can have judged by the cluster at the review, or by the present one.
+                let lists = [&self.replicated[plan], &list_replicated(&self.nodes)];
+                let is_like_others = lists.iter().any(|shards| shards.iter().all(|other| other == shard));
+                if !is_acknowledged(world, record, shard)
+                    && !world.exempts(Exemption::NoOtherShardHasReplica, is_like_others)
+                {
+                    world.report(Breach::LastReplicaErasedWithoutAcknowledgement, "", &detail);
+                }
+            }
         }
     }
+}
 
-    /// Returns whether the plan showed that the shard of `server` keeps a replica, and a direct request to remove that
-    /// server would now need an acknowledgement. `findings.md` says that it does unless no other shard has a replica.
-    fn is_risk(&self, record: &PlanRecord, server: ServerNumber) -> bool {
-        let Some(erased) = self.nodes.iter().find(|node| node.server() == Some(server)) else { return false };
-        let removed: Vec<&String> = record.plan.list_removed_nodes().chain(&self.departed[&record.plan.id]).collect();
-        let shown = record.plan.shards.iter().find(|shard| shard.id == erased.shard);
-        let remaining = shown.map_or(0, |shard| shard.nodes.iter().filter(|node| !removed.contains(node)).count());
-        let mut replicas = self.nodes.iter().filter(|node| node.role == "replica" && node.state == "active");
-        let has_other = replicas.clone().any(|node| node.shard == erased.shard && node.id != erased.id);
-        remaining > 1 && !has_other && replicas.any(|node| node.shard != erased.shard)
-    }
+/// Returns whether a person has accepted that `shard` has no replica: for the plan of `record`, for its rollout, or for
+/// a plan that has changed that shard since.
+fn is_acknowledged(world: &World, record: &PlanRecord, shard: &str) -> bool {
+    let records = world.records();
+    let is_about_shard = |other: &PlanRecord| {
+        let mut checks = other.plan.checks.iter().filter(|check| check.code == NO_REPLICA);
+        other.plan.id == record.plan.id || checks.any(|check| names_shard(&records, shard, &check.message))
+    };
+    let mut later = records.plans.values().filter(|other| other.sequence >= record.sequence && other.rollout.is_some());
+    later.any(|other| other.plan.requires_ack(NO_REPLICA) && is_about_shard(other))
+        || world
+            .journal
+            .borrow()
+            .acknowledged
+            .iter()
+            .any(|(plan, ack)| *plan == record.plan.id && ack.contains(NO_REPLICA))
 }
 
 /// Checks that a message about a plan which no person has read carries its warnings (`monitoring.md`).
@@ -135,7 +151,7 @@ pub fn judge_notification(world: &World, notification: &Notification) {
     let Some(record) = records.plans.get(notification.field("plan")) else { return };
     let is_omitted = |check: &Finding| check.level == "warn" && !notification.text.contains(&check.code);
     if record.plan.is_approved_by_leader() && record.plan.checks.iter().any(is_omitted) {
-        world.report(1, "warning-reaches-no-person", &notification.text);
+        world.report(Breach::WarningReachesNoPerson, "", &notification.text);
     }
 }
 
@@ -152,10 +168,9 @@ fn locks_out(world: &World, record: &PlanRecord) -> bool {
     })
 }
 
-fn list_departed(world: &World) -> Vec<String> {
-    let records = world.records();
-    let problems = records.cluster.problems.iter().filter(|problem| problem.code == "missing-node");
-    problems.flat_map(|problem| problem.nodes.clone()).collect()
+fn list_replicated(nodes: &[Node]) -> BTreeSet<String> {
+    let replicas = nodes.iter().filter(|node| node.role == "replica" && node.state == "active");
+    replicas.map(|node| node.shard.clone()).collect()
 }
 
 fn list_servers(nodes: &[Node]) -> BTreeSet<ServerNumber> {
@@ -195,38 +210,68 @@ fn find_excess(plan: &Plan, seen: &Plan) -> Option<&'static str> {
     }
     let is_faster =
         plan.limits.slots_per_second.unwrap_or(usize::MAX) > seen.limits.slots_per_second.unwrap_or(usize::MAX);
-    let is_new_hour = |at_s| is_window_open(&plan.limits.windows, at_s) && !is_window_open(&seen.limits.windows, at_s);
-    let has_other_window = (0..HOURS_PER_WEEK).any(|hour| is_new_hour(hour * HOUR_S));
-    (plan.has_action("move_slots") && (is_faster || has_other_window)).then_some("limits")
+    // The windows of a plan follow the policy, so rule 2 judges them.
+    (plan.has_action("move_slots") && is_faster).then_some("limits")
 }
 
-/// Returns whether the policy lets a person's plan run without a review (`maintenance.md`, `guarantees.md`).
-fn is_trusted(world: &World, plan: &Plan) -> bool {
+/// Returns whether the policy lets a person's plan run without a review. `nodes` are those before its start.
+fn is_trusted(world: &World, nodes: &[Node], plan: &Plan) -> bool {
     if plan.is_by_leader() || !plan.required_acks.is_empty() {
         return false;
     }
-    let is_small = match world.setup.auto_approve_max_slots {
-        Some(0) => plan.slots == 0 && !plan.has_action("join") && !plan.has_action("remove"),
-        Some(slots_max) => plan.slots <= slots_max,
-        None => false,
-    };
-    world.setup.approvals == 0 || is_small
+    // `guarantees.md`: a plan that adds a server is at least as large as the largest shard.
+    let adds_server = plan.has_action("join") || has_new_server(nodes, plan);
+    let largest = plan.shards.iter().map(|shard| shard.before).max().unwrap_or(0);
+    let size = plan.slots.max(if adds_server { largest } else { usize::from(plan.has_action("remove")) });
+    let is_small = world.setup.auto_approve_max_slots.is_some_and(|slots_max| size <= slots_max);
+    world.exempts(Exemption::PolicyNeedsNoReview, world.setup.approvals == 0)
+        || world.exempts(Exemption::PlanIsSmall, is_small)
 }
 
-/// Returns whether the leader may approve the plan by itself (`on-call.md`, decision 0027).
-fn may_leader_approve(world: &World, record: &PlanRecord) -> bool {
+/// Returns whether the plan has no action, risk or new server, and the controller itself has asked for no review.
+fn only_edits_records(world: &World, nodes: &[Node], plan: &Plan) -> bool {
+    let was_announced = world.journal.borrow().has_announced("plan.awaiting_review", &plan.id);
+    plan.actions.is_empty() && plan.required_acks.is_empty() && !has_new_server(nodes, plan) && !was_announced
+}
+
+fn has_new_server(nodes: &[Node], plan: &Plan) -> bool {
+    let members = list_servers(nodes);
+    plan.list_servers().any(|server| !members.contains(&server))
+}
+
+/// Returns whether the leader may approve the plan by itself.
+fn may_leader_approve(world: &World, record: &PlanRecord, is_failover: bool) -> bool {
     let plan = &record.plan;
     if !plan.required_acks.is_empty() {
         return false;
     }
     let is_automatic = record.healing == Healing::Automatic;
     if world.setup.driver != DriverName::Redis {
-        return is_automatic && plan.is_by_leader();
+        return world.exempts(Exemption::LeaderEjectsOrReturns, is_automatic && plan.is_by_leader() && is_failover);
     }
     let is_follow_up = record.request != plan.id;
-    let only_repairs = plan.actions.iter().all(|action| action.kind.starts_with("repair_"));
+    let only_repairs = !plan.actions.is_empty() && plan.actions.iter().all(|action| action.kind.starts_with("repair_"));
     let gives_up_data = plan.has_action("assign_slots") || plan.has_action("promote");
-    (is_follow_up && only_repairs) || (is_automatic && (plan.is_by_leader() || is_follow_up) && !gives_up_data)
+    let is_remedy = is_automatic && (plan.is_by_leader() || is_follow_up) && !gives_up_data;
+    world.exempts(Exemption::FollowUpOnlyRepairs, is_follow_up && only_repairs)
+        || world.exempts(Exemption::LeaderHealsRedis, is_remedy)
+}
+
+/// Returns whether the plan only takes work from the `nodes` that have failed, and gives it to ejected ones that run.
+fn is_failover(world: &World, nodes: &[Node], plan: &Plan) -> bool {
+    // A promotion names a node, and the other actions name a shard.
+    let find = |id: &Option<String>| {
+        let id = id.as_ref()?;
+        nodes.iter().find(|node| node.id == *id || (node.shard == *id && node.role == "primary"))
+    };
+    let is_needed = |action: &Action| match action.kind.as_str() {
+        "assign_slots" | "promote" => {
+            find(&action.from).is_none_or(|node| node.state == "lost" || world.has_failed_lately(node))
+        }
+        "move_slots" => find(&action.to).is_some_and(|node| node.state == "lost"),
+        _ => false,
+    };
+    plan.actions.iter().all(is_needed) && !has_new_server(nodes, plan)
 }
 
 fn is_added_by_person(record: &PlanRecord, server: ServerNumber) -> bool {

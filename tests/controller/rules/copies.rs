@@ -1,9 +1,10 @@
-//! Rule 1 for the replicas of a cache, which leave without an action: only an approved plan gives up a working copy.
+//! Rule 1 for the replicas of a cache or a user's own service, which leave without an action: only an approved plan
+//! gives up a working copy.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use super::{Breach, Exemption, has_word};
 use crate::api::{Node, State};
-use crate::model::ServerNumber;
 use crate::records::PlanRecord;
 use crate::timeline::DriverName;
 use crate::world::World;
@@ -12,25 +13,23 @@ use crate::world::World;
 pub struct Copies {
     /// The last state of each plan that has started with an approval.
     states: BTreeMap<String, State>,
-    /// Whether such a plan has started or changed its state in the present log entry.
-    has_approved_step: bool,
-    /// The servers that have been down at some time, so that the controller may take them for useless.
-    silent: BTreeSet<ServerNumber>,
+    /// Those of them that have started or changed their state in the present log entry.
+    stepped: Vec<String>,
     /// The replicas of the shards with slots, after the last log entry.
     replicas: Vec<Node>,
 }
 
 impl Copies {
     pub fn note_plan(&mut self, record: &PlanRecord, is_approved: bool) {
-        if is_approved {
-            let before = self.states.insert(record.plan.id.clone(), record.plan.state.clone());
-            self.has_approved_step |= before.as_ref() != Some(&record.plan.state);
+        let plan = &record.plan;
+        if is_approved && self.states.insert(plan.id.clone(), plan.state.clone()).as_ref() != Some(&plan.state) {
+            self.stepped.push(plan.id.clone());
         }
     }
 
     pub fn judge(&mut self, world: &World) {
-        let has_approved_step = std::mem::take(&mut self.has_approved_step);
-        if world.setup.driver != DriverName::Cache || world.setup.approvals == 0 {
+        let stepped = std::mem::take(&mut self.stepped);
+        if !matches!(world.setup.driver, DriverName::Cache | DriverName::Manual) || world.setup.approvals == 0 {
             return;
         }
         let records = world.records();
@@ -40,14 +39,26 @@ impl Copies {
             records.nodes.iter().any(|node| node.id == old.id && (node.state == old.state || node.state == "active"))
         };
         for node in &self.replicas {
-            let is_working = node.server().is_some_and(|server| !self.silent.contains(&server));
-            if is_working && has_slots(node) && !is_kept(node) && !has_approved_step {
-                world.report(1, "replica-given-up-without-approval", &node.address);
+            let is_shown = stepped.iter().any(|id| is_about(world, &records.plans[id], node));
+            if has_slots(node)
+                && !is_kept(node)
+                && !is_shown
+                && !world.exempts(Exemption::ReplicaHasFailed, world.has_failed_lately(node))
+            {
+                world.report(Breach::ReplicaGivenUpWithoutApproval, "", &node.address);
             }
         }
-        let down = records.nodes.iter().filter(|node| !world.servers.read().answers(&node.address));
-        self.silent.extend(down.filter_map(Node::server));
         let is_copy = |node: &&Node| node.role == "replica" && node.state != "lost" && !node.unjoined;
         self.replicas = records.nodes.iter().filter(is_copy).cloned().collect();
     }
+}
+
+/// Returns whether the request of the plan names the shard of `replica`, or is about the whole cluster.
+fn is_about(world: &World, record: &PlanRecord, replica: &Node) -> bool {
+    let journal = world.journal.borrow();
+    let Some(request) = journal.find_request(&world.records(), record) else { return true };
+    let text = request.body.to_string();
+    let mut peers = request.nodes.iter().chain([replica]).filter(|node| node.shard == replica.shard);
+    request.body.get("desired").or(request.body.get("revert")).is_some()
+        || peers.any(|node| has_word(&text, &node.address) || has_word(&text, &node.id))
 }

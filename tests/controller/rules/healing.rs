@@ -3,8 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use super::limits::is_held_by_window;
 use super::results::list_gaps;
-use super::{Deadlines, is_view_partial, list_outages};
+use super::{Breach, Deadlines, Exemption, has_word, is_in_trouble, is_view_partial, list_outages};
+use crate::api::Finding;
 use crate::records::{PlanRecord, Records};
 use crate::timeline::{self, DriverName, Person, name_of};
 use crate::world::{Answer, World};
@@ -12,6 +14,7 @@ use crate::world::{Answer, World};
 const PLAN_MAX_S: u64 = 120;
 const START_MAX_S: u64 = 30;
 const REPETITIONS_MAX: usize = 3;
+const EXCUSE: &str = "cannot plan a remedy";
 
 #[derive(Default)]
 pub struct Healing {
@@ -36,8 +39,7 @@ impl Healing {
             self.repetitions = if situation == self.situation { self.repetitions + 1 } else { 0 };
             self.situation = situation;
             if self.repetitions >= REPETITIONS_MAX {
-                let name = format!("plan-repeats:{}", name_of(world.setup.driver));
-                world.report(10, &name, &record.describe());
+                world.report(Breach::PlanRepeats, &name_of(world.setup.driver), &record.describe());
             }
         }
     }
@@ -55,14 +57,15 @@ impl Healing {
             let code = record.outcome.wait_code();
             if is_ready
                 && restores_service
-                && !matches!(code, "server" | "operator")
                 && ends_outage(world, record)
-                && !records.list_unfinished().any(|other| other.is_progressing() && ends_outage(world, other))
+                && !(code == "window" && is_held_by_window(world, record))
+                && !world.exempts(Exemption::OutagePlanHasObstacle, matches!(code, "server" | "operator"))
+                && !world.exempts(Exemption::OtherOutageEndsFirst, is_ending_outage(world))
                 && deadlines.is_overdue(format!("{} does not start", plan.id), START_MAX_S)
             {
                 // Without a named obstacle, the plan waits for the verdict on another one.
                 let obstacle = if code == "nothing" { "request" } else { code };
-                world.report(9, &format!("outage-waits:{obstacle}"), &record.describe());
+                world.report(Breach::OutageWaits, obstacle, &record.describe());
             }
         }
     }
@@ -72,34 +75,48 @@ impl Healing {
             self.plans_before_problems = records.plans.len();
         }
         for problem in &records.cluster.problems {
-            if problem.remedy.as_ref().is_none_or(|remedy| remedy.kind != "repair") {
+            if world.setup.driver != DriverName::Redis || !calls_for_repair(world, problem) {
                 continue;
             }
-            // `on-call.md`: once a repair has been tried, the leader backs off for up to half an hour.
-            let is_recent =
-                |record: &&PlanRecord| record.sequence >= self.plans_before_problems || record.is_unfinished();
-            let mut recent = records.plans.values().filter(is_recent);
-            let has_plan = recent.any(|record| record.plan.urgent && !waits_for_end_of_outage(world, record));
-            // Decision 0027: while a node is silent, the servers cannot forget one that was replaced.
-            let model = world.servers.read();
-            let has_silent_node =
-                records.nodes.iter().any(|node| node.server().is_some() && !model.answers(&node.address));
-            drop(model);
-            let is_explained = problem.message.contains("cannot plan a remedy");
+            let has_plan =
+                records.list_unfinished().any(|record| record.plan.urgent && !waits_for_end_of_outage(world, record));
+            let mut recent = records.plans.values().filter(|record| record.sequence >= self.plans_before_problems);
             if has_plan
-                || is_explained
-                || (problem.code == "membership" && has_silent_node)
-                || is_restrained(world, records)
+                || is_restrained(world, records, problem)
+                || world.exempts(
+                    Exemption::RepairHasBeenTried,
+                    recent.any(|record| record.plan.urgent && record.plan.is_by_leader()),
+                )
             {
                 continue;
             }
-            let has_other_plan = records.list_unfinished().any(|record| record.plan.is_by_leader());
-            let situation = if has_other_plan { "leader-has-other-plan" } else { &problem.code };
+            let situation = if problem.remedy.as_ref().is_none_or(|remedy| remedy.kind != "repair") {
+                "emptied-primary"
+            } else if problem.message.contains(EXCUSE) {
+                "unfounded-excuse"
+            } else if records.list_unfinished().any(|record| record.plan.is_by_leader()) {
+                "leader-has-other-plan"
+            } else {
+                &problem.code
+            };
             if deadlines.is_overdue(format!("{} has no plan: {situation}", problem.message), PLAN_MAX_S) {
-                world.report(9, &format!("problem-gets-no-plan:{situation}"), &problem.message);
+                world.report(Breach::ProblemGetsNoPlan, situation, &problem.message);
             }
         }
     }
+}
+
+/// Returns whether the problem names a repair as its remedy, or `on-call.md` promises one for what the servers show.
+fn calls_for_repair(world: &World, problem: &Finding) -> bool {
+    let records = world.records();
+    let model = world.servers.read();
+    let mut nodes = records.nodes.iter().filter(|node| problem.nodes.contains(&node.id));
+    problem.remedy.as_ref().is_some_and(|remedy| remedy.kind == "repair")
+        || nodes.any(|node| model.is_emptied_owner(&node.id, &node.address))
+}
+
+fn is_ending_outage(world: &World) -> bool {
+    world.records().list_unfinished().any(|record| record.is_progressing() && ends_outage(world, record))
 }
 
 /// Returns whether a person's plan cannot start on the servers during an outage that it would not end.
@@ -108,14 +125,31 @@ fn waits_for_end_of_outage(world: &World, record: &PlanRecord) -> bool {
     is_delayed && !record.plan.is_by_leader() && !list_outages(world).is_empty() && !ends_outage(world, record)
 }
 
-/// Returns whether one of the restraints in `on-call.md` and decision 0027 applies.
-fn is_restrained(world: &World, records: &Records) -> bool {
-    world.setup.driver != DriverName::Redis
-        || records.cluster.policy.healing == timeline::Healing::Report
-        || world.journal.borrow().has_declined
-        || is_view_partial(world)
-        || !records.cluster.maintenance.is_empty()
-        || !world.servers.read().foreign_slots.is_empty()
+/// Returns whether the docs let the leader leave `problem` without a plan.
+fn is_restrained(world: &World, records: &Records, problem: &Finding) -> bool {
+    let has_foreign_slots = !world.servers.read().foreign_slots.is_empty();
+    let has_silent_node =
+        records.nodes.iter().any(|node| node.server().is_some() && !world.servers.read().answers(&node.address));
+    world.exempts(Exemption::HealingOnlyReports, records.cluster.policy.healing == timeline::Healing::Report)
+        || world.exempts(Exemption::PersonHasDeclined, world.journal.borrow().has_declined)
+        || world.exempts(Exemption::ViewIsPartial, is_view_partial(world))
+        || world.exempts(Exemption::MaintenanceRestrainsRepair, !records.cluster.maintenance.is_empty())
+        || world.exempts(Exemption::OtherToolHasMovedSlots, has_foreign_slots)
+        || world.exempts(Exemption::SilentNodeDelaysRemoval, problem.code == "membership" && has_silent_node)
+        || world.exempts(Exemption::ObstacleIsAnnounced, is_obstacle_announced(world, records, problem))
+}
+
+/// Returns whether a person has been told why the problem gets no plan, and a server that the problem is not about is
+/// in trouble.
+fn is_obstacle_announced(world: &World, records: &Records, problem: &Finding) -> bool {
+    let journal = world.journal.borrow();
+    let mut messages = journal.notifications.iter().filter(|message| message.kind == "problem.needs_person");
+    let is_told = messages.any(|message| {
+        message.field("code") == problem.code
+            || problem.nodes.iter().any(|node| has_word(message.field("problem"), node))
+    });
+    let mut others = records.nodes.iter().filter(|node| !problem.nodes.contains(&node.id) && node.server().is_some());
+    is_told && others.any(|node| is_in_trouble(world, node))
 }
 
 /// Returns whether the plan gives the slots of a primary that is down to another node.
@@ -153,17 +187,18 @@ fn judge_list(world: &World, record: &PlanRecord) {
     let (Some(own), Some(newest)) = (lists.rfind(|list| is_own(&list.answer)), journal.find_newest_list()) else {
         return;
     };
-    if own.body["desired"] == newest.body["desired"] || record.request != record.plan.id && has_run(&records, record) {
+    if own.body["desired"] == newest.body["desired"]
+        || world.exempts(Exemption::FollowUpFinishesList, has_run(&records, record))
+    {
         return;
     }
     let answer = match &newest.answer {
         Answer::Refused(code) if code == "rollout-active" => code.clone(),
-        // The author has been told that the newest list cannot be fulfilled.
-        Answer::Refused(_) | Answer::FallsShort => return,
-        Answer::Plan(_) | Answer::Holds => "accepted".to_owned(),
+        answer if world.exempts(Exemption::NewestListIsRefused, answer.is_refusal()) => return,
+        _ => "accepted".to_owned(),
     };
     drop(journal);
-    world.report(10, &format!("outdated-list-starts:{answer}"), &record.describe());
+    world.report(Breach::OutdatedListStarts, &answer, &record.describe());
 }
 
 /// Returns whether an earlier plan of the request has run.
@@ -181,25 +216,26 @@ pub fn is_at_rest(world: &World) -> bool {
 
 pub fn judge_end(world: &World) {
     let records = world.records();
-    // Nobody can add a replica once the model has run out of servers.
     let has_spares = !world.list_spares().is_empty();
+    let is_incurable =
+        |problem: &Finding| world.exempts(Exemption::NoSpareServer, !has_spares && problem.code == "single-node-shard");
     let mut problems = records.cluster.problems.iter();
     // The requests behind the first one only wait for it.
     if let Some(record) = records.list_unfinished().find(|record| record.outcome.wait_code() != "request") {
         let state = record.plan.state.word();
-        world.report(10, &format!("request-never-ends:{state}:{}", record.outcome.wait_code()), &record.describe());
-    } else if let Some(problem) = problems.find(|problem| has_spares || problem.code != "single-node-shard") {
+        world.report(Breach::RequestNeverEnds, &format!("{state}:{}", record.outcome.wait_code()), &record.describe());
+    } else if let Some(problem) = problems.find(|problem| !is_incurable(problem)) {
         let has_choices = problem.remedy.as_ref().is_some_and(|remedy| !remedy.choices.is_empty());
         let reason = match world.journal.borrow().was_remedy_accepted {
             Some(false) => "remedy-is-refused",
             Some(true) if has_choices => "remedy-has-no-effect",
             _ => "no-remedy",
         };
-        world.report(10, &format!("problem-never-ends:{reason}"), &problem.message);
+        world.report(Breach::ProblemNeverEnds, reason, &problem.message);
     } else if let Some(address) = list_outages(world).first() {
-        world.report(10, "outage-never-ends", address);
+        world.report(Breach::OutageNeverEnds, "", address);
     } else if let Some((gap, answer)) = find_gap_of_list(world, &records) {
-        world.report(10, &format!("newest-list-does-not-hold:{answer}"), &gap);
+        world.report(Breach::NewestListDoesNotHold, &answer, &gap);
     }
 }
 
@@ -212,9 +248,8 @@ fn find_gap_of_list(world: &World, records: &Records) -> Option<(String, String)
             let record = records.find_newest(plan)?;
             record.outcome.state.word()
         }
-        Answer::Holds => "no-plan",
-        // The author has been told why the list cannot be fulfilled.
-        Answer::Refused(_) | Answer::FallsShort => return None,
+        answer if world.exempts(Exemption::NewestListIsRefused, answer.is_refusal()) => return None,
+        _ => "no-plan",
     };
     Some((address, answer.to_owned()))
 }

@@ -3,23 +3,27 @@
 //! | Rule | What must hold | Module |
 //! |---|---|---|
 //! | 1 | Nothing happens that an approval or a documented policy did not cover | `approvals`, `copies` |
-//! | 2 | What a plan shows is what happens: its limits, its window and its counts | `results` |
-//! | 3 | After `done`, the request holds. After a rollback, nothing that it added is in service | `results` |
+//! | 2 | Windows and rates are obeyed, and a rollout counts only what it has done | `limits`, `results` |
+//! | 3 | After `done`, the request holds. A failure has a cause, and a rollback leaves nothing | `results` |
 //! | 4 | No key disappears without a report that names its shard or its slots | `announcements` |
-//! | 5 | A request with its lists in another order is the same request | `World::repeat` |
-//! | 6 | Every topology is valid, ownership numbers only rise, and nothing panics | `topology` |
-//! | 7 | What a request waits for exists and can move. A wait for a person has been announced | `waits` |
+//! | 5 | A request in another order is the same request, and a retry is applied once | `World::repeat`, `retries` |
+//! | 6 | Topologies are valid and rare, their numbers only rise, and nothing panics | `topology`, `leases`, `movers` |
+//! | 7 | What a request waits for exists and can move. A needed person is told | `waits`, `leases` |
 //! | 8 | An outage and the loss of a last replica are announced in 90 s, and nothing twice | `announcements` |
 //! | 9 | A problem gets its plan in two minutes, and a plan that ends an outage starts in 30 s | `healing` |
 //! | 10 | Once the faults stop, every request ends, the newest list holds, and the cluster is healthy | `healing` |
 //!
 //! The name of a violation says what was seen and in which situation, but has no IDs or numbers. Runs that fail for
-//! the same reason thus have the same name.
+//! the same reason thus have the same name. `breaches` lists what the rules report, and `exemptions` what they let pass.
 
 mod announcements;
 mod approvals;
+mod breaches;
 mod copies;
+mod exemptions;
 mod healing;
+mod leases;
+mod limits;
 mod results;
 mod topology;
 mod waits;
@@ -28,12 +32,20 @@ use std::collections::BTreeMap;
 
 use self::announcements::Announcements;
 use self::approvals::Approvals;
+pub use self::breaches::Breach;
 use self::copies::Copies;
+pub use self::exemptions::Exemption;
 use self::healing::Healing;
+use self::leases::Leases;
+use self::limits::Limits;
 use self::results::Results;
 use self::topology::Topologies;
 use self::waits::Waits;
+use crate::api::Node;
 use crate::member::Notification;
+use crate::model::Link;
+use crate::records::Records;
+use crate::timeline::DriverName;
 use crate::world::World;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,6 +59,8 @@ pub struct Violation {
 pub struct Rules {
     approvals: Approvals,
     copies: Copies,
+    limits: Limits,
+    leases: Leases,
     results: Results,
     topologies: Topologies,
     waits: Waits,
@@ -62,6 +76,8 @@ impl Rules {
         Self {
             approvals: Approvals::new(world),
             copies: Copies::default(),
+            limits: Limits::default(),
+            leases: Leases::default(),
             results: Results::default(),
             topologies: Topologies::new(world),
             waits: Waits::default(),
@@ -75,6 +91,7 @@ impl Rules {
     /// Judges what the API shows after a log entry. `updated` has the plans that can have changed.
     pub fn judge_records(&mut self, world: &World, updated: &[String]) {
         let records = world.records();
+        self.limits.note_time(world);
         for record in updated.iter().map(|id| &records.plans[id]) {
             world.cover("plan", &record.plan.state.name);
             if let Some(reason) = &record.plan.state.reason {
@@ -88,6 +105,7 @@ impl Rules {
             }
             self.approvals.judge_plan(world, record);
             self.copies.note_plan(record, self.approvals.is_approved(&record.plan));
+            self.limits.judge_plan(world, record);
             self.results.judge_plan(world, record);
             self.waits.judge_plan(world, record);
             self.announcements.note_plan(world, record);
@@ -107,6 +125,9 @@ impl Rules {
     /// Judges the states that may last only for some time.
     pub fn judge_deadlines(&mut self, world: &World) {
         self.deadlines.begin_round(world.clock.awake_s());
+        self.limits.note_time(world);
+        self.limits.judge_requests(world);
+        self.leases.judge(world, &mut self.deadlines);
         self.waits.judge(world, &mut self.deadlines);
         self.announcements.judge(world, &mut self.deadlines);
         self.healing.judge(world, &mut self.deadlines);
@@ -172,4 +193,24 @@ fn is_view_partial(world: &World) -> bool {
     let owners = records.shards.iter().filter(|shard| !shard.ranges.is_empty());
     let reached = owners.clone().filter(|shard| model.answers(&records.find_node(&shard.primary).address));
     2 * reached.count() <= owners.count()
+}
+
+/// Returns whether the server of `node` is down, has another ID or address, has left the cluster or receives a copy.
+fn is_in_trouble(world: &World, node: &Node) -> bool {
+    let model = world.servers.read();
+    let Some(server) = node.server() else { return true };
+    let has_left = world.setup.driver == DriverName::Redis && !node.unjoined && model.is_unused(server);
+    let is_copying = matches!(model.server(server).link, Link::Copying { .. });
+    has_left || is_copying || !model.answers(&node.address) || !model.runs_node(&node.id, &node.address)
+}
+
+/// Returns whether `text` has `name` as a whole word, so that `shard-10` does not count as `shard-1`.
+fn has_word(text: &str, name: &str) -> bool {
+    text.match_indices(name).any(|(at, _)| !text[at + name.len()..].starts_with(char::is_alphanumeric))
+}
+
+/// Returns whether `text` names the shard or one of its nodes.
+fn names_shard(records: &Records, shard: &str, text: &str) -> bool {
+    let mut nodes = records.nodes.iter().filter(|node| node.shard == shard);
+    has_word(text, shard) || nodes.any(|node| has_word(text, &node.address) || has_word(text, &node.id))
 }

@@ -1,22 +1,16 @@
-//! Rule 2: what a plan shows is what happens. Rule 3: a request that is done holds, and a rollback leaves nothing.
+//! Rule 2: a rollout counts only the slots that have moved. Rule 3: a request that is done holds, one that fails has a
+//! cause, and a rollback leaves nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use slotkeeper_core::domain::SlotSet;
 
+use super::{Breach, Exemption, is_in_trouble};
 use crate::api::{Node, Rollout};
-use crate::clock::is_window_open;
 use crate::model::{ServerNumber, find_number};
-use crate::people::THROTTLED_SLOTS_PER_SECOND;
 use crate::records::{PlanRecord, Records};
-use crate::timeline::DriverName;
 use crate::world::{Answer, SentRequest, World};
-
-/// A move that has begun in its window may end this long after it.
-const WINDOW_GRACE_S: u64 = 60;
-/// The moves that can be in flight at once, which a limit on the rate does not delay.
-const MOVES_AHEAD_MAX: usize = 4;
 
 #[derive(Default)]
 pub struct Results {
@@ -28,6 +22,8 @@ pub struct Results {
     answered: usize,
     /// The servers of the nodes after the last log entry.
     members: BTreeSet<ServerNumber>,
+    /// Whether a node was in trouble or given up after the last log entry.
+    had_trouble: bool,
 }
 
 /// A field of a request that the cluster does not fulfil, and the address that it is about.
@@ -35,75 +31,50 @@ pub type Gap = (&'static str, String);
 
 /// What a rollout has done so far.
 struct Trace {
-    /// The limit on slots per second, since when it has applied, and the slots that had moved by then.
-    rate: (Option<usize>, u64, usize),
-    slots_done: usize,
     /// The plan's slots that have been with their target at some time.
     arrived: SlotSet,
     /// The servers that became nodes when the rollout began.
     added: BTreeSet<ServerNumber>,
-    /// Whether the last reading showed no obstacle, so that no move was waiting for a server.
-    was_moving: bool,
-    /// The number of plans at the last reading.
-    plans: usize,
 }
 
 impl Results {
     pub fn judge_plan(&mut self, world: &World, record: &PlanRecord) {
         self.judge_requests(world, record);
+        self.judge_failure(world, record);
         let Some(rollout) = &record.rollout else { return };
         let trace = self.rollouts.entry(record.plan.id.clone()).or_insert_with(|| Trace {
-            rate: (record.plan.limits.slots_per_second, world.clock.now_s(), 0),
-            slots_done: 0,
             arrived: SlotSet::new(),
             added: record.plan.list_servers().filter(|server| !self.members.contains(server)).collect(),
-            was_moving: true,
-            plans: world.records().plans.len(),
         });
-        let is_throttled = world.journal.borrow().throttled.contains(&record.plan.id);
-        if is_throttled && trace.rate.0.is_none_or(|rate| rate > THROTTLED_SLOTS_PER_SECOND) {
-            trace.rate = (Some(THROTTLED_SLOTS_PER_SECOND), world.clock.now_s(), rollout.progress.slots_done);
-        }
-        let arrived_before = trace.arrived.len();
         judge_count(world, record, rollout, trace);
-        // The slots can also reach their target through another plan, and the rollout then skips them.
-        let arrivals = trace.arrived.len() - arrived_before;
-        let is_alone = trace.plans == world.records().plans.len();
-        if arrivals > 0 && rollout.progress.slots_done == trace.slots_done + arrivals && trace.was_moving && is_alone {
-            judge_limits(world, record, rollout.progress.slots_done, trace);
-        }
-        trace.slots_done = rollout.progress.slots_done;
-        trace.plans = world.records().plans.len();
-        trace.was_moving = rollout.cause.is_none();
         if rollout.state.is("rolled_back") {
-            let records = world.records();
-            let mut added =
-                records.nodes.iter().filter(|node| node.server().is_some_and(|server| trace.added.contains(&server)));
-            // A shard stays if failovers have left no other one to take its slots.
-            let can_leave =
-                |node: &Node| records.nodes.iter().any(|other| other.shard != node.shard && other.state == "active");
-            // Another plan can have made a new replica the primary of its shard.
-            let others =
-                records.plans.values().filter(|other| other.sequence > record.sequence && other.rollout.is_some());
-            let promotions = others.flat_map(|other| &other.plan.actions).filter(|action| action.kind == "promote");
-            let promoted: BTreeSet<&String> = promotions.filter_map(|action| action.to.as_ref()).collect();
-            if let Some(node) =
-                added.find(|node| node.state == "active" && can_leave(node) && !promoted.contains(&node.id))
-            {
-                world.report(
-                    3,
-                    "rollback-leaves-server",
-                    &format!("{} is active, and {}", node.address, record.describe()),
-                );
-            }
+            judge_rollback(world, record, trace);
         }
     }
 
-    /// Checks the requests that have led to a plan. Another plan can undo a part of a request before its verdict, so it
-    /// is enough that each part has held at some time.
+    /// Checks that a request does not fail for an outage while all servers run.
+    fn judge_failure(&self, world: &World, record: &PlanRecord) {
+        let mut failures = record.outcome.failures.iter();
+        let Some(failure) = failures.find(|failure| matches!(failure.code.as_str(), "not-serving" | "node-down"))
+        else {
+            return;
+        };
+        let records = world.records();
+        let was_down = record.plan.list_servers().any(|server| world.was_down_lately(server));
+        if was_down || self.had_trouble || has_trouble(world) || !records.topology.unassigned.is_empty() {
+            return;
+        }
+        let is_gone = |address: &str| find_number(address).is_some() && records.find_node_at(address).is_none();
+        if !world.exempts(Exemption::ListedServerHasLeft, failure.message.split(' ').any(is_gone)) {
+            world.report(Breach::FailedButServersRun, "", &record.describe());
+        }
+    }
+
+    /// Checks the requests that have led to a plan. It is enough that each part has held at some time.
     fn judge_requests(&mut self, world: &World, record: &PlanRecord) {
         let records = world.records();
         let mut first_gap = None;
+        let is_done = record.is_newest() && record.outcome.state.is("done");
         let mut answers = BTreeSet::new();
         for (index, request) in world.journal.borrow().requests.iter().enumerate() {
             let Answer::Plan(plan) = &request.answer else { continue };
@@ -111,14 +82,17 @@ impl Results {
             if answers.insert(plan.clone()) && records.plans.get(plan).is_some_and(|own| own.request == record.request)
             {
                 let mut present = list_gaps(&records, &request.body);
-                present.retain(|(field, _)| *field != "add" || !has_primary_left_shard(&records, request));
+                let has_left = has_primary_left_shard(&records, request);
+                present
+                    .retain(|(field, _)| !world.exempts(Exemption::PrimaryHasLeftShard, *field == "add" && has_left));
                 let lasting = self.gaps.entry(index).or_insert_with(|| present.clone());
                 lasting.retain(|gap| present.contains(gap));
+                world.exempts(Exemption::RequestHasHeldEarlier, is_done && lasting.len() < present.len());
                 first_gap = first_gap.or(lasting.first().cloned());
             }
         }
-        if let Some((field, address)) = first_gap.filter(|_| record.is_newest() && record.outcome.state.is("done")) {
-            world.report(3, &format!("done-but-does-not-hold:{field}"), &format!("{address}: {}", record.describe()));
+        if let Some((field, address)) = first_gap.filter(|_| is_done) {
+            world.report(Breach::DoneButDoesNotHold, field, &format!("{address}: {}", record.describe()));
         }
     }
 
@@ -126,46 +100,45 @@ impl Results {
     pub fn judge_answers(&mut self, world: &World) {
         let records = world.records();
         self.members = records.nodes.iter().filter_map(Node::server).collect();
+        self.had_trouble = has_trouble(world);
         let mut gaps = Vec::new();
         for request in &world.journal.borrow().requests[self.answered..] {
             self.answered += 1;
-            // During a rollout, the answer is about the cluster that the rollout will leave.
-            // An address that a server has left can mean a former node.
-            if request.answer == Answer::Holds
-                && !world.servers.read().has_moved_server()
-                && records.list_unfinished().all(|record| record.rollout.is_none())
-            {
+            if request.answer == Answer::Holds {
                 gaps.extend(list_gaps(&records, &request.body).into_iter().map(|gap| (gap, request.name.clone())));
             }
         }
+        let has_moved_server = world.servers.read().has_moved_server();
         for ((field, address), name) in gaps {
-            world.report(3, &format!("no-plan-but-does-not-hold:{field}"), &format!("{address} in request {name}"));
+            if !world.exempts(Exemption::AddressHasMoved, has_moved_server) {
+                world.report(Breach::NoPlanButDoesNotHold, field, &format!("{address} in request {name}"));
+            }
         }
     }
 }
 
-/// Checks a rollout that has just moved slots.
-fn judge_limits(world: &World, record: &PlanRecord, slots_done: usize, trace: &Trace) {
-    let limits = &record.plan.limits;
-    let now_s = world.clock.now_s();
-    // `control-rollout.md`: a plan for slots that nobody serves is urgent, and does not wait for a window.
+fn has_trouble(world: &World) -> bool {
     let records = world.records();
-    let has_dead_primary =
-        records.nodes.iter().any(|node| node.role == "primary" && !world.servers.read().answers(&node.address));
-    let ends_outage =
-        record.plan.has_action("assign_slots") || (world.setup.driver == DriverName::None && has_dead_primary);
-    if ends_outage || !record.plan.has_action("move_slots") {
-        return;
-    }
-    if !is_window_open(&record.windows, now_s) && !is_window_open(&record.windows, now_s.saturating_sub(WINDOW_GRACE_S))
-    {
-        world.report(2, "slots-move-outside-window", &record.describe());
-    }
-    let (Some(rate), since_s, slots_before) = trace.rate else { return };
-    let elapsed_s = usize::try_from(now_s + 1 - since_s).unwrap();
-    let slots = slots_done.saturating_sub(slots_before);
-    if slots > rate * elapsed_s + MOVES_AHEAD_MAX * limits.slots_per_move {
-        world.report(2, "slots-move-too-fast", &format!("{slots} slots in {elapsed_s} s: {}", record.describe()));
+    records.nodes.iter().any(|node| node.state == "lost" || world.has_failed_lately(node) || is_in_trouble(world, node))
+}
+
+fn judge_rollback(world: &World, record: &PlanRecord, trace: &Trace) {
+    let records = world.records();
+    let others = records.plans.values().filter(|other| other.sequence > record.sequence && other.rollout.is_some());
+    let promotions = others.flat_map(|other| &other.plan.actions).filter(|action| action.kind == "promote");
+    let promoted: BTreeSet<&String> = promotions.filter_map(|action| action.to.as_ref()).collect();
+    let is_added = |node: &&Node| node.server().is_some_and(|server| trace.added.contains(&server));
+    for node in records.nodes.iter().filter(is_added).filter(|node| node.state == "active") {
+        let is_only_shard = records.nodes.iter().all(|other| other.shard == node.shard || other.state != "active");
+        if !world.exempts(Exemption::RollbackKeepsOnlyShard, is_only_shard)
+            && !world.exempts(Exemption::RollbackKeepsPromotedReplica, promoted.contains(&node.id))
+        {
+            world.report(
+                Breach::RollbackLeavesServer,
+                "",
+                &format!("{} is active, and {}", node.address, record.describe()),
+            );
+        }
     }
 }
 
@@ -181,12 +154,11 @@ fn judge_count(world: &World, record: &PlanRecord, rollout: &Rollout, trace: &mu
     if rollout.has_succeeded() && counted > trace.arrived.len() + repaired {
         let detail =
             format!("it counts {counted} slots, and {} have moved: {}", trace.arrived.len(), record.describe());
-        world.report(2, "rollout-counts-unmoved-slots", &detail);
+        world.report(Breach::RolloutCountsUnmovedSlots, "", &detail);
     }
 }
 
-/// Returns whether an address in a `replica_of` of `request` has joined another shard since. The request means the shard
-/// that the address was in when it was sent.
+/// Returns whether an address in a `replica_of` of `request` has joined another shard since.
 fn has_primary_left_shard(records: &Records, request: &SentRequest) -> bool {
     for entry in request.body["add"].as_array().into_iter().flatten() {
         if let Some(old) = request.nodes.iter().find(|node| entry["replica_of"] == node.address)

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{SLOT_COUNT, Slot, SlotRange, SlotSet};
 
+use super::{Breach, Exemption};
 use crate::api::{Moving, Topology};
 use crate::timeline::DriverName;
 use crate::world::World;
@@ -24,9 +25,9 @@ impl Topologies {
             return;
         }
         if let Some(fault) =
-            find_fault(topology, world.setup.driver).or_else(|| find_regression(&self.previous, topology))
+            find_fault(topology, world.setup.driver).or_else(|| find_regression(world, &self.previous, topology))
         {
-            world.report(6, &format!("invalid-topology:{fault}"), &format!("epoch {}", topology.epoch));
+            world.report(Breach::InvalidTopology, fault, &format!("epoch {}", topology.epoch));
         }
         self.previous = topology.clone();
     }
@@ -68,14 +69,14 @@ fn find_fault(topology: &Topology, driver: DriverName) -> Option<&'static str> {
         next = last + 1;
     }
     // Caches and workers have a number for each slot.
-    (driver != DriverName::Redis && next != SLOT_COUNT).then_some("ownership")
+    (matches!(driver, DriverName::Cache | DriverName::None) && next != SLOT_COUNT).then_some("ownership")
 }
 
 fn collect(range: SlotRange) -> SlotSet {
     SlotSet::from_ranges([range]).expect("one range has no slot twice")
 }
 
-fn find_regression(before: &Topology, after: &Topology) -> Option<&'static str> {
+fn find_regression(world: &World, before: &Topology, after: &Topology) -> Option<&'static str> {
     if after.epoch <= before.epoch {
         return Some("epoch");
     }
@@ -91,10 +92,11 @@ fn find_regression(before: &Topology, after: &Topology) -> Option<&'static str> 
             else {
                 continue;
             };
-            // `cache-protocol.md`: a slot that returns during its overlap can get its former number again.
             let mut overlaps = before.moving.iter().filter(|moving| moving.range.contains(common.first()));
             let has_returned = overlaps.any(|moving| moving.ownership == Some(*number));
-            if (number < number_before && !has_returned) || (number == number_before && moved.overlaps(common)) {
+            if (number < number_before && !world.exempts(Exemption::SlotReturnsInOverlap, has_returned))
+                || (number == number_before && moved.overlaps(common))
+            {
                 return Some("ownership");
             }
         }
