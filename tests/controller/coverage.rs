@@ -37,7 +37,100 @@ const OUT_OF_SCOPE: [&str; 2] = [
 ];
 
 /// The exemptions that a series can miss, each with a timeline that needs it.
-pub const RARE_EXEMPTIONS: &[(Exemption, &str)] = &[];
+pub const RARE_EXEMPTIONS: &[(Exemption, &str)] = &[
+    (
+        Exemption::ReturnServesFailover,
+        r#"
+            approvals=0 driver=none healing=automatic replicas=0 review_s=2 shards=2
+            00:01:00 policy patch={"limits":{"windows":["thu 02:00-04:00"]}}
+            00:01:01 stop for_s=30 power=refusing returns=empty server=1
+            00:02:00 stop for_s=60 power=refusing returns=empty server=2
+        "#,
+    ),
+    (
+        Exemption::PrimaryHasLeftShard,
+        r#"
+            approvals=1 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:00 request by=ann name=r1 body={"add":[{"address":"10.0.0.9:6379","replica_of":"10.0.0.4:6379"}]}
+            00:01:10 request by=bob name=r2 body={"drain":["10.0.0.4:6379"],"start":true}
+            00:02:00 request by=bob name=r3 body={"add":["10.0.0.4:6379"],"start":true}
+            00:04:00 steer request=r1 verb=start
+        "#,
+    ),
+    (
+        Exemption::RepetitionMeansOtherNodes,
+        r#"
+            approvals=1 driver=redis healing=report replicas=2 review_s=2 shards=3
+            00:01:00 request by=ann name=r1 body={"add":[{"address":"10.0.0.10:6379","replica_of":"10.0.0.4:6379"}]}
+            00:01:10 request by=bob name=r2 body={"drain":["10.0.0.4:6379"],"start":true}
+            00:02:00 request by=bob name=r3 body={"add":[{"address":"10.0.0.4:6379","replica_of":"10.0.0.2:6379"}],"start":true}
+            00:03:00 steer request=r1 verb=repeat
+        "#,
+    ),
+    (
+        Exemption::RepetitionJoinsOtherRollout,
+        r#"
+            approvals=1 driver=redis healing=report replicas=0 review_s=2 shards=3
+            00:01:00 request by=ann name=r1 body={"drain":["10.0.0.3:6379"],"limits":{"slots_per_second":100}}
+            00:01:10 request by=bob name=r2 body={"drain":["10.0.0.3:6379"],"limits":{"slots_per_second":100},"reason":"retire it","start":true}
+            00:01:20 steer request=r1 verb=repeat
+        "#,
+    ),
+    (
+        Exemption::ClockStepEndsLease,
+        r#"
+            approvals=0 driver=manual healing=report replicas=0 review_s=2 shards=2
+            00:01:00 mover fault=dies for_s=60
+            00:01:01 request by=ann name=r1 body={"move_slots":{"ranges":[[0,9]],"to":"10.0.0.2:6379"},"start":true}
+            00:01:04 step-clock by_s=20
+        "#,
+    ),
+    (
+        Exemption::OperatorHadTime,
+        r#"
+            approvals=1 driver=none healing=report replicas=0 review_s=2 shards=2
+            00:01:00 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"start":true}
+            00:01:01 stop for_s=3600 power=refusing returns=empty server=3
+            00:05:00 step-clock by_s=93600
+            00:05:10 suspend during=any for_s=3700
+            01:10:00 wait
+        "#,
+    ),
+    (
+        Exemption::MessageArrivesTwice,
+        r#"
+            approvals=0 driver=none healing=report replicas=0 review_s=2 shards=2
+            00:01:00 lose-reply after_ms=1 retry_s=1
+            00:01:01 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"start":true}
+        "#,
+    ),
+    (
+        Exemption::ViewIsPartial,
+        r#"
+            approvals=1 driver=redis healing=report replicas=0 review_s=2 shards=3
+            00:01:00 stop for_s=2 power=refusing returns=empty server=1
+            00:02:00 stop for_s=300 power=refusing returns=with-files server=2
+            00:02:00 stop for_s=300 power=refusing returns=with-files server=3
+            00:02:01 policy patch={"healing":"propose"}
+        "#,
+    ),
+    (
+        Exemption::NoSpareServer,
+        r#"
+            approvals=1 driver=redis healing=report replicas=1 review_s=2 shards=12
+            00:01:00 request by=ann name=r1 body={"drain":["10.0.0.13:6379"],"start":true}
+            00:01:20 request by=ann name=r2 body={"add":[{"address":"10.0.0.13:6379","replica_of":"10.0.0.2:6379"}],"start":true}
+        "#,
+    ),
+    (
+        Exemption::SilentPrimaryNeedsDecision,
+        "
+            approvals=1 driver=redis healing=propose replicas=0 review_s=2 shards=5
+            00:01:00 stop for_s=3600 power=refusing returns=with-files server=2
+            00:01:01 stop for_s=2 power=refusing returns=empty server=1
+        ",
+    ),
+];
 
 /// Returns the names under which a run counts what it has reached, such as `reason paused`.
 pub fn list_expected() -> Vec<String> {

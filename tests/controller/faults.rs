@@ -10,15 +10,6 @@ pub struct Fault {
 }
 
 pub const OPEN_FAULTS: &[Fault] = &[
-    // Each attempt of a failing mover makes two topologies, without a delay.
-    Fault {
-        violation: "topology-floods",
-        timeline: r#"
-            approvals=0 driver=manual healing=report replicas=0 review_s=2 shards=2
-            00:01:00 stop for_s=120 power=refusing returns=empty server=3
-            00:01:01 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"start":true}
-        "#,
-    },
     // A draining primary that returns empty gets no repair.
     Fault {
         violation: "problem-gets-no-plan:emptied-primary",
@@ -28,40 +19,15 @@ pub const OPEN_FAULTS: &[Fault] = &[
             00:01:20 stop for_s=2 power=refusing returns=empty server=4
         "#,
     },
-    // A query that times out because the controller was paused fails a good plan.
+    // A rollback that waits for a server to forget a node says that it needs a person, and goes on without one.
     Fault {
-        violation: "failed-but-servers-run",
+        violation: "goes-on-without-needed-person:rolling-back",
         timeline: r#"
-            approvals=0 driver=redis healing=report replicas=0 review_s=2 shards=3
-            00:01:00 suspend during=verification for_s=40
-            00:01:01 request by=ann name=r1 body={"move_slots":{"ranges":[[0,3]],"to":"10.0.0.2:6379"},"start":true}
-        "#,
-    },
-    // A corrected clock prolongs the lease of a dead mover.
-    Fault {
-        violation: "lease-outlasts-mover:after-clock-step",
-        timeline: r#"
-            approvals=0 driver=manual healing=report replicas=0 review_s=2 shards=2
-            00:01:00 mover fault=dies for_s=3600
-            00:01:01 request by=ann name=r1 body={"move_slots":{"ranges":[[0,9]],"to":"10.0.0.2:6379"},"start":true}
-            00:01:05 step-clock by_s=-3600
-        "#,
-    },
-    // An assignment ignores the rate that its request names.
-    Fault {
-        violation: "slots-move-too-fast:urgent",
-        timeline: r#"
-            approvals=1 driver=cache healing=report replicas=0 review_s=2 shards=3
-            00:01:00 stop for_s=3600 power=refusing returns=empty server=3
-            00:01:20 request by=ann name=r1 body={"drain":["10.0.0.3:6379"],"limits":{"slots_per_second":30},"lost":true,"start":true}
-        "#,
-    },
-    // Movers get leases at any rate, although the request names one.
-    Fault {
-        violation: "slots-move-too-fast:movers",
-        timeline: r#"
-            approvals=0 driver=manual healing=report replicas=0 review_s=2 shards=2
-            00:01:00 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"limits":{"slots_per_second":30},"start":true}
+            approvals=1 driver=redis healing=automatic replicas=2 review_s=20 shards=3
+            00:01:01 copies speed=failing
+            00:01:16 request by=ann name=r2 body={"add":[{"address":"10.0.0.11:6379","replica_of":"10.0.0.3:6379"}],"start":true}
+            00:01:17 stop for_s=172800 power=refusing returns=empty server=9
+            00:02:17 steer request=r2 verb=rollback
         "#,
     },
 ];
@@ -835,6 +801,51 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:01:00 request by=bob name=r1 body={"drain":["10.0.0.3:6379"],"start":true}
             00:01:01 request by=ann name=r2 body={"reweight":{"10.0.0.3:6379":2},"start":true}
             00:08:00 wait
+        "#,
+    },
+    // Each attempt of a failing mover makes two topologies, without a delay.
+    Fault {
+        violation: "topology-floods",
+        timeline: r#"
+            approvals=0 driver=manual healing=report replicas=0 review_s=2 shards=2
+            00:01:00 stop for_s=120 power=refusing returns=empty server=3
+            00:01:01 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"start":true}
+        "#,
+    },
+    // A query that times out because the controller was paused fails a good plan.
+    Fault {
+        violation: "failed-but-servers-run",
+        timeline: r#"
+            approvals=0 driver=redis healing=report replicas=0 review_s=2 shards=3
+            00:01:00 suspend during=verification for_s=40
+            00:01:01 request by=ann name=r1 body={"move_slots":{"ranges":[[0,3]],"to":"10.0.0.2:6379"},"start":true}
+        "#,
+    },
+    // A corrected clock prolongs the lease of a dead mover.
+    Fault {
+        violation: "lease-outlasts-mover:after-clock-step",
+        timeline: r#"
+            approvals=0 driver=manual healing=report replicas=0 review_s=2 shards=2
+            00:01:00 mover fault=dies for_s=3600
+            00:01:01 request by=ann name=r1 body={"move_slots":{"ranges":[[0,9]],"to":"10.0.0.2:6379"},"start":true}
+            00:01:05 step-clock by_s=-3600
+        "#,
+    },
+    // An assignment ignores the rate that its request names.
+    Fault {
+        violation: "slots-move-too-fast:urgent",
+        timeline: r#"
+            approvals=1 driver=cache healing=report replicas=0 review_s=2 shards=3
+            00:01:00 stop for_s=3600 power=refusing returns=empty server=3
+            00:01:20 request by=ann name=r1 body={"drain":["10.0.0.3:6379"],"limits":{"slots_per_second":30},"lost":true,"start":true}
+        "#,
+    },
+    // Movers get leases at any rate, although the request names one.
+    Fault {
+        violation: "slots-move-too-fast:movers",
+        timeline: r#"
+            approvals=0 driver=manual healing=report replicas=0 review_s=2 shards=2
+            00:01:00 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"limits":{"slots_per_second":30},"start":true}
         "#,
     },
 ];

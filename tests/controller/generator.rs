@@ -380,7 +380,9 @@ impl Generator {
                 }
             }
         }
-        if self.setup.driver != DriverName::None && self.chance(0.6) {
+        // A rate is refused for movers and for the slots of a lost shard, so few such requests name one.
+        let is_paced = self.setup.driver != DriverName::Manual && kind != Kind::GiveUp;
+        if self.setup.driver != DriverName::None && self.chance(if is_paced { 0.6 } else { 0.1 }) {
             body["limits"] = json!({"slots_per_second": self.pick(&[30, 100])});
         }
         if self.kinds.contains(&Kind::Policy) && self.chance(0.15) {

@@ -1,6 +1,6 @@
 //! The tests of the simulation. `make simulate` passes its arguments to the first one, as `SIMULATION_…` variables.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -82,8 +82,6 @@ fn faults_occur_until_they_are_fixed() {
     assert!(gone.is_empty(), "these timelines no longer show their violation:\n{}", gone.join("\n"));
 
     let reports = map_in_parallel(FIXED_FAULTS, |fault| replay(fault.timeline.parse().unwrap(), None));
-    let needed: BTreeSet<_> = reports.iter().flat_map(|report| &report.coverage).collect();
-    println!("The timelines reach {needed:?}");
     let mut wrong = Vec::new();
     for (fault, report) in FIXED_FAULTS.iter().zip(reports) {
         let is_wrong = |violation: &&Violation| violation.name == fault.violation || !is_open(&violation.name);

@@ -47,8 +47,6 @@ pub enum Exemption {
     RollbackKeepsOnlyShard,
     /// Another plan has made the new replica the primary of its shard.
     RollbackKeepsPromotedReplica,
-    /// A request fails if another plan has removed a server that it lists.
-    ListedServerHasLeft,
 
     // Rule 5.
     /// The nodes have changed between a request and its repetition, or another node has an address that it names.
@@ -109,6 +107,8 @@ pub enum Exemption {
     OtherToolHasMovedSlots,
     /// Decision 0027: while a node is silent, the servers cannot forget one that was replaced.
     SilentNodeDelaysRemoval,
+    /// `drift.md`: no repair can be planned until a person has started or given up another primary that is down.
+    SilentPrimaryNeedsDecision,
     /// `on-call.md`: the leader has told a person that it cannot plan a remedy, and a server is indeed in trouble.
     ObstacleIsAnnounced,
     /// `on-call.md`: once a repair has been tried, the leader backs off for up to half an hour.
@@ -117,6 +117,8 @@ pub enum Exemption {
     OutagePlanHasObstacle,
     /// Decision 0026: a plan that ends an outage does not yield while it makes progress.
     OtherOutageEndsFirst,
+    /// A rollout cannot stop while a mover has a lease, whose end rule 7 judges.
+    MoverHasLease,
 
     // Rule 10.
     /// The author has been told that the newest list cannot be fulfilled.

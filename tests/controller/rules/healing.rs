@@ -61,6 +61,7 @@ impl Healing {
                 && !(code == "window" && is_held_by_window(world, record))
                 && !world.exempts(Exemption::OutagePlanHasObstacle, matches!(code, "server" | "operator"))
                 && !world.exempts(Exemption::OtherOutageEndsFirst, is_ending_outage(world))
+                && !world.exempts(Exemption::MoverHasLease, has_lease(&records))
                 && deadlines.is_overdue(format!("{} does not start", plan.id), START_MAX_S)
             {
                 // Without a named obstacle, the plan waits for the verdict on another one.
@@ -115,6 +116,11 @@ fn calls_for_repair(world: &World, problem: &Finding) -> bool {
         || nodes.any(|node| model.is_emptied_owner(&node.id, &node.address))
 }
 
+fn has_lease(records: &Records) -> bool {
+    let rollouts = records.list_unfinished().filter_map(|record| record.rollout.as_ref());
+    rollouts.flat_map(|rollout| &rollout.actions).any(|action| action.fence.is_some())
+}
+
 fn is_ending_outage(world: &World) -> bool {
     world.records().list_unfinished().any(|record| record.is_progressing() && ends_outage(world, record))
 }
@@ -130,12 +136,15 @@ fn is_restrained(world: &World, records: &Records, problem: &Finding) -> bool {
     let has_foreign_slots = !world.servers.read().foreign_slots.is_empty();
     let has_silent_node =
         records.nodes.iter().any(|node| node.server().is_some() && !world.servers.read().answers(&node.address));
+    let asks_to_give_up = problem.remedy.as_ref().is_some_and(|remedy| remedy.kind == "give-up");
+    let has_silent_primary = list_outages(world).iter().any(|address| !world.servers.read().answers(address));
     world.exempts(Exemption::HealingOnlyReports, records.cluster.policy.healing == timeline::Healing::Report)
         || world.exempts(Exemption::PersonHasDeclined, world.journal.borrow().has_declined)
         || world.exempts(Exemption::ViewIsPartial, is_view_partial(world))
         || world.exempts(Exemption::MaintenanceRestrainsRepair, !records.cluster.maintenance.is_empty())
         || world.exempts(Exemption::OtherToolHasMovedSlots, has_foreign_slots)
         || world.exempts(Exemption::SilentNodeDelaysRemoval, problem.code == "membership" && has_silent_node)
+        || world.exempts(Exemption::SilentPrimaryNeedsDecision, asks_to_give_up && has_silent_primary)
         || world.exempts(Exemption::ObstacleIsAnnounced, is_obstacle_announced(world, records, problem))
 }
 

@@ -54,18 +54,12 @@ impl Results {
 
     /// Checks that a request does not fail for an outage while all servers run.
     fn judge_failure(&self, world: &World, record: &PlanRecord) {
-        let mut failures = record.outcome.failures.iter();
-        let Some(failure) = failures.find(|failure| matches!(failure.code.as_str(), "not-serving" | "node-down"))
-        else {
-            return;
-        };
-        let records = world.records();
-        let was_down = record.plan.list_servers().any(|server| world.was_down_lately(server));
-        if was_down || self.had_trouble || has_trouble(world) || !records.topology.unassigned.is_empty() {
+        if !record.outcome.failures.iter().any(|failure| matches!(failure.code.as_str(), "not-serving" | "node-down")) {
             return;
         }
-        let is_gone = |address: &str| find_number(address).is_some() && records.find_node_at(address).is_none();
-        if !world.exempts(Exemption::ListedServerHasLeft, failure.message.split(' ').any(is_gone)) {
+        let records = world.records();
+        let was_down = record.plan.list_servers().any(|server| world.was_down_lately(server));
+        if !was_down && !self.had_trouble && !has_trouble(world) && records.topology.unassigned.is_empty() {
             world.report(Breach::FailedButServersRun, "", &record.describe());
         }
     }

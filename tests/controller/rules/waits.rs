@@ -166,7 +166,8 @@ fn is_queue_held(records: &Records) -> bool {
 }
 
 fn is_scheduled(record: &PlanRecord) -> bool {
-    record.is_newest() && record.plan.state.is("approved") && record.outcome.is_in_progress()
+    let is_asked_to_start = record.plan.state.is("approved") && record.outcome.plan.starts_on_approval;
+    record.is_newest() && is_asked_to_start && record.outcome.is_in_progress()
 }
 
 fn is_queued(record: &PlanRecord) -> bool {
