@@ -39,6 +39,24 @@ const OUT_OF_SCOPE: [&str; 2] = [
 /// The exemptions that a series can miss, each with a timeline that needs it.
 pub const RARE_EXEMPTIONS: &[(Exemption, &str)] = &[
     (
+        Exemption::AddressHasMoved,
+        r#"
+            approvals=0 driver=redis healing=report replicas=2 review_s=2 shards=3
+            00:01:00 request by=ann name=r1 body={"drain":["10.0.0.4:6379"],"start":true}
+            00:01:10 request by=ann name=r2 body={"add":[{"address":"10.0.0.4:6379","replica_of":"10.0.0.1:6379"}],"start":true}
+            00:01:30 stop for_s=5 power=refusing returns=moved server=4
+            00:02:00 request by=ann name=r3 body={"drain":["10.0.0.4:6379"],"start":true}
+        "#,
+    ),
+    (
+        Exemption::PersonFinishesJoin,
+        r#"
+            approvals=1 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:00 request by=ann name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
+            00:01:05 remove-replica server=7
+        "#,
+    ),
+    (
         Exemption::ReturnServesFailover,
         r#"
             approvals=0 driver=none healing=automatic replicas=0 review_s=2 shards=2
