@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionKind, NodeId, NodeState, ShardId};
+use slotkeeper_core::domain::{ActionKind, NodeFacts, NodeId, NodeState, ShardId};
 
 use super::ReviewInput;
 use super::shard_risks::ShardLayout;
+use crate::Facts;
 
 /// The shards that own slots.
 pub(super) type Layout<'a> = BTreeMap<&'a ShardId, ShardLayout<'a>>;
@@ -20,7 +21,7 @@ pub(super) fn describe_start<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
             joining.insert(node);
         }
     }
-    let has_copy = |id: &&NodeId| match (find_state(review, id), review.facts) {
+    let has_copy = |id: &&NodeId, shard: &ShardLayout<'_>| match (find_state(review, id), review.facts) {
         (NodeState::Lost, _) => false,
         // Without facts, every node that is not declared dead counts.
         (_, None) => true,
@@ -29,16 +30,30 @@ pub(super) fn describe_start<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
         (NodeState::Draining, _) if !changed.contains(id) => false,
         (_, Some(facts)) => {
             // A node that has yet to join has no keys, unless it was in the cluster before under another ID.
-            let is_down = facts.nodes.get(*id).is_some_and(|node| node.outage().is_some());
-            !is_down && (!joining.contains(id) || facts.returning.contains(*id))
+            !is_down(facts, shard, id) && (!joining.contains(id) || facts.returning.contains(*id))
         }
     };
     let owners = review.body.shards.iter().filter(|change| change.before > 0);
     let mut layout = list_shards(review, &owners.map(|change| &change.id).collect());
     for shard in layout.values_mut() {
-        shard.copies.retain(has_copy);
+        shard.copies = shard.copies.iter().copied().filter(|id| has_copy(id, shard)).collect();
     }
     layout
+}
+
+/// Returns whether a node is down by the evidence of another node of its shard. A query can also fail because of the
+/// controller, and the plan would then erase a working replica without a warning.
+fn is_down(facts: &Facts, shard: &ShardLayout<'_>, id: &NodeId) -> bool {
+    let replying = |id: &NodeId| facts.nodes.get(id).filter(|node| node.outage().is_none());
+    if !facts.nodes.contains_key(id) || replying(id).is_some() {
+        return false;
+    }
+    let mut others = shard.copies.iter().filter_map(|id| replying(id));
+    if id == shard.primary {
+        return others.any(NodeFacts::is_unlinked_replica);
+    }
+    let linked = others.filter(|node| node.is_linked_replica()).count();
+    replying(shard.primary).is_some_and(|primary| primary.downstream.len() <= linked + primary.syncing_replicas)
 }
 
 /// Returns the layout after all actions. A drained node does not count as a copy, because it may be stopped.

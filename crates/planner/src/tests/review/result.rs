@@ -42,6 +42,21 @@ fn concentration_is_shown_only_if_the_plan_causes_it() {
 }
 
 #[test]
+fn silent_replica_counts_as_a_copy_unless_its_primary_misses_it() {
+    let primary = NodeId::new(id(0).as_str()).unwrap();
+    for (is_primary_silent, is_connected, warns) in [(true, false, true), (false, true, true), (false, false, false)] {
+        let warnings = list_warnings("ab bc ca", vec![ActionKind::Remove { node: replica(0) }], |_, facts| {
+            let silence = Some(Condition::Unreachable.because("timed out"));
+            facts.nodes.get_mut(&replica(0)).unwrap().diagnosis.clone_from(&silence);
+            let primary = facts.nodes.get_mut(&primary).unwrap();
+            primary.diagnosis = silence.filter(|_| is_primary_silent);
+            primary.downstream = if is_connected { vec!["b:1".parse().unwrap()] } else { Vec::new() };
+        });
+        assert_eq!(warnings.iter().any(|code| code == "single-node-shard"), warns, "{warnings:?}");
+    }
+}
+
+#[test]
 fn drain_that_leaves_no_safe_layout_warns() {
     assert_eq!(list_warnings("ab bc ca", vec![], |cluster, _| cluster.drain(0)), ["primaries-concentrated"]);
     assert_eq!(list_warnings("aa aa aa", vec![], |cluster, _| cluster.drain(0)), [""; 0]);
