@@ -33,7 +33,7 @@ fn find_free_port_above(port: u16) -> Option<u16> {
 /// The path of the review page of the first unfinished plan.
 fn open_plan(controller: &Controller) -> Option<String> {
     controller.clusters().iter().find_map(|cluster| {
-        let record = cluster.plans.values().find(|record| !record.state.is_final())?;
+        let record = cluster.plans.values().find(|record| !record.state().is_final())?;
         Some(slotkeeper_render::html::review_path(&cluster.name, &record.plan.id))
     })
 }

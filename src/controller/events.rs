@@ -164,7 +164,7 @@ fn cluster_changes(before: Option<&Arc<Cluster>>, after: &Arc<Cluster>) -> Vec<E
     if before.is_none() {
         // The first report leaves out the plans that have ended, except for the newest one. `sequence` numbers the
         // plans of a cluster from 0, and `plans_proposed` is the number of the next one.
-        records.retain(|record| !record.state.is_final() || record.sequence + 1 == after.plans_proposed);
+        records.retain(|record| !record.state().is_final() || record.sequence + 1 == after.plans_proposed);
     }
     records.sort_by_key(|record| record.sequence);
     for record in records {
@@ -174,14 +174,14 @@ fn cluster_changes(before: Option<&Arc<Cluster>>, after: &Arc<Cluster>) -> Vec<E
         }
         // The record also changes with each step of its rollout, which is an event of its own.
         let has_plan_changed = match old {
-            Some(old) => old.state != record.state || old.approvals != record.approvals,
+            Some(old) => old.state() != record.state() || old.approvals != record.approvals,
             None => true,
         };
         if has_plan_changed {
             kinds.push(EventKind::Plan(Arc::clone(record)));
         }
         // A rollout shows the state of its plan.
-        let has_rollout_changed = old.is_none_or(|old| old.state != record.state || old.rollout != record.rollout);
+        let has_rollout_changed = old.is_none_or(|old| old.state() != record.state() || old.rollout != record.rollout);
         if record.rollout.is_some() && has_rollout_changed {
             kinds.push(EventKind::Rollout(Arc::clone(record)));
         }

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Actor, Instant, MemberId, Rejection, TokenId};
+use slotkeeper_core::domain::{Actor, Instant, MemberId, Preparation, Rejection, TokenId};
 use tokio::time::{self, sleep};
 use tracing::{info, warn};
 
@@ -193,7 +193,7 @@ impl MemberAdmin<'_> {
                 "member {member} was added by an earlier request with this idempotency key, and its token was shown \
                  only then: remove the member and add it again"
             );
-            return Err(Rejection::conflict(reason).into());
+            return Err(Rejection::conflict_until(reason, Preparation::ReplaceMember).into());
         }
         Ok(Invitation { member, token: format!("sk_{token}_{secret}"), expires_at })
     }
@@ -206,8 +206,9 @@ impl MemberAdmin<'_> {
         self.controller.tokens().linearize_for(by).await?;
         let invited = self.invited().into_iter().find(|(_, invited)| by.token.as_ref() == Some(&invited.token));
         let Some((id, Invited { address, .. })) = invited else {
-            return Err(Rejection::conflict(
+            return Err(Rejection::conflict_until(
                 "this token has no pending invitation: add the member again for a new one",
+                Preparation::ReplaceMember,
             )
             .into());
         };
@@ -283,7 +284,7 @@ impl MemberAdmin<'_> {
         match self.controller.group().change_group(change(true)).await {
             Err(GroupError::NotFound(_)) if self.invited().contains_key(&member) => {
                 let reason = format!("member {member} has not joined yet: remove it, and add one with the new address");
-                return Err(Rejection::conflict(reason).into());
+                return Err(Rejection::conflict_until(reason, Preparation::ReplaceMember).into());
             }
             checked => checked?,
         }

@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{
-    Actor, ClusterScope, Grants, Instant, Permission, Principal, PrincipalName, Rejection, Role, TokenId, hex,
+    Actor, ClusterScope, Grants, Instant, Permission, Preparation, Principal, PrincipalName, Rejection, Role, TokenId,
+    hex,
 };
 use subtle::ConstantTimeEq as _;
 use tokio::sync::{Mutex, watch};
@@ -260,7 +261,7 @@ impl Tokens<'_> {
                 "token{id} was created by an earlier request with this idempotency key, and its secret cannot be \
                  shown again: revoke it and create another"
             );
-            return Err(Rejection::conflict(reason).into());
+            return Err(Rejection::conflict_until(reason, Preparation::RevokeToken).into());
         }
         Ok((receipt, bearer))
     }

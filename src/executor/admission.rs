@@ -34,7 +34,7 @@ pub async fn check_load(
     let Some(backoff) = local.automatic_backoff.as_mut().filter(|backoff| backoff.is_due()) else { return Vec::new() };
     let body = &record.plan.body;
     let routes: Vec<Route> = ids.iter().filter_map(|id| route_of(body.action(*id)?, false)).collect();
-    let is_running = record.state == PlanState::Running(Activity::Moving);
+    let is_running = record.state() == PlanState::Running(Activity::Moving);
     if routes.is_empty() || !is_running || body.has_repairs() {
         return Vec::new();
     }

@@ -35,7 +35,7 @@ async fn check_rollout(
     let rollout = record.rollout.as_ref().expect("an interrupted plan has a rollout");
     // The record of a rollout that was restored from a backup may be outdated. `evidence` has the checkpoints and the
     // counts of moved keys, so without any there is nothing to compare.
-    if record.state.is_restored() || rollout.evidence.is_empty() {
+    if record.state().is_restored() || rollout.evidence.is_empty() {
         return Ok(());
     }
     let progress = &ProgressReporter::default();

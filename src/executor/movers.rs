@@ -30,8 +30,8 @@ impl IdleTimer {
     /// which the plan may run.
     pub fn next_step(&mut self, cluster: &Cluster, record: &PlanRecord, now_ms: u64, now: Instant) -> RunnerStep {
         let Some(rollout) = &record.rollout else { return RunnerStep::Wait(None) };
-        let is_running = record.state == PlanState::Running(Activity::Moving);
-        let has_work = is_running || record.state == PlanState::Running(Activity::RollingBack);
+        let is_running = record.state() == PlanState::Running(Activity::Moving);
+        let has_work = is_running || record.state() == PlanState::Running(Activity::RollingBack);
         // No mover is expected to lease anything if the rollout is paused or blocked, or awaits an operator after a
         // restore from a backup. An action in flight shows that a mover is at work.
         if !has_work || rollout.in_flight().next().is_some() {

@@ -34,7 +34,7 @@ impl Warnings {
         let unreviewed = earlier.chain([record]).filter(|record| record.is_approved_by_leader());
         let mut checks: Vec<&Check> = unreviewed.flat_map(|record| record.plan.list_warnings()).collect();
         let mut warnings = Self::default();
-        if record.state == PlanState::Proposed {
+        if record.state() == PlanState::Proposed {
             checks.extend(cluster.list_warnings_for_person(record));
             warnings.review_reason = cluster.explain_warnings(record);
         }

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::http::header::{ALLOW, CONNECTION, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use slotkeeper_core::domain::{PlanId, Rejection};
+use slotkeeper_core::domain::{PlanId, Preparation, Rejection, Remedy};
 use slotkeeper_core::wire::{FieldError, PROBLEM_TYPE_PREFIX, Problem, RemedyView, Revision};
 use slotkeeper_render::addresses::Addresses;
 
@@ -316,11 +316,11 @@ impl From<Rejection> for ApiError {
             Rejection::MaintenancePending { plan, .. } => problem.plan = plan,
             Rejection::Invalid { field, .. } => problem.field = Some(field),
             Rejection::IdempotencyMismatch { .. } => problem.field = Some("Idempotency-Key".to_owned()),
+            Rejection::Conflict { advice, .. } => problem.remedy = advice.map(advise),
             Rejection::NotFound { .. }
             | Rejection::Exists { .. }
             | Rejection::InUse { .. }
             | Rejection::ActionRefused { .. }
-            | Rejection::Conflict { .. }
             | Rejection::LimitExceeded { .. }
             | Rejection::Forbidden { .. }
             | Rejection::LastAdminToken { .. }
@@ -330,12 +330,19 @@ impl From<Rejection> for ApiError {
     }
 }
 
+fn advise(preparation: Preparation) -> RemedyView {
+    RemedyView::without_choices(&Remedy::Prepare(preparation))
+}
+
 impl From<ControlError> for ApiError {
     fn from(error: ControlError) -> Self {
         match error {
             ControlError::Rejected(rejection) => rejection.into(),
             ControlError::Planning(error) => {
-                Self::new(StatusCode::UNPROCESSABLE_ENTITY, "infeasible", error.to_string()).field(error.field())
+                let remedy = error.is_about_shard_settings().then(|| advise(Preparation::ChangeShard));
+                Self::new(StatusCode::UNPROCESSABLE_ENTITY, "infeasible", error.to_string())
+                    .field(error.field())
+                    .remedy(remedy)
             }
             ControlError::Unavailable(reason) => Self::unavailable(reason),
             ControlError::NodeUnreachable(reason) => Self::new(StatusCode::CONFLICT, "node-unreachable", reason),

@@ -74,7 +74,7 @@ impl<'a> Findings<'a> {
     fn find_obstacle(&self, remedy: &Remedy) -> Option<&'a Rollout> {
         let record = self.cluster.first_rollout()?;
         let first = record.rollout.as_ref()?;
-        if record.state.is_blocked() || first.is_aborting() {
+        if record.state().is_blocked() || first.is_aborting() {
             return Some(first);
         }
         match remedy {

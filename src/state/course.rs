@@ -11,7 +11,7 @@
 //! Each function below returns at the first thing that applies, so the order of its checks is their precedence.
 
 use slotkeeper_core::domain::{
-    Activity, Cause, CauseCode, Instant, Maintenance, PlanState, Rollout, ShardId, ShardRef,
+    Activity, Cause, CauseCode, Instant, Maintenance, PlanState, Remedy, Rollout, ShardId, ShardRef,
 };
 
 use super::{COMMAND_VERSION, Cluster, PlanRecord, Precedence, RequestKind, Start, Switchover, VERSION_18, Windows};
@@ -175,7 +175,7 @@ impl Cluster {
     pub(super) fn find_course_in<'a>(&'a self, version: u16, record: &'a PlanRecord, now: Instant) -> Course<'a> {
         let decision = Decision { cluster: self, now, has_strict_order: version >= VERSION_18 };
         match &record.rollout {
-            _ if record.state.is_final() => Course::HasEnded,
+            _ if record.state().is_final() => Course::HasEnded,
             None => decision.before_start(record),
             Some(_) if record.awaits_verdict() => decision.after_rollout(record),
             Some(rollout) => decision.during_rollout(record, rollout),
@@ -261,7 +261,7 @@ impl<'a> Decision<'a> {
             Some(change) if is_kept_fresh => Need::Refresh(change),
             _ if !failed_checks.is_empty() && !record.is_queued() => wait(Obstacle::FailedChecks(failed_checks)),
             Some(change) => wait(Obstacle::Stale(change)),
-            None if record.state == PlanState::Proposed => wait(Obstacle::Review),
+            None if record.state() == PlanState::Proposed => wait(Obstacle::Review),
             None if !record.is_queued() => wait(Obstacle::Start),
             None => self.find_closed_window(&self.cluster.find_start_windows(record)).map_or(Need::Start, wait),
         }
@@ -350,7 +350,7 @@ impl<'a> Decision<'a> {
             return true;
         }
         if record.is_urgent {
-            return record.state != PlanState::Proposed;
+            return record.state() != PlanState::Proposed;
         }
         match cluster.active_plan() {
             Some(active) => {
@@ -362,12 +362,12 @@ impl<'a> Decision<'a> {
     }
 
     fn during_rollout(self, record: &'a PlanRecord, rollout: &Rollout) -> Course<'a> {
-        if record.state.is_restored() || record.state.is_paused() {
+        if record.state().is_restored() || record.state().is_paused() {
             return Course::Waits(Obstacle::Resume, None);
         }
         let is_active = self.cluster.active.as_ref() == Some(&record.plan.id);
         let is_unattended = record.is_unattended_repair();
-        let step = (is_active && is_unattended && record.state.is_blocked()).then_some(Step::Abort);
+        let step = (is_active && is_unattended && record.state().is_blocked()).then_some(Step::Abort);
         let cause = record.effective_cause().map(|cause| {
             let party = self.find_party(record, &cause);
             // The leader ends such a repair by itself, and proposes another.
@@ -376,14 +376,14 @@ impl<'a> Decision<'a> {
         });
         // Until its actions have stopped, it is the other work that waits. And no other work can accept a loss of keys.
         let is_stopping = rollout.in_flight().next().is_some() && rollout.cause.is_some();
-        let has_loss = record.state.is_blocked() && rollout.data_loss.required_ack().is_some();
+        let has_loss = record.state().is_blocked() && rollout.data_loss.required_ack().is_some();
         let precedence = match self.cluster.find_precedence(record) {
             _ if is_stopping || has_loss => None,
             Some(Precedence::Plan(urgent)) => Some(Obstacle::UrgentPlan(urgent)),
             Some(Precedence::Maintenance(maintenance)) => Some(Obstacle::Maintenance(maintenance)),
             None => None,
         };
-        let is_moving = record.state == PlanState::Running(Activity::Moving);
+        let is_moving = record.state() == PlanState::Running(Activity::Moving);
         let window = if is_moving { self.find_closed_window(&self.cluster.find_windows(record)) } else { None };
         let obstacle = if !rollout.unmoved_values.is_empty() {
             // The values of a cache stop moving when a window closes.
@@ -398,7 +398,14 @@ impl<'a> Decision<'a> {
 
     /// Returns who must end the `cause` of a rollout.
     fn find_party(self, record: &PlanRecord, cause: &Cause) -> Party {
-        if cause.needs_decision || (record.state.is_blocked() && !record.is_retryable()) {
+        // The executor keeps trying an action that is under way, and every action of an abort or a rollback.
+        let is_retried =
+            record.rollout.as_ref().is_some_and(|rollout| rollout.is_ending() && !record.state().is_blocked())
+                || (cause.code == CauseCode::ActionIncomplete && record.is_retryable());
+        if is_retried && cause.remedy.as_ref().is_some_and(Remedy::offers_to_skip_node) {
+            return Party::Server;
+        }
+        if cause.needs_decision || (record.state().is_blocked() && !record.is_retryable()) {
             return Party::Person;
         }
         let has_movers = self.cluster.driver.capabilities().external_movers;

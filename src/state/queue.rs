@@ -162,7 +162,7 @@ impl Cluster {
             return Some(Precedence::Plan(first));
         }
         let has_urgent_work = record.has_urgent_work();
-        match record.state.without_interruption(record.rollout.as_ref()?.direction) {
+        match record.state().without_interruption(record.rollout.as_ref()?.direction) {
             // An abort ends by itself within a minute.
             PlanState::Running(Activity::Aborting) => return None,
             // Urgent work that is paused or blocked yields to the next urgent plan, which may remove its obstacle.

@@ -56,8 +56,7 @@ pub struct PlanRecord {
     pub earlier: Vec<PlanId>,
     /// The changes to nodes and shards that were reverted because the plan did not complete.
     pub discarded: Arc<Vec<Edit>>,
-    /// The current state.
-    pub state: PlanState,
+    state: PlanState,
     /// The approvals given so far.
     pub approvals: Vec<Approval>,
     /// The warnings that approvers acknowledged, and the nodes that operators declared lost during the rollout.
@@ -164,6 +163,12 @@ impl PlanRecord {
         record.ends_outage = record.is_urgent && planned.is_outage_ended_by(&record);
         record.exposures = planned.list_exposures(&record, &BTreeSet::new());
         record
+    }
+
+    /// Returns the current state.
+    #[must_use]
+    pub const fn state(&self) -> PlanState {
+        self.state
     }
 
     /// Whether the plan is proposed or approved.

@@ -199,7 +199,7 @@ mod tests {
                 Arc::clone(&cluster.plans[&id::<PlanId>("p-1")])
             };
             let found = record(&state);
-            assert_eq!(found.state, PlanState::Stopped(StopReason::Restored));
+            assert_eq!(found.state(), PlanState::Stopped(StopReason::Restored));
             let rollout = found.rollout.as_ref().unwrap();
             assert_eq!(rollout.state_of(ActionId(2)), Some(ActionState::Begun));
             let cause = found.effective_cause().unwrap();
@@ -213,7 +213,7 @@ mod tests {
             }
             submit(&mut state, steer(SteerVerb::Resume)).unwrap();
             let found = record(&state);
-            assert_eq!((found.state, found.effective_cause()), (PlanState::Running(resumed), None));
+            assert_eq!((found.state(), found.effective_cause()), (PlanState::Running(resumed), None));
             let again = submit(&mut state, steer(SteerVerb::Resume));
             assert!(again.is_err(), "a second resume must fail");
         }

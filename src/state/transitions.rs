@@ -263,7 +263,7 @@ fn list_window_conflicts(before: &Cluster, after: &Cluster, at: Instant) -> Vec<
         return changes;
     }
     let has_no_time = |cluster: &Cluster, id: &PlanId| {
-        let record = cluster.plans.get(id).filter(|record| record.state.can_act());
+        let record = cluster.plans.get(id).filter(|record| record.state().can_act());
         record.is_some_and(|record| cluster.find_windows(record).never_open(at))
     };
     for id in after.plans.keys().filter(|id| has_no_time(after, id) && !has_no_time(before, id)) {
@@ -277,12 +277,12 @@ fn list_window_conflicts(before: &Cluster, after: &Cluster, at: Instant) -> Vec<
 fn list_plan_changes(cluster: &Cluster, old: Option<&PlanRecord>, new: &PlanRecord) -> Vec<StateChange> {
     let plan = &new.plan.id;
     let mut changes = Vec::new();
-    let old_state = old.map(|old| old.state);
-    if old_state != Some(new.state) {
+    let old_state = old.map(PlanRecord::state);
+    if old_state != Some(new.state()) {
         changes.push(StateChange::Plan {
             plan: plan.clone(),
             from: old_state,
-            to: new.state,
+            to: new.state(),
             cause: new.rollout.as_ref().and_then(stored_cause),
             shortfalls: new.shortfalls.clone(),
             ends_request: ends_request(cluster, new),
@@ -315,7 +315,7 @@ fn find_end_obstacle(record: &PlanRecord) -> Option<&Cause> {
 
 /// Returns whether the plan has ended, and no refresh or follow-up carries its request on.
 fn ends_request(cluster: &Cluster, record: &PlanRecord) -> bool {
-    match record.state {
+    match record.state() {
         PlanState::Continued => false,
         // A refresh lists this plan among its earlier ones. A plan for another request does not.
         PlanState::Closed(Closure::Superseded) => {

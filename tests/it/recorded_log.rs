@@ -104,7 +104,7 @@ fn list_trials(state: &State, commands: &[Command], index: usize) -> Vec<Command
     }
     for (name, cluster) in &state.clusters {
         for (id, record) in &cluster.plans {
-            if record.rollout.is_none() || record.state.is_final() {
+            if record.rollout.is_none() || record.state().is_final() {
                 continue;
             }
             let mut ops = vec![Op::Retry { cluster: name.clone(), plan: id.clone() }];

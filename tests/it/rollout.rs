@@ -197,7 +197,7 @@ async fn rollout_continues_after_the_leader_stops() {
     let before = moved(&old_leader);
     old_leader.stop().await;
     assert!(before < 4096, "the leader must stop during the rollout");
-    let state = |member: &Member| member.record().state;
+    let state = |member: &Member| member.record().state();
     eventually_every(5, "done", || async { members.iter().all(|member| state(member) == PlanState::Done) }).await;
 
     for member in &members {

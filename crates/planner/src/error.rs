@@ -216,6 +216,20 @@ impl PlanError {
             _ => "rebalance",
         }
     }
+
+    /// Returns whether another weight, slot limit or pin of a shard would make a plan possible.
+    #[must_use]
+    pub const fn is_about_shard_settings(&self) -> bool {
+        matches!(
+            self,
+            Self::NoShareOfLoad { .. }
+                | Self::MinAboveMax { .. }
+                | Self::PinsAboveMax { .. }
+                | Self::TooManyRequired { .. }
+                | Self::InsufficientCapacity { .. }
+                | Self::InsufficientDrainCapacity { .. }
+        )
+    }
 }
 
 /// Formats `(shard, slot count)` pairs for an error message. Lists at most five, to keep the message short.

@@ -228,7 +228,7 @@ impl Healer {
         if !problems.any(|problem| build_request(cluster, treatment, problem) == *own.request) {
             return Some("its problem has ended, or needs another remedy");
         }
-        if own.state != PlanState::Proposed {
+        if own.state() != PlanState::Proposed {
             return None;
         }
         match self.attempts.note_situation(treatment, Situation::of(cluster)) {
@@ -264,7 +264,7 @@ fn create_caller(reason: Option<&str>) -> Caller {
 /// Returns the leader's plans that are open, are being rolled out, or await their verdict.
 fn list_own_plans(cluster: &Cluster) -> impl Iterator<Item = &Arc<PlanRecord>> {
     let own = cluster.plans.values().filter(|record| record.plan.author.is_system());
-    own.filter(|record| !record.state.is_final())
+    own.filter(|record| !record.state().is_final())
 }
 
 /// Returns the treatment for which `build_request` has made the request of `own`.
@@ -316,7 +316,7 @@ fn awaits_other_node(cluster: &Cluster, problem: &LastingProblem) -> bool {
 /// or be unable to start because of the outage.
 fn is_passed_for(cluster: &Cluster, record: &PlanRecord, problem: &LastingProblem) -> bool {
     let is_queued_by_user = record.is_queued() && !record.plan.author.is_system();
-    cluster.is_outage(problem) && !record.ends_outage && (record.state.is_rolling_out() || is_queued_by_user)
+    cluster.is_outage(problem) && !record.ends_outage && (record.state().is_rolling_out() || is_queued_by_user)
 }
 
 fn build_request(cluster: &Cluster, treatment: Treatment, problem: &LastingProblem) -> Request {

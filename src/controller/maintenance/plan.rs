@@ -87,7 +87,7 @@ impl MaintenanceCall<'_> {
     /// Returns once the maintenance's plan has succeeded, or another step is due.
     pub(super) async fn await_plan(&self, cluster: &Cluster, record: &PlanRecord) -> Result<(), ControlError> {
         let id = &record.plan.id;
-        if record.state == PlanState::Proposed {
+        if record.state() == PlanState::Proposed {
             return Err(pending_on(id, format!("the plan {id} awaits approval")));
         }
         if has_started(record) {
@@ -137,7 +137,7 @@ impl MaintenanceCall<'_> {
                 let subject = wait.map_or_else(|| "its start".to_owned(), |wait| wait.message);
                 return Err(pending_on(id, format!("the plan {id} waits for {subject}")));
             }
-            let state = record.state;
+            let state = record.state();
             let status = format!("the plan {id} is {state}");
             if !state.can_act() {
                 return if state.has_succeeded() { Ok(()) } else { Err(Rejection::conflict(status).into()) };

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     ActionKind, Base, Check, Exposure, Finding, FindingCode, Goal, Instant, Intent, Invalid, Limits, NodeId, NodeState,
-    Plan, PlanBody, PlanId, Rejection, Shard, ShardBounds, ShardChange, ShardId, ShardState, Statistics, Weight,
+    Plan, PlanBody, PlanId, Preparation, Rejection, Shard, ShardBounds, ShardChange, ShardId, ShardState, Statistics,
+    Weight,
 };
 use slotkeeper_planner as planner;
 use slotkeeper_planner::{Facts, Input, ReviewInput, Roles};
@@ -84,7 +85,11 @@ pub fn draft(
         }
     }
     if let Some(conflict) = cluster.find_maintenance_conflict(&body) {
-        return Err(Rejection::conflict(format!("{conflict}: end the maintenance first")).into());
+        return Err(Rejection::conflict_until(
+            format!("{conflict}: end the maintenance first"),
+            Preparation::EndMaintenance,
+        )
+        .into());
     }
 
     add_estimates(&mut body, cluster, &shards, &limits, facts);

@@ -44,7 +44,7 @@ pub fn explain_slot(cluster: &Cluster, slot: Slot) -> Explanation {
     match record {
         None => because.push("no plan is open".to_owned()),
         Some(record) => {
-            because.push(format!("plan {} is {}:", record.plan.id, record.state));
+            because.push(format!("plan {} is {}:", record.plan.id, record.state()));
             because.extend(explain_in_plan(cluster, record, slot));
         }
     }

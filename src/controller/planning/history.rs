@@ -30,7 +30,7 @@ impl Moment {
 /// Finds the previous owners of slots from finished rollouts. If `as_of` is set, uses only the rollouts that ended
 /// before that plan was created.
 pub fn owner_history(cluster: &Cluster, as_of: Option<&PlanRecord>) -> OwnerHistory {
-    let mut finished: Vec<_> = cluster.plans.values().filter(|record| !record.state.can_act()).collect();
+    let mut finished: Vec<_> = cluster.plans.values().filter(|record| !record.state().can_act()).collect();
     if let Some(reference) = as_of {
         finished.retain(|record| Moment::ended(record) < Some(Moment::created(reference)));
     }

@@ -13,7 +13,8 @@
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, Limits, NodeId, NodeState, PlanBody, PlanId, Rejection, Shard, ShardId, ShardState,
+    ActionKind, ActionState, Limits, NodeId, NodeState, PlanBody, PlanId, Preparation, Rejection, Shard, ShardId,
+    ShardState,
 };
 use slotkeeper_planner::{self as planner, Input, PlanError};
 
@@ -65,8 +66,9 @@ pub fn plan_revert(
 ) -> Result<PlanBody, ControlError> {
     let record = revertible_record(cluster, id)?;
     let original = list_completed_actions(record);
-    let impossible =
-        |reason: String| Rejection::conflict(format!("plan {} cannot be reverted: {reason}", record.plan.id));
+    let explain = |reason: String| format!("plan {} cannot be reverted: {reason}", record.plan.id);
+    let impossible = |reason| Rejection::conflict(explain(reason));
+    let needs_undrain = |reason| Rejection::conflict_until(explain(reason), Preparation::UndrainNode);
 
     // The planner reverses each move whose slots are still with its target, and are not pinned there.
     let body = planner::revert(input, &original, limits).map_err(|error| match error {
@@ -75,7 +77,7 @@ pub fn plan_revert(
     })?;
     if let Some(origin) = find_draining_target(input, &body) {
         let reason = format!("slots would return to shard {origin}, which is draining: undrain it first");
-        return Err(impossible(reason).into());
+        return Err(needs_undrain(reason).into());
     }
     if let Some(reason) = describe_unreturned_slot(cluster, &original, &body) {
         return Err(impossible(format!("{reason}, or request a move of the slots that should return")).into());
@@ -84,7 +86,7 @@ pub fn plan_revert(
     // The roles are restored before the slots move.
     let roles = revert_roles(cluster, record);
     if let Some(reason) = cluster.role_conflict(roles.iter().flatten()) {
-        return Err(impossible(format!("{reason}: undrain another of its nodes first")).into());
+        return Err(needs_undrain(format!("{reason}: undrain another of its nodes first")).into());
     }
     let body = planner::with_leading_waves(body, roles);
     if let Some(reason) = describe_missing_primary(cluster, record) {
@@ -247,6 +249,6 @@ fn revertible_record<'a>(cluster: &'a Cluster, id: &PlanId) -> Result<&'a PlanRe
         Ok(record)
     } else {
         let plan = id.to_string();
-        Err(Rejection::PlanState { plan, state: record.state, verb: "revert".to_owned() })
+        Err(Rejection::PlanState { plan, state: record.state(), verb: "revert".to_owned() })
     }
 }

@@ -238,7 +238,7 @@ fn find_stopped_growth(cluster: &Cluster) -> Resizes {
     let mut stopped = Resizes::new();
     for record in records {
         let intent = &record.plan.intent;
-        match (record.state, &intent.scope) {
+        match (record.state(), &intent.scope) {
             (PlanState::Aborted, _) => stopped.extend(list_growing_shards(cluster, &record.plan)),
             (state, _) if state.has_succeeded() && is_cut_short(record) => {
                 stopped.extend(list_growing_shards(cluster, &record.plan));
@@ -329,7 +329,7 @@ fn find_refreshed_plan<'a>(cluster: &'a Cluster, task: &Task) -> Option<&'a Plan
 fn find_last_abort(cluster: &Cluster) -> Option<&Plan> {
     let started = cluster.plans.values().filter(|record| record.rollout.is_some());
     let last = started.max_by_key(|record| record.sequence)?;
-    (last.state == PlanState::Aborted).then_some(&last.plan)
+    (last.state() == PlanState::Aborted).then_some(&last.plan)
 }
 
 /// Returns whether each shard that `plan` has drained is draining now, or has left the cluster.

@@ -42,7 +42,7 @@ impl Drop for Lingering {
 #[must_use]
 pub fn hold_if_busy(controller: &Controller, cluster: &Cluster) -> Option<Hold> {
     // A rollout that was restored from a backup has no hold until an operator resumes it.
-    let plan = cluster.first_rollout().filter(|record| !record.state.is_restored()).map(|record| &record.plan.id);
+    let plan = cluster.first_rollout().filter(|record| !record.state().is_restored()).map(|record| &record.plan.id);
     if plan.is_none() && cluster.maintenance.is_empty() {
         return None;
     }

@@ -22,8 +22,8 @@ use std::sync::Arc;
 use slotkeeper_cluster_nodes as cluster_nodes;
 use slotkeeper_cluster_nodes::{ImportedCluster, ParseError};
 use slotkeeper_core::domain::{
-    Address, ClusterName, DriverKind, Host, Node, NodeId, NodeState, Permission, Rejection, Shard, ShardId, SlotTable,
-    Weight, Zones, normalize_address, plural,
+    Address, ClusterName, DriverKind, Host, Node, NodeId, NodeState, Permission, Preparation, Rejection, Shard,
+    ShardId, SlotTable, Weight, Zones, normalize_address, plural,
 };
 use slotkeeper_driver::nodes::{Discovery, NodeAdmin};
 
@@ -162,11 +162,11 @@ fn check_destination(before: &Cluster, options: &ImportOptions) -> Result<(), Co
             "cluster {name} already has {}: adopt into an empty cluster or set the option `replace`",
             plural(shards, "shard")
         );
-        return Err(Rejection::conflict(reason).into());
+        return Err(Rejection::conflict_until(reason, Preparation::ReplaceTable).into());
     }
     if shards > 0 && !driver.capabilities().observes_nodes {
         let reason = format!("cluster {name} uses driver {}: set its driver to redis first", driver.as_str());
-        return Err(Rejection::conflict(reason).into());
+        return Err(Rejection::conflict_until(reason, Preparation::SetDriver).into());
     }
     Ok(())
 }

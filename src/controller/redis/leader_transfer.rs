@@ -75,5 +75,5 @@ async fn find_advantage(controller: &Controller) -> Option<(MemberId, ClusterNam
 fn is_stalled(cluster: &Cluster) -> bool {
     let Some(record) = cluster.active_plan() else { return false };
     let has_cause = record.rollout.as_ref().is_some_and(|rollout| rollout.cause.is_some());
-    has_cause && record.state != PlanState::Stopped(StopReason::Paused)
+    has_cause && record.state() != PlanState::Stopped(StopReason::Paused)
 }

@@ -8,7 +8,7 @@
 //! 3. by asking the server for its node ID.
 
 use futures::future::join_all;
-use slotkeeper_core::domain::{Address, NodeId, Rejection};
+use slotkeeper_core::domain::{Address, NodeId, Preparation, Rejection};
 use slotkeeper_driver::NodeAdmin;
 
 use crate::controller::nodes::address::authorize_connection;
@@ -69,7 +69,7 @@ impl Identifier<'_> {
         if self.nodes.read_view(address).await.is_ok_and(|reading| reading.own_id().is_some_and(|own| own != id)) {
             let reason =
                 format!("{address} is the name of {node}, but leads to another server: remove that node first");
-            return Err(Rejection::conflict(reason).into());
+            return Err(Rejection::conflict_until(reason, Preparation::RemoveNode).into());
         }
         Ok(())
     }

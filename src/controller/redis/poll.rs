@@ -431,7 +431,7 @@ async fn reconnect_during_rollout(
     survey: &Survey,
 ) -> Result<(), ControlError> {
     // A rollout that was restored from a backup must not act until an operator resumes it.
-    if cluster.active_plan().is_none_or(|record| record.state.is_restored()) {
+    if cluster.active_plan().is_none_or(|record| record.state().is_restored()) {
         return Ok(());
     }
     let topology = cluster.topology();

@@ -66,9 +66,9 @@ impl MaintenanceCall<'_> {
                 continue;
             }
             let mut reason = format!("{node} has lost its ID again, so the plan {} is rolling back", record.plan.id);
-            if record.state.is_blocked() {
+            if record.state().is_blocked() {
                 self.submit(MaintenanceStep::UndoRejoin).await?;
-            } else if let Some(cause) = rollout.effective_cause(record.state) {
+            } else if let Some(cause) = rollout.effective_cause(record.state()) {
                 reason = format!("{reason}: {}", cause.message);
             }
             // Do not name the plan: a caller that watched it would take the rollback for an operator's decision to

@@ -321,7 +321,7 @@ impl<'a> RunningRollout<'a> {
     /// Returns whether keys may be on their way between two nodes.
     fn is_moving(self) -> bool {
         let Some(record) = self.before.active_plan() else { return false };
-        !matches!(record.state, PlanState::Stopped(StopReason::Paused | StopReason::Restored))
+        !matches!(record.state(), PlanState::Stopped(StopReason::Paused | StopReason::Restored))
     }
 
     /// Adds what the rollout has been doing since the observation began.

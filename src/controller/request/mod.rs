@@ -233,8 +233,8 @@ impl Requests<'_> {
             return Ok(Box::pin(attempt.answer_retry(earlier)).await);
         }
         caller.check_precondition(&cluster)?;
-        if !record.is_open() && record.state != PlanState::Aborted {
-            let state = record.state;
+        if !record.is_open() && record.state() != PlanState::Aborted {
+            let state = record.state();
             return Err(Rejection::PlanState { plan: id.to_string(), state, verb: "refresh".to_owned() }.into());
         }
         Box::pin(attempt.run(&cluster)).await

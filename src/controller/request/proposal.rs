@@ -222,7 +222,7 @@ fn find_futile_repair<'a>(cluster: &'a Cluster, new: &PlanRecord) -> Option<&'a 
         // A problem that is newer than the rollout is another fault of the same kind.
         None if new.plan.author.is_system() => {
             let mut problems = cluster.problems.iter().filter(|problem| problem.calls_for_repair());
-            last.state == PlanState::Failed(ShortfallCode::Drift)
+            last.state() == PlanState::Failed(ShortfallCode::Drift)
                 && problems.all(|problem| Some(problem.since) < ended_at(last))
         }
         _ => false,

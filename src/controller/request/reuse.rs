@@ -49,7 +49,7 @@ pub(super) fn is_as_good(
         return false;
     }
     // While the review is still going on, a plan that is easier to approve is worth the replacement.
-    if old.state != PlanState::Approved && needs_stricter_review(&old.plan, &new.plan) {
+    if old.state() != PlanState::Approved && needs_stricter_review(&old.plan, &new.plan) {
         return false;
     }
     // If the old plan cannot start, the new one is better only if it can.
@@ -99,7 +99,7 @@ pub(super) fn find_amended(
     // The author may name a plan that a refresh has replaced, so go to its newest refresh. If that has been superseded
     // too, it was by another request: the `amendment`.
     let id = cluster.follow_refreshes(id);
-    let superseded = cluster.plans.get(id).filter(|old| old.state == PlanState::Closed(Closure::Superseded));
+    let superseded = cluster.plans.get(id).filter(|old| old.state() == PlanState::Closed(Closure::Superseded));
     let amendment = superseded.and_then(|old| cluster.find_latest(old.next.as_ref()?));
     let has_started = amendment.is_some_and(|amendment| amendment.rollout.is_some());
     if has_started || amendment.is_some_and(|amendment| *amendment.request == *request) {

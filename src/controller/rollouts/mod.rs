@@ -145,7 +145,7 @@ impl Rollouts<'_> {
         let schedule = || {
             self.controller.submit(caller, Op::ScheduleStart { cluster: name.clone(), plan: id.clone(), failure: None })
         };
-        let result = match record.state {
+        let result = match record.state() {
             // The request is a repetition, which a platform may send every few seconds, and needs no log entry.
             _ if record.is_open() && record.starter() == Some(&caller.actor) => return Ok(Arc::clone(record)),
             // Start now, unless that would overtake the plans which wait for the leader to start them.

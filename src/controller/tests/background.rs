@@ -128,7 +128,7 @@ async fn proposed_plan_expires_after_its_ttl() {
     fixture.advance_ms(24 * 3600 * 1000);
     let mut applied = fixture.controller.applied();
     let expired = async {
-        while fixture.cluster().plans[&record.plan.id].state != PlanState::Closed(Closure::Expired) {
+        while fixture.cluster().plans[&record.plan.id].state() != PlanState::Closed(Closure::Expired) {
             applied.changed().await.unwrap();
         }
     };
@@ -151,7 +151,7 @@ async fn pass(fixture: &Fixture, ms: u64) {
 async fn nothing_expires_for_an_hour_after_a_jump() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
-    let state = || fixture.cluster().plans[&record.plan.id].state;
+    let state = || fixture.cluster().plans[&record.plan.id].state();
     let (_stop, stopped) = watch::channel(false);
     let _background = fixture.controller.spawn_background(stopped);
     pass(&fixture, 0).await;
@@ -214,7 +214,7 @@ async fn command_from_the_future_expires_nothing() {
     fixture.group.submit(Command { at: Instant(START_MS + 400 * DAY_MS), ..note }).await.unwrap();
     pass(&fixture, 0).await;
     assert!(fixture.controller.now() < Instant(START_MS + 60_000));
-    assert_eq!(fixture.cluster().plans[&record.plan.id].state, PlanState::Proposed);
+    assert_eq!(fixture.cluster().plans[&record.plan.id].state(), PlanState::Proposed);
 }
 
 #[tokio::test(start_paused = true)]

@@ -32,7 +32,7 @@ async fn proposal_is_one_entry_that_only_adds_a_plan() {
     assert_eq!(plan.base.version, changed.cluster.version());
     assert_eq!(plan.expires_at, Instant(START_MS + 24 * 3600 * 1000));
     assert_eq!(plan.body.summary.eta_seconds.unwrap().0, 64, "4096 slots at 64 a second");
-    assert_eq!((record.state, record.digest), (PlanState::Proposed, Digest::of_plan(plan)));
+    assert_eq!((record.state(), record.digest), (PlanState::Proposed, Digest::of_plan(plan)));
     let warnings = plan.checks.iter().filter(|check| check.level != CheckLevel::Ok);
     let warnings: Vec<_> = warnings.map(|check| check.name).collect();
     assert_eq!(warnings, [FindingCode::CacheValues], "values cannot move without an overlap");
@@ -274,8 +274,8 @@ async fn concurrent_proposal_stays_open() {
     let propose = Op::propose(main(), Vec::new(), Arc::clone(&other));
     fixture.group.inject_before_next(command(0, propose));
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
-    assert_eq!((record.state, &record.plan.supersedes), (PlanState::Proposed, &None));
-    assert_eq!(fixture.cluster().plans[&other.id].state, PlanState::Proposed);
+    assert_eq!((record.state(), &record.plan.supersedes), (PlanState::Proposed, &None));
+    assert_eq!(fixture.cluster().plans[&other.id].state(), PlanState::Proposed);
 }
 
 #[tokio::test]
@@ -439,7 +439,7 @@ async fn a_refresh_replaces_its_predecessor() {
     let new = fixture.refresh(&old.plan.id).await;
     let cluster = fixture.cluster();
     let old = &cluster.plans[&old.plan.id];
-    assert_eq!((old.state, old.next.as_ref()), (PlanState::Closed(Closure::Superseded), Some(&new.plan.id)));
+    assert_eq!((old.state(), old.next.as_ref()), (PlanState::Closed(Closure::Superseded), Some(&new.plan.id)));
 }
 
 #[tokio::test]

@@ -83,7 +83,7 @@ async fn refresh_keeps_its_approval_when_the_policy_drops_its_windows() {
     let plan = fixture.ask_and_approve("ann", ask_for(&[add("d", 7300)])).await;
     fixture.set_windows(&[]).await;
     fixture.fail_over("a").await;
-    assert_eq!(fixture.refresh(&plan).await.state, PlanState::Approved);
+    assert_eq!(fixture.refresh(&plan).await.state(), PlanState::Approved);
 }
 
 #[tokio::test(start_paused = true)]
@@ -193,7 +193,7 @@ async fn requests_that_need_a_removed_shard_close_and_say_why() {
     for plan in &plans {
         let record = fixture.latest(plan);
         let reason = record.ended.as_ref().and_then(|closure| closure.reason.clone()).unwrap_or_default();
-        assert_eq!(record.state, PlanState::Closed(Closure::Withdrawn), "{:?}", record.request);
+        assert_eq!(record.state(), PlanState::Closed(Closure::Withdrawn), "{:?}", record.request);
         assert_eq!(reason, "the request no longer applies: shard 127.0.0.1:7002 has left the cluster");
     }
 }

@@ -176,7 +176,7 @@ async fn recovery_time_doubles_until_the_node_is_stable() {
 async fn proposal_is_withdrawn_on_recovery_and_not_repeated_after_rejection() {
     let mut fleet = Fleet::new(HealingMode::Propose).await;
     let proposed = fleet.probe(5, &["node-a"]).await;
-    assert_eq!(proposed.open_failover().unwrap().state, PlanState::Proposed);
+    assert_eq!(proposed.open_failover().unwrap().state(), PlanState::Proposed);
     assert_eq!(proposed.nodes[&id::<NodeId>("node-a")].value.state, NodeState::Active);
     assert_eq!((proposed.table.counts(), proposed.plans.len()), (vec![5461, 5462, 5461], 1));
     assert!(fleet.probe(11, &[]).await.is_idle());
@@ -274,7 +274,7 @@ async fn failover_does_not_continue_a_partial_drain() {
 async fn failover_does_not_promote_a_replica_that_was_not_reviewed() {
     let mut fleet = Fleet::new(HealingMode::Automatic).await;
     let added = fleet.fixture.change(vec![replica("r1", 9001)], balance()).await.unwrap();
-    assert_eq!(added.plan.unwrap().state, PlanState::Proposed);
+    assert_eq!(added.plan.unwrap().state(), PlanState::Proposed);
     assert_eq!(added.cluster.topology().nodes().count(), 3);
     let after = fleet.probe(3, &["node-a"]).await;
     assert_eq!((after.table.counts(), after.nodes.len()), (vec![0, 8192, 8192], 3));
@@ -292,12 +292,12 @@ async fn ejection_takes_one_epoch_during_a_scale_out_which_then_continues() {
 
     // Only the moves from the dead node are skipped.
     let rollout = after.active_plan().unwrap().rollout.as_ref().unwrap();
-    assert_eq!(after.active_plan().unwrap().state, PlanState::Running(Activity::Moving));
+    assert_eq!(after.active_plan().unwrap().state(), PlanState::Running(Activity::Moving));
     for action in &record.plan.body.actions {
         assert_eq!(rollout.is_obsolete(action.id), action.kind.source() == Some(&id("c")), "{}", action.id);
     }
     while fleet.fixture.step_rollout().await.unwrap() {}
-    assert_eq!(fleet.fixture.cluster().plans[&record.plan.id].state, PlanState::Running(Activity::Verifying));
+    assert_eq!(fleet.fixture.cluster().plans[&record.plan.id].state(), PlanState::Running(Activity::Verifying));
 }
 
 #[tokio::test]
@@ -309,7 +309,7 @@ async fn ejection_leaves_a_paused_rollout_paused() {
     fleet.fixture.submit(pause).await.unwrap();
     let after = fleet.probe(3, &["node-c"]).await;
     assert_eq!(after.table.count_of(&id("c")), 0);
-    assert_eq!(after.active_plan().unwrap().state, PlanState::Stopped(StopReason::Paused));
+    assert_eq!(after.active_plan().unwrap().state(), PlanState::Stopped(StopReason::Paused));
 }
 
 #[tokio::test]

@@ -46,14 +46,14 @@ async fn replica_with_data_is_given_up_only_after_a_review() {
                 let fixture = create_replicated(driver).await;
                 let before = fixture.cluster().topology();
                 let record = fixture.send(&admin(), &drain(name, lost, departure)).await.plan.unwrap();
-                assert_eq!((record.state, fixture.cluster().topology()), (PlanState::Proposed, before));
+                assert_eq!((record.state(), fixture.cluster().topology()), (PlanState::Proposed, before));
                 assert_eq!(record.plan.has_check(FindingCode::SingleNodeShard), is_last, "{driver:?} {name}");
                 let title = slotkeeper_render::html::stored_plan_title(&record.plan);
                 assert_eq!(title.starts_with("Remove node "), departure == Departure::Remove, "{title}");
 
                 fixture.begin(&record, 0).await;
                 let cluster = fixture.cluster();
-                assert_eq!(cluster.plans[&record.plan.id].state, PlanState::Done);
+                assert_eq!(cluster.plans[&record.plan.id].state(), PlanState::Done);
                 let state = cluster.nodes.get(&id::<NodeId>(name)).map(|node| node.value.state);
                 let kept = if lost { NodeState::Lost } else { NodeState::Draining };
                 assert_eq!(state, (departure == Departure::Keep).then_some(kept));
@@ -67,7 +67,7 @@ async fn replica_that_was_drained_earlier_still_needs_the_review() {
     let fixture = create_replicated(DriverKind::Cache).await;
     fixture.begin(&fixture.send(&admin(), &drain("r3", false, Departure::Keep)).await.plan.unwrap(), 0).await;
     let record = fixture.send(&admin(), &drain("r3", false, Departure::Remove)).await.plan.unwrap();
-    assert_eq!(record.state, PlanState::Proposed);
+    assert_eq!(record.state(), PlanState::Proposed);
 }
 
 #[tokio::test]
@@ -77,7 +77,7 @@ async fn abandoned_replica_counts_against_automatic_approval() {
         let fixture = create_replicated(DriverKind::Cache).await;
         fixture.configure(|policy| policy.auto_approve_max_slots = Some(slots_max)).await.unwrap();
         let record = fixture.send(&admin(), &drain("r3", false, Departure::Remove)).await.plan.unwrap();
-        assert_eq!(record.state, expected);
+        assert_eq!(record.state(), expected);
     }
 }
 
@@ -98,7 +98,7 @@ async fn only_a_lost_replica_interrupts_a_rollout() {
         let running = fixture.change(vec![add("d", 9001)], balance()).await.unwrap().plan.unwrap();
         fixture.begin(&running, 0).await;
         let record = fixture.send(&admin(), &drain("r1", lost, Departure::Remove)).await.plan.unwrap();
-        assert_eq!((record.state, record.is_urgent), (PlanState::Proposed, lost));
+        assert_eq!((record.state(), record.is_urgent), (PlanState::Proposed, lost));
         if lost {
             fixture.begin(&record, 0).await;
             let cluster = fixture.cluster();
@@ -163,7 +163,7 @@ async fn refresh_that_ends_a_request_can_be_retried() {
     for _ in 0..2 {
         let result = fixture.controller.requests().refresh(&with_key("k"), &main(), &open, false).await.unwrap();
         assert!(result.plan.is_none() && result.shortfalls.is_empty(), "{:?}", result.shortfalls);
-        assert_eq!(fixture.cluster().plans[&open].state, PlanState::Done);
+        assert_eq!(fixture.cluster().plans[&open].state(), PlanState::Done);
     }
 }
 

@@ -387,7 +387,7 @@ async fn finish_requests(fixture: &Fixture) {
         if let Some(active) = cluster.active_plan().filter(|active| !needs_person(active)) {
             if let Err(error) = fixture.step_rollout().await {
                 // A failover can make a rollback impossible. An abort is the way on then.
-                assert_eq!(active.state, PlanState::Running(Activity::RollingBack), "{error}");
+                assert_eq!(active.state(), PlanState::Running(Activity::RollingBack), "{error}");
                 let plan = active.plan.id.clone();
                 fixture
                     .submit(Op::Steer { cluster: main(), plan, verb: SteerVerb::Abort, acks: [].into() })
@@ -397,13 +397,13 @@ async fn finish_requests(fixture: &Fixture) {
             continue;
         }
         let Some(record) = cluster.plans.values().filter(needs_person).min_by_key(|record| record.sequence) else {
-            if cluster.plans.values().all(|record| record.state.is_final()) {
+            if cluster.plans.values().all(|record| record.state().is_final()) {
                 return;
             }
             continue;
         };
         let plan = record.plan.id.clone();
-        let result = match (cluster.find_wait(record, now).map(|wait| wait.kind), record.state) {
+        let result = match (cluster.find_wait(record, now).map(|wait| wait.kind), record.state()) {
             (Some(WaitKind::Review), _) => fixture.approve(&admin(), record).await.map(drop),
             (Some(WaitKind::Start), _) => {
                 fixture.controller.rollouts().start_once_approved(&admin(), &name, record).await.map(drop)
@@ -417,10 +417,10 @@ async fn finish_requests(fixture: &Fixture) {
         result.unwrap();
     }
     let cluster = fixture.cluster();
-    for record in cluster.plans.values().filter(|record| !record.state.is_final()) {
+    for record in cluster.plans.values().filter(|record| !record.state().is_final()) {
         let wait = cluster.find_wait(record, fixture.controller.now());
         let stale = cluster.stale_reasons(record);
-        println!("{} is {:?}: {:?},  {wait:?}, {stale:?}", record.plan.id, record.state, record.request);
+        println!("{} is {:?}: {:?},  {wait:?}, {stale:?}", record.plan.id, record.state(), record.request);
     }
     panic!("some requests never end");
 }

@@ -33,7 +33,7 @@ impl Fixture {
         let _background = self.controller.spawn_background(stopped);
         for _ in 0..2000 {
             let cluster = self.cluster();
-            let state = cluster.find_latest(&record.plan.id).unwrap().state;
+            let state = cluster.find_latest(&record.plan.id).unwrap().state();
             if state.is_final() {
                 return state;
             }
@@ -67,7 +67,7 @@ async fn plan_without_review_takes_one_entry_and_one_epoch() {
         let record = fixture.change(vec![change], started(balance())).await.unwrap().plan.unwrap();
         let after = fixture.cluster();
         assert_eq!((*fixture.controller.applied().borrow(), after.epoch.0), (index + 1, epoch.0 + 1));
-        assert_eq!(record.state, PlanState::Done);
+        assert_eq!(record.state(), PlanState::Done);
         assert_eq!(after.table.counts(), counts);
     }
     assert_eq!(fixture.cluster().shards[&id::<ShardId>("a")].value.primary.as_str(), "r");
@@ -78,14 +78,14 @@ async fn plan_changes_nothing_until_it_is_approved_and_started() {
     let fixture = Fixture::of(DriverKind::None, &THIRDS).await;
     let before = fixture.cluster().topology();
     let reviewed = fixture.change(vec![add("d", 9001)], started(balance())).await.unwrap().plan.unwrap();
-    assert_eq!((reviewed.state, &fixture.cluster().topology()), (PlanState::Proposed, &before));
+    assert_eq!((reviewed.state(), &fixture.cluster().topology()), (PlanState::Proposed, &before));
     fixture.approve_plan(&reviewed).await;
     assert_eq!(fixture.await_outcome(&reviewed).await, PlanState::Done);
     assert_eq!(fixture.cluster().epoch.0, before.version.epoch.0 + 1);
 
     fixture.configure(|policy| policy.approvals = 0).await.unwrap();
     let unstarted = fixture.change(vec![add("e", 9002)], balance()).await.unwrap().plan.unwrap();
-    assert_eq!((unstarted.state, fixture.cluster().table.counts()), (PlanState::Approved, vec![4096; 4]));
+    assert_eq!((unstarted.state(), fixture.cluster().table.counts()), (PlanState::Approved, vec![4096; 4]));
 }
 
 #[tokio::test]
@@ -343,7 +343,7 @@ async fn new_worker_that_fails_does_not_avoid_a_required_review() {
         workers.kill(3);
         let result = workers.list(&[0, 1, 3]).await.unwrap();
         let proposed = result.plan.unwrap();
-        assert_eq!((proposed.state, proposed.plan.body.touched()), (PlanState::Proposed, uneven_slots));
+        assert_eq!((proposed.state(), proposed.plan.body.touched()), (PlanState::Proposed, uneven_slots));
         workers.revive(3).await;
         workers.probe(3).await;
         assert_eq!(workers.count_slots()[3], None);
@@ -430,7 +430,7 @@ async fn worker_that_dies_during_the_review_gets_no_slots() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let successor = Arc::clone(workers.fixture.cluster().find_latest(&reviewed.plan.id).unwrap());
-        assert_eq!(successor.state, PlanState::Proposed);
+        assert_eq!(successor.state(), PlanState::Proposed);
         workers.fixture.approve_plan(&successor).await;
     };
     assert_eq!(

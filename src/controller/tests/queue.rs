@@ -18,7 +18,7 @@ impl Fixture {
         let plan = record.plan.id.clone();
         let mut queued: Vec<_> = record.plan.body.waves.iter().flatten().copied().collect();
         queued.retain(|action| rollout.is_queued(*action));
-        let next = match record.state {
+        let next = match record.state() {
             PlanState::Running(Activity::Moving) => queued.first(),
             PlanState::Running(Activity::RollingBack) => queued.last(),
             _ => None,
@@ -27,7 +27,7 @@ impl Fixture {
             Op::Finish { cluster: main(), plan, actions: vec![action], undone: None, arrivals: Vec::new() }
         } else if let Some(action) = next {
             Op::Begin { cluster: main(), plan, actions: vec![*action] }
-        } else if matches!(record.state, PlanState::Stopped(StopReason::Paused | StopReason::Blocked)) {
+        } else if matches!(record.state(), PlanState::Stopped(StopReason::Paused | StopReason::Blocked)) {
             return Ok(false);
         } else {
             Op::Complete { cluster: main(), plan }
@@ -119,12 +119,12 @@ async fn paused_rollout_stays_paused_and_its_rollback_spares_the_urgent_work() {
     let urgent = fixture.ask_and_approve("bob", replace_replica_of_b()).await;
     fixture.settle().await;
     assert_eq!(fixture.state(&urgent), PlanState::Done);
-    assert_eq!(fixture.latest(&long).state, PlanState::Stopped(StopReason::Paused));
+    assert_eq!(fixture.latest(&long).state(), PlanState::Stopped(StopReason::Paused));
     assert_eq!(fixture.wait_of(&long), Some((WaitKind::Operator, None)));
 
     fixture.steer(&long, SteerVerb::RollBack).await;
     fixture.settle().await;
-    assert_eq!(fixture.latest(&long).state, PlanState::RolledBack);
+    assert_eq!(fixture.latest(&long).state(), PlanState::RolledBack);
     assert_eq!((&fixture.cluster().table, fixture.replicas_of("b")), (&before, vec!["spare".to_owned()]));
 }
 
@@ -164,7 +164,7 @@ async fn newer_list_replaces_one_that_still_waits() {
     let five = fixture.ask_and_approve("scaler", list(2)).await;
     let other = fixture.ask("bob", list(4)).await;
     let six = fixture.ask("scaler", list(3)).await;
-    let state = |plan: &PlanId| fixture.cluster().plans[plan].state;
+    let state = |plan: &PlanId| fixture.cluster().plans[plan].state();
     assert_eq!(
         [&five, &other, &six].map(state),
         [PlanState::Closed(Closure::Superseded), PlanState::Proposed, PlanState::Proposed]

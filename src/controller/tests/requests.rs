@@ -71,7 +71,7 @@ impl Fixture {
     }
 
     pub(super) fn state(&self, plan: &PlanId) -> PlanState {
-        self.latest(plan).state
+        self.latest(plan).state()
     }
 
     /// Returns what the request of `plan` waits for, if it needs a person.
@@ -122,7 +122,7 @@ async fn approval_survives_a_failover_but_is_not_prolonged() {
     fixture.run_queue().await;
     assert_eq!(fixture.need(&plan), Some(WaitKind::Operator));
     let new = fixture.refresh(&plan).await;
-    assert_eq!((new.state, &new.approvals), (PlanState::Approved, &old.approvals));
+    assert_eq!((new.state(), &new.approvals), (PlanState::Approved, &old.approvals));
     assert_eq!((new.plan.author.to_string().as_str(), new.plan.expires_at), ("ann", old.plan.expires_at));
     fixture.controller.rollouts().start(&admin(), &main(), &new.plan.id).await.unwrap();
 }
@@ -135,7 +135,7 @@ async fn drain_of_a_replica_needs_a_new_review_after_its_promotion() {
     fixture.fail_over("a").await;
     let new = fixture.refresh(&plan).await;
     assert!(matches!(new.plan.body.actions[0].kind, ActionKind::Promote { .. }));
-    assert_eq!((new.state, new.approvals.len()), (PlanState::Proposed, 0));
+    assert_eq!((new.state(), new.approvals.len()), (PlanState::Proposed, 0));
 }
 
 #[tokio::test]
@@ -144,7 +144,7 @@ async fn repeated_request_refreshes_its_stale_plan() {
     let old = fixture.ask_and_approve("ann", unscheduled(add("d", 7300))).await;
     fixture.fail_over("a").await;
     let new = fixture.latest(&fixture.ask("ann", unscheduled(add("d", 7300))).await);
-    assert_eq!((new.state, new.plan.supersedes.as_ref()), (PlanState::Approved, Some(&old)));
+    assert_eq!((new.state(), new.plan.supersedes.as_ref()), (PlanState::Approved, Some(&old)));
     assert_eq!(fixture.cluster().open_plans().count(), 1);
 }
 
@@ -186,7 +186,7 @@ async fn queued_plan_needs_a_new_review_if_other_slots_move() {
     fixture.finish_rollout().await;
     fixture.run_queue().await;
     let new = fixture.latest(&plan);
-    assert_eq!((new.state, new.plan.body.summary.slots), (PlanState::Proposed, 16384 / 5));
+    assert_eq!((new.state(), new.plan.body.summary.slots), (PlanState::Proposed, 16384 / 5));
     let refused = fixture.approve(&user("bob"), &new).await;
     assert!(matches!(refused, Err(ControlError::Rejected(Rejection::SelfApproval { .. }))), "{refused:?}");
     fixture.approve(&user("ann"), &new).await.unwrap();
@@ -226,7 +226,7 @@ async fn request_that_cannot_be_planned_again_does_not_hold_up_the_queue() {
     fixture.finish_rollout().await;
     fixture.run_queue().await;
     assert_eq!(fixture.state(&orphan), PlanState::Closed(Closure::Withdrawn));
-    assert_eq!(fixture.latest(&next).state, PlanState::Running(Activity::Moving));
+    assert_eq!(fixture.latest(&next).state(), PlanState::Running(Activity::Moving));
 }
 
 #[tokio::test(start_paused = true)]

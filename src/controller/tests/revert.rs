@@ -16,7 +16,7 @@ impl Fixture {
         let plan = record.plan.id.clone();
         let roll_back = Op::Steer { cluster: main(), plan: plan.clone(), verb: SteerVerb::RollBack, acks: [].into() };
         self.submit(roll_back).await.unwrap();
-        assert_eq!(self.cluster().plans[&plan].state, PlanState::RolledBack);
+        assert_eq!(self.cluster().plans[&plan].state(), PlanState::RolledBack);
         plan
     }
 

@@ -104,7 +104,7 @@ async fn policy_auto_approves_small_plans() {
         let configure = Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy: Some(policy) };
         fixture.submit(configure).await.unwrap();
         let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
-        assert_eq!((record.state, record.plan.approvals_required), expected);
+        assert_eq!((record.state(), record.plan.approvals_required), expected);
     }
 }
 
@@ -183,7 +183,7 @@ async fn plan_that_joins_a_server_is_as_large_as_the_largest_shard() {
         fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
         let place = Place::NewShard { shard: id("d"), weight: Weight::new(0).unwrap() };
         let added = fixture.change(vec![Change::AddNode { node: node("node-d", 7300), place }], balance()).await;
-        assert_eq!(added.unwrap().plan.unwrap().state, state, "{limit}");
+        assert_eq!(added.unwrap().plan.unwrap().state(), state, "{limit}");
     }
 }
 

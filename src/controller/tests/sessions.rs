@@ -80,7 +80,7 @@ async fn review_counts_a_person_once_with_all_names_and_tokens() {
         assert_eq!(approve(&fixture, approver, &record).await, expected, "{approver:?}");
     }
     let approved = &fixture.cluster().plans[&record.plan.id];
-    assert_eq!(approved.state, PlanState::Approved);
+    assert_eq!(approved.state(), PlanState::Approved);
     let creators: Vec<_> = approved.approvals.iter().map(|approval| approval.by.creator()).collect();
     assert_eq!(creators, [Some(&namesake.actor.principal), Some(&admin().actor.principal)]);
 }
@@ -109,7 +109,7 @@ async fn policy_for_people_voids_and_refuses_the_approvals_of_tokens() {
     let start = fixture.controller.rollouts().start(&admin(), &main(), &old.plan.id).await;
     assert!(matches!(start, Err(ControlError::Rejected(Rejection::PlanStale { .. }))), "{start:?}");
     let new = fixture.refresh(&old.plan.id).await;
-    assert_eq!((new.state, new.approvals.len()), (PlanState::Proposed, 0));
+    assert_eq!((new.state(), new.approvals.len()), (PlanState::Proposed, 0));
     for token in [&bot, &session_of_bot] {
         assert_eq!(approve(&fixture, token, &new).await, Some("approval-refused"));
     }

@@ -106,7 +106,7 @@ impl RolloutRunner {
         let topology = cluster.topology();
         let ending = is_ending(record);
         // Reset the retry count if the plan or the state of its rollout has changed, for example by an abort.
-        let subject = Some((record.plan.id.clone(), record.state));
+        let subject = Some((record.plan.id.clone(), record.state()));
         if self.verifying != subject {
             self.verifying = subject;
             self.verification_retries = 0;

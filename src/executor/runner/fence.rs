@@ -104,7 +104,7 @@ impl RolloutRunner {
 pub(super) fn needs_fence(record: &PlanRecord) -> bool {
     let Some(rollout) = &record.rollout else { return false };
     // A rollout that was restored from a backup does nothing until an operator resumes it.
-    if record.state.is_restored() {
+    if record.state().is_restored() {
         return false;
     }
     // An abort begins no new action, so it only sends commands for those in flight.
@@ -118,7 +118,7 @@ fn fence_failure_step(record: &PlanRecord, error: &DriverError) -> Option<Runner
         return None;
     }
     let cause = error.reason().to_cause(CauseCode::FencingFailed).context("cannot fence former leaders");
-    report_step(record.state, rollout, cause)
+    report_step(record.state(), rollout, cause)
 }
 
 /// Returns the steps that report another slotkeeper, unless that is already reported.
@@ -135,7 +135,7 @@ fn list_interference_steps(record: &PlanRecord, cause: Cause) -> Vec<RunnerStep>
         {
             vec![RunnerStep::Retry, RunnerStep::Block(cause)]
         }
-        _ => Vec::from_iter(report_step(record.state, rollout, cause)),
+        _ => Vec::from_iter(report_step(record.state(), rollout, cause)),
     }
 }
 

@@ -108,7 +108,7 @@ impl RolloutRunner {
     /// Adapts `local` and the running driver calls to the replicated `rollout`.
     fn follow_rollout(&self, record: &PlanRecord, rollout: &Rollout, local: &mut LocalProgress) {
         // This drops outdated timers, which `request_stops` reads, so it comes first.
-        local.observe(record.state, rollout, self.now_ms(), self.controller.now());
+        local.observe(record.state(), rollout, self.now_ms(), self.controller.now());
         request_stops(record, rollout, local, self.now_ms(), self.controller.now());
         if !rollout.is_ending() {
             return;

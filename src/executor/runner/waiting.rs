@@ -52,7 +52,7 @@ impl RolloutRunner {
         local: &mut LocalProgress,
     ) -> WaitFor {
         // The record of a restored rollout may be outdated, so the servers are not compared with it.
-        let Some(rollout) = record.rollout.as_ref().filter(|_| !record.state.is_restored()) else {
+        let Some(rollout) = record.rollout.as_ref().filter(|_| !record.state().is_restored()) else {
             return WaitFor::Change(wait_ms);
         };
         let due_in_ms = self.idle_check_ms.saturating_sub(self.now_ms());

@@ -54,7 +54,7 @@ pub fn next_step(
 ) -> RunnerStep {
     // Do not continue a rollout that was restored from a backup, because its recorded progress may be days old. Leaving
     // actions in flight is safe: all keys of a partly migrated slot remain accessible.
-    if !record.state.is_rolling_out() || record.state.is_restored() {
+    if !record.state().is_rolling_out() || record.state().is_restored() {
         return RunnerStep::Wait(None);
     }
     let rollout = record.rollout.as_ref().expect("the plan has started");
@@ -70,7 +70,7 @@ pub fn next_step(
     let scheduler = Scheduler {
         body: &record.plan.body,
         limits: &record.plan.limits,
-        state: record.state,
+        state: record.state(),
         rollout,
         is_redis_cluster: driver.capabilities().observes_nodes,
         has_movers: !executor_driven,

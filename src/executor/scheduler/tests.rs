@@ -96,7 +96,7 @@ fn set_state(record: &mut PlanRecord, state: PlanState) {
 
 /// Updates `local` from the replicated record, then returns the scheduler's next step at `now_ms`.
 fn step(record: &PlanRecord, local: &mut LocalProgress, now_ms: u64) -> RunnerStep {
-    local.observe(record.state, record.rollout.as_ref().unwrap(), now_ms, record.plan.created_at.plus_ms(now_ms));
+    local.observe(record.state(), record.rollout.as_ref().unwrap(), now_ms, record.plan.created_at.plus_ms(now_ms));
     next_step(record, DriverKind::Manual, true, local, now_ms, Instant(0))
 }
 
@@ -325,7 +325,7 @@ fn overlap_survives_leader_changes_and_clock_jumps() {
     set_actions(&mut record, ActionState::Begun, [1]);
     let begun = record.plan.created_at;
     let decide = |record: &PlanRecord, local: &mut LocalProgress, now_ms, now| {
-        local.observe(record.state, record.rollout.as_ref().unwrap(), now_ms, now);
+        local.observe(record.state(), record.rollout.as_ref().unwrap(), now_ms, now);
         local.executed.insert(ActionId(1), now_ms);
         next_step(record, DriverKind::Cache, true, local, now_ms, Instant(0))
     };
@@ -411,7 +411,7 @@ fn ending_rollout_reports_one_cause_at_a_time() {
     set_actions(&mut record, ActionState::Reverting, [2]);
     set_state(&mut record, PlanState::Running(Activity::RollingBack));
     let mut local = LocalProgress::new(0);
-    local.observe(record.state, record.rollout.as_ref().unwrap(), 0, record.plan.created_at);
+    local.observe(record.state(), record.rollout.as_ref().unwrap(), 0, record.plan.created_at);
     local.executing.insert(ActionId(2));
     local.defer(ActionId(1), failure(1, "shard is down"), 0);
     local.action_wait = Some(waiting(2));
@@ -684,7 +684,7 @@ fn merged_moves_fit_the_duration_and_every_limit() {
 
 fn requested_stop(record: &PlanRecord, local: &mut LocalProgress, now: Instant) -> Option<StopMode> {
     let rollout = record.rollout.as_ref().unwrap();
-    local.observe(record.state, rollout, 0, now);
+    local.observe(record.state(), rollout, 0, now);
     request_stops(record, rollout, local, 0, now);
     local.stop_signals[&ActionId(1)].mode()
 }

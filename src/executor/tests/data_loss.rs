@@ -58,7 +58,7 @@ async fn loss_blocks_across_leader_changes_until_acknowledged() {
     fixture.assert_needs_ack(SteerVerb::Resume, &["data-loss"], "keys-lost-1").await;
     fixture.steer(SteerVerb::Resume, &["keys-lost-1"]).await;
     fixture.until_rollout(PlanState::Failed(ShortfallCode::DataLoss)).await;
-    assert_eq!(fixture.cluster().plans[&id::<PlanId>("p-1")].state, PlanState::Failed(ShortfallCode::DataLoss));
+    assert_eq!(fixture.cluster().plans[&id::<PlanId>("p-1")].state(), PlanState::Failed(ShortfallCode::DataLoss));
     assert_eq!(fixture.rollout().data_loss.reports[0].evidence.to_string(), "action a-1: 7 keys are missing");
 }
 

@@ -354,7 +354,7 @@ async fn driver_receives_acknowledgements() {
     let approve = Op::Approve { cluster: cluster.clone(), plan: plan.clone(), digest, acks };
     fixture.controller.submit(&reviewer, approve).await.unwrap();
     fixture.submit(Op::Start { cluster, plan: plan.clone() }).await;
-    fixture.until("done", |cluster| cluster.plans[&plan].state == PlanState::Done).await;
+    fixture.until("done", |cluster| cluster.plans[&plan].state() == PlanState::Done).await;
     assert_eq!(*received.lock().unwrap(), [["big-key", "data-loss"]]);
 }
 

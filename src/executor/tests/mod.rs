@@ -120,7 +120,7 @@ impl Fixture {
     }
 
     fn state(&self) -> PlanState {
-        self.cluster().plans[&id::<PlanId>("p-1")].state
+        self.cluster().plans[&id::<PlanId>("p-1")].state()
     }
 
     fn owner(&self, slot: usize) -> ShardId {
@@ -140,7 +140,7 @@ impl Fixture {
 
     async fn until_rollout(&self, expected: PlanState) {
         let plan: PlanId = id("p-1");
-        let is = |cluster: &Cluster| cluster.plans[&plan].state == expected;
+        let is = |cluster: &Cluster| cluster.plans[&plan].state() == expected;
         self.until(&expected.to_string(), is).await;
     }
 
@@ -168,7 +168,7 @@ fn has_status(
         let record = &cluster.plans[&id::<PlanId>("p-1")];
         let rollout = record.rollout.as_ref().unwrap();
         let text = rollout.cause.as_ref().map(ToString::to_string);
-        (record.state, rollout.reason.as_deref(), text.as_deref()) == (state, reason, cause)
+        (record.state(), rollout.reason.as_deref(), text.as_deref()) == (state, reason, cause)
     }
 }
 
@@ -212,7 +212,7 @@ async fn cache_begins_all_moves_in_one_entry() {
     fixture.until_rollout(PlanState::Done).await;
     let cluster = fixture.cluster();
     assert_eq!(cluster.table.count_of(&id("c")), 160);
-    assert_eq!(cluster.plans[&id::<PlanId>("p-1")].state, PlanState::Done);
+    assert_eq!(cluster.plans[&id::<PlanId>("p-1")].state(), PlanState::Done);
     assert_eq!((cluster.active.clone(), cluster.moving.len()), (None, 0));
     let begun = fixture.committed(true);
     // Each entry publishes a topology.

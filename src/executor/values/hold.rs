@@ -38,7 +38,7 @@ pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecor
             local.action_wait = Some(Cause::new(CauseCode::ActionWaiting, reason).for_action(action.id));
         }
     }
-    if local.action_wait.is_none() && !rollout.unmoved_values.is_empty() && !record.state.is_paused() {
+    if local.action_wait.is_none() && !rollout.unmoved_values.is_empty() && !record.state().is_paused() {
         let message = "the slots have their new owners, and the controller has yet to move the remaining values";
         local.action_wait = Some(Cause::new(CauseCode::ActionWaiting, message));
     }

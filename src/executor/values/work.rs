@@ -52,7 +52,7 @@ impl Work {
     pub fn is_paused(&self, cluster: &Cluster, now: Instant) -> bool {
         let (Some(record), Some(rollout)) = (&self.record, self.rollout()) else { return false };
         let is_fill = self.slots.is_empty();
-        match record.state {
+        match record.state() {
             // A rollout that was restored from a backup does nothing until an operator resumes it.
             state if state.is_restored() || state.is_paused() => true,
             // `is_ending` means that an abort or a rollback is under way. Those ignore the windows too.

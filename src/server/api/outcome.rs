@@ -65,11 +65,11 @@ impl App {
             let needs_person = cluster.find_course(&record, self.controller.now()).needs_person();
             // The sequence number identifies the plan, so a new plan that needs an approval also counts as a change.
             // The end of a pause is none, because it asks nothing new of a person.
-            let state = record.state.after(PlanVerb::EndPause).unwrap_or(record.state);
+            let state = record.state().after(PlanVerb::EndPause).unwrap_or(record.state());
             let current = (record.sequence, state, needs_person, record.refusal().is_some());
             let has_changed = previous.is_some_and(|previous| previous != current);
             previous = Some(current);
-            if record.state.is_final() || (has_changed && needs_person) {
+            if record.state().is_final() || (has_changed && needs_person) {
                 return Ok(());
             }
             let has_raft_stopped = applied.changed().await.is_err();
@@ -104,7 +104,7 @@ pub async fn show_outcome(
     // `cluster` comes from the replicated state, but the topology (the slot table with the node addresses) is served
     // from a copy that a background task publishes a little later. Wait for that copy. Otherwise, a script could see
     // `done`, fetch the topology from this member, and get one in which only some of the slots have moved.
-    if record.state.is_final() {
+    if record.state().is_final() {
         app.wait_for_version(&path.cluster, cluster.version()).await?;
     }
     let warnings = record.rollout.iter().flat_map(|rollout| &rollout.warnings).map(Into::into).collect();

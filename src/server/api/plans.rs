@@ -122,7 +122,7 @@ impl App {
     /// Waits until this member serves the result of a plan that has just run at once, so that the caller reads no older
     /// topology afterwards. The plan has run even if the wait fails, so that is no error.
     pub(super) async fn await_topology_of(&self, name: &ClusterName, record: &PlanRecord) {
-        if record.state.is_complete()
+        if record.state().is_complete()
             && let Ok(cluster) = self.controller.cluster(name)
         {
             _ = self.wait_for_version(name, cluster.version()).await;
@@ -234,7 +234,7 @@ pub async fn list_plans(
     // first.
     let mut records: Vec<(String, &PlanRecord)> =
         cluster.plans.values().map(|record| (format!("{:020}", u64::MAX - record.sequence), &**record)).collect();
-    records.retain(|(_, record)| state.as_ref().is_none_or(|state| state.matches(record.state)));
+    records.retain(|(_, record)| state.as_ref().is_none_or(|state| state.matches(record.state())));
     records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     let query = ListQuery { limit, cursor, consistency };
     page(

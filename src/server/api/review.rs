@@ -86,7 +86,7 @@ impl App {
 /// Returns whether the plan already shows the effect of `op`. An earlier approval no longer counts if the plan was
 /// rejected or withdrawn afterwards, for example.
 fn is_in_effect(record: &PlanRecord, caller: &Caller, op: &Op) -> bool {
-    let has_started = record.state.is_rolling_out() || (record.rollout.is_some() && record.state.has_succeeded());
+    let has_started = record.state().is_rolling_out() || (record.rollout.is_some() && record.state().has_succeeded());
     match op {
         Op::Approve { digest, acks, .. } => {
             let has_approved = record.approvals.iter().any(|approval| approval.by.is(&caller.actor.principal));
@@ -94,8 +94,8 @@ fn is_in_effect(record: &PlanRecord, caller: &Caller, op: &Op) -> bool {
             let is_same_approval = record.digest == *digest && acks.is_subset(&record.acks);
             (record.is_open() || has_started) && has_approved && is_same_approval
         }
-        Op::Reject { .. } => record.state == PlanState::Closed(Closure::Rejected),
-        Op::Withdraw { .. } => record.state == PlanState::Closed(Closure::Withdrawn),
+        Op::Reject { .. } => record.state() == PlanState::Closed(Closure::Rejected),
+        Op::Withdraw { .. } => record.state() == PlanState::Closed(Closure::Withdrawn),
         Op::Start { .. } => has_started,
         _ => false,
     }

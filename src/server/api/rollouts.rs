@@ -302,7 +302,7 @@ impl App {
         let mut first = None;
         loop {
             let (_, record) = self.plan(path)?;
-            let state = record.state;
+            let state = record.state();
             let has_changed = record.rollout.is_some() && *first.get_or_insert(state) != state;
             let is_news = has_changed || known.is_some_and(|known| !known.matches(state));
             let is_worth_reporting = is_news || record.rollout.is_none() || state.is_final();
@@ -345,7 +345,7 @@ pub(super) fn rollout_view(
         Some(failure) => Rejection::conflict(format!("plan {id} did not start: {failure}")),
         // The plan was set to start by itself, but no longer will, for example because it was rejected.
         None if record.starter().is_some() && !record.starts_on_approval() => {
-            Rejection::PlanState { plan: id.to_string(), state: record.state, verb: "show its rollout".to_owned() }
+            Rejection::PlanState { plan: id.to_string(), state: record.state(), verb: "show its rollout".to_owned() }
         }
         None => Rejection::not_found("rollout", id),
     });

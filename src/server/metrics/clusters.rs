@@ -156,7 +156,7 @@ impl ClusterCollector {
                     ("state", state.as_str().to_owned()),
                     ("reason", state.reason().unwrap_or_default().to_owned()),
                 ];
-                plans.push((labels, cluster.plans.values().filter(|record| record.state == state).count() as u64));
+                plans.push((labels, cluster.plans.values().filter(|record| record.state() == state).count() as u64));
             }
         }
         gauges(encoder, "plans", "Retained plans, by state and reason", plans)?;

@@ -24,7 +24,7 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
     // that it has neither started nor been closed.
     let changes = if record.is_open() { cluster.stale_reasons(record) } else { Vec::new() };
     let status = PlanStatus {
-        state: record.state,
+        state: record.state(),
         digest: record.digest,
         freshness: FreshnessView { fresh: changes.is_empty(), epoch: cluster.epoch.0, changes },
         approvals: record.approvals.iter().map(approval).collect(),
@@ -55,7 +55,7 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
         ..PlanView::new(&record.plan, status)
     };
     let windows = cluster.find_ordinary_windows(record);
-    if record.state.can_act() && windows.list() != record.plan.limits.windows {
+    if record.state().can_act() && windows.list() != record.plan.limits.windows {
         // The policy has changed since the plan was made.
         view.limits.windows = windows.list().to_vec();
         view.checks.retain(|check| check.code != FindingCode::TimeWindows);
@@ -80,7 +80,7 @@ pub fn plan_item(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, 
         failures: failures(cluster, &record.shortfalls),
         title: stored_plan_title(plan),
         id: plan.id.clone(),
-        state: record.state,
+        state: record.state(),
         digest: record.digest,
         reason: plan.intent.reason.clone(),
         slots: plan.body.summary.slots,
@@ -122,10 +122,10 @@ pub fn rollout(
     RolloutView {
         plan: plan.id.clone(),
         waiting_for,
-        state: record.state,
+        state: record.state(),
         needs_person,
         direction: rollout.direction,
-        cause: CauseView::of_rollout(rollout, record.state),
+        cause: CauseView::of_rollout(rollout, record.state()),
         // The handler fills this in, because it needs the leader's polls.
         unhealthy_nodes: Vec::new(),
         reason: rollout.reason.clone(),
@@ -147,8 +147,8 @@ pub fn rollout(
 
 pub(super) fn rollout_brief(record: &PlanRecord) -> Option<RolloutBrief> {
     let rollout = record.rollout.as_ref()?;
-    let cause = CauseView::of_rollout(rollout, record.state);
-    Some(RolloutBrief { state: record.state, cause, reason: rollout.reason.clone() })
+    let cause = CauseView::of_rollout(rollout, record.state());
+    Some(RolloutBrief { state: record.state(), cause, reason: rollout.reason.clone() })
 }
 
 pub fn plan_path(cluster: &ClusterName, plan: &PlanId) -> String {

@@ -87,7 +87,7 @@ fn must_end_later(cluster: &Cluster, context: &Context<'_>, id: &PlanId, rollout
 /// Takes a rollout from `Pausing` to `Paused` once no data is moving.
 fn end_pause_when_idle(cluster: &mut Cluster, id: &PlanId) {
     let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
-    if cluster.plans[id].state != PlanState::Running(Activity::Pausing) {
+    if cluster.plans[id].state() != PlanState::Running(Activity::Pausing) {
         return;
     }
     // Without `moves_data`, a move in flight has changed its owner already and only waits for its overlap to end, so
@@ -103,7 +103,7 @@ pub(super) fn find_early_end(record: &PlanRecord) -> Option<AuditEvent> {
     let idle = rollout.in_flight().next().is_none();
     // A rollback is complete when no action has an effect left to undo.
     let undone = !rollout.has_revertible();
-    match record.state {
+    match record.state() {
         PlanState::Running(Activity::Aborting) if idle => Some(AuditEvent::RolloutAborted),
         PlanState::Running(Activity::RollingBack) if idle && undone => Some(AuditEvent::RolloutRolledBack),
         _ => None,
@@ -170,14 +170,14 @@ pub(super) fn change_rollout_state(
     let direction = active_rollout(cluster, id, name)?.direction;
     let is_interrupted = cluster.is_interrupted(id);
     let record = cluster.record_mut(id)?;
-    if record.state == PlanState::Stopped(StopReason::Interrupted) {
+    if record.state() == PlanState::Stopped(StopReason::Interrupted) {
         record.change_state(PlanVerb::EndInterruption(direction), name)?;
     }
     if let Some(verb) = verb {
         record.change_state(verb, name)?;
     }
     // A rollout that has stopped for another reason keeps that reason.
-    if is_interrupted && record.state.after(PlanVerb::Interrupt).is_some() {
+    if is_interrupted && record.state().after(PlanVerb::Interrupt).is_some() {
         record.change_state(PlanVerb::Interrupt, name)?;
     }
     Ok(())
@@ -188,8 +188,8 @@ pub(super) fn change_rollout_state(
 pub(super) fn active_rollout<'a>(cluster: &'a Cluster, id: &PlanId, verb: &str) -> Result<&'a Rollout, Rejection> {
     let record = cluster.record(id)?;
     match &record.rollout {
-        Some(rollout) if record.state.is_rolling_out() => Ok(rollout),
-        _ => Err(invalid_plan_state(id, record.state, verb)),
+        Some(rollout) if record.state().is_rolling_out() => Ok(rollout),
+        _ => Err(invalid_plan_state(id, record.state(), verb)),
     }
 }
 

@@ -31,7 +31,7 @@ const SWITCHOVERS_PER_SHARD: u8 = 2;
 /// the plan. Returns the event for the audit log if the ground is a roll or healing.
 pub(super) fn grant(cluster: &Cluster, record: &mut PlanRecord, context: &Context<'_>) -> Option<AuditEvent> {
     let now = context.now;
-    if record.state != PlanState::Proposed || !record.plan.list_failures().is_empty() {
+    if record.state() != PlanState::Proposed || !record.plan.list_failures().is_empty() {
         return None;
     }
     let effects = record.effects();
@@ -169,7 +169,7 @@ pub(super) fn check_policy(cluster: &Cluster, record: &PlanRecord) -> Result<(),
         return Err(Rejection::invalid("tokens_may_approve", &"the policy does not allow it"));
     }
 
-    if record.state == PlanState::Approved && record.approvals.is_empty() && !cluster.is_exempt(plan, &effects) {
+    if record.state() == PlanState::Approved && record.approvals.is_empty() && !cluster.is_exempt(plan, &effects) {
         return Err(Rejection::conflict("it was approved automatically, but now requires an approval"));
     }
     Ok(())
@@ -385,12 +385,12 @@ impl ApprovedRoll {
         // raises `generation` and may have lost the count of the switchovers.
         let is_approval_valid =
             now < self.reviewed.expires_at && cluster.generation == self.reviewed.base.version.generation;
-        if !is_same_roll || !is_approval_valid || !latest.state.has_succeeded() {
+        if !is_same_roll || !is_approval_valid || !latest.state().has_succeeded() {
             return false;
         }
         let mut later = cluster.plans.values().filter(|record| record.sequence > latest.sequence);
         !later.any(|record| {
-            record.state == PlanState::Closed(Closure::Rejected) && record.plan.intent.roll == plan.intent.roll
+            record.state() == PlanState::Closed(Closure::Rejected) && record.plan.intent.roll == plan.intent.roll
         })
     }
 

@@ -30,7 +30,7 @@ enum Ending {
 
 /// Keeps the edits of plan `id` if it has completed, and discards them otherwise. Its rollout must have just ended.
 pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
-    let state = cluster.plans[id].state;
+    let state = cluster.plans[id].state();
     if state.is_complete() {
         cluster.undo = UndoLog::default();
         return remove_drained_nodes(cluster, id);

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
 use slotkeeper_core::domain::{
-    Node, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, SharedMap, SlotTable, Version, plural,
+    Node, NodeId, NodeState, Preparation, Rejection, Shard, ShardId, ShardState, SharedMap, SlotTable, Version, plural,
 };
 
 use super::ChangeLog;
@@ -73,12 +73,12 @@ fn check_replaceable(cluster: &Cluster, replaces: Option<Version>) -> Result<(),
         return Err(Rejection::conflict(reason));
     }
     if shards > 0
-        && let Some(open) = cluster.plans.values().find(|record| record.state.can_act())
+        && let Some(open) = cluster.plans.values().find(|record| record.state().can_act())
     {
         let plan = &open.plan.id;
-        let state = open.state;
+        let state = open.state();
         let reason = format!("the table cannot be replaced while plan {plan} is {state}: withdraw it first");
-        return Err(Rejection::conflict(reason));
+        return Err(Rejection::conflict_until(reason, Preparation::WithdrawPlan(plan.clone())));
     }
     Ok(())
 }

@@ -168,7 +168,7 @@ impl Cluster {
         let Some(record) = self.active_plan() else { return Vec::new() };
         let Some(rollout) = &record.rollout else { return Vec::new() };
         // After a restore from a backup, the rollout stays as it is until an operator has reviewed it.
-        if record.state.is_restored() || !self.driver.capabilities().external_movers {
+        if record.state().is_restored() || !self.driver.capabilities().external_movers {
             return Vec::new();
         }
         rollout

@@ -145,7 +145,7 @@ fn undo_rejoin(cluster: &mut Cluster, context: &Context<'_>, key: &MaintenanceKe
     // A maintenance has only two kinds of plan: switchovers and rejoins.
     let is_rejoin = !record.plan.intent.switchover;
     // After a restore from a backup, only an operator may decide how a rollout goes on.
-    if !is_rejoin || !record.state.is_blocked() {
+    if !is_rejoin || !record.state().is_blocked() {
         return Ok(Outcome::default());
     }
     let plan = record.plan.id.clone();
@@ -273,7 +273,7 @@ impl Cluster {
     /// Returns the plan of the maintenance that has this key, if that plan is open or running.
     #[must_use]
     pub fn maintenance_plan(&self, key: &MaintenanceKey) -> Option<&Arc<PlanRecord>> {
-        self.plans.get(self.maintenance_of(key)?.plan.as_ref()?).filter(|record| record.state.can_act())
+        self.plans.get(self.maintenance_of(key)?.plan.as_ref()?).filter(|record| record.state().can_act())
     }
 
     /// Returns the nodes that are in any maintenance.
@@ -392,7 +392,7 @@ impl Cluster {
         self.maintenance.retain_mut(|maintenance| {
             maintenance.nodes.retain(|node| self.nodes.contains_key(node));
             maintenance.former_primaries.retain(|node| self.nodes.contains_key(node));
-            let plan = maintenance.plan.as_ref().and_then(|id| self.plans.get(id)).map(|record| record.state);
+            let plan = maintenance.plan.as_ref().and_then(|id| self.plans.get(id)).map(|record| record.state());
             let final_plan_state = plan.filter(|state| !state.can_act());
             let is_over = match (maintenance.state, final_plan_state) {
                 // After a successful switchover, the maintenance stays, and the caller's next request is granted.

@@ -447,6 +447,6 @@ impl Cluster {
     }
 
     fn plan_changed(&self, plan: &PlanId) -> Event {
-        Event::PlanChanged { cluster: self.name.clone(), plan: plan.clone(), state: self.plans[plan].state }
+        Event::PlanChanged { cluster: self.name.clone(), plan: plan.clone(), state: self.plans[plan].state() }
     }
 }

@@ -8,8 +8,8 @@
 //! If a change has an `if_match`, that must be the current revision of its node or shard.
 
 use slotkeeper_core::domain::{
-    Address, Host, Node, NodeId, NodeState, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet, SlotTable,
-    Zone, plural,
+    Address, Host, Node, NodeId, NodeState, Preparation, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet,
+    SlotTable, Zone, plural,
 };
 
 use super::{ChangeLog, check_revision};
@@ -271,9 +271,10 @@ pub(super) fn undrain_shard(cluster: &mut Cluster, id: &ShardId, log: &mut Chang
         }
     }
     if sync_shard_state(cluster, &nodes[0]).state == ShardState::Draining {
-        return Err(Rejection::conflict(format!(
-            "every node of shard {id} is lost: undrain a node that has recovered"
-        )));
+        return Err(Rejection::conflict_until(
+            format!("every node of shard {id} is lost: undrain a node that has recovered"),
+            Preparation::UndrainNode,
+        ));
     }
     log.audit.push(shard_state_event(cluster, id));
     set_subject(log, None, Some(id), cluster.shards[id].revision);

@@ -81,7 +81,7 @@ pub(super) fn propose(
     }
     let is_queued_now = queue_if_asked(cluster, context, &mut record);
     approval_events.extend(approval::grant(cluster, &mut record, context));
-    let auto_approved = record.state == PlanState::Approved && record.approvals.is_empty();
+    let auto_approved = record.state() == PlanState::Approved && record.approvals.is_empty();
     let mut outcome = Outcome::default();
     outcome.audit.push(AuditEvent::PlanProposed(ProposedPlan {
         plan: plan.id.clone(),
@@ -161,7 +161,7 @@ fn check_plan(cluster: &Cluster, context: &Context<'_>, plan: &Plan) -> Result<(
     if let Some(reverts) = &plan.reverts {
         let reverted = cluster.record(reverts)?;
         if !reverted.is_revertible() {
-            return Err(invalid_plan_state(reverts, reverted.state, "revert"));
+            return Err(invalid_plan_state(reverts, reverted.state(), "revert"));
         }
     }
     Ok(())
@@ -211,7 +211,7 @@ fn close_previous(cluster: &mut Cluster, new: &PlanRecord) -> Result<Option<Plan
     let Some(previous) = &new.derivation.previous else { return Ok(None) };
     let (Previous::Refreshed(id) | Previous::Amended(id) | Previous::Finished(id)) = previous;
     let (verb, name) = match previous {
-        Previous::Refreshed(_) if cluster.record(id)?.state == PlanState::Aborted => return Ok(None),
+        Previous::Refreshed(_) if cluster.record(id)?.state() == PlanState::Aborted => return Ok(None),
         // The verdict on the old plan is that the new plan continues the work.
         Previous::Finished(_) => (PlanVerb::Continue, "continue"),
         Previous::Refreshed(_) | Previous::Amended(_) => (PlanVerb::Supersede, "supersede"),
@@ -235,7 +235,7 @@ fn check_author(cluster: &Cluster, context: &Context<'_>, new: &PlanRecord) -> R
         (_, Some(old)) => &old.plan.author,
         (Some(Previous::Refreshed(id) | Previous::Amended(id) | Previous::Finished(id)), None) => {
             // Anyone may plan the request of an aborted plan again, but only its author may replace an open plan.
-            if cluster.record(id)?.state != PlanState::Aborted {
+            if cluster.record(id)?.state() != PlanState::Aborted {
                 cluster.check_amendment(id, context.by)?;
             }
             &context.by.principal
@@ -256,7 +256,7 @@ impl Cluster {
     pub fn check_amendment(&self, id: &PlanId, by: &Actor) -> Result<(), Rejection> {
         let old = self.record(id)?;
         if !old.is_open() {
-            return Err(invalid_plan_state(id, old.state, "supersede"));
+            return Err(invalid_plan_state(id, old.state(), "supersede"));
         }
         if !old.plan.author.is(&by.principal) {
             let action = format!("replace plan {id}, because its author is {}", old.plan.author);

@@ -22,8 +22,8 @@ use crate::state::{AuditEvent, Cluster, Interruption, Step};
 /// Handles `Op::Start`: queues an approved plan in the name of the submitter.
 pub(super) fn enqueue(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let record = cluster.record(id)?;
-    if record.state != PlanState::Approved {
-        return Err(invalid_plan_state(id, record.state, "start"));
+    if record.state() != PlanState::Approved {
+        return Err(invalid_plan_state(id, record.state(), "start"));
     }
     // The submitter's check of the servers says nothing about the time after another rollout.
     cluster.ensure_no_earlier_work(record)?;
@@ -89,7 +89,7 @@ fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Re
     }
     // `cause` tells operators what the rollout waits for, and no runner would update it during the interruption. A
     // rollout that an error has blocked keeps its cause, because `rollout::retry` decides by it whether to resume.
-    if !cluster.plans[&id].state.is_blocked() {
+    if !cluster.plans[&id].state().is_blocked() {
         active_rollout_mut(cluster, &id)?.cause = None;
     }
     cluster.set_active_aside();

@@ -42,8 +42,8 @@ pub(super) fn approve(
     acks: &BTreeSet<Ack>,
 ) -> Result<Outcome, Rejection> {
     let record = cluster.record(id)?;
-    if record.state != PlanState::Proposed {
-        return Err(invalid_plan_state(id, record.state, "approve"));
+    if record.state() != PlanState::Proposed {
+        return Err(invalid_plan_state(id, record.state(), "approve"));
     }
     if record.digest != digest {
         return Err(Rejection::DigestMismatch { plan: id.to_string(), actual: record.digest.to_string() });
@@ -119,7 +119,7 @@ pub(super) fn conclude(
     let mut audit = Vec::new();
     // A plan awaits its verdict after its rollout has succeeded. Any other must be open.
     let record = cluster.record_mut(id)?;
-    let state = record.state;
+    let state = record.state();
     record.conclude(shortfalls.to_vec())?;
     if state.is_open() {
         let reason = Some("the plan is no longer needed".to_owned());
@@ -159,7 +159,7 @@ pub(super) fn end(
 pub(super) fn schedule_start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let record = cluster.record_mut(id)?;
     if !record.is_open() {
-        return Err(invalid_plan_state(id, record.state, "start"));
+        return Err(invalid_plan_state(id, record.state(), "start"));
     }
     record.schedule_start(context.by.clone());
     Ok(plan_outcome(cluster, id, vec![AuditEvent::StartScheduled { failure: None }]))
@@ -186,7 +186,7 @@ pub(super) fn cancel_start(cluster: &mut Cluster, id: &PlanId, failure: &str) ->
     let record = cluster.record_mut(id)?;
     // A plan that has started counts too, because its follow-up would start in the same name.
     if !record.is_open() && record.starter().is_none() {
-        return Err(invalid_plan_state(id, record.state, "start"));
+        return Err(invalid_plan_state(id, record.state(), "start"));
     }
     let failure: String = failure.chars().take(FAILURE_CHARS_MAX).collect();
     record.refuse_start(failure.clone());
@@ -197,7 +197,7 @@ pub(super) fn cancel_start(cluster: &mut Cluster, id: &PlanId, failure: &str) ->
 pub(super) fn delay_start(cluster: &mut Cluster, id: &PlanId, reason: &str) -> Result<Outcome, Rejection> {
     let record = cluster.record_mut(id)?;
     if !record.is_queued() {
-        return Err(invalid_plan_state(id, record.state, "start"));
+        return Err(invalid_plan_state(id, record.state(), "start"));
     }
     let reason: String = reason.chars().take(FAILURE_CHARS_MAX).collect();
     record.delay_start(reason.clone());

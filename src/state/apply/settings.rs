@@ -2,7 +2,7 @@
 //! are always validated together.
 
 use serde_json::json;
-use slotkeeper_core::domain::{BackoffLimits, DriverKind, HealingMode, Policy, Rejection, Window};
+use slotkeeper_core::domain::{BackoffLimits, DriverKind, HealingMode, Policy, Preparation, Rejection, Window};
 
 use super::{Outcome, check_revision};
 use crate::state::{AuditEvent, Cluster, CommandReceipt, SettingChange};
@@ -56,7 +56,7 @@ fn update_windows(cluster: &mut Cluster, windows: &[Window]) -> Result<(), Rejec
     }
     let mut plans = Vec::new();
     for record in cluster.plans.values() {
-        if record.state.can_act() && !record.follows_policy && record.copied_windows() == former {
+        if record.state().can_act() && !record.follows_policy && record.copied_windows() == former {
             plans.push(record.plan.id.clone());
         }
     }
@@ -113,7 +113,7 @@ fn check_driver_change(cluster: &Cluster, new_driver: DriverKind) -> Result<(), 
     if let Some(node) = cluster.unjoined.keys().next() {
         let node = &cluster.nodes[node].value;
         let reason = format!("the driver cannot change while node {node} has not joined: remove it first");
-        return Err(Rejection::conflict(reason));
+        return Err(Rejection::conflict_until(reason, Preparation::RemoveNode));
     }
     // Later plans would reassign slots, leave their data behind, and report success.
     let stops_moving_data = old.moves_data && !new.moves_data;
@@ -130,8 +130,11 @@ fn check_driver_change(cluster: &Cluster, new_driver: DriverKind) -> Result<(), 
 fn ensure_no_plan(cluster: &Cluster, setting: &str) -> Result<(), Rejection> {
     cluster.ensure_no_rollout()?;
     let Some(record) = cluster.open_plans().next() else { return Ok(()) };
-    let (plan, state) = (&record.plan.id, record.state.as_str());
-    Err(Rejection::conflict(format!("{setting} cannot change while plan {plan} is {state}: withdraw it first")))
+    let (plan, state) = (&record.plan.id, record.state().as_str());
+    Err(Rejection::conflict_until(
+        format!("{setting} cannot change while plan {plan} is {state}: withdraw it first"),
+        Preparation::WithdrawPlan(plan.clone()),
+    ))
 }
 
 /// Lists the settings that differ, for the audit record.

@@ -8,7 +8,7 @@
 //! The generation is also where ownership numbers start. A number that is used twice would expose the outdated values
 //! that a slot's former owner still has.
 
-use slotkeeper_core::domain::{ClusterName, Generation, Rejection};
+use slotkeeper_core::domain::{ClusterName, Generation, Preparation, Rejection};
 
 use super::{Context, Outcome, change};
 use crate::state::{AuditEvent, Change, Cluster, Predecessor, State};
@@ -73,7 +73,7 @@ fn check_successor(cluster: &Cluster, predecessor: &Predecessor) -> Result<(), R
             "cluster {name} reads its slot table from Redis: adopt a Redis cluster from a seed, or else select the \
              exported cluster's driver for it"
         );
-        return Err(Rejection::conflict(reason));
+        return Err(Rejection::conflict_until(reason, Preparation::SetDriver));
     }
     let layout = cluster.key_layout();
     let settings = [

@@ -57,7 +57,7 @@ impl Fixture {
 
     fn plan_state(&self) -> PlanState {
         let cluster = &self.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
-        cluster.plans[&id::<slotkeeper_core::domain::PlanId>("p-1")].state
+        cluster.plans[&id::<slotkeeper_core::domain::PlanId>("p-1")].state()
     }
 
     fn rollout(&self) -> &Rollout {
@@ -111,7 +111,7 @@ fn scale_out_completes_with_cache_and_manual_drivers() {
 
         let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
         let record = &cluster.plans[&id::<slotkeeper_core::domain::PlanId>("p-1")];
-        assert_eq!(record.state, PlanState::Done);
+        assert_eq!(record.state(), PlanState::Done);
         assert_eq!(cluster.active, None);
         assert_eq!(cluster.table.owner(Slot::at(9)).unwrap().as_str(), "c");
         assert_eq!(cluster.table.count_of(&id("c")), 20);

@@ -132,7 +132,7 @@ impl State {
                 let Some(starter) = record.starter() else { continue };
                 // After a plan has succeeded, the leader checks the servers (`awaits_verdict`). If the request is not
                 // fulfilled yet, it starts a further plan in the same name, so such a plan counts too.
-                let may_lead_to_start = !record.state.is_final();
+                let may_lead_to_start = !record.state().is_final();
                 if may_lead_to_start && starter.principal.is(principal) && self.has_lost_access(starter) {
                     cancelled.push((cluster.name.clone(), record.plan.id.clone()));
                 }

@@ -192,7 +192,7 @@ fn assert_plans(cluster: &Cluster) {
 /// Checks that the states of a plan, its rollout and `Cluster::active` agree.
 fn assert_record(cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
     let name = &cluster.name;
-    let state = record.state;
+    let state = record.state();
     assert!(record.plan.id == *id, "plan {} of {name} is stored as {id}", record.plan.id);
     assert!(record.sequence < cluster.plans_proposed, "plan {id} of {name} has an invalid sequence number");
     let running = state.is_rolling_out();
@@ -247,7 +247,7 @@ fn fits_direction(state: PlanState, direction: RolloutDirection) -> bool {
 
 fn assert_plan_counts(cluster: &Cluster) {
     let name = &cluster.name;
-    let finished = cluster.plans.values().filter(|record| record.state.is_final()).count();
+    let finished = cluster.plans.values().filter(|record| record.state().is_final()).count();
     assert!(finished <= FINISHED_PLANS_MAX, "more than {FINISHED_PLANS_MAX} finished plans in {name}");
     if let Some(active) = &cluster.active {
         assert!(cluster.plans.contains_key(active), "the active plan {active} of {name} does not exist");

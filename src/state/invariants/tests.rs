@@ -159,7 +159,7 @@ fn tamper(c: &mut Cluster, [mutation, x, y]: [usize; 3]) {
         10 => c.active = [None, Some(id("p-1")), Some(id("p-2")), Some(id("p-9"))][y % 4].clone(),
         11 => c.plans_proposed = (x % 5) as u64,
         12 => {
-            record(c).force_state([PlanState::Proposed, PlanState::Running(Activity::Moving), PlanState::Done][x % 3])
+            record(c).force_state([PlanState::Proposed, PlanState::Running(Activity::Moving), PlanState::Done][x % 3]);
         }
         13 | 14 => {
             let states = [

@@ -238,13 +238,13 @@ impl Oracle {
     /// Checks that a plan that was closed or rolled back left none of the shards that it drained or added.
     fn check_discarded(&mut self, cluster: &Cluster) {
         let Some(last) = cluster.plans.values().max_by_key(|record| record.sequence) else { return };
-        if matches!(last.state, PlanState::Closed(Closure::Rejected | Closure::Withdrawn) | PlanState::RolledBack) {
+        if matches!(last.state(), PlanState::Closed(Closure::Rejected | Closure::Withdrawn) | PlanState::RolledBack) {
             let intent = &last.plan.intent;
             let drains = intent.drain.iter().any(|id| cluster.shards[id].value.state == ShardState::Draining);
             // Draining the added node also withdraws the plan, and that node stays.
             let mut added = intent.add.iter().filter_map(|(id, _)| cluster.shards.get(id));
             let adds = added.any(|shard| {
-                shard.value.state == ShardState::Active || last.state != PlanState::Closed(Closure::Withdrawn)
+                shard.value.state == ShardState::Active || last.state() != PlanState::Closed(Closure::Withdrawn)
             });
             self.check(!drains && !adds, || format!("the changes of plan {} were not discarded", last.plan.id));
         }

@@ -69,7 +69,7 @@ impl Controller {
                 (1, _) => format!("abort main {plan}"),
                 (2, Some(_)) => format!("fail main {plan} 1 broken"),
                 (_, Some(_)) => format!("finish main {plan} 1"),
-                (3..7, None) if record.state == PlanState::Running(Activity::Moving) => {
+                (3..7, None) if record.state() == PlanState::Running(Activity::Moving) => {
                     format!("complete main {plan}")
                 }
                 _ => format!("begin main {plan} 1"),

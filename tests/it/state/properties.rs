@@ -95,7 +95,7 @@ fn next_step(cluster: &Cluster, name: &str, entropy: &Entropy) -> Option<String>
     };
     let plan = &record.plan.id;
     let line = match &record.rollout {
-        None if record.state == PlanState::Proposed => {
+        None if record.state() == PlanState::Proposed => {
             format!("approve {name} {plan} by=rev-{}:approver", record.approvals.len())
         }
         None => format!("start {name} {plan}"),
@@ -117,7 +117,7 @@ fn pick_plan(cluster: &Cluster, choice: u32) -> String {
         Some(active) if !choice.is_multiple_of(8) => active.to_string(),
         _ => {
             let plans: Vec<_> =
-                cluster.plans.values().filter(|r| !r.state.is_final() || choice.is_multiple_of(5)).collect();
+                cluster.plans.values().filter(|r| !r.state().is_final() || choice.is_multiple_of(5)).collect();
             let chosen = plans.get(choice as usize / 8 % plans.len().max(1));
             chosen.map_or_else(|| "p-none".to_owned(), |record| record.plan.id.to_string())
         }
@@ -356,7 +356,7 @@ fn random_commands_reach_every_operation() {
         let run = Run::of(&runs().new_tree(&mut runner).unwrap().current());
         accepted.extend(run.accepted);
         let records = run.state.clusters.values().flat_map(|cluster| cluster.plans.values());
-        ended.extend(records.map(|record| record.state.reason().unwrap_or(record.state.as_str())));
+        ended.extend(records.map(|record| record.state().reason().unwrap_or(record.state().as_str())));
     }
     let expected = "action.begin action.fail action.finish cluster.adopt cluster.change cluster.configure cluster.create \
                     cluster.delete expire node.add node.drain node.remove node.set node.undrain \

@@ -169,7 +169,7 @@ fn show(cluster: &Cluster) -> String {
 }
 
 fn show_plan(text: &mut String, cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
-    write!(text, "  plan {id} r{} {}", record.revision, record.state).unwrap();
+    write!(text, "  plan {id} r{} {}", record.revision, record.state()).unwrap();
     if !record.approvals.is_empty() {
         let names: Vec<_> = record.approvals.iter().map(|approval| approval.by.to_string()).collect();
         write!(text, " approved by {}", names.join(", ")).unwrap();
@@ -178,7 +178,7 @@ fn show_plan(text: &mut String, cluster: &Cluster, id: &PlanId, record: &PlanRec
         write!(text, ", next {by}").unwrap();
     }
     text.push('\n');
-    if !record.state.is_final() && record.rollout.is_none() {
+    if !record.state().is_final() && record.rollout.is_none() {
         for change in cluster.stale_reasons(record) {
             writeln!(text, "    stale: {change}").unwrap();
         }

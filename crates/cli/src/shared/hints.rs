@@ -58,6 +58,9 @@ pub fn after_refusal(problem: &Problem) -> Option<String> {
         "rollout-active" => Some(format!("rollout watch {}    # then repeat this command", plan?)),
         "maintenance-refused" => Some("check".to_owned()),
         "last-admin-token" => Some("token create NAME --role admin".to_owned()),
+        "invalid-argument" if problem.field.as_deref() == Some("limits.pace") => {
+            Some("cluster set --pace PACE".to_owned())
+        }
         "forbidden" => Some("whoami    # shows your roles".to_owned()),
         _ => None,
     }
@@ -223,6 +226,46 @@ mod tests {
         ] {
             let text = print_refusal(Problem { remedy: remedy.clone(), ..Problem::default() }, seed_flags);
             assert!(text.ends_with(&format!("\n  hint: run `{command}`")), "{text}");
+        }
+    }
+
+    #[test]
+    fn advice_of_a_conflict_names_commands_that_parse() {
+        use slotkeeper_core::domain::Preparation::*;
+        let program =
+            crate::ClientCommand::augment_subcommands(GlobalArgs::augment_args(clap::Command::new("slotkeeper")));
+        let withdrawal = WithdrawPlan("p-1".parse().unwrap());
+        for advice in [
+            withdrawal,
+            EndMaintenance,
+            UndrainNode,
+            RemoveNode,
+            DrainShard,
+            ChangeShard,
+            SetDriver,
+            ReplaceTable,
+            ReplaceMember,
+            RevokeToken,
+        ] {
+            let remedy = Some(RemedyView::without_choices(&Remedy::Prepare(advice)));
+            let mut text = print_refusal(Problem { remedy, ..Problem::default() }, None);
+            for (name, value) in [
+                ("HOST:PORT", "h:9"),
+                ("NODE", "h:9"),
+                ("SHARD", "s"),
+                ("DRIVER", "redis"),
+                ("MEMBER", "2"),
+                ("TOKEN", "t"),
+                ("W`", "1`"),
+            ] {
+                text = text.replace(name, value);
+            }
+            let commands: Vec<&str> = text.split('`').skip(1).step_by(2).collect();
+            assert!(!commands.is_empty(), "{text}");
+            for command in commands {
+                let parsed = program.clone().try_get_matches_from(command.split(' '));
+                assert!(parsed.is_ok(), "{command}: {parsed:?}");
+            }
         }
     }
 

@@ -41,7 +41,7 @@ pub use newer_name::NewerName;
 pub use node_ref::{NodeRef, ShardRef};
 pub use plan::*;
 pub use rejection::Rejection;
-pub use remedy::{Continuation, LimitKind, Phrase, Remedy, RemedyStep, Until};
+pub use remedy::{Continuation, LimitKind, Phrase, Preparation, Remedy, RemedyStep, Until};
 pub use rollout::*;
 pub use shared_map::SharedMap;
 pub use slots::*;

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Ack;
-use crate::domain::PlanState;
+use crate::domain::{PlanState, Preparation};
 
 /// The error for a well-formed command that cannot be applied. Codes are stable. Rejections are returned to the caller
 /// and never stored, so their messages may change.
@@ -149,6 +149,9 @@ pub enum Rejection {
     Conflict {
         /// The reason.
         reason: String,
+        /// What the reason advises, so that each user interface can name its own command.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        advice: Option<Preparation>,
     },
     /// A field has an invalid value.
     #[error("{field}: {reason}")]
@@ -231,7 +234,12 @@ impl Rejection {
 
     /// Creates a [`Self::Conflict`].
     pub fn conflict(reason: impl Into<String>) -> Self {
-        Self::Conflict { reason: reason.into() }
+        Self::Conflict { reason: reason.into(), advice: None }
+    }
+
+    /// Creates a [`Self::Conflict`] that `advice` resolves.
+    pub fn conflict_until(reason: impl Into<String>, advice: Preparation) -> Self {
+        Self::Conflict { reason: reason.into(), advice: Some(advice) }
     }
 
     /// Creates a [`Self::Invalid`].

@@ -59,7 +59,7 @@ pub struct Problem {
     /// The plan that has superseded the affected one, or that does the rest of its request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
-    /// What to do about the fault of the servers that has led to the refusal.
+    /// What to do about the obstacle that has led to the refusal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<RemedyView>,
     /// The plan's digest.

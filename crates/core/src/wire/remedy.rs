@@ -81,8 +81,9 @@ impl RemedyView {
         Self { kind: classify(remedy).to_owned(), hint: data.to_string(), choices, data: Some(data) }
     }
 
-    /// Converts a remedy for a cluster that no controller manages, so that there is no API to send requests to.
-    pub(super) fn without_choices(remedy: &Remedy) -> Self {
+    /// Converts a remedy without the requests that would carry it out.
+    #[must_use]
+    pub fn without_choices(remedy: &Remedy) -> Self {
         let kind = classify(remedy).to_owned();
         Self { kind, hint: remedy.to_string(), choices: Vec::new(), data: Some(remedy.clone()) }
     }

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Address, NodeId, NodeState, Rejection, Shard, ShardId, ShardRef, ShardState};
+use slotkeeper_core::domain::{
+    Address, NodeId, NodeState, Preparation, Rejection, Shard, ShardId, ShardRef, ShardState,
+};
 
 use super::Comparison;
 use crate::controller::planning::task::Difference;
@@ -118,9 +120,12 @@ impl<'a> Comparison<'a> {
         for (node, _) in moves {
             let address = &self.listed[node];
             if self.shard_at(address).is_some_and(|shard| !shard.nodes().any(stays)) {
-                return Err(Rejection::conflict(format!(
-                    "{address} cannot leave its shard, because no other node stays in it: drain the entire shard first"
-                )));
+                return Err(Rejection::conflict_until(
+                    format!(
+                        "{address} cannot leave its shard, because no other node stays in it: drain the entire shard first"
+                    ),
+                    Preparation::DrainShard,
+                ));
             }
         }
         Ok(())

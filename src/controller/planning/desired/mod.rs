@@ -20,7 +20,7 @@ mod rejoin;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{Address, HealthStatus, NodeId, NodeState, Rejection, Shard, ShardId, Zone};
+use slotkeeper_core::domain::{Address, HealthStatus, NodeId, NodeState, Preparation, Rejection, Shard, ShardId, Zone};
 
 use super::task::Difference;
 use crate::controller::ids::name_shard;
@@ -122,10 +122,13 @@ impl<'a> Comparison<'a> {
         if !is_lost || may_return {
             return Ok(());
         }
-        Err(Rejection::conflict(format!(
-            "cannot add {address}: it is a node that is marked as lost; undrain it if it has recovered, or else drain \
+        Err(Rejection::conflict_until(
+            format!(
+                "cannot add {address}: it is a node that is marked as lost; undrain it if it has recovered, or else drain \
              it first"
-        )))
+            ),
+            Preparation::UndrainNode,
+        ))
     }
 
     /// Returns the zone that the patch asks for, if it names one for this server.

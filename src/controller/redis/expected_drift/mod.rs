@@ -19,7 +19,7 @@ use crate::controller::Cluster;
 pub(in crate::controller) fn is_progressing(cluster: &Cluster) -> bool {
     let Some(record) = cluster.active_plan() else { return false };
     let has_cause = record.rollout.as_ref().is_some_and(|rollout| rollout.cause.is_some());
-    matches!(record.state, PlanState::Running(Activity::Moving | Activity::RollingBack)) && !has_cause
+    matches!(record.state(), PlanState::Running(Activity::Moving | Activity::RollingBack)) && !has_cause
 }
 
 /// Removes the items of `drift` that a maintenance or a rollout explains, or is about to end.
@@ -58,7 +58,7 @@ fn is_planned_outage(cluster: &Cluster, drift: &Drift) -> bool {
 /// few seconds so that its clients leave.
 pub(in crate::controller) fn is_leaving(cluster: &Cluster, node: &NodeId) -> bool {
     // A blocked rollout may be waiting for this very node, so its outage must be reported.
-    let is_at_work = cluster.active_plan().is_some_and(|record| !record.state.is_blocked());
+    let is_at_work = cluster.active_plan().is_some_and(|record| !record.state().is_blocked());
     if !is_at_work {
         return false;
     }

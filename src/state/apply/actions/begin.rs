@@ -34,7 +34,7 @@ pub(in crate::state::apply) fn begin(
     let (actions, rollout) = resolve(cluster, context, id, ids, BEGIN_VERB)?;
     // A rollout that was restored from a backup accepts no starts until it is resumed. This includes repeated starts,
     // because an action recorded as in flight may have finished after the backup was taken.
-    if cluster.plans[id].state.is_restored() {
+    if cluster.plans[id].state().is_restored() {
         return Err(reject(actions[0].id, "the rollout was restored and not resumed".to_owned()));
     }
     let pending: Vec<_> = actions.iter().filter(|action| !is_repeated_start(cluster, rollout, action.id)).collect();

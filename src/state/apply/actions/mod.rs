@@ -47,7 +47,7 @@ pub(super) fn resolve<'a>(
         let action = format!("{verb} actions of the driver {}", cluster.driver.as_str());
         return Err(Rejection::Forbidden { role: context.by.role.to_string(), action });
     }
-    let rollout = record.rollout.as_ref().ok_or_else(|| invalid_plan_state(id, record.state, verb))?;
+    let rollout = record.rollout.as_ref().ok_or_else(|| invalid_plan_state(id, record.state(), verb))?;
     let unique: BTreeSet<_> = ids.iter().collect();
     if ids.is_empty() || unique.len() != ids.len() {
         return Err(Rejection::invalid("actions", &"must be a non-empty list without duplicates"));

@@ -109,8 +109,8 @@ pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId
         let audit = finish_rollout(cluster, context, id, event);
         return Ok(plan_outcome(cluster, id, audit));
     }
-    if record.state != PlanState::Running(Activity::Moving) {
-        return Err(invalid_plan_state(id, record.state, "complete"));
+    if record.state() != PlanState::Running(Activity::Moving) {
+        return Err(invalid_plan_state(id, record.state(), "complete"));
     }
     let plan = &record.plan;
     check_all_done(cluster, plan, rollout)?;

@@ -50,7 +50,7 @@ pub(in crate::state::apply) fn set_cause(
     match record.state_without_interruption() {
         PlanState::Running(Activity::Moving | Activity::Pausing) | PlanState::Stopped(StopReason::Paused) => {}
         PlanState::Running(Activity::Aborting | Activity::RollingBack) if cause.is_none() => {}
-        _ => return Err(invalid_plan_state(id, record.state, "update")),
+        _ => return Err(invalid_plan_state(id, record.state(), "update")),
     }
     let cause = cause.map(|cause| cause.truncated(TEXT_MAX_BYTES));
     let event = AuditEvent::RolloutWaiting { cause: cause.clone() };

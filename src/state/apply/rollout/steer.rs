@@ -47,7 +47,7 @@ pub(in crate::state::apply) fn steer(
         // A resume also delivers the acks for which an action in flight waits. That can happen in any state, even
         // during an abort or a rollback, so such a resume is accepted and leaves the state as it is.
         None if command == SteerVerb::Resume && !action_acks.is_empty() => (None, record.state_without_interruption()),
-        None => return Err(invalid_plan_state(id, record.state, name)),
+        None => return Err(invalid_plan_state(id, record.state(), name)),
     };
     if command == SteerVerb::RollBack {
         check_rollback(cluster, id, rollout, acks)?;
@@ -107,7 +107,7 @@ pub(in crate::state::apply) fn stop_for_new_risk(
     id: &PlanId,
 ) -> Result<Vec<AuditEvent>, Rejection> {
     let record = cluster.record(id)?;
-    if record.state != PlanState::Running(Activity::Moving) {
+    if record.state() != PlanState::Running(Activity::Moving) {
         return Ok(Vec::new());
     }
     let Some((shard, exposure)) = cluster.list_new_exposures(record, &record.acks).pop_first() else {

@@ -281,9 +281,37 @@ pub enum Remedy {
         /// Whether the rollout is already aborting.
         is_aborting: bool,
     },
+    /// Do this, and then repeat the request that was refused.
+    Prepare(Preparation),
 
     /// A remedy of a newer release, of which a client knows only the text of the `hint` field.
     Newer(String),
+}
+
+/// What a refused request needs first.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Preparation {
+    /// Withdraw this plan.
+    WithdrawPlan(PlanId),
+    /// End the maintenance that the refusal names.
+    EndMaintenance,
+    /// Return a node to service.
+    UndrainNode,
+    /// Drain a node and remove it.
+    RemoveNode,
+    /// Drain all nodes of a shard.
+    DrainShard,
+    /// Change the weight, the slot limits or the pins of a shard.
+    ChangeShard,
+    /// Change the cluster's driver.
+    SetDriver,
+    /// Allow an import to replace the table.
+    ReplaceTable,
+    /// Remove a member of the group, and add it again.
+    ReplaceMember,
+    /// Revoke a token.
+    RevokeToken,
 }
 
 /// What a [`Remedy::Wait`] waits for.
@@ -385,6 +413,12 @@ impl Remedy {
     #[must_use]
     pub fn offers_ack(&self) -> bool {
         self.steps().iter().any(|step| matches!(step, RemedyStep::Resume { ack: Some(_) }))
+    }
+
+    /// Returns whether the remedy offers to go on without a node. The obstacle then also ends if that node returns.
+    #[must_use]
+    pub fn offers_to_skip_node(&self) -> bool {
+        self.steps().iter().any(|step| matches!(step, RemedyStep::Resume { ack: Some(Ack::LostNode(_)) }))
     }
 
     /// Returns the operations of slotkeeper that the remedy names, in reading order.

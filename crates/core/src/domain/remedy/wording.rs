@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use super::{Continuation, LimitKind, Remedy, RemedyStep as Step, Until};
+use super::{Continuation, LimitKind, Preparation, Remedy, RemedyStep as Step, Until};
 use crate::domain::{Ack, Address, Condition, FindingCode, Node, PlanId};
 
 /// A part of the sentence for a [`Remedy`].
@@ -116,6 +116,8 @@ impl Writer<'_> {
                 .and_for_group("allow_networks in [redis] and ")
                 .and("the controller's access to the node, or, if it moved, ")
                 .and(Step::SetAddress { node: from.clone(), to: to.clone() }),
+
+            Remedy::Prepare(preparation) => describe_preparation(preparation).and(", and repeat the request"),
 
             // Remedies that refer to a check of the cluster.
             Remedy::Check => say(Step::Check),
@@ -399,6 +401,28 @@ fn describe_continuation(continuation: Continuation) -> Sentence {
 
 fn resume_with(ack: Ack) -> Sentence {
     say(Step::Resume { ack: Some(ack) })
+}
+
+fn describe_preparation(preparation: &Preparation) -> Sentence {
+    match preparation {
+        Preparation::WithdrawPlan(plan) => say("withdraw that plan").by_command(format!("plan withdraw {plan}")),
+        Preparation::EndMaintenance => say("end the maintenance").by_command("maintenance end --node NODE"),
+        Preparation::UndrainNode => say("return the node to service").by_command("node undrain NODE"),
+        Preparation::RemoveNode => say("remove the node").by_request(" --drain NODE"),
+        Preparation::DrainShard => say("drain all nodes of the shard").by_request(" --drain NODE --drain NODE"),
+        Preparation::ChangeShard => {
+            say("change the slot limits, the pins or the weight of the shard").by_command("shard set SHARD --weight W")
+        }
+        Preparation::SetDriver => say("change the driver").by_command("cluster set --driver DRIVER"),
+        Preparation::ReplaceTable => {
+            say("allow the table to be replaced").by_command("cluster adopt --seed HOST:PORT --replace")
+        }
+        Preparation::ReplaceMember => say("remove the member")
+            .by_command("member remove MEMBER")
+            .and(", add it again")
+            .by_command("member add --advertise-peer-address HOST:PORT"),
+        Preparation::RevokeToken => say("revoke the token").by_command("token revoke TOKEN"),
+    }
 }
 
 /// Begins a sentence with prose or a step.
