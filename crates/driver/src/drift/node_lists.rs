@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use slotkeeper_cluster_nodes::NodeEntry;
 use slotkeeper_core::domain::{Drift, Finding, NodeId, Remedy, Until};
 
-use super::addresses::describe_invalid_host;
 use super::departed::{find_new_identity, has_departed};
 use super::index::SurveyIndex;
 use super::node_repairs::is_ghost;
@@ -76,11 +75,10 @@ fn describe_unknown(
     peers: &[&NodeId],
 ) -> Drift {
     let node = &entry.id;
-    if let Some(detail) = describe_invalid_host(entry) {
-        let finding = Finding::Unhealthy { node: node.to_string(), detail };
-        return Drift { node: Some(node.clone()), remedy: Remedy::UseReachableAddress, ..new_drift(finding) };
-    }
-    let address = entry.host.as_ref().map(|host| format!("{host}:{}", entry.port));
+    let address = match &entry.invalid_host {
+        Some(text) => Some(format!("the invalid address {text:?}")),
+        None => entry.host.as_ref().map(|host| format!("{host}:{}", entry.port)),
+    };
     let peers = index.names(peers);
     let finding = if entry.is_in_handshake() {
         Finding::Handshake { address, peers }
@@ -91,6 +89,8 @@ fn describe_unknown(
     };
     let remedy = if is_ghost(index, node) {
         Remedy::Forget
+    } else if entry.invalid_host.is_some() {
+        Remedy::UseReachableAddress
     } else if has_replaced_recorded_node(index, node) {
         Remedy::Repair
     } else if takes_part_in_cluster(index, entry) {

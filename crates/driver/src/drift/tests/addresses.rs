@@ -77,6 +77,6 @@ fn invalid_host_of_a_node_that_was_never_reached_is_named() {
         let found = drift(&topology, &texts.survey(&topology, &[node]), &ExpectedChanges::default());
         let [item] = &found[..] else { panic!("{found:#?}") };
         assert_eq!((&item.node, &item.remedy), (&Some(id(node)), &Remedy::UseReachableAddress));
-        assert!(item.to_string().contains("announces \"$(POD_IP)\""), "{item}");
+        assert!(item.to_string().contains("\"$(POD_IP)\""), "{item}");
     }
 }
