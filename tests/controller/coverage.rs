@@ -39,6 +39,26 @@ const OUT_OF_SCOPE: [&str; 2] = [
 /// The exemptions that a series can miss, each with a timeline that needs it.
 pub const RARE_EXEMPTIONS: &[(Exemption, &str)] = &[
     (
+        Exemption::MoverHasLease,
+        r#"
+            approvals=1 driver=manual healing=report replicas=0 review_s=2 shards=3
+            00:01:00 mover fault=lingers for_s=10
+            00:01:01 request by=ann name=r1 body={"move_slots":{"ranges":[[0,9]],"to":"10.0.0.2:6379"},"start":true}
+            00:01:06 stop for_s=3600 power=refusing returns=empty server=3
+            00:01:07 request by=bob name=r2 body={"drain":["10.0.0.3:6379"],"lost":true,"start":true}
+        "#,
+    ),
+    (
+        Exemption::ListedServerHasLeft,
+        r#"
+            approvals=1 driver=redis healing=report replicas=0 review_s=20 shards=3
+            00:01:00 request by=autoscaler name=r1 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379"],"prune":true},"limits":{"slots_per_second":100},"start":true}
+            00:01:30 stop for_s=2 power=refusing returns=empty server=2
+            00:01:31 request by=bob name=r2 body={"drain":["10.0.0.2:6379"],"lost":true,"start":true}
+            00:01:55 request by=autoscaler name=r3 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379"],"prune":true},"start":true}
+        "#,
+    ),
+    (
         Exemption::AddressHasMoved,
         r#"
             approvals=0 driver=redis healing=report replicas=2 review_s=2 shards=3

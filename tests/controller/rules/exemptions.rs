@@ -47,6 +47,8 @@ pub enum Exemption {
     RollbackKeepsOnlyShard,
     /// Another plan has made the new replica the primary of its shard.
     RollbackKeepsPromotedReplica,
+    /// A request fails if another plan has removed a server that it lists.
+    ListedServerHasLeft,
 
     // Rule 5.
     /// The nodes have changed between a request and its repetition, or another node has an address that it names.

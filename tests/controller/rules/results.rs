@@ -54,12 +54,19 @@ impl Results {
 
     /// Checks that a request does not fail for an outage while all servers run.
     fn judge_failure(&self, world: &World, record: &PlanRecord) {
-        if !record.outcome.failures.iter().any(|failure| matches!(failure.code.as_str(), "not-serving" | "node-down")) {
+        let mut failures = record.outcome.failures.iter();
+        let Some(failure) = failures.find(|failure| matches!(failure.code.as_str(), "not-serving" | "node-down"))
+        else {
             return;
-        }
+        };
         let records = world.records();
         let was_down = record.plan.list_servers().any(|server| world.was_down_lately(server));
-        if !was_down && !self.had_trouble && !has_trouble(world) && records.topology.unassigned.is_empty() {
+        if was_down || self.had_trouble || has_trouble(world) || !records.topology.unassigned.is_empty() {
+            return;
+        }
+        let is_gone =
+            |word: &str| word.contains(':') && find_number(word).is_some() && records.find_node_at(word).is_none();
+        if !world.exempts(Exemption::ListedServerHasLeft, failure.message.split(' ').any(is_gone)) {
             world.report(Breach::FailedButServersRun, "", &record.describe());
         }
     }
