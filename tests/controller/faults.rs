@@ -10,16 +10,6 @@ pub struct Fault {
 }
 
 pub const OPEN_FAULTS: &[Fault] = &[
-    // The last replica is erased without an acknowledgement if the survey for its plan has timed out.
-    Fault {
-        violation: "last-replica-erased-without-acknowledgement",
-        timeline: r#"
-            approvals=0 driver=redis healing=propose replicas=2 review_s=2 shards=3
-            00:01:00 request by=ann name=r1 body={"drain":["10.0.0.4:6379"],"start":true}
-            00:02:00 suspend during=any for_s=40
-            00:02:00 request by=bob name=r2 body={"drain":["10.0.0.7:6379"],"start":true}
-        "#,
-    },
     // A plan whose expiry is held after a jump of the clock names no wait, and needs no person.
     Fault {
         violation: "request-stands-still:approved",
@@ -866,6 +856,16 @@ pub const FIXED_FAULTS: &[Fault] = &[
             approvals=1 driver=redis healing=propose replicas=0 review_s=2 shards=4
             00:01:00 request by=ann name=r1 body={"drain":["10.0.0.4:6379"],"limits":{"slots_per_second":30},"start":true}
             00:01:20 stop for_s=2 power=refusing returns=empty server=4
+        "#,
+    },
+    // The last replica is erased without an acknowledgement if the survey for its plan has timed out.
+    Fault {
+        violation: "last-replica-erased-without-acknowledgement",
+        timeline: r#"
+            approvals=0 driver=redis healing=propose replicas=2 review_s=2 shards=3
+            00:01:00 request by=ann name=r1 body={"drain":["10.0.0.4:6379"],"start":true}
+            00:02:00 suspend during=any for_s=40
+            00:02:00 request by=bob name=r2 body={"drain":["10.0.0.7:6379"],"start":true}
         "#,
     },
 ];
