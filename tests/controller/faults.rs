@@ -10,6 +10,16 @@ pub struct Fault {
 }
 
 pub const OPEN_FAULTS: &[Fault] = &[
+    // A new replica returns empty during its first copy. The rollout waits for that node for ever, and asks no person.
+    Fault {
+        violation: "request-never-ends:blocked:server",
+        timeline: r#"
+            approvals=0 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:00 copies speed=slow
+            00:01:01 request by=ann name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
+            00:01:10 stop for_s=2 power=refusing returns=empty server=7
+        "#,
+    },
     // A plan whose expiry is held after a jump of the clock names no wait, and needs no person.
     Fault {
         violation: "request-stands-still:approved",

@@ -14,7 +14,8 @@
 //! | 10 | Once the faults stop, every request ends, the newest list holds, and the cluster is healthy | `healing` |
 //!
 //! The name of a violation says what was seen and in which situation, but has no IDs or numbers. Runs that fail for
-//! the same reason thus have the same name. `breaches` lists what the rules report, and `exemptions` what they let pass.
+//! the same reason thus have the same name. `breaches` lists what the rules report, and `exemptions` what they let
+//! pass.
 
 mod announcements;
 mod approvals;

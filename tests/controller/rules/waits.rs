@@ -198,11 +198,12 @@ fn find_fault(world: &World, records: &Records, record: &PlanRecord) -> Option<(
         "maintenance" => !records.cluster.maintenance.is_empty(),
         "window" => is_held_by_window(world, record),
         "server" => {
+            // The values of a cache move for as long as the overlap lasts.
+            let moves_values = world.setup.driver == DriverName::Cache && !records.topology.moving.is_empty();
             is_named_server_in_trouble(world, records, record)
                 || world.exempts(Exemption::QueueIsHeld, is_behind_rollout(records, record) && is_queue_held(records))
                 || world.exempts(Exemption::ServersHaveDrifted, world.servers.read().has_drifted())
-                // The values of a cache move for as long as the overlap lasts.
-                || world.exempts(Exemption::OverlapLasts, world.setup.driver == DriverName::Cache && !records.topology.moving.is_empty())
+                || world.exempts(Exemption::OverlapLasts, moves_values)
         }
         "mover" => {
             world.movers.borrow().are_troubled(world.clock.now_s())
@@ -226,8 +227,8 @@ fn find_dead_end<'a>(records: &'a Records, mut record: &'a PlanRecord) -> Option
     Some(Breach::RequestsWaitForEachOther)
 }
 
-/// Returns whether a server that the wait names is in trouble, or another one of its shard. If it names none, any server
-/// of the cluster or of the plan counts.
+/// Returns whether a server that the wait names is in trouble, or another one of its shard. If it names none, any
+/// server of the cluster or of the plan counts.
 fn is_named_server_in_trouble(world: &World, records: &Records, record: &PlanRecord) -> bool {
     let message = record.outcome.waiting_for.as_ref().map_or("", |wait| &wait.message);
     let is_named = |node: &&Node| has_word(message, &node.address) || has_word(message, &node.id);
