@@ -133,7 +133,12 @@ impl Course<'_> {
     /// Returns whether the plan cannot go on without a person.
     #[must_use]
     pub fn needs_person(&self) -> bool {
-        matches!(self, Self::Waits(obstacle, _) if obstacle.party() == Party::Person)
+        match self {
+            Self::Waits(obstacle, _) => obstacle.party() == Party::Person,
+            // After a jump of the clocks, the leader holds the expiry back so that a person can correct them.
+            Self::Closes(ending) => *ending == Ending::Expired,
+            Self::Runs(_) | Self::HasEnded => false,
+        }
     }
 }
 

@@ -6,15 +6,21 @@ use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{Instant, MaintenanceTarget, Wait, WaitKind, plural};
 
-use crate::controller::{Cluster, Course, Obstacle, Party, PlanRecord, Previous};
+use crate::controller::{Cluster, Course, Ending, Obstacle, Party, PlanRecord, Previous};
 use crate::state::NO_COMMON_WINDOW;
 
 impl Cluster {
     /// Returns what the plan of `record` waits for, or `None` if it makes progress or has ended.
     #[must_use]
     pub fn describe_wait(&self, record: &PlanRecord, course: &Course<'_>, now: Instant) -> Option<Wait> {
-        let Course::Waits(obstacle, _) = course else { return None };
         let operator = |reason: String| WaitKind::Operator.with(format!("an operator, because {reason}"));
+        let obstacle = match course {
+            Course::Waits(obstacle, _) => obstacle,
+            Course::Closes(Ending::Expired) => {
+                return Some(operator("the plan is past its deadline: refresh it, or correct the clocks".to_owned()));
+            }
+            Course::Runs(_) | Course::Closes(_) | Course::HasEnded => return None,
+        };
         Some(match obstacle {
             Obstacle::Refusal(reason) => {
                 operator(format!("the start was refused, and is tried again only if the request is repeated: {reason}"))
