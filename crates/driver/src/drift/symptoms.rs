@@ -6,10 +6,12 @@ use std::collections::BTreeMap;
 use slotkeeper_cluster_nodes::FlagHealth;
 use slotkeeper_core::domain::{Drift, Finding, FindingCode, NodeId, Remedy, Slot, SlotSet};
 
+use super::addresses::describe_invalid_host;
 use super::index::SurveyIndex;
 use super::{is_node_absent, new_drift, node_drift};
+use crate::reading::Reading;
 
-/// Finds reachable nodes that a primary marks as failed, unless `found` shows that peers have a wrong address for them.
+/// Finds reachable nodes that a primary marks as failed, unless peers have a wrong or invalid address for them.
 pub(super) fn marked_failed(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Drift> {
     let mut failed: BTreeMap<&NodeId, Vec<&NodeId>> = BTreeMap::new();
     for (observer, reading) in index.primaries() {
@@ -21,7 +23,8 @@ pub(super) fn marked_failed(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Dri
     }
     let mut drifts = Vec::new();
     for (node, peers) in failed {
-        if !has_drift(found, FindingCode::StaleAddress, node) {
+        let invalid_host = index.reading(node).and_then(Reading::own_entry).and_then(describe_invalid_host);
+        if invalid_host.is_none() && !has_drift(found, FindingCode::StaleAddress, node) {
             drifts.push(node_drift(
                 index,
                 node,
