@@ -17,8 +17,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, ActionState, Cause, CauseCode, Rollout, ShardId, SlotSet, Topology,
+    ActionId, ActionKind, ActionState, Cause, CauseCode, Remedy, Rollout, ShardId, SlotSet, Topology,
 };
+use slotkeeper_driver::nodes::Depth;
 use slotkeeper_driver::{Driver, ProgressReporter, Reason, ShardQuery, ShardReport};
 
 use super::scheduler::route_of;
@@ -67,6 +68,23 @@ impl RolloutShards<'_> {
     /// Returns whether a shard that `actions` need, or any other primary with slots, is down.
     pub async fn has_outage(&self, actions: &[ActionId]) -> bool {
         self.check(actions).await.outage.is_some() || self.driver.find_outage(&self.topology).await.is_some()
+    }
+
+    /// Makes `cause` a matter for an operator if its join waits for a server that has restarted with another ID. The
+    /// planned node never returns, and the leader proposes no repair for a node that has yet to join.
+    pub async fn explain_replaced_server(&self, cause: Cause) -> Cause {
+        let action = cause.action.and_then(|id| self.record.plan.body.action(id)).filter(|_| !cause.needs_decision);
+        let (Some(ActionKind::Join { node, .. }), Some(nodes)) =
+            (action.map(|action| &action.kind), self.driver.nodes())
+        else {
+            return cause;
+        };
+        let survey = nodes.survey(&self.cluster.planned_topology(), Depth::Views).await;
+        if survey.report(node).and_then(|report| report.facts.id.as_ref()).is_none_or(|found| found == node) {
+            return cause;
+        }
+        let message = format!("{} has restarted with another node ID during its join", survey.nodes[node].address);
+        Cause { message, needs_decision: true, ..cause }.with_remedy(Remedy::AbortAndRepeat)
     }
 
     /// Returns the actions that have not begun, have stopped or have failed.

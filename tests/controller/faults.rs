@@ -9,39 +9,7 @@ pub struct Fault {
     pub timeline: &'static str,
 }
 
-pub const OPEN_FAULTS: &[Fault] = &[
-    // A new replica returns empty during its first copy. The rollout waits for that node for ever, and asks no person.
-    Fault {
-        violation: "request-never-ends:blocked:server",
-        timeline: r#"
-            approvals=0 driver=redis healing=report replicas=1 review_s=2 shards=3
-            00:01:00 copies speed=slow
-            00:01:01 request by=ann name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
-            00:01:10 stop for_s=2 power=refusing returns=empty server=7
-        "#,
-    },
-    // A plan whose expiry is held after a jump of the clock names no wait, and needs no person.
-    Fault {
-        violation: "request-stands-still:approved",
-        timeline: r#"
-            approvals=1 driver=none healing=report replicas=0 review_s=2 shards=2
-            00:01:00 request by=ann name=r1 body={"add":["10.0.0.3:6379"]}
-            00:02:00 step-clock by_s=93600
-            00:08:00 wait
-        "#,
-    },
-    // A rollback that waits for a server to forget a node says that it needs a person, and goes on without one.
-    Fault {
-        violation: "goes-on-without-needed-person:rolling-back",
-        timeline: r#"
-            approvals=1 driver=redis healing=automatic replicas=2 review_s=20 shards=3
-            00:01:01 copies speed=failing
-            00:01:16 request by=ann name=r2 body={"add":[{"address":"10.0.0.11:6379","replica_of":"10.0.0.3:6379"}],"start":true}
-            00:01:17 stop for_s=172800 power=refusing returns=empty server=9
-            00:02:17 steer request=r2 verb=rollback
-        "#,
-    },
-];
+pub const OPEN_FAULTS: &[Fault] = &[];
 
 /// Each comment says what used to happen.
 pub const FIXED_FAULTS: &[Fault] = &[
@@ -876,6 +844,37 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:01:00 request by=ann name=r1 body={"drain":["10.0.0.4:6379"],"start":true}
             00:02:00 suspend during=any for_s=40
             00:02:00 request by=bob name=r2 body={"drain":["10.0.0.7:6379"],"start":true}
+        "#,
+    },
+    // A new replica returns empty during its first copy. The rollout waits for that node for ever, and asks no person.
+    Fault {
+        violation: "request-never-ends:blocked:server",
+        timeline: r#"
+            approvals=0 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:00 copies speed=slow
+            00:01:01 request by=ann name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
+            00:01:10 stop for_s=2 power=refusing returns=empty server=7
+        "#,
+    },
+    // A plan whose expiry is held after a jump of the clock names no wait, and needs no person.
+    Fault {
+        violation: "request-stands-still:approved",
+        timeline: r#"
+            approvals=1 driver=none healing=report replicas=0 review_s=2 shards=2
+            00:01:00 request by=ann name=r1 body={"add":["10.0.0.3:6379"]}
+            00:02:00 step-clock by_s=93600
+            00:08:00 wait
+        "#,
+    },
+    // A rollback that waits for a server to forget a node says that it needs a person, and goes on without one.
+    Fault {
+        violation: "goes-on-without-needed-person:rolling-back",
+        timeline: r#"
+            approvals=1 driver=redis healing=automatic replicas=2 review_s=20 shards=3
+            00:01:01 copies speed=failing
+            00:01:16 request by=ann name=r2 body={"add":[{"address":"10.0.0.11:6379","replica_of":"10.0.0.3:6379"}],"start":true}
+            00:01:17 stop for_s=172800 power=refusing returns=empty server=9
+            00:02:17 steer request=r2 verb=rollback
         "#,
     },
 ];

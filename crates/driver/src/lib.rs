@@ -36,7 +36,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
     Ack, Action, ActionKind, Address, Cause, CauseCode, Check, Checkpoint, ClusterName, DriverKind, Evidence, Limits,
-    Node, NodeId, PlanId, Risk, Sample, ShardId, SlotSet, Topology, TopologyShard,
+    Node, NodeId, PlanId, Remedy, Risk, Sample, ShardId, SlotSet, Topology, TopologyShard,
 };
 use tracing::warn;
 
@@ -250,6 +250,18 @@ pub enum DriverError {
 }
 
 impl DriverError {
+    /// Returns the failure of an undo that this error has stopped. `decision` is the way out. A rollback keeps trying,
+    /// so it also goes on if the dead node that was in its way returns.
+    #[must_use]
+    pub fn to_failed_undo(&self, decision: Remedy) -> Self {
+        Self::Failed(match &self.reason().remedy {
+            Some(fix) if fix.offers_to_skip_node() => {
+                Reason::new(self.reason().message.clone(), fix.clone().or(decision))
+            }
+            _ => Reason::new(self.to_string(), decision),
+        })
+    }
+
     /// Returns the message, and the advice on what the operator can do.
     #[must_use]
     pub const fn reason(&self) -> &Reason {

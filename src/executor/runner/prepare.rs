@@ -145,7 +145,7 @@ impl RolloutRunner {
             RunnerStep::Block(cause) => RunnerStep::Block(match driver.find_outage(&shards.topology).await {
                 Some(outage) if cause.code == CauseCode::ActionFailed => outage.to_cause(CauseCode::Outage),
                 Some(outage) => outage.to_cause(cause.code),
-                None => cause,
+                None => shards.explain_replaced_server(cause).await,
             }),
             step => step,
         }

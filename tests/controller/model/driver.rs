@@ -221,8 +221,7 @@ impl Model {
         for node in job.list_leaving_nodes() {
             match self.remove(job, &topology, node) {
                 Err(Obstacle::Error(error)) => {
-                    let reason = Reason::new(error.to_string(), Remedy::AbortKeepingServer);
-                    return Err(Obstacle::Error(DriverError::Failed(reason)));
+                    return Err(Obstacle::Error(error.to_failed_undo(Remedy::AbortKeepingServer)));
                 }
                 result => result?,
             }

@@ -86,7 +86,13 @@ impl Fixture {
     async fn start(&self, plan: &Value) -> String {
         self.approve(plan).await;
         let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
-        self.member.post(&path, json!({})).await.expect(201);
+        // The plan is queued while the leader verifies the one before it.
+        let response = self.member.post(&path, json!({})).await;
+        if response.status == 202 {
+            self.member.get(&format!("{path}?wait=55s")).await.expect(200);
+        } else {
+            response.expect(201);
+        }
         path
     }
 
