@@ -171,8 +171,15 @@ pub(in crate::redis) async fn undo_join(
         if let Err(error) = recall_replicas(pool, job, node).await {
             job.warn(&format!("a replica has migrated to another shard: {error}; check the cluster"));
         }
-        let result = leave(pool, servers, job, topology.clone(), node).await;
-        result.map_err(|error| error.to_failed_undo(advise_on_failed_undo(job)))?;
+        if let Err(error) = leave(pool, servers, job, topology.clone(), node).await {
+            let error = match error {
+                NodesError::Unavailable(reason) => {
+                    DriverError::Retry(Reason::new(reason, advise_on_dead_node(servers, &topology).await))
+                }
+                error => error.into(),
+            };
+            return Err(error.to_failed_undo(advise_on_failed_undo(job)));
+        }
         topology = topology.without(|id| id == node);
     }
     Ok(())
@@ -195,17 +202,11 @@ async fn leave(
     job: &Job,
     topology: Topology,
     id: &NodeId,
-) -> Result<(), DriverError> {
+) -> Result<(), NodesError> {
     let topology = mark_lost_nodes(servers, job, topology).await;
     let node = topology.nodes().find(|node| node.id == *id);
     let node = node.ok_or_else(|| NodesError::Refused(format!("the cluster has no node {id}")))?;
-    let warnings = match servers.undo_join(&guard(job), &topology, node).await {
-        Err(NodesError::Unavailable(reason)) => {
-            return Err(DriverError::Retry(Reason::new(reason, advise_on_dead_node(servers, &topology).await)));
-        }
-        result => result?,
-    };
-    for warning in warnings {
+    for warning in servers.undo_join(&guard(job), &topology, node).await? {
         job.warn(&warning);
     }
     begin_recall(pool, job, id).await;
