@@ -34,7 +34,8 @@ impl Windows {
     }
 
     /// Returns whether a change of the policy has left the plan no time.
-    pub(super) fn never_open(&self, now: Instant) -> bool {
+    #[must_use]
+    pub fn never_open(&self, now: Instant) -> bool {
         self.opens_at(now).is_some_and(|at| at.since_ms(now) > WEEK_MS)
     }
 
@@ -69,16 +70,12 @@ impl Cluster {
     }
 
     /// Returns the time windows to which the start of the plan is confined. Most starts only create a rollout, which
-    /// then waits. Those that change the slot table themselves must wait instead.
+    /// then waits. A plan with windows of its own waits in the queue instead, so that others can pass it.
     pub(super) fn find_start_windows(&self, record: &PlanRecord) -> Windows {
-        let capabilities = self.driver.capabilities();
-        let may_end_outage = record.follows_policy
-            && record.request.names_windows()
-            && !capabilities.moves_data
-            && (record.plan.body.has_assignments() || !record.effects().promotions.is_empty());
+        let has_own_windows = record.follows_policy && record.request.names_windows();
         // The failover of an unhealthy owner may need the nodes that wait for their return.
         let is_needed_for_failover = record.is_return() && self.has_unhealthy_owner();
-        if (capabilities.runs_at_once && !is_needed_for_failover) || may_end_outage {
+        if has_own_windows || (self.driver.capabilities().runs_at_once && !is_needed_for_failover) {
             self.find_windows(record)
         } else {
             Windows::default()

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use secrecy::ExposeSecret as _;
 use slotkeeper_client::{Client, ClientError, ClusterClient};
-use slotkeeper_core::domain::{Address, ClusterName, NodeId, Permission, ShardId};
+use slotkeeper_core::domain::{Address, ClusterName, NodeId, Permission, Remedy, ShardId};
 use slotkeeper_core::wire::{ClusterView, Problem, RemedyView};
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::has_redis_id;
@@ -192,9 +192,13 @@ pub fn with_next_command(
     if let Some(RemedyView { hint, data: Some(remedy), .. }) = &mut problem.remedy {
         *hint = hints::render(remedy, settings);
     }
-    // These commands need a group.
-    let next =
-        if settings.seed_flags.is_some() { None } else { next(problem).or_else(|| hints::after_refusal(problem)) };
+    let has_advice = matches!(&problem.remedy, Some(RemedyView { data: Some(Remedy::Prepare(_)), .. }));
+    // These commands need a group, and a hint has its own.
+    let next = if settings.seed_flags.is_some() || has_advice {
+        None
+    } else {
+        next(problem).or_else(|| hints::after_refusal(problem))
+    };
     match (CliError::from(error), next) {
         (CliError::Exit(exit, message), Some(next)) => {
             CliError::Exit(exit, format!("{message}\n  next: slotkeeper{} {next}", settings.global_flags()))

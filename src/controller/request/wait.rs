@@ -27,7 +27,9 @@ impl Cluster {
             }
             Obstacle::FailedChecks(checks) => operator(format!("the plan cannot start: {}", checks.join("; "))),
             Obstacle::Stale(change) => operator(format!("the plan needs a refresh: {change}")),
-            Obstacle::NoCommonWindow => operator(NO_COMMON_WINDOW.to_owned()),
+            Obstacle::NoCommonWindow => {
+                operator(format!("{NO_COMMON_WINDOW}: change the cluster's windows, or end the request"))
+            }
             Obstacle::Review => WaitKind::Review.with(self.describe_review(record)),
             Obstacle::Start => WaitKind::Start.with("an operator to start it"),
             Obstacle::Resume => WaitKind::Operator.with("an operator to resume it"),

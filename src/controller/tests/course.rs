@@ -23,7 +23,7 @@ impl Fixture {
 
     /// Returns whether the state machine lets the next action begin, and finishes it if so.
     async fn moves(&self) -> bool {
-        self.step_rollout().await.is_ok() && self.step_rollout().await.unwrap()
+        self.step_rollout().await.unwrap_or(false) && self.step_rollout().await.unwrap()
     }
 
     async fn finish_all(&self) {
@@ -97,6 +97,7 @@ async fn request_keeps_to_its_own_windows_and_to_the_policys() {
     // Saturday at 00:00, and Sunday at 01:00 and 02:00.
     for (hours, moves) in [(48, false), (25, true), (1, false)] {
         fixture.advance_ms(hours * HOUR_MS);
+        fixture.run_queue().await;
         assert_eq!(fixture.moves().await, moves);
     }
     assert_eq!((fixture.wait_kind(&plan), fixture.need(&plan)), (Some(WaitKind::Window), None));
@@ -139,10 +140,12 @@ async fn work_that_would_be_urgent_waits_for_the_windows_of_its_request() {
     let long = fixture.ask_and_approve("ann", scheduled(add("d", 7300))).await;
     fixture.run_queue().await;
     let replica = fixture.ask_and_approve("bob", within(SATURDAY, scheduled(add_replica("spare", 7400, "b")))).await;
-    assert_eq!((fixture.wait_kind(&long), fixture.wait_kind(&replica)), (None, Some(WaitKind::Request)));
+    assert_eq!((fixture.wait_kind(&long), fixture.wait_kind(&replica)), (None, Some(WaitKind::Window)));
     while fixture.step_rollout().await.unwrap() {}
     fixture.run_queue().await;
-    assert_eq!((fixture.wait_kind(&replica), fixture.moves().await), (Some(WaitKind::Window), false));
+    let later = fixture.ask_and_approve("cy", scheduled(add("e", 7301))).await;
+    fixture.finish_all().await;
+    assert_eq!((fixture.state(&later), fixture.wait_kind(&replica)), (PlanState::Done, Some(WaitKind::Window)));
     fixture.advance_ms(48 * HOUR_MS);
     fixture.finish_all().await;
     assert_eq!(fixture.state(&replica), PlanState::Done);

@@ -112,13 +112,14 @@ pub fn rollout(
     let begun = progress.actions_done + progress.actions_in_flight + progress.actions_failed;
     let has_actions_to_start =
         record.state_without_interruption() == PlanState::Running(Activity::Moving) && progress.actions_total > begun;
-    let next_window_at =
-        if has_actions_to_start { cluster.find_windows(record).opens_at(now).map(Into::into) } else { None };
+    let windows = cluster.find_windows(record);
+    let never_runs = windows.never_open(now);
+    let next_window_at = if has_actions_to_start && !never_runs { windows.opens_at(now).map(Into::into) } else { None };
     let actions = plan.body.actions.iter().map(|action| RolloutAction::new(action, rollout)).filter(filter).collect();
     let (waiting_for, needs_person) = describe_wait(cluster, record, now);
     // A rollout that waits for another plan has no estimate, because the duration of that plan is unknown.
     let waits_in_queue = waiting_for.as_ref().is_some_and(WaitView::is_in_queue);
-    let eta_seconds = if waits_in_queue { None } else { eta_seconds };
+    let eta_seconds = if waits_in_queue || never_runs { None } else { eta_seconds };
     RolloutView {
         plan: plan.id.clone(),
         waiting_for,

@@ -207,7 +207,9 @@ pub(super) fn check_windows(cluster: &Cluster, windows: &[Window]) -> Result<(),
     if are_within(windows, &cluster.policy.limits.windows) {
         Ok(())
     } else {
-        Err(Rejection::invalid("limits.windows", &"must lie within the policy's windows"))
+        let allowed: Vec<String> = cluster.policy.limits.windows.iter().map(ToString::to_string).collect();
+        let reason = format!("must lie within the policy's windows, which are {}", allowed.join(", "));
+        Err(Rejection::invalid("limits.windows", &reason))
     }
 }
 

@@ -497,3 +497,38 @@ async fn apply_with_an_ack_approves_or_fails_at_once() {
     assert_eq!(code, Some(0), "{error}");
     assert_eq!(cli_json(m, &["shard", "list"]).as_array().unwrap().len(), 4);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queued_apply_follows_its_refresh_and_ends_on_a_signal() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(temp_dir.path());
+    member.ready().await;
+    let m = &member;
+    m.cli_ok(&["cluster", "create", "table", "--driver", "none", "--approvals", "0", "--probe", "off", "--yes"]);
+    let apply = |node| ["--cluster", "table", "apply", "--add", node, "--yes"];
+    m.cli_ok(&apply("10.0.0.1:9000"));
+    // The Unix epoch began on a Thursday, so each of these days is three days ahead.
+    let today = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 86_400 % 7;
+    let day = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"][usize::try_from(today).unwrap()];
+    m.cli_ok(&["cluster", "set", "table", "--window", &format!("{day} 02:00-03:00"), "--yes"]);
+
+    let mut commands = Vec::new();
+    for node in ["10.0.0.2:9000", "10.0.0.3:9000", "10.0.0.4:9000"] {
+        commands.push(BackgroundCommand::start(m, &apply(node)));
+        eventually("the plan is queued", || async {
+            let plans = cli_json(m, &["--cluster", "table", "plan", "list"]);
+            let queued = plans.as_array().unwrap().iter().filter(|plan| plan["waiting_for"]["code"] == "window");
+            queued.count() == commands.len()
+        })
+        .await;
+    }
+    let mut stopped = commands.pop().unwrap();
+    Command::new("kill").args(["-TERM", &stopped.child.id().to_string()]).status().unwrap();
+    assert_eq!(stopped.wait_at_most(TIMEOUT).0, Some(130));
+
+    m.cli_ok(&["cluster", "set", "table", "--window", "none", "--yes"]);
+    for mut command in commands {
+        let (code, error) = command.wait_at_most(TIMEOUT);
+        assert_eq!(code, Some(0), "{error}");
+    }
+}

@@ -59,7 +59,7 @@ pub fn after_refusal(problem: &Problem) -> Option<String> {
         "maintenance-refused" => Some("check".to_owned()),
         "last-admin-token" => Some("token create NAME --role admin".to_owned()),
         "invalid-argument" if problem.field.as_deref() == Some("limits.pace") => {
-            Some("cluster set --pace PACE".to_owned())
+            Some("cluster set --pace PACE    # unless the driver is none".to_owned())
         }
         "forbidden" => Some("whoami    # shows your roles".to_owned()),
         _ => None,

@@ -20,6 +20,9 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
         PlanState::Approved if !plan.starts_on_approval => {
             vec![format!("Next: slotkeeper{global_flags} plan start {id}")]
         }
+        state if state.is_rolling_out() && plan.needs_person => {
+            vec![format!("Next: slotkeeper{global_flags} rollout resume {id}    # or rollout abort")]
+        }
         state if state.can_act() => vec![format!("Next: slotkeeper{global_flags} rollout watch {id}")],
         PlanState::Closed(Closure::Superseded) => {
             plan.next.iter().map(|other| format!("Next: slotkeeper{global_flags} plan show {other}")).collect()

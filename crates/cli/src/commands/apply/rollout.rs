@@ -42,18 +42,24 @@ const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 impl Apply<'_> {
     /// Runs an approved plan to its end.
     pub(super) fn execute(&self, handle: &PlanHandle) -> Result<(), CliError> {
-        let Self { api, args, .. } = *self;
-        let rollout = self.follow(handle, || {
-            let request = ReasonRequest { reason: args.reason.text()? };
-            match api.call_while("checking the nodes again", handle.start(&request)) {
-                // A refusal does not matter if another user has started the plan meanwhile.
-                Err(error) if api.call(handle.show())?.started_at.is_none() => Err(error),
-                // The plan is queued behind other work.
-                Ok(None) => rollout::wait_for_start(api, handle, self.settings).map(drop),
-                _ => Ok(()),
+        let Self { api, args, settings, .. } = *self;
+        let request = ReasonRequest { reason: args.reason.text()? };
+        let signals = self.interrupts.defer();
+        match api.call_while("checking the nodes again", handle.start(&request)) {
+            // A refusal does not matter if another user has started the plan meanwhile.
+            Err(error) if api.call(handle.show())?.started_at.is_none() => Err(error),
+            // The plan is queued, perhaps for days, and a refresh can replace it. No slot moves until then.
+            Ok(None) => {
+                drop(signals);
+                if self.interrupts.is_received() {
+                    return Err(CliError::Exit(Exit::Interrupted, format!("plan {} stays queued", handle.id())));
+                }
+                let started = rollout::wait_for_start(api, handle, settings)?;
+                self.report.borrow_mut().plan = Some(api.call(started.show())?);
+                self.require_success(&self.follow(&started, || Ok(()))?)
             }
-        })?;
-        self.require_success(&rollout)
+            _ => self.require_success(&self.follow(handle, || Ok(()))?),
+        }
     }
 
     /// Calls `begin`, which starts or steers the rollout, and follows the rollout until it ends or is blocked. Signals
