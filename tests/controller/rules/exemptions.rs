@@ -75,7 +75,7 @@ pub enum Exemption {
     ServersHaveDrifted,
     /// Another plan has removed the obstacle for which a rollout needed a person.
     OtherPlanRemovesObstacle,
-    /// Nobody has removed the obstacle of a refused start within the plan's time to live.
+    /// No operator has removed the obstacle of a refused start within the plan's time to live.
     OperatorHadTime,
 
     // Rule 8.
@@ -127,6 +127,6 @@ pub enum Exemption {
     NewestListIsRefused,
     /// The follow-up of a list that has run finishes its work.
     FollowUpFinishesList,
-    /// Nobody can add a replica once the model has run out of servers.
+    /// No operator can add a replica once the model has run out of servers.
     NoSpareServer,
 }
