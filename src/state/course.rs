@@ -403,10 +403,10 @@ impl<'a> Decision<'a> {
 
     /// Returns who must end the `cause` of a rollout.
     fn find_party(self, record: &PlanRecord, cause: &Cause) -> Party {
-        // The executor keeps trying an action that is under way, and every action of an abort or a rollback.
+        // The executor keeps trying an action that is under way or may pass, and those of an abort or a rollback.
         let is_retried =
             record.rollout.as_ref().is_some_and(|rollout| rollout.is_ending() && !record.state().is_blocked())
-                || (cause.code == CauseCode::ActionIncomplete && record.is_retryable());
+                || ((cause.may_pass || cause.code == CauseCode::ActionIncomplete) && record.is_retryable());
         if is_retried && cause.remedy.as_ref().is_some_and(Remedy::offers_to_skip_node) {
             return Party::Server;
         }

@@ -9,7 +9,41 @@ pub struct Fault {
     pub timeline: &'static str,
 }
 
-pub const OPEN_FAULTS: &[Fault] = &[];
+pub const OPEN_FAULTS: &[Fault] = &[
+    // A plan leaves two shards without a replica, like all others at its review. The others get replicas while it
+    // waits for its window, and it then asks for no acknowledgement.
+    Fault {
+        violation: "last-replica-erased-without-acknowledgement",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=0 review_s=2 shards=3
+            00:01:01 request by=autoscaler name=r6 body={"desired":{"nodes":["10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.23:6379","10.0.0.24:6379","10.0.0.5:6379"],"prune":true},"start":true}
+            00:01:02 policy patch={"limits":{"windows":["mon-sun 02:00-04:00"]}}
+            20:59:37 request by=ann name=r12 body={"add":[{"address":"10.0.0.1:6379","replica_of":"10.0.0.4:6379"}],"start":true}
+            20:59:44 request by=autoscaler name=r13 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379","10.0.0.23:6379","10.0.0.24:6379","10.0.0.6:6379"],"prune":true},"start":true}
+            21:59:44 request by=autoscaler name=r14 body={"start":true}
+        "#,
+    },
+    // No message says that a plan needs an operator because a jump of the clock has taken it past its deadline.
+    Fault {
+        violation: "waits-in-vain:operator:proposed",
+        timeline: r#"
+            approvals=1 driver=none healing=report replicas=0 review_s=300 shards=2
+            00:01:00 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"start":true}
+            00:01:04 step-clock by_s=93600
+            00:08:00 wait
+        "#,
+    },
+    // A second pause meets the look that follows the deadline of a verification, and a good plan fails.
+    Fault {
+        violation: "failed-but-servers-run",
+        timeline: r#"
+            approvals=0 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:00 suspend during=verification for_s=40
+            00:01:01 request by=ann name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
+            00:01:30 suspend during=any for_s=5
+        "#,
+    },
+];
 
 /// Each comment says what used to happen.
 pub const FIXED_FAULTS: &[Fault] = &[
@@ -875,6 +909,33 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:01:16 request by=ann name=r2 body={"add":[{"address":"10.0.0.11:6379","replica_of":"10.0.0.3:6379"}],"start":true}
             00:01:17 stop for_s=172800 power=refusing returns=empty server=9
             00:02:17 steer request=r2 verb=rollback
+        "#,
+    },
+    // An urgent plan erases the last replica of a shard whose drain it has interrupted.
+    Fault {
+        violation: "last-replica-erased-without-acknowledgement",
+        timeline: r#"
+            approvals=0 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:28 request by=ann name=r3 body={"drain_shards":["10.0.0.1:6379"],"start":true}
+            00:01:34 remove-replica server=5
+            00:01:35 request by=ann name=r16 body={"add":[{"address":"10.0.0.11:6379","replica_of":"10.0.0.2:6379"}],"drain":["10.0.0.4:6379"],"start":true}
+        "#,
+    },
+    // A replica that no longer knows the cluster counts as the copy that stays.
+    Fault {
+        violation: "last-replica-erased-without-acknowledgement",
+        timeline: r#"
+            approvals=1 auto_approve_max_slots=3000 driver=redis healing=automatic replicas=2 review_s=300 shards=3
+            00:01:01 remove-replica server=9
+            00:01:02 stop for_s=172800 power=silent returns=moved server=6
+            00:01:42 request by=bob name=r11 body={"repair":true,"start":true}
+            00:02:03 stop for_s=3600 power=refusing returns=with-files server=4
+            00:02:09 suspend during=verification for_s=40
+            00:02:16 suspend during=verification for_s=600
+            01:02:16 request by=bob name=r15 body={"add":[{"address":"10.0.0.4:6379","replica_of":"10.0.0.3:6379"}],"drain":["10.0.0.3:6379"],"start":true}
+            01:02:32 remove-replica server=9
+            01:02:36 steer request=r15 verb=repeat
+            01:07:43 wait
         "#,
     },
 ];

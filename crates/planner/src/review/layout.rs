@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionKind, NodeFacts, NodeId, NodeState, ShardId};
+use slotkeeper_core::domain::{ActionKind, FindingCode, NodeFacts, NodeId, NodeState, ShardId};
 
 use super::ReviewInput;
 use super::shard_risks::ShardLayout;
@@ -15,6 +15,7 @@ pub(super) type Layout<'a> = BTreeMap<&'a ShardId, ShardLayout<'a>>;
 pub(super) fn describe_start<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
     let mut changed = BTreeSet::new();
     let mut joining = BTreeSet::new();
+    let removed: BTreeSet<_> = review.body.removed_nodes().collect();
     for action in &review.body.actions {
         changed.extend(action.kind.nodes());
         if let ActionKind::Join { node, .. } = &action.kind {
@@ -26,8 +27,14 @@ pub(super) fn describe_start<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
         // Without facts, every node that is not declared dead counts.
         (_, None) => true,
         // The node is draining, but no action of this plan names it. An earlier request has therefore drained it.
-        // Counting it here would blame this plan for its loss.
-        (NodeState::Draining, _) if !changed.contains(id) => false,
+        // Counting it here would blame this plan for its loss. A primary still has its keys, and so its replica counts.
+        (NodeState::Draining, _)
+            if !changed.contains(id)
+                && (*id != shard.primary || !shard.copies.iter().any(|id| removed.contains(id))) =>
+        {
+            false
+        }
+        _ if is_cut_off(review, id) => false,
         (_, Some(facts)) => {
             // A node that has yet to join has no keys, unless it was in the cluster before under another ID.
             !is_down(facts, shard, id) && (!joining.contains(id) || facts.returning.contains(*id))
@@ -56,6 +63,13 @@ fn is_down(facts: &Facts, shard: &ShardLayout<'_>, id: &NodeId) -> bool {
     replying(shard.primary).is_some_and(|primary| primary.downstream.len() <= linked + primary.syncing_replicas)
 }
 
+/// Returns whether the node no longer knows the cluster, and the plan does not bring it back. It then has no copy.
+fn is_cut_off(review: &ReviewInput<'_>, id: &NodeId) -> bool {
+    let mut drift = review.facts.iter().flat_map(|facts| &facts.drift);
+    let is_missing = drift.any(|drift| drift.code() == FindingCode::MissingNode && drift.node.as_ref() == Some(id));
+    is_missing && !review.body.has_repairs()
+}
+
 /// Returns the layout after all actions. A drained node does not count as a copy, because it may be stopped.
 pub(super) fn predict_result<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
     let mut promoted = BTreeMap::new();
@@ -78,7 +92,7 @@ pub(super) fn predict_result<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
         shard.primary = promoted.remove(id).unwrap_or(shard.primary);
         shard.copies.retain(|node| !leaving.contains(node));
         shard.copies.extend(arriving.remove(id).unwrap_or_default());
-        shard.copies.retain(|node| find_state(review, node) == NodeState::Active);
+        shard.copies.retain(|node| find_state(review, node) == NodeState::Active && !is_cut_off(review, node));
     }
     layout
 }
