@@ -384,6 +384,8 @@ impl<'a> Decision<'a> {
         let has_loss = record.state().is_blocked() && rollout.data_loss.required_ack().is_some();
         let precedence = match self.cluster.find_precedence(record) {
             _ if is_stopping || has_loss => None,
+            // At the limit of interruptions, the active rollout goes on.
+            _ if is_active && !self.cluster.must_yield() => None,
             Some(Precedence::Plan(urgent)) => Some(Obstacle::UrgentPlan(urgent)),
             Some(Precedence::Maintenance(maintenance)) => Some(Obstacle::Maintenance(maintenance)),
             None => None,
