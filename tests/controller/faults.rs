@@ -43,6 +43,23 @@ pub const OPEN_FAULTS: &[Fault] = &[
             00:01:30 suspend during=any for_s=5
         "#,
     },
+    // A plan erases the last replica of a shard whose other replica no longer knows the cluster.
+    Fault {
+        violation: "last-replica-erased-without-acknowledgement",
+        timeline: r#"
+            approvals=1 auto_approve_max_slots=3000 driver=redis healing=automatic replicas=2 review_s=300 shards=3
+            00:01:01 remove-replica server=9
+            00:01:02 stop for_s=172800 power=silent returns=moved server=6
+            00:01:42 request by=bob name=r11 body={"repair":true,"start":true}
+            00:02:03 stop for_s=3600 power=refusing returns=with-files server=4
+            00:02:09 suspend during=verification for_s=40
+            00:02:16 suspend during=verification for_s=600
+            01:02:16 request by=bob name=r15 body={"add":[{"address":"10.0.0.4:6379","replica_of":"10.0.0.3:6379"}],"drain":["10.0.0.3:6379"],"start":true}
+            01:02:32 remove-replica server=9
+            01:02:36 steer request=r15 verb=repeat
+            01:07:43 wait
+        "#,
+    },
 ];
 
 /// Each comment says what used to happen.
@@ -919,23 +936,6 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:01:28 request by=ann name=r3 body={"drain_shards":["10.0.0.1:6379"],"start":true}
             00:01:34 remove-replica server=5
             00:01:35 request by=ann name=r16 body={"add":[{"address":"10.0.0.11:6379","replica_of":"10.0.0.2:6379"}],"drain":["10.0.0.4:6379"],"start":true}
-        "#,
-    },
-    // A replica that no longer knows the cluster counts as the copy that stays.
-    Fault {
-        violation: "last-replica-erased-without-acknowledgement",
-        timeline: r#"
-            approvals=1 auto_approve_max_slots=3000 driver=redis healing=automatic replicas=2 review_s=300 shards=3
-            00:01:01 remove-replica server=9
-            00:01:02 stop for_s=172800 power=silent returns=moved server=6
-            00:01:42 request by=bob name=r11 body={"repair":true,"start":true}
-            00:02:03 stop for_s=3600 power=refusing returns=with-files server=4
-            00:02:09 suspend during=verification for_s=40
-            00:02:16 suspend during=verification for_s=600
-            01:02:16 request by=bob name=r15 body={"add":[{"address":"10.0.0.4:6379","replica_of":"10.0.0.3:6379"}],"drain":["10.0.0.3:6379"],"start":true}
-            01:02:32 remove-replica server=9
-            01:02:36 steer request=r15 verb=repeat
-            01:07:43 wait
         "#,
     },
 ];

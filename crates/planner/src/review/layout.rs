@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionKind, FindingCode, NodeFacts, NodeId, NodeState, ShardId};
+use slotkeeper_core::domain::{ActionKind, NodeFacts, NodeId, NodeState, ShardId};
 
 use super::ReviewInput;
 use super::shard_risks::ShardLayout;
@@ -34,7 +34,6 @@ pub(super) fn describe_start<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
         {
             false
         }
-        _ if is_cut_off(review, id) => false,
         (_, Some(facts)) => {
             // A node that has yet to join has no keys, unless it was in the cluster before under another ID.
             !is_down(facts, shard, id) && (!joining.contains(id) || facts.returning.contains(*id))
@@ -63,13 +62,6 @@ fn is_down(facts: &Facts, shard: &ShardLayout<'_>, id: &NodeId) -> bool {
     replying(shard.primary).is_some_and(|primary| primary.downstream.len() <= linked + primary.syncing_replicas)
 }
 
-/// Returns whether the node no longer knows the cluster, and the plan does not bring it back. It then has no copy.
-fn is_cut_off(review: &ReviewInput<'_>, id: &NodeId) -> bool {
-    let mut drift = review.facts.iter().flat_map(|facts| &facts.drift);
-    let is_missing = drift.any(|drift| drift.code() == FindingCode::MissingNode && drift.node.as_ref() == Some(id));
-    is_missing && !review.body.has_repairs()
-}
-
 /// Returns the layout after all actions. A drained node does not count as a copy, because it may be stopped.
 pub(super) fn predict_result<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
     let mut promoted = BTreeMap::new();
@@ -92,7 +84,7 @@ pub(super) fn predict_result<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
         shard.primary = promoted.remove(id).unwrap_or(shard.primary);
         shard.copies.retain(|node| !leaving.contains(node));
         shard.copies.extend(arriving.remove(id).unwrap_or_default());
-        shard.copies.retain(|node| find_state(review, node) == NodeState::Active && !is_cut_off(review, node));
+        shard.copies.retain(|node| find_state(review, node) == NodeState::Active);
     }
     layout
 }
