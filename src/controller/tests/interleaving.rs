@@ -408,10 +408,13 @@ async fn finish_requests(fixture: &Fixture) {
             (Some(WaitKind::Start), _) => {
                 fixture.controller.rollouts().start_once_approved(&admin(), &name, record).await.map(drop)
             }
-            (_, state) if state.is_rolling_out() => fixture
-                .submit(Op::Steer { cluster: main(), plan, verb: SteerVerb::Resume, acks: [].into() })
-                .await
-                .map(drop),
+            (_, state) if state.is_rolling_out() => {
+                let acks = match record.effective_cause().and_then(|cause| cause.remedy) {
+                    Some(slotkeeper_core::domain::Remedy::AcceptRisk(ack)) => [ack].into(),
+                    _ => BTreeSet::new(),
+                };
+                fixture.submit(Op::Steer { cluster: main(), plan, verb: SteerVerb::Resume, acks }).await.map(drop)
+            }
             _ => fixture.submit(Op::Withdraw { cluster: main(), plan }).await.map(drop),
         };
         result.unwrap();
