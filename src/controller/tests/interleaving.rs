@@ -464,7 +464,7 @@ async fn only_approved_and_fresh_plans_change_the_topology() {
 /// Takes about five minutes of one core, so `scripts/run-tests` leaves it out of `make test`.
 #[tokio::test(start_paused = true)]
 async fn many_seeds_reach_every_kind_of_event() {
-    let events = run_seeds(24).await;
+    let events = run_seeds(26).await;
     let expected = [
         "approval outdated",
         "approved plan amended",
