@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionKind, NodeFacts, NodeId, NodeState, ShardId};
+use slotkeeper_core::domain::{ActionKind, NodeId, NodeState, ReplicationRole, ShardId};
 
 use super::ReviewInput;
 use super::shard_risks::ShardLayout;
@@ -35,8 +35,9 @@ pub(super) fn describe_start<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
             false
         }
         (_, Some(facts)) => {
-            // A node that has yet to join has no keys, unless it was in the cluster before under another ID.
-            !is_down(facts, shard, id) && (!joining.contains(id) || facts.returning.contains(*id))
+            // A node that has yet to join has no keys, unless it was in the cluster before under another ID. One that
+            // is down counts, because it can be back with its keys when the plan erases it.
+            !joining.contains(id) || facts.returning.contains(*id)
         }
     };
     let owners = review.body.shards.iter().filter(|change| change.before > 0);
@@ -47,19 +48,9 @@ pub(super) fn describe_start<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
     layout
 }
 
-/// Returns whether a node is down by the evidence of another node of its shard. A query can also fail because of the
-/// controller, and the plan would then erase a working replica without a warning.
-fn is_down(facts: &Facts, shard: &ShardLayout<'_>, id: &NodeId) -> bool {
-    let replying = |id: &NodeId| facts.nodes.get(id).filter(|node| node.outage().is_none());
-    if !facts.nodes.contains_key(id) || replying(id).is_some() {
-        return false;
-    }
-    let mut others = shard.copies.iter().filter_map(|id| replying(id));
-    if id == shard.primary {
-        return others.any(NodeFacts::is_unlinked_replica);
-    }
-    let linked = others.filter(|node| node.is_linked_replica()).count();
-    replying(shard.primary).is_some_and(|primary| primary.downstream.len() <= linked + primary.syncing_replicas)
+/// Returns whether a recorded replica does not reply, or runs as a primary, as after another tool has reset it.
+fn has_stopped_replicating(facts: &Facts, id: &NodeId) -> bool {
+    facts.nodes.get(id).is_some_and(|node| node.outage().is_some() || node.role == ReplicationRole::Primary)
 }
 
 /// Returns the layout after all actions. A drained node does not count as a copy, because it may be stopped.
@@ -67,7 +58,9 @@ pub(super) fn predict_result<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
     let mut promoted = BTreeMap::new();
     let mut leaving = BTreeSet::new();
     let mut arriving = BTreeMap::<&ShardId, Vec<&NodeId>>::new();
+    let mut changed = BTreeSet::new();
     for action in &review.body.actions {
+        changed.extend(action.kind.nodes());
         match &action.kind {
             ActionKind::Promote { shard, to, .. } => _ = promoted.insert(shard, to),
             ActionKind::Remove { node } => _ = leaving.insert(node),
@@ -81,6 +74,15 @@ pub(super) fn predict_result<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
     let owners = review.body.shards.iter().filter(|change| change.after > 0);
     let mut layout = list_shards(review, &owners.map(|change| &change.id).collect());
     for (id, shard) in &mut layout {
+        // Only a replica that works is a reason to erase another.
+        if let Some(facts) = review.facts
+            && shard.copies.iter().any(|node| leaving.contains(node) && find_state(review, node) != NodeState::Lost)
+        {
+            let works = |node: &&NodeId| {
+                changed.contains(node) || *node == shard.primary || !has_stopped_replicating(facts, node)
+            };
+            shard.copies = shard.copies.iter().copied().filter(works).collect();
+        }
         shard.primary = promoted.remove(id).unwrap_or(shard.primary);
         shard.copies.retain(|node| !leaving.contains(node));
         shard.copies.extend(arriving.remove(id).unwrap_or_default());

@@ -71,7 +71,9 @@ impl<'a> Comparison<'a> {
         // replicas, for example, a shard has one only while its node is being replaced.
         let others = before.iter().filter(|(id, _)| !affected.contains_key(id));
         let others: Vec<_> = others.map(|(_, shard)| shard).collect();
-        let is_like_others = !others.is_empty() && self.is_by_design(risk, others);
+        // If several shards lose their last replica, each of them has another with a replica beside it.
+        let is_exception = risk != ShardRisk::NoReplica || affected.len() == 1;
+        let is_like_others = is_exception && !others.is_empty() && self.is_by_design(risk, others);
         // A repair needs no acknowledgement either, because it only restores what was there. Without facts, the risk is
         // reported but needs none.
         let needs_ack = review.facts.is_some() && !review.body.has_repairs() && !is_like_others;

@@ -42,9 +42,9 @@ fn concentration_is_shown_only_if_the_plan_causes_it() {
 }
 
 #[test]
-fn silent_replica_counts_as_a_copy_unless_its_primary_misses_it() {
+fn silent_replica_counts_as_a_copy_because_it_can_return() {
     let primary = NodeId::new(id(0).as_str()).unwrap();
-    for (is_primary_silent, is_connected, warns) in [(true, false, true), (false, true, true), (false, false, false)] {
+    for (is_primary_silent, is_connected) in [(true, false), (false, true), (false, false)] {
         let warnings = list_warnings("ab bc ca", vec![ActionKind::Remove { node: replica(0) }], |_, facts| {
             let silence = Some(Condition::Unreachable.because("timed out"));
             facts.nodes.get_mut(&replica(0)).unwrap().diagnosis.clone_from(&silence);
@@ -52,8 +52,43 @@ fn silent_replica_counts_as_a_copy_unless_its_primary_misses_it() {
             primary.diagnosis = silence.filter(|_| is_primary_silent);
             primary.downstream = if is_connected { vec!["b:1".parse().unwrap()] } else { Vec::new() };
         });
-        assert_eq!(warnings.iter().any(|code| code == "single-node-shard"), warns, "{warnings:?}");
+        assert!(warnings.iter().any(|code| code == "single-node-shard"), "{warnings:?}");
     }
+}
+
+/// Returns whether the removal of the `removed` replicas needs the acknowledgement `single-node-shard`. The three
+/// shards have as many replicas as `counts` says, and the servers of `reset` run as primaries.
+fn asks_before_removal(counts: [usize; 3], removed: &[&str], reset: &[&str]) -> bool {
+    let healthy = healthy_cluster().1;
+    let mut facts = healthy_cluster().1;
+    let mut cluster = Cluster::equal(3);
+    for (index, shard) in cluster.shards.iter_mut().enumerate() {
+        for number in 0..counts[index] {
+            let name = format!("r{index}{number}");
+            let template = if reset.contains(&name.as_str()) { shard.primary.clone() } else { replica(0) };
+            facts.nodes.insert(NodeId::new(&name).unwrap(), healthy.nodes[&template].clone());
+            shard.replicas.push(NodeId::new(&name).unwrap());
+        }
+    }
+    let removals = removed.iter().map(|name| ActionKind::Remove { node: NodeId::new(name).unwrap() });
+    let body = with_leading_waves(cluster.plan(BALANCE), vec![removals.collect()]);
+    let checks = review_nodes(&cluster, &body, &facts, &BTreeMap::new());
+    checks.iter().any(|check| check.name.as_str() == "single-node-shard" && check.needs_ack)
+}
+
+#[test]
+fn last_replica_needs_an_acknowledgement_unless_no_other_shard_has_one() {
+    assert!(!asks_before_removal([1, 0, 0], &["r00"], &[]));
+    assert!(asks_before_removal([1, 1, 0], &["r00"], &[]));
+    assert!(asks_before_removal([1, 1, 0], &["r00", "r10"], &[]));
+}
+
+#[test]
+fn replica_that_was_reset_is_no_reason_to_erase_another() {
+    assert!(!asks_before_removal([2, 1, 1], &["r00"], &[]));
+    assert!(asks_before_removal([2, 1, 1], &["r00"], &["r01"]));
+    assert!(!asks_before_removal([2, 1, 1], &["r01"], &["r01"]));
+    assert!(!asks_before_removal([2, 1, 1], &["r00"], &["r10"]), "the plan does not touch that shard");
 }
 
 #[test]
