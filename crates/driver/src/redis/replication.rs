@@ -114,12 +114,17 @@ pub(super) async fn measure_sync(
     primary: &Node,
 ) -> (Reason, Instant) {
     let (replica_info, primary_info) = futures::join!(read_info(pool, job, replica), read_info(pool, job, primary));
+    let runs_as_primary = field(&replica_info, "role") == Some("master");
     let replica_info = Info::parse(&replica_info);
     // Continue the action's previous wait if it was polled recently. An older one was about another sync.
     let ongoing = job.progress.last_sync_wait(job.action.id).filter(|wait| wait.seen_at.elapsed() < STALLED_AFTER);
     let mut wait = ongoing.unwrap_or_else(SyncWait::start);
     let repeats = wait.update(&replica_info, &Info::parse(&primary_info));
     job.progress.record_sync_wait(job.action.id, wait);
+    if runs_as_primary {
+        let message = format!("replica {replica} runs as a primary, and receives no copy of {primary}");
+        return (Reason::new(message, Remedy::Repair), wait.progressed_at);
+    }
     let message =
         format!("replica {replica} is receiving a full copy of {primary}{}", describe_received(&replica_info));
     let remedy =

@@ -344,6 +344,35 @@ async fn only_synchronized_replica_stays_until_the_other_has_its_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn wait_for_a_replica_that_was_reset_advises_a_repair() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(dir.path(), 3, 1).await;
+    let (leaving, staying) = (BYSTANDER + 3, fixture.cluster.add_server());
+    let add = json!([{"address": fixture.address(staying), "replica_of": fixture.address(BYSTANDER)}]);
+    fixture.run_urgent(json!({"add": add})).await;
+    let bounds = json!({fixture.address(SOURCE): {"max_slots": 5445}, fixture.address(BYSTANDER): {"max_slots": 5461}});
+    let limits = json!({"slots_per_second": 4, "slots_per_move": 4});
+    let drain = [fixture.address(leaving)];
+    let plan = fixture.propose(json!({"bounds": bounds, "drain": drain, "limits": limits, "start": true})).await;
+    fixture.approve(&plan).await;
+    fixture.wait_for_outcome(&plan, "it runs", |outcome| outcome["state"] == "running").await;
+
+    fixture.cluster.servers[staying].query(&["CLUSTER", "RESET", "SOFT"]);
+    let rollout = format!("{}/rollout", plan["href"].as_str().unwrap());
+    eventually("the wait names its cause", || async {
+        let status = fixture.member.get(&rollout).await.expect(200);
+        // On a slow machine, the leader has recorded the absence before the removal begins.
+        if status["cause"]["code"] == "new-risk" {
+            fixture.member.post(&format!("{rollout}/resume"), json!({"acks": ["single-node-shard"]})).await;
+        }
+        let cause = status["cause"].to_string();
+        cause.contains("runs as a primary, and receives no copy") && cause.contains("repair")
+    })
+    .await;
+    assert!(fixture.cluster.servers[leaving].query(&["INFO", "replication"]).text().contains("master_link_status:up"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rollback_of_what_has_become_the_last_replica_needs_an_acknowledgement() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(dir.path(), 3, 1).await;

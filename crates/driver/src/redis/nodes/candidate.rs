@@ -72,7 +72,7 @@ pub(super) async fn check(
     let (found, _) = check_candidate(&address, &reading, &known, &newcomers)?;
     if found != *id {
         return Err(NodesError::Refused(format!(
-            "{address} cannot join: it reports node ID {found}, but was added as {id}; remove it and add it again"
+            "{address} cannot join: it reports node ID {found}, but was added as {id}; abort, and repeat the request"
         )));
     }
     announced_port::check(servers, &address, &reading).await?;
