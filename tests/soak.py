@@ -67,7 +67,7 @@ def create_clusters(processes, member):
 def throttle(member, rollout, stop):
     """Writes audit records until `stop` is set. The rollout has no mover, so it never ends."""
     while not stop.is_set():
-        member.call(f"{rollout}/throttle", {"slots_per_second": random.randint(1, 1000)})
+        member.call(f"{rollout}/throttle", {"slots_per_second": None})
 
 
 def reweight(members, cluster, weights, pause_seconds, stop):

@@ -4,9 +4,10 @@
 //! The expiry uses the group time (see `clock`). A deletion cannot be undone, so the expiry pauses after that time has
 //! jumped ahead.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Instant, TokenId};
+use slotkeeper_core::domain::{Instant, PlanId, TokenId};
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -29,6 +30,8 @@ const TOKEN_BATCH_SIZE: usize = 8;
 pub(super) async fn expiry_loop(controller: &Controller) {
     let leading = controller.leading();
     let caller = Caller::system("expiry");
+    // The plans past their deadline that this member has announced.
+    let mut announced = BTreeSet::new();
     loop {
         sleep(EXPIRY_INTERVAL).await;
         if leading.borrow().is_none() {
@@ -46,8 +49,12 @@ pub(super) async fn expiry_loop(controller: &Controller) {
             for cluster in controller.clusters().iter().filter(|cluster| !cluster.find_expired_leases(now).is_empty()) {
                 expire.push(Op::ExpireLeases { cluster: cluster.name.clone() });
             }
-        } else if controller.read(|state| has_expired_records(state, now)) {
-            expire.push(Op::Expire);
+            announce_overdue_plans(controller, &caller, &mut announced).await;
+        } else {
+            announced.clear();
+            if controller.read(|state| has_expired_records(state, now)) {
+                expire.push(Op::Expire);
+            }
         }
         let tokens = controller.read(|state| tokens_to_purge(state, now, steady.duration));
         // `may_be_last: false` keeps the protection against revoking the last admin token.
@@ -56,6 +63,20 @@ pub(super) async fn expiry_loop(controller: &Controller) {
             if let Err(error) = controller.submit(&caller, op).await {
                 warn!(%error, "could not expire old plans, tokens or idempotency records; retrying");
                 break;
+            }
+        }
+    }
+}
+
+/// Announces each plan that is past its deadline and not in `announced`, which then has exactly those plans.
+async fn announce_overdue_plans(controller: &Controller, caller: &Caller, announced: &mut BTreeSet<PlanId>) {
+    let earlier = std::mem::take(announced);
+    for cluster in controller.clusters() {
+        for record in cluster.list_expired_plans(controller.now()) {
+            let plan = &record.plan.id;
+            let op = Op::ReportOverdue { cluster: cluster.name.clone(), plan: plan.clone() };
+            if earlier.contains(plan) || controller.submit(caller, op).await.is_ok() {
+                announced.insert(plan.clone());
             }
         }
     }

@@ -34,6 +34,7 @@ mod events;
 mod expiry;
 mod healing;
 mod ids;
+mod look;
 mod maintenance;
 mod members;
 mod nodes;

@@ -11,7 +11,8 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    ClusterName, Node, NodeState, Rejection, Serving, Shard, ShardState, Topology, TopologyShard,
+    Address, ClusterName, Node, NodeState, Preparation, Rejection, Remedy, Serving, Shard, ShardState, Topology,
+    TopologyShard,
 };
 
 use super::redis::import::{ImportOptions, ImportResult, assign_weights};
@@ -37,12 +38,21 @@ pub async fn import_topology(
     let can_revive_values = controller.cluster(cluster)?.can_revive_values();
     let mut topology = topology.clone();
     let mut notes = Vec::new();
+    let mut remedies = Vec::new();
     if can_revive_values {
+        let replicated = topology.shards.iter().filter(|shard| !shard.replicas.is_empty());
+        let primaries: Vec<Address> = replicated.map(|shard| Address::from(&shard.primary)).collect();
+        if !primaries.is_empty() {
+            remedies.push(Remedy::AddReplicas(primaries));
+        }
         notes.extend(remove_replicas(&mut topology));
     }
     let mut servers: Vec<Node> = topology.nodes().cloned().collect();
     notes.extend(mark_lost_nodes(&topology, &mut servers));
     notes.extend(describe_draining_shards(&topology, can_revive_values));
+    if servers.iter().any(|node| node.state != NodeState::Active) {
+        remedies.push(Remedy::Suggest(Preparation::UndrainNode));
+    }
     let mut shards: Vec<Shard> = topology.shards.iter().map(convert_shard).collect();
     notes.extend(options.zones.assign(&mut servers, &BTreeMap::new()));
     notes.extend(assign_weights(&options.weights, &servers, &mut shards)?);
@@ -61,7 +71,7 @@ pub async fn import_topology(
     } else if capabilities.caches_values {
         notes.push("every slot has a new ownership number, so clients start with an empty cache".to_owned());
     }
-    Ok(ImportResult { receipt: Some(receipt), cluster, notes })
+    Ok(ImportResult { receipt: Some(receipt), cluster, notes, remedies })
 }
 
 fn check_importable(topology: &Topology, options: &ImportOptions) -> Result<(), Rejection> {

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::http::header::{ALLOW, CONNECTION, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use slotkeeper_core::domain::{PlanId, Preparation, Rejection, Remedy};
+use slotkeeper_core::domain::{PlanId, Preparation, Rejection};
 use slotkeeper_core::wire::{FieldError, PROBLEM_TYPE_PREFIX, Problem, RemedyView, Revision};
 use slotkeeper_render::addresses::Addresses;
 
@@ -331,7 +331,7 @@ impl From<Rejection> for ApiError {
 }
 
 fn advise(preparation: Preparation) -> RemedyView {
-    RemedyView::without_choices(&Remedy::Prepare(preparation))
+    RemedyView::without_choices(&preparation.after_refusal())
 }
 
 impl From<ControlError> for ApiError {

@@ -568,6 +568,13 @@ pub enum Op {
         /// The cluster.
         cluster: ClusterName,
     },
+    /// Announce that a plan is past its deadline. Submitted by the leader while it withholds `Expire`.
+    ReportOverdue {
+        /// The cluster.
+        cluster: ClusterName,
+        /// The plan.
+        plan: PlanId,
+    },
     /// Move `State::now` back. Submitted by the leader when that time is far ahead of the clocks of most voters.
     SetTimeBack {
         /// The new time.
@@ -958,7 +965,7 @@ impl Op {
     pub fn version(&self) -> u16 {
         match self {
             Self::InTerm { what, .. } => what.version(),
-            Self::Settle { .. } | Self::ExpireLeases { .. } => VERSION_18,
+            Self::Settle { .. } | Self::ExpireLeases { .. } | Self::ReportOverdue { .. } => VERSION_18,
             Self::ReportProblems { found, ended, .. } => {
                 let subjects = found.iter().map(|(subject, _)| subject).chain(ended);
                 subjects.map(ProblemSubject::version).max().unwrap_or(BASE_VERSION)
@@ -1060,7 +1067,7 @@ impl Op {
             Self::ReportDivergence { .. } => "member.divergence",
             Self::Eject { .. } => "node.eject",
             Self::Readmit { .. } | Self::ReturnReplicas { .. } => "node.readmit",
-            Self::Expire | Self::ExpireLeases { .. } => "expire",
+            Self::Expire | Self::ExpireLeases { .. } | Self::ReportOverdue { .. } => "expire",
             Self::SetTimeBack { .. } => "group.set_time",
             Self::Member { change } => match change {
                 MemberChange::Add { .. } => "member.add",
@@ -1129,6 +1136,7 @@ impl Op {
             | Self::ReportRunIds { cluster, .. }
             | Self::ReturnReplicas { cluster }
             | Self::ExpireLeases { cluster }
+            | Self::ReportOverdue { cluster, .. }
             | Self::SetTargetMemory { cluster, .. }
             | Self::Retry { cluster, .. }
             | Self::Block { cluster, .. }
@@ -1231,6 +1239,7 @@ impl Op {
             | Self::ReportRunIds { .. }
             | Self::ReturnReplicas { .. }
             | Self::ExpireLeases { .. }
+            | Self::ReportOverdue { .. }
             | Self::SetTargetMemory { .. }
             | Self::Retry { .. }
             | Self::Complete { .. }

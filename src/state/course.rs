@@ -16,6 +16,9 @@ use slotkeeper_core::domain::{
 
 use super::{COMMAND_VERSION, Cluster, PlanRecord, Precedence, RequestKind, Start, Switchover, VERSION_18, Windows};
 
+/// What a person must know of an open plan whose ending is [`Ending::Expired`].
+pub const PAST_DEADLINE: &str = "the plan is past its deadline: refresh it, or correct the clocks";
+
 /// What happens to a plan next.
 #[derive(Debug)]
 pub enum Course<'a> {
@@ -332,8 +335,9 @@ impl<'a> Decision<'a> {
         }
         for open in cluster.list_waiting_plans().into_iter().take_while(|open| open.plan.id != record.plan.id) {
             // Later plans would make this one stale, but a new worker that fails its probes must not block all other
-            // changes of the workers.
-            let lets_others_pass = cluster.driver.capabilities().runs_at_once && open.is_delayed();
+            // changes of the workers. And the end of an outage may be able to start although an earlier one is not.
+            let may_pass = cluster.driver.capabilities().runs_at_once || (record.ends_outage && self.has_strict_order);
+            let lets_others_pass = may_pass && open.is_delayed();
             let is_held = cluster.find_rollout_ahead(open).is_some() || (judged.is_some() && !open.ends_outage);
             if lets_others_pass || is_held {
                 continue;
@@ -392,8 +396,10 @@ impl<'a> Decision<'a> {
         };
         let is_moving = record.state() == PlanState::Running(Activity::Moving);
         let window = if is_moving { self.find_closed_window(&self.cluster.find_windows(record)) } else { None };
-        let obstacle = if !rollout.unmoved_values.is_empty() {
-            // The values of a cache stop moving when a window closes.
+        let awaits_lease =
+            matches!(cause, Some(Obstacle::Cause(_, Party::Mover))) && rollout.in_flight().next().is_none();
+        let obstacle = if awaits_lease || !rollout.unmoved_values.is_empty() {
+            // While the window is closed, no mover gets a lease, and the values of a cache do not move.
             precedence.or(window).or(cause)
         } else if record.plan.body.actions.iter().any(|action| rollout.is_pending(action.id)) {
             precedence.or(cause).or(window)

@@ -56,7 +56,7 @@ pub use command::{
     Idempotency, LeaseReport, MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, ReplicaMigration,
     StateVersion, SteerVerb, VERSION_18,
 };
-pub use course::{Course, Ending, Obstacle, Party, Step};
+pub use course::{Course, Ending, Obstacle, PAST_DEADLINE, Party, Step};
 pub use effects::{Effects, Excess, Exposures};
 pub use event::{Applied, CommandReceipt, Event};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};

@@ -23,7 +23,7 @@ use slotkeeper_core::domain::{
 use super::{Cluster, Edit, PlanRecord, UndoLog};
 
 /// Maximum number of interrupted rollouts. A second one occurs if an urgent rollout yields, because it is paused or
-/// blocked, or another plan ends an outage. At the limit, the active rollout no longer yields.
+/// blocked, or another plan ends an outage. At the limit, the active rollout yields only to the end of an outage.
 const INTERRUPTIONS_MAX: usize = 8;
 
 /// A rollout that has yielded. It has no action in flight.
@@ -147,7 +147,9 @@ impl Cluster {
     #[must_use]
     pub fn must_yield(&self) -> bool {
         let Some(record) = self.active_plan() else { return false };
-        self.interrupted.len() < INTERRUPTIONS_MAX && self.find_precedence(record).is_some()
+        let has_room = self.interrupted.len() < INTERRUPTIONS_MAX
+            || self.list_ready_urgent_plans().any(|ready| ready.ends_outage && ready.has_rules_of_18());
+        has_room && self.find_precedence(record).is_some()
     }
 
     /// Returns the work that goes before the unfinished rollout of `record`. Returns `None` if that rollout may go on.

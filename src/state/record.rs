@@ -165,6 +165,12 @@ impl PlanRecord {
         record
     }
 
+    /// Whether a command of version 18 or later has proposed the plan. A query has no command, and takes its rules
+    /// from this.
+    pub(super) const fn has_rules_of_18(&self) -> bool {
+        self.follows_policy
+    }
+
     /// Returns the current state.
     #[must_use]
     pub const fn state(&self) -> PlanState {
@@ -295,7 +301,8 @@ impl PlanRecord {
     }
 
     /// Whether the leader has tried to start the plan in vain, and keeps trying.
-    pub(super) const fn is_delayed(&self) -> bool {
+    #[must_use]
+    pub const fn is_delayed(&self) -> bool {
         self.start_delay.is_some()
     }
 

@@ -295,6 +295,12 @@ impl<N, S> Request<N, S> {
 }
 
 impl Request {
+    /// Returns whether the request has a list of the cluster's servers, as from a cluster file.
+    #[must_use]
+    pub fn lists_cluster(&self) -> bool {
+        self.patch().is_some_and(|patch| patch.layout.is_some())
+    }
+
     /// Returns the request with which the leader takes the dead `nodes` of a cache or a plain table out of service.
     #[must_use]
     pub fn failover(nodes: Vec<NodeId>) -> Self {

@@ -14,7 +14,7 @@ use slotkeeper_core::domain::{
     Rollout, ShardId, SharedMap, Shortfall,
 };
 
-use super::{Cluster, Divergence, LastingProblem, NO_COMMON_WINDOW, PlanRecord};
+use super::{Cluster, Divergence, LastingProblem, NO_COMMON_WINDOW, PAST_DEADLINE, PlanRecord};
 
 /// Number of recent transitions to keep. A typical plan produces five between its proposal and its end.
 const RETAINED: u64 = 1024;
@@ -53,7 +53,7 @@ pub enum StateChange {
         /// Whether the request has ended, because no refresh or follow-up carries it on.
         ends_request: bool,
     },
-    /// The leader has given up on starting a plan.
+    /// The leader has given up on starting a plan, or the plan is past its deadline.
     StartRefused {
         /// The plan.
         plan: PlanId,
@@ -207,6 +207,12 @@ impl Transitions {
                 self.push(Transition { seq: self.last_seq + 1, at, by: by.clone(), cluster: None, change });
             }
         }
+    }
+
+    /// Queues the transition for a plan whose expiry the leader withholds.
+    pub(super) fn record_overdue(&mut self, cluster: &ClusterName, plan: &PlanId, at: Instant, by: &Principal) {
+        let change = StateChange::StartRefused { plan: plan.clone(), reason: PAST_DEADLINE.to_owned() };
+        self.push(Transition { seq: self.last_seq + 1, at, by: by.clone(), cluster: Some(cluster.clone()), change });
     }
 
     fn push(&mut self, transition: Transition) {

@@ -436,6 +436,12 @@ pub struct RolloutAction {
 }
 
 impl Rollout {
+    /// An action is in flight during each attempt to undo it, and counts as done between the attempts.
+    pub fn count_actions_in_effect(&self) -> usize {
+        let reverting = if self.direction == "rollback" { self.progress.actions_in_flight } else { 0 };
+        self.progress.actions_done + reverting
+    }
+
     pub fn is_paused(&self) -> bool {
         self.state.is("paused") || self.state.is("pausing")
     }

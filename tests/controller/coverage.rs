@@ -153,6 +153,24 @@ pub const RARE_EXEMPTIONS: &[(Exemption, &str)] = &[
         "#,
     ),
     (
+        Exemption::ShardHadNoReplica,
+        r#"
+            approvals=1 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:00 request by=ann name=r1 body={"drain":["10.0.0.4:6379"],"start":true}
+            00:01:20 request by=ann name=r2 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"drain":["10.0.0.1:6379"],"start":true}
+        "#,
+    ),
+    (
+        Exemption::OtherPlanAddsServer,
+        r#"
+            approvals=0 driver=redis healing=automatic replicas=1 review_s=2 shards=3
+            00:01:00 request by=ann name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"reweight":{"10.0.0.2:6379":2},"limits":{"slots_per_second":30},"start":true}
+            00:01:15 steer request=r1 verb=pause
+            00:01:20 stop for_s=2 power=refusing returns=empty server=7
+            00:03:00 steer request=r1 verb=rollback
+        "#,
+    ),
+    (
         Exemption::NoSpareServer,
         r#"
             approvals=1 driver=redis healing=report replicas=1 review_s=2 shards=12

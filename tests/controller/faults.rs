@@ -9,58 +9,7 @@ pub struct Fault {
     pub timeline: &'static str,
 }
 
-pub const OPEN_FAULTS: &[Fault] = &[
-    // A plan leaves two shards without a replica, like all others at its review. The others get replicas while it
-    // waits for its window, and it then asks for no acknowledgement.
-    Fault {
-        violation: "last-replica-erased-without-acknowledgement",
-        timeline: r#"
-            approvals=1 driver=redis healing=report replicas=0 review_s=2 shards=3
-            00:01:01 request by=autoscaler name=r6 body={"desired":{"nodes":["10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.23:6379","10.0.0.24:6379","10.0.0.5:6379"],"prune":true},"start":true}
-            00:01:02 policy patch={"limits":{"windows":["mon-sun 02:00-04:00"]}}
-            20:59:37 request by=ann name=r12 body={"add":[{"address":"10.0.0.1:6379","replica_of":"10.0.0.4:6379"}],"start":true}
-            20:59:44 request by=autoscaler name=r13 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379","10.0.0.23:6379","10.0.0.24:6379","10.0.0.6:6379"],"prune":true},"start":true}
-            21:59:44 request by=autoscaler name=r14 body={"start":true}
-        "#,
-    },
-    // No message says that a plan needs an operator because a jump of the clock has taken it past its deadline.
-    Fault {
-        violation: "waits-in-vain:operator:proposed",
-        timeline: r#"
-            approvals=1 driver=none healing=report replicas=0 review_s=300 shards=2
-            00:01:00 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"start":true}
-            00:01:04 step-clock by_s=93600
-            00:08:00 wait
-        "#,
-    },
-    // A second pause meets the look that follows the deadline of a verification, and a good plan fails.
-    Fault {
-        violation: "failed-but-servers-run",
-        timeline: r#"
-            approvals=0 driver=redis healing=report replicas=1 review_s=2 shards=3
-            00:01:00 suspend during=verification for_s=40
-            00:01:01 request by=ann name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
-            00:01:30 suspend during=any for_s=5
-        "#,
-    },
-    // A plan erases the last replica of a shard whose other replica no longer knows the cluster.
-    Fault {
-        violation: "last-replica-erased-without-acknowledgement",
-        timeline: r#"
-            approvals=1 auto_approve_max_slots=3000 driver=redis healing=automatic replicas=2 review_s=300 shards=3
-            00:01:01 remove-replica server=9
-            00:01:02 stop for_s=172800 power=silent returns=moved server=6
-            00:01:42 request by=bob name=r11 body={"repair":true,"start":true}
-            00:02:03 stop for_s=3600 power=refusing returns=with-files server=4
-            00:02:09 suspend during=verification for_s=40
-            00:02:16 suspend during=verification for_s=600
-            01:02:16 request by=bob name=r15 body={"add":[{"address":"10.0.0.4:6379","replica_of":"10.0.0.3:6379"}],"drain":["10.0.0.3:6379"],"start":true}
-            01:02:32 remove-replica server=9
-            01:02:36 steer request=r15 verb=repeat
-            01:07:43 wait
-        "#,
-    },
-];
+pub const OPEN_FAULTS: &[Fault] = &[];
 
 /// Each comment says what used to happen.
 pub const FIXED_FAULTS: &[Fault] = &[
@@ -937,6 +886,226 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:01:34 remove-replica server=5
             00:01:35 request by=ann name=r16 body={"add":[{"address":"10.0.0.11:6379","replica_of":"10.0.0.2:6379"}],"drain":["10.0.0.4:6379"],"start":true}
         "#,
+    },
+    // A plan erases the last replicas of two shards, and asks for no acknowledgement because the rest have none.
+    Fault {
+        violation: "last-replica-erased-without-acknowledgement",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=0 review_s=2 shards=3
+            00:01:01 request by=autoscaler name=r6 body={"desired":{"nodes":["10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.23:6379","10.0.0.24:6379","10.0.0.5:6379"],"prune":true},"start":true}
+            00:01:02 policy patch={"limits":{"windows":["mon-sun 02:00-04:00"]}}
+            20:59:37 request by=ann name=r12 body={"add":[{"address":"10.0.0.1:6379","replica_of":"10.0.0.4:6379"}],"start":true}
+            20:59:44 request by=autoscaler name=r13 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379","10.0.0.5:6379","10.0.0.23:6379","10.0.0.24:6379","10.0.0.6:6379"],"prune":true},"start":true}
+            21:59:44 request by=autoscaler name=r14 body={"start":true}
+        "#,
+    },
+    // No message says that a plan needs an operator because a jump of the clock has taken it past its deadline.
+    Fault {
+        violation: "waits-in-vain:operator:proposed",
+        timeline: r#"
+            approvals=1 driver=none healing=report replicas=0 review_s=300 shards=2
+            00:01:00 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"start":true}
+            00:01:04 step-clock by_s=93600
+            00:08:00 wait
+        "#,
+    },
+    // A second pause meets the look that follows the deadline of a verification, and a good plan fails.
+    Fault {
+        violation: "failed-but-servers-run",
+        timeline: r#"
+            approvals=0 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:00 suspend during=verification for_s=40
+            00:01:01 request by=ann name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
+            00:01:30 suspend during=any for_s=5
+        "#,
+    },
+    // A plan erases the last replica of a shard whose other replica no longer knows the cluster.
+    Fault {
+        violation: "last-replica-erased-without-acknowledgement",
+        timeline: r#"
+            approvals=1 auto_approve_max_slots=3000 driver=redis healing=automatic replicas=2 review_s=300 shards=3
+            00:01:01 remove-replica server=9
+            00:01:02 stop for_s=172800 power=silent returns=moved server=6
+            00:01:42 request by=bob name=r11 body={"repair":true,"start":true}
+            00:02:03 stop for_s=3600 power=refusing returns=with-files server=4
+            00:02:09 suspend during=verification for_s=40
+            00:02:16 suspend during=verification for_s=600
+            01:02:16 request by=bob name=r15 body={"add":[{"address":"10.0.0.4:6379","replica_of":"10.0.0.3:6379"}],"drain":["10.0.0.3:6379"],"start":true}
+            01:02:32 remove-replica server=9
+            01:02:36 steer request=r15 verb=repeat
+            01:07:43 wait
+        "#,
+    },
+    // Each attempt to undo a join makes a waiting plan stale, so the leader replaces that plan twice a minute.
+    Fault {
+        violation: "never-at-rest",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:00 copies speed=failing
+            00:01:01 request by=ann name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.1:6379"}],"start":true}
+            00:01:20 reviewer-leaves for_s=172800
+            00:01:21 request by=bob name=r2 body={"reweight":{"10.0.0.1:6379":2},"start":true}
+            00:01:30 stop for_s=172800 power=refusing returns=with-files server=6
+            00:01:31 steer request=r1 verb=rollback
+            09:00:00 wait
+        "#,
+    },
+    // At the limit of interruptions, the end of an outage waits for a rollout that has no mover.
+    Fault {
+        violation: "outage-waits:request",
+        timeline: r#"
+            approvals=0 driver=manual healing=report replicas=0 review_s=2 shards=3
+            00:01:00 mover fault=fails for_s=3600
+            00:01:01 stop for_s=3600 power=refusing returns=empty server=1
+            00:01:02 request by=ann name=r1 body={"drain":["10.0.0.1:6379"],"lost":true,"start":true}
+            00:02:00 request by=ann name=r2 body={"add":["10.0.0.4:6379"],"start":true}
+            00:03:00 request by=ann name=r3 body={"add":["10.0.0.5:6379"],"start":true}
+            00:04:00 request by=ann name=r4 body={"add":["10.0.0.6:6379"],"start":true}
+            00:05:00 request by=ann name=r5 body={"add":["10.0.0.7:6379"],"start":true}
+            00:06:00 request by=ann name=r6 body={"add":["10.0.0.8:6379"],"start":true}
+            00:07:00 request by=ann name=r7 body={"add":["10.0.0.9:6379"],"start":true}
+            00:08:00 request by=ann name=r8 body={"add":["10.0.0.10:6379"],"start":true}
+            00:09:00 request by=ann name=r9 body={"add":["10.0.0.11:6379"],"start":true}
+            00:09:03 mover fault=dies for_s=3600
+            00:09:30 mover fault=dies for_s=3600
+            00:11:00 request by=ann name=r10 body={"add":["10.0.0.12:6379"],"start":true}
+        "#,
+    },
+    // A repair joins a server that has lost its ID once more, and so does every later repair.
+    Fault {
+        violation: "problem-never-ends:remedy-is-refused",
+        timeline: "
+            approvals=1 driver=redis healing=propose replicas=0 review_s=2 shards=3
+            00:01:00 stop for_s=2 power=refusing returns=empty server=3
+            00:01:01 reviewer-leaves for_s=119
+            00:02:59 stop for_s=4 power=refusing returns=empty server=3
+        ",
+    },
+    // A replica is down when its removal is planned, and is erased without a question once it is back.
+    Fault {
+        violation: "last-replica-erased-without-acknowledgement",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=1 review_s=20 shards=3
+            00:01:00 stop for_s=15 power=refusing returns=with-files server=4
+            00:01:02 request by=ann name=r1 body={"drain":["10.0.0.4:6379"],"start":true}
+        "#,
+    },
+    // A rollout says that it waits for a mover, although its window has closed.
+    Fault {
+        violation: "waits-in-vain:mover:moving",
+        timeline: r#"
+            approvals=0 driver=manual healing=report replicas=0 review_s=2 shards=3
+            00:01:00 mover fault=fails for_s=10
+            00:01:01 request by=bob name=r1 body={"reweight":{"10.0.0.2:6379":2},"start":true}
+            00:01:04 policy patch={"limits":{"windows":["thu 02:00-04:00"]}}
+            00:06:00 wait
+        "#,
+    },
+    // Two pauses of the controller make the servers seem down for a whole grace period.
+    Fault {
+        violation: "problem-without-fault:unreachable",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:00 suspend during=any for_s=600
+            00:01:10 suspend during=any for_s=40
+            00:01:11 request by=ann name=r1 body={"add":[{"address":"10.0.0.7:6379","replica_of":"10.0.0.3:6379"}],"start":true}
+        "#,
+    },
+    // The end of an outage is not tried while an earlier plan for it cannot start.
+    Fault {
+        violation: "outage-waits:request",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=0 review_s=20 shards=3
+            00:01:00 stop for_s=3600 power=refusing returns=with-files server=1
+            00:01:30 request by=ann name=r1 body={"drain":["10.0.0.1:6379"],"lost":true,"start":true}
+            00:01:32 request by=bob name=r2 body={"add":["10.0.0.4:6379"],"drain":["10.0.0.1:6379"],"lost":true,"start":true}
+            00:01:40 stop for_s=3600 power=refusing returns=with-files server=2
+        "#,
+    },
+    // No repair works once a returning server has lost its ID between the start of a repair and its join.
+    Fault {
+        violation: "problem-never-ends:remedy-is-refused",
+        timeline: "
+            approvals=1 driver=redis healing=propose replicas=0 review_s=2 shards=3
+            00:01:00 stop for_s=2 power=refusing returns=empty server=3
+            00:01:01 reviewer-leaves for_s=119
+            00:02:59 stop for_s=2 power=silent returns=with-files server=2
+            00:03:00 election
+            00:03:04 stop for_s=2 power=refusing returns=empty server=3
+        ",
+    },
+    // An urgent plan is never refreshed, because the rollout that has yielded to it has an equal request.
+    Fault {
+        violation: "request-stands-still:approved",
+        timeline: r#"
+            approvals=1 driver=manual healing=report replicas=0 review_s=20 shards=3
+            00:01:00 mover fault=fails for_s=3600
+            00:01:00 reviewer-leaves for_s=30
+            00:01:01 stop for_s=3600 power=refusing returns=empty server=2
+            00:01:02 request by=ann name=r1 body={"drain":["10.0.0.2:6379"],"lost":true,"start":true}
+            00:01:03 request by=bob name=r2 body={"drain":["10.0.0.2:6379"],"lost":true,"start":true}
+            00:06:00 wait
+        "#,
+    },
+    // The refresh of an urgent plan that no longer applies is tried for ever, while a rollout waits for that plan.
+    Fault {
+        violation: "request-stands-still:approved",
+        timeline: r#"
+            approvals=1 driver=cache healing=propose replicas=1 review_s=20 shards=3
+            00:01:01 stop for_s=172800 power=silent returns=empty server=6
+            00:01:28 request by=ann name=r9 body={"add":[{"address":"10.0.0.15:6379","replica_of":"10.0.0.4:6379"}],"start":true}
+            00:01:34 request by=ann name=r12 body={"add":[{"address":"10.0.0.9:6379","replica_of":"10.0.0.3:6379"}],"start":true}
+            00:01:35 stop for_s=3600 power=silent returns=empty server=3
+        "#,
+    },
+    // Two lists that arrive at the same time both get a plan, and the older one drains a server of the newer.
+    Fault {
+        violation: "outdated-list-starts:accepted",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=0 review_s=2 shards=3
+            00:01:00 request by=autoscaler name=r1 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.4:6379"],"prune":true},"start":true}
+            00:01:00 request by=autoscaler name=r2 body={"desired":{"nodes":["10.0.0.1:6379","10.0.0.2:6379","10.0.0.3:6379","10.0.0.4:6379"],"prune":true},"start":true}
+        "#,
+    },
+    // The leader leaves an outage to a switchover that cannot start, because its primary has returned empty.
+    Fault {
+        violation: "problem-gets-no-plan:other-node",
+        timeline: r#"
+            approvals=1 driver=redis healing=propose replicas=2 review_s=20 shards=3
+            00:01:00 request by=ann name=r1 body={"start":true,"switchover":{"shard":"10.0.0.9:6379","to":"10.0.0.9:6379"}}
+            00:01:17 stop for_s=2 power=refusing returns=empty server=3
+        "#,
+    },
+    // The retry of a request starts its plan again, after the leader has given up on that.
+    Fault {
+        violation: "retry-is-applied-again",
+        timeline: r#"
+            approvals=1 driver=redis healing=report replicas=0 review_s=20 shards=3
+            00:01:00 lose-reply after_ms=9000 retry_s=400
+            00:01:01 request by=ann name=r1 body={"reweight":{"10.0.0.2:6379":2},"start":true}
+            00:01:05 stop for_s=3600 power=refusing returns=with-files server=2
+            00:08:00 wait
+        "#,
+    },
+    // A blocked rollout keeps naming a server that is back, although another one holds it up now.
+    Fault {
+        violation: "waits-in-vain:server:blocked",
+        timeline: r#"
+            approvals=0 driver=redis healing=report replicas=1 review_s=2 shards=3
+            00:01:00 request by=ann name=r1 body={"move_slots":{"ranges":[[0,2000]],"to":"10.0.0.2:6379"},"limits":{"slots_per_second":100},"start":true}
+            00:01:05 stop for_s=3600 power=refusing returns=with-files server=5
+            00:01:50 stop for_s=100 power=refusing returns=with-files server=1
+            00:08:00 wait
+        "#,
+    },
+    // The leader withdraws its repair during a switchover, and asks for the same review again.
+    Fault {
+        violation: "announced-twice:review",
+        timeline: "
+            approvals=0 driver=redis healing=propose replicas=2 review_s=300 shards=3
+            00:01:00 remove-replica server=5
+            00:01:51 maintenance leaves=after-first-call server=2
+        ",
     },
 ];
 

@@ -65,8 +65,9 @@ impl Report {
     }
 }
 
-pub fn run_seed(seed: u64) -> Report {
-    run(Script::Seed(Box::new(Generator::new(seed))), None, &[])
+/// Runs the timeline that `seed` draws. Ends early at a violation that has the name `until`.
+pub fn run_seed(seed: u64, until: Option<&str>) -> Report {
+    run(Script::Seed(Box::new(Generator::new(seed))), until, &[])
 }
 
 /// Runs `timeline`. Ends early at a violation that has the name `until`.
@@ -312,7 +313,7 @@ fn take_fingerprint(world: &World) -> u64 {
         let wait = if has_movers && record.rollout.is_some() { "" } else { record.outcome.wait_code() };
         (&record.plan.state, record.outcome.needs_person, wait).hash(&mut hasher);
         if let Some(rollout) = &record.rollout {
-            (&rollout.state, rollout.progress.actions_done).hash(&mut hasher);
+            (&rollout.state, rollout.count_actions_in_effect()).hash(&mut hasher);
         }
     }
     hasher.finish()

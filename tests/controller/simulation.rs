@@ -34,7 +34,7 @@ fn seeds_show_only_open_faults() {
         return explain(|| replay(text.parse().unwrap_or_else(|error| panic!("{path}: {error:#}")), None));
     }
     if let Some(seed) = read_number("SEED") {
-        return explain(|| run_seed(seed));
+        return explain(|| run_seed(seed, read_variable("VIOLATION").as_deref()));
     }
     let first = read_number("FIRST").unwrap_or(0);
     let count = read_number("SEEDS").unwrap_or(FIXED_SEEDS);
@@ -97,7 +97,7 @@ fn faults_occur_until_they_are_fixed() {
 fn seed_and_its_printed_timeline_give_the_same_run() {
     let drivers = [DriverName::Redis, DriverName::Cache, DriverName::Manual, DriverName::None];
     let originals = map_in_parallel(&drivers, |driver| {
-        run_seed((0..FIXED_SEEDS).find(|seed| Generator::new(*seed).setup.driver == *driver).unwrap())
+        run_seed((0..FIXED_SEEDS).find(|seed| Generator::new(*seed).setup.driver == *driver).unwrap(), None)
     });
     let replays = map_in_parallel(&originals, |original| replay(original.timeline.to_string().parse().unwrap(), None));
     for (original, replayed) in originals.iter().zip(replays) {
@@ -112,7 +112,7 @@ fn recorded_runs_give_the_same_states() {
     const HASH_INTERVAL: usize = 50;
     check_logs("simulation", HASH_INTERVAL, || {
         let seeds: Vec<u64> = (0..FIXED_SEEDS).collect();
-        map_in_parallel(&seeds, |seed| (format!("seed {seed}"), run_seed(*seed).commands))
+        map_in_parallel(&seeds, |seed| (format!("seed {seed}"), run_seed(*seed, None).commands))
     });
 }
 
@@ -173,8 +173,8 @@ fn explain(run: impl Fn() -> Report + Sync) {
 struct Series {
     /// The seeds that have shown each violation, in ascending order.
     violations: BTreeMap<String, Vec<(u64, Violation)>>,
-    /// How many seeds have reached each kind of request, state and wait.
-    coverage: BTreeMap<String, usize>,
+    /// The seeds that have reached each kind of request, state and wait.
+    coverage: BTreeMap<String, Vec<u64>>,
     summary: String,
 }
 
@@ -186,7 +186,7 @@ impl Series {
             if *seed > first && (seed - first).is_multiple_of(SEEDS_PER_PROGRESS_LINE) {
                 println!("{} of {count} seeds after {} s", seed - first, started.elapsed().as_secs());
             }
-            Report { log: Vec::new(), commands: Vec::new(), ..run_seed(*seed) }
+            Report { log: Vec::new(), commands: Vec::new(), ..run_seed(*seed, None) }
         });
         let events: usize = reports.iter().map(|report| report.timeline.steps.len()).sum();
         let days = reports.iter().map(|report| report.simulated_s).sum::<u64>() / DAY_S;
@@ -198,7 +198,7 @@ impl Series {
                 series.violations.entry(violation.name.clone()).or_default().push((seed, violation));
             }
             for name in report.coverage {
-                *series.coverage.entry(name).or_default() += 1;
+                series.coverage.entry(name).or_default().push(seed);
             }
         }
         series
@@ -207,11 +207,12 @@ impl Series {
     fn describe(&self) -> String {
         let mut text = String::from("\nSeeds that have reached each kind of request, state and wait:\n");
         for name in coverage::list_expected() {
-            _ = writeln!(text, "{:6}  {name}", self.coverage.get(&name).unwrap_or(&0));
+            _ = writeln!(text, "{:6}  {name}", self.coverage.get(&name).map_or(0, Vec::len));
         }
         text.push_str("\nSeeds that have needed each exemption from a rule:\n");
         for name in coverage::list_exemptions() {
-            _ = writeln!(text, "{:6}  {name}", self.coverage.get(&name).unwrap_or(&0));
+            let seeds = self.coverage.get(&name).map_or(&[][..], Vec::as_slice);
+            _ = writeln!(text, "{:6}  {name}, first in {:?}", seeds.len(), &seeds[..seeds.len().min(4)]);
         }
         text.push_str("\nSeeds that have shown each violation:\n");
         for (name, runs) in &self.violations {

@@ -192,7 +192,8 @@ pub fn with_next_command(
     if let Some(RemedyView { hint, data: Some(remedy), .. }) = &mut problem.remedy {
         *hint = hints::render(remedy, settings);
     }
-    let has_advice = matches!(&problem.remedy, Some(RemedyView { data: Some(Remedy::Prepare(_)), .. }));
+    let has_advice =
+        matches!(&problem.remedy, Some(RemedyView { data: Some(Remedy::Prepare(_) | Remedy::Suggest(_)), .. }));
     // These commands need a group, and a hint has its own.
     let next = if settings.seed_flags.is_some() || has_advice {
         None

@@ -239,6 +239,8 @@ impl Healer {
                 let submission = Submission { reason, ..Submission::new(Request::clone(&own.request)) };
                 match self.controller.requests().propose_remedy(&create_caller(None), cluster, &submission).await {
                     Ok(Some(_)) => None,
+                    // A rollout that has just begun can make the checks fail. The queue keeps the plan fresh meanwhile.
+                    Err(_) if self.controller.cluster(&self.cluster).is_ok_and(|now| now.has_rollout()) => None,
                     Ok(None) | Err(_) => Some("the problems have changed"),
                 }
             }
@@ -316,7 +318,8 @@ fn awaits_other_node(cluster: &Cluster, problem: &LastingProblem) -> bool {
 /// or be unable to start because of the outage.
 fn is_passed_for(cluster: &Cluster, record: &PlanRecord, problem: &LastingProblem) -> bool {
     let is_queued_by_user = record.is_queued() && !record.plan.author.is_system();
-    cluster.is_outage(problem) && !record.ends_outage && (record.state().is_rolling_out() || is_queued_by_user)
+    let may_end_outage = record.ends_outage && !record.is_delayed();
+    cluster.is_outage(problem) && !may_end_outage && (record.state().is_rolling_out() || is_queued_by_user)
 }
 
 fn build_request(cluster: &Cluster, treatment: Treatment, problem: &LastingProblem) -> Request {

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use slotkeeper_core::domain::{Address, NodeId, Rejection, ShardId, ShardRef};
+use slotkeeper_core::domain::{Address, NodeId, Rejection, Remedy, ShardId, ShardRef};
 use slotkeeper_driver::NodeAdmin;
 
 use crate::controller::planning::desired;
@@ -155,10 +155,13 @@ async fn read_marks_of_killed_apply(nodes: &dyn NodeAdmin, cluster: &Cluster, di
         Ok(resumed) => difference.resumed = resumed,
         // If the shards are even, there is no resize left to finish.
         Err(_) if has_equal_shards(cluster) => {}
-        Err(error) => difference.notes.push(format!(
-            "cannot tell whether an interrupted run has left the shards uneven, which a rebalance would correct: \
+        Err(error) => {
+            difference.notes.push(format!(
+                "cannot tell whether an interrupted run has left the shards uneven, which a rebalance would correct: \
                  {error}"
-        )),
+            ));
+            difference.remedies.push(Remedy::Rebalance);
+        }
     }
 }
 

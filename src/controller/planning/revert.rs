@@ -72,7 +72,9 @@ pub fn plan_revert(
 
     // The planner reverses each move whose slots are still with its target, and are not pinned there.
     let body = planner::revert(input, &original, limits).map_err(|error| match error {
-        PlanError::CannotRevert { .. } => ControlError::from(impossible(error.to_string())),
+        PlanError::CannotRevert { .. } => {
+            ControlError::from(Rejection::conflict_until(explain(error.to_string()), Preparation::MoveSlots))
+        }
         other => other.into(),
     })?;
     if let Some(origin) = find_draining_target(input, &body) {
@@ -80,7 +82,8 @@ pub fn plan_revert(
         return Err(needs_undrain(reason).into());
     }
     if let Some(reason) = describe_unreturned_slot(cluster, &original, &body) {
-        return Err(impossible(format!("{reason}, or request a move of the slots that should return")).into());
+        let reason = format!("{reason}, or request a move of the slots that should return");
+        return Err(Rejection::conflict_until(explain(reason), Preparation::MoveSlots).into());
     }
 
     // The roles are restored before the slots move.
@@ -91,8 +94,11 @@ pub fn plan_revert(
     let body = planner::with_leading_waves(body, roles);
     if let Some(reason) = describe_missing_primary(cluster, record) {
         // A revert is refused as a whole. If it has other actions, the user can still ask for those directly.
-        let advice = if body.actions.is_empty() { "" } else { "; request the other changes without a revert" };
-        return Err(impossible(reason + advice).into());
+        if body.actions.is_empty() {
+            return Err(impossible(reason).into());
+        }
+        let reason = explain(reason + "; request the other changes without a revert");
+        return Err(Rejection::conflict_until(reason, Preparation::UndoChanges(id.clone())).into());
     }
     // The planner's independent verifier checks the result. A failure is a bug, and no fault of the request.
     planner::check_revert(input, &original, limits, &body).map_err(ControlError::PlanDefect)?;

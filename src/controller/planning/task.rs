@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Address, Goal, Limits, NodeId, PlanId, RequestedLimits, Resize, ShardId, SlotMove, Statistics,
+    Address, Goal, Limits, NodeId, PlanId, Remedy, RequestedLimits, Resize, ShardId, SlotMove, Statistics,
 };
 
 use crate::controller::{Change, Expectation, FollowUp, Previous, Switchover};
@@ -105,6 +105,8 @@ pub struct Difference {
     pub failing: BTreeSet<NodeId>,
     /// Warnings for the user.
     pub notes: Vec<String>,
+    /// What the notes advise.
+    pub remedies: Vec<Remedy>,
 }
 
 /// The actions on nodes that follow from a request, but not from its changes.

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use slotkeeper_cluster_nodes as cluster_nodes;
 use slotkeeper_cluster_nodes::{ImportedCluster, ParseError};
 use slotkeeper_core::domain::{
-    Address, ClusterName, DriverKind, Host, Node, NodeId, NodeState, Permission, Preparation, Rejection, Shard,
+    Address, ClusterName, DriverKind, Host, Node, NodeId, NodeState, Permission, Preparation, Rejection, Remedy, Shard,
     ShardId, SlotTable, Weight, Zones, normalize_address, plural,
 };
 use slotkeeper_driver::nodes::{Discovery, NodeAdmin};
@@ -61,6 +61,8 @@ pub struct ImportResult {
     pub cluster: Arc<Cluster>,
     /// Notes for the operator, one sentence each.
     pub notes: Vec<String>,
+    /// What the notes advise.
+    pub remedies: Vec<Remedy>,
 }
 
 /// Imports the nodes, shards and slots in `CLUSTER NODES` output as one new version of the topology. The cluster must
@@ -179,7 +181,12 @@ async fn previous_import(
 ) -> Result<Option<ImportResult>, ControlError> {
     controller.linearize().await?;
     let Some(receipt) = controller.previous_receipt(caller, cluster)? else { return Ok(None) };
-    Ok(Some(ImportResult { receipt: Some(receipt), cluster: controller.cluster(cluster)?, notes: Vec::new() }))
+    Ok(Some(ImportResult {
+        receipt: Some(receipt),
+        cluster: controller.cluster(cluster)?,
+        notes: Vec::new(),
+        remedies: Vec::new(),
+    }))
 }
 
 /// Completes the `imported` topology and commits it. `before` is the cluster whose topology it replaces, if any.
@@ -210,7 +217,7 @@ async fn adopt(
     let replaces = before.map(|before| before.version());
     let change = Change::Import { nodes, shards, table, replaces };
     let changed = controller.requests().change(caller, cluster, vec![change], options.dry_run).await?;
-    Ok(ImportResult { receipt: changed.receipt, cluster: changed.cluster, notes })
+    Ok(ImportResult { receipt: changed.receipt, cluster: changed.cluster, notes, remedies: Vec::new() })
 }
 
 /// Builds the operation that switches an empty cluster to the Redis driver. Rollout limits that were left at the old

@@ -29,6 +29,7 @@ use super::status::{ClusterStatus, PollChange, StatusTracker, TimedLoad};
 use super::survey::NodeInspector;
 use crate::controller::events::DriftCounts;
 use crate::controller::healing::checkup::Checkup;
+use crate::controller::look::Look;
 use crate::controller::redis::expected_drift::{expected_changes_between, is_progressing, remove_planned_drift};
 use crate::controller::{Caller, Cluster, ControlError, Controller, Failover, Observer, Op, ReplicaMigration};
 use crate::raft::off_thread;
@@ -43,6 +44,9 @@ const POLLS_PER_SURVEY_MAX: usize = 15;
 
 /// Drift counts as lasting once this many consecutive surveys have found it.
 const SURVEYS_TO_CONFIRM: u64 = 2;
+
+/// One poll discards at most this many surveys, so that a leader which stalls all the time still sees an outage.
+const PAUSED_SURVEYS_MAX: usize = 3;
 
 impl<'a> Observer<'a> {
     /// Returns what this member has observed as the leader.
@@ -67,7 +71,7 @@ impl<'a> Observer<'a> {
         };
         let is_quiet = self.observed.begin_poll(&before);
         if is_quiet {
-            let poll = inspector.nodes().survey(&polled, Depth::Status).await;
+            let poll = survey_awake(inspector.nodes(), &polled, Depth::Status).await;
             // A rollout changes the views all the time. Then only a new condition or role of a node calls for a survey.
             let tolerated = if is_progressing(&before) { PollChange::View } else { PollChange::Nothing };
             let needs_survey = self.record_statuses(cluster, &polled, &poll) > tolerated;
@@ -75,7 +79,7 @@ impl<'a> Observer<'a> {
                 return self.record_key_counts(term, &before, &polled, &poll).await;
             }
         }
-        let survey = inspector.nodes().survey(&polled, Depth::Views).await;
+        let survey = survey_awake(inspector.nodes(), &polled, Depth::Views).await;
         self.record_statuses(cluster, &polled, &survey);
         self.record_key_counts(term, &before, &polled, &survey).await?;
 
@@ -188,6 +192,17 @@ impl<'a> Observer<'a> {
         let Ok(current) = self.controller.cluster(cluster) else { return PollChange::Nothing };
         self.observed.record_statuses(&current, topology, poll, now)
     }
+}
+
+/// Surveys the nodes, and does so again if a pause of this process may be why one of them has not replied.
+async fn survey_awake(nodes: &dyn NodeAdmin, topology: &Topology, depth: Depth) -> Survey {
+    for _ in 0..PAUSED_SURVEYS_MAX {
+        let (look, survey) = Look::take(nodes.survey(topology, depth)).await;
+        if !look.was_paused || survey.unreachable().is_empty() {
+            return survey;
+        }
+    }
+    nodes.survey(topology, depth).await
 }
 
 /// What this member has observed in each cluster as the leader. It is kept only in memory, and decides how much the

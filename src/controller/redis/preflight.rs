@@ -45,6 +45,11 @@ pub(super) async fn probe_plan(
             errors.extend(nodes.check_returning(&topology, &planned, survey, node).await.err());
         }
         facts.membership_errors = errors.iter().map(ToString::to_string).collect();
+        for (id, node) in facts.nodes.iter().filter(|(id, _)| facts.returning.contains(*id)) {
+            if node.id.as_ref().is_some_and(|found| found != id) {
+                facts.membership_errors.push(format!("{} has restarted with yet another node ID", node.address));
+            }
+        }
     }
 
     let reachable = reachable_shards(cluster, facts);

@@ -43,6 +43,17 @@ impl NodeQueries<'_> {
         repair: &Repair,
     ) -> Result<Option<Difference>, ControlError> {
         let Some(inspector) = self.find_inspector(cluster) else { return Ok(None) };
+        let mut servers = repair.servers.clone();
+        let mut dropped = Vec::new();
+        // A returning server can lose its ID again before it has joined. The server that runs now takes its place.
+        for id in list_unjoined_servers(cluster) {
+            let node = &cluster.nodes[id].value;
+            if self.find_other_id(cluster, node).await.is_some() {
+                dropped.push(Change::RemoveNode { node: id.clone(), if_match: None });
+                servers.extend([(Address::from(node), None)]);
+            }
+        }
+        let cluster = &cluster.with_changes(&dropped)?;
         let requested_losses: Vec<Change> =
             repair.lost.iter().filter(|id| cluster.nodes.contains_key(*id)).map(give_up).collect();
         let topology = cluster.topology();
@@ -52,7 +63,7 @@ impl NodeQueries<'_> {
         recovery.take_back_reset_servers(cluster, &topology, &survey, &requested_losses)?;
 
         // Take back the servers that the request names.
-        for (address, named_shard) in &repair.servers {
+        for (address, named_shard) in &servers {
             authorize_connection(self.controller, caller, inspector.nodes(), cluster, address).await?;
             let id = inspector.nodes().identify(&topology, address).await?;
             // The server may be a known node that has only moved. It then needs a new address, and no join.
@@ -78,7 +89,7 @@ impl NodeQueries<'_> {
         let can_remove = !has_silent_node(&topology, &survey);
         // An earlier repair may have left a replaced node behind for that reason, with its `former.` placeholder.
         let has_overdue_removal = can_remove && topology.nodes().any(|node| Address::from(node).is_former());
-        let has_changes = !recovery.changes.is_empty() || !requested_losses.is_empty();
+        let has_changes = !dropped.is_empty() || !recovery.changes.is_empty() || !requested_losses.is_empty();
         if !has_changes && !has_overdue_removal && !needs_new_owners(&topology, &survey) {
             return Ok(None);
         }
@@ -93,7 +104,7 @@ impl NodeQueries<'_> {
         changes.extend(lost.iter().map(give_up).filter(|change| !requested_losses.contains(change)));
         changes.extend(requested_losses);
         changes.extend(list_orphan_removals(cluster, &changes));
-        let mut difference = describe_recovery(make_room(cluster, changes), returning);
+        let mut difference = describe_recovery([dropped, make_room(cluster, changes)].concat(), returning);
         if postpones_removals {
             difference.node_actions.removals.clear();
         }
@@ -146,8 +157,7 @@ impl Recovery {
 
     /// Takes back the servers that an aborted repair has added to the topology, but has not joined.
     fn take_back_unjoined_servers(&mut self, cluster: &Cluster) {
-        let added_earlier = cluster.plans.values().flat_map(|record| record.plan.list_returning_servers());
-        for node in added_earlier.filter(|node| cluster.unjoined.contains_key(*node)) {
+        for node in list_unjoined_servers(cluster) {
             self.changes.push(Change::UndrainNode { node: node.clone() });
             self.returning.insert(node.clone());
         }
@@ -173,6 +183,12 @@ impl Recovery {
         self.replaced.extend(shard.nodes().filter(|id| has_placeholder(cluster, id)).cloned());
         Ok(())
     }
+}
+
+/// Returns the servers that an earlier repair has added to the topology, but has not joined.
+fn list_unjoined_servers(cluster: &Cluster) -> BTreeSet<&NodeId> {
+    let added_earlier = cluster.plans.values().flat_map(|record| record.plan.list_returning_servers());
+    added_earlier.filter(|node| cluster.unjoined.contains_key(*node)).collect()
 }
 
 /// Returns the changes that drop the replicas which never joined a primary that `changes` give up, as after an abort.

@@ -18,9 +18,8 @@ impl Attempt<'_> {
         let request = &self.submission.request;
         let mut cluster = Arc::clone(snapshot);
         self.caller.check_precondition(&cluster)?;
-        // An interrupted rollout waits for the verdict that asks for a follow-up, so it cannot stand in for that.
-        let is_follow_up = matches!(self.submission.previous, Some(Previous::Finished(_)));
-        if !is_follow_up && let Some(running) = snapshot.list_rollouts().find(|running| *running.request == *request) {
+        let mut equal = snapshot.list_rollouts().filter(|running| *running.request == *request);
+        if let Some(running) = equal.find(|running| self.can_stand_in(snapshot, running)) {
             return self.repeat_running(snapshot, running).await;
         }
         // The request would otherwise get a second plan, which waits for the interrupted rollout.
@@ -69,15 +68,30 @@ impl Attempt<'_> {
         Ok(result)
     }
 
+    /// Returns whether the rollout of an equal request can stand in for this one. It cannot if it waits for the result:
+    /// an interrupted rollout waits for a follow-up, and for the refresh of an urgent plan.
+    fn can_stand_in(self, cluster: &Cluster, running: &PlanRecord) -> bool {
+        match &self.submission.previous {
+            Some(Previous::Finished(_)) => false,
+            Some(Previous::Refreshed(id)) if cluster.is_interrupted(&running.plan.id) => {
+                !cluster.plans.get(id).is_some_and(|old| old.is_urgent && old.is_queued())
+            }
+            _ => true,
+        }
+    }
+
     /// Adds the warnings for the user to `result`, and the nodes that they should know about.
     fn add_notes(self, cluster: &Cluster, task: Task, result: &mut ChangeResult) {
         let stops_servers = result.plan.as_ref().is_some_and(|record| record.plan.intent.shutdown);
         if task.difference.node_actions.shutdown && !stops_servers {
             result.notes.push("no server is left to remove, so no further one is stopped".to_owned());
         }
-        let other_plans = relate::describe_other_plans(cluster, self.caller, &task, result.plan.as_deref());
+        let (other_plans, withdrawals) =
+            relate::describe_other_plans(cluster, self.caller, &task, result.plan.as_deref());
         result.notes.extend(task.difference.notes);
         result.notes.extend(other_plans);
+        result.remedies.extend(task.difference.remedies);
+        result.remedies.extend(withdrawals);
         result.unlisted = task.difference.unlisted;
         result.rejoining = task.difference.rejoining;
     }

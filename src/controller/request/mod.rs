@@ -37,7 +37,9 @@ mod workers;
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Address, ClusterName, PlanId, PlanState, Rejection, Shortfall, Statistics, Version};
+use slotkeeper_core::domain::{
+    Address, ClusterName, PlanId, PlanState, Rejection, Remedy, Shortfall, Statistics, Version,
+};
 
 use super::{
     Caller, Cluster, CommandReceipt, ControlError, Controller, Edit, PlanRecord, Previous, Request, UnresolvedRequest,
@@ -94,6 +96,8 @@ pub struct ChangeResult {
     pub shortfalls: Vec<Shortfall>,
     /// Warnings for the user.
     pub notes: Vec<String>,
+    /// What the notes advise.
+    pub remedies: Vec<Remedy>,
     /// If the request comes from a cluster file (`apply -f`), the nodes that the file neither lists nor drains.
     pub unlisted: Vec<Address>,
     /// The nodes that the file lists in another place. This plan removes them, and its follow-up adds them there.
@@ -269,10 +273,10 @@ impl Requests<'_> {
         start: StartMode,
         dry_run: bool,
     ) -> Result<ChangeResult, ControlError> {
-        // A retry must not fail because its plan has ended since the first call.
+        // A retry must not fail because its plan has ended since the first call, nor undo the refusal of its start.
         let is_retry = result.receipt.as_ref().is_some_and(|receipt| receipt.repeated);
         if let Some(record) = &mut result.plan
-            && (record.is_open() || !is_retry)
+            && (!is_retry || (record.is_open() && record.refusal().is_none()))
             && start == StartMode::OnApproval
             && !dry_run
         {
@@ -315,6 +319,7 @@ impl ChangeResult {
             withdrawn: None,
             shortfalls: Vec::new(),
             notes: Vec::new(),
+            remedies: Vec::new(),
             unlisted: Vec::new(),
             rejoining: Vec::new(),
         }

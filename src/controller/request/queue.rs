@@ -17,6 +17,7 @@ use tracing::warn;
 
 use super::Commit;
 use super::workers::lists_workers;
+use crate::controller::look::Look;
 use crate::controller::rollouts::StartFailure;
 use crate::controller::{
     Caller, Cluster, ControlError, Controller, Course, Ending, Obstacle, Op, PlanRecord, Start, SteerVerb, Step,
@@ -119,7 +120,8 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
     }
     let mut failing_since = Instant::now();
     loop {
-        let failure = match try_step(controller, name, step, record).await {
+        let (look, result) = Look::take(Box::pin(try_step(controller, name, step, record))).await;
+        let failure = match result {
             Err(failure) => failure,
             // An equal request is running, so the plan stays stale until that has ended.
             Ok(()) if is_early_refresh(step) && is_due(controller, name, step, plan) => {
@@ -138,7 +140,7 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
         if is_early_refresh(step) && failure.may_pass && has_known_trouble(&cluster) {
             failing_since = Instant::now();
         }
-        match choose_reaction(&cluster, step, record, &failure, failing_since.elapsed()) {
+        match choose_reaction(&cluster, step, record, &failure, look.proves_since(failing_since)) {
             Reaction::WaitForServers => {
                 // Record once why the start is delayed, so that users can see what the plan waits for.
                 let current = &cluster.plans[plan];
@@ -221,8 +223,13 @@ fn choose_reaction(
     elapsed: Duration,
 ) -> Reaction {
     if step != Step::Start && !record.is_remedy() && is_request_impossible(cluster, record, &failure.error) {
-        // The refresh was for the result of other work, which can still be aborted.
-        return if step == Step::Refresh && !cluster.has_rollout() { Reaction::Close } else { Reaction::Retry };
+        return match step {
+            // The interrupted rollouts wait for this plan, so it cannot wait for them to make its request possible.
+            Step::Refresh if cluster.has_rollout() => Reaction::GiveUp,
+            Step::Refresh => Reaction::Close,
+            // The refresh was for the result of other work, which can still be aborted.
+            _ => Reaction::Retry,
+        };
     }
     let timeout = if record.is_remedy() { REMEDY_TIMEOUT } else { RETRY_TIMEOUT };
     if failure.may_pass && elapsed < timeout {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::NodeId;
+use slotkeeper_core::domain::{NodeId, Preparation, Remedy};
 
 use crate::controller::planning::task::{Strategy, Task};
 use crate::controller::{Caller, Cluster, Edit, PlanRecord};
@@ -35,19 +35,21 @@ pub(super) fn holds_during_rollout(cluster: &Cluster, task: &Task) -> bool {
 }
 
 /// Returns notes about the caller's other open plans, and about the open plans of other users that change a node which
-/// the task names. `new` is the plan that was just made, if any. It and the plans that it replaces get no note.
+/// the task names, and what they advise. `new` is the plan that was just made, if any. It and the plans that it
+/// replaces get no note.
 pub(super) fn describe_other_plans(
     cluster: &Cluster,
     caller: &Caller,
     task: &Task,
     new: Option<&PlanRecord>,
-) -> Vec<String> {
+) -> (Vec<String>, Vec<Remedy>) {
     let mut related = Vec::from_iter(task.superseded());
     if let Some(new) = new {
         related.push(&new.plan.id);
         related.extend(&new.plan.supersedes);
     }
     let mut notes = Vec::new();
+    let mut remedies = Vec::new();
     for open in cluster.open_plans() {
         let id = &open.plan.id;
         let author = &open.plan.author;
@@ -58,11 +60,12 @@ pub(super) fn describe_other_plans(
             notes.push(format!(
                 "your plan {id} stays open, and is no part of this request: withdraw it if it was a mistake"
             ));
+            remedies.push(Remedy::Suggest(Preparation::WithdrawPlan(id.clone())));
         } else if changes_named_node(cluster, open, task) {
             notes.push(format!("the open plan {id} of {author} changes a node that this request names"));
         }
     }
-    notes
+    (notes, remedies)
 }
 
 /// Returns whether the plan of `record` changes a node that `task` names.

@@ -117,7 +117,7 @@ pub(super) fn find_replaced_list<'c>(
     caller: &Caller,
     request: &Request,
 ) -> Option<&'c Arc<PlanRecord>> {
-    if !lists_cluster(request) {
+    if !request.lists_cluster() {
         return None;
     }
     let mut replaced = None;
@@ -126,14 +126,9 @@ pub(super) fn find_replaced_list<'c>(
         if *open.request == *request {
             return None;
         }
-        if lists_cluster(&open.request) {
+        if open.request.lists_cluster() {
             replaced = Some(open);
         }
     }
     replaced
-}
-
-/// Returns whether `request` has a list of the cluster's servers, as from a cluster file.
-fn lists_cluster(request: &Request) -> bool {
-    request.patch().is_some_and(|patch| patch.layout.is_some())
 }

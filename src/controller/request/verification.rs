@@ -25,6 +25,7 @@ use tracing::warn;
 
 use super::{Attempt, ChangeResult, Commit, Submission};
 use crate::controller::healing::checkup::find_restraint;
+use crate::controller::look::Look;
 use crate::controller::planning::task::Difference;
 use crate::controller::{
     Caller, Change, Cluster, ControlError, Expectation, FollowUp, Op, PlanRecord, Previous, Requests,
@@ -68,11 +69,10 @@ impl Requests<'_> {
         let mut has_tried_repair = false;
         let has_skipped = record.rollout.as_ref().is_some_and(|rollout| rollout.obsolete.values().any(|ran| !ran));
         loop {
-            // Only a look that begins after the deadline can fail the request. A pause of this process lets the
-            // deadline pass, and also makes the queries in flight time out.
-            let waited = started.elapsed();
-            let Assessment { mut shortfalls, can_repair, timeout } =
-                self.find_shortfalls(name, &[], expectation, scope, shards.as_ref()).await?;
+            let (look, assessment) =
+                Look::take(Box::pin(self.find_shortfalls(name, &[], expectation, scope, shards.as_ref()))).await;
+            let Assessment { mut shortfalls, can_repair, timeout } = assessment?;
+            let waited = look.proves_since(started);
             let has_timed_out = waited >= timeout;
             // A repair is tried early, and once more at the end, when a failover may have cleared its way.
             let is_repair_due = has_timed_out || (!has_tried_repair && waited >= GOSSIP_TIMEOUT);
@@ -347,8 +347,11 @@ fn is_outage_elsewhere(
 
 /// Returns the shards that the plan of `record` has changed, or `None` if its request is about the whole cluster.
 fn list_concerned_shards(record: &PlanRecord) -> Option<BTreeSet<ShardId>> {
-    let lists_cluster = record.request.patch().is_some_and(|patch| patch.layout.is_some());
-    if lists_cluster || record.ends_outage || record.request.is_repair() || record.derivation.is_follow_up_repair {
+    if record.request.lists_cluster()
+        || record.ends_outage
+        || record.request.is_repair()
+        || record.derivation.is_follow_up_repair
+    {
         return None;
     }
     let mut shards = BTreeSet::new();

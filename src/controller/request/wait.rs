@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use slotkeeper_core::domain::{Instant, MaintenanceTarget, Wait, WaitKind, plural};
 
 use crate::controller::{Cluster, Course, Ending, Obstacle, Party, PlanRecord, Previous};
-use crate::state::NO_COMMON_WINDOW;
+use crate::state::{NO_COMMON_WINDOW, PAST_DEADLINE};
 
 impl Cluster {
     /// Returns what the plan of `record` waits for, or `None` if it makes progress or has ended.
@@ -16,9 +16,7 @@ impl Cluster {
         let operator = |reason: String| WaitKind::Operator.with(format!("an operator, because {reason}"));
         let obstacle = match course {
             Course::Waits(obstacle, _) => obstacle,
-            Course::Closes(Ending::Expired) => {
-                return Some(operator("the plan is past its deadline: refresh it, or correct the clocks".to_owned()));
-            }
+            Course::Closes(Ending::Expired) => return Some(operator(PAST_DEADLINE.to_owned())),
             Course::Runs(_) | Course::Closes(_) | Course::HasEnded => return None,
         };
         Some(match obstacle {

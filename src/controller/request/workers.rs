@@ -22,7 +22,7 @@ const NOTES_MAX: usize = 10;
 
 /// Returns whether `request` has a list of all workers of a cluster.
 pub(super) fn lists_workers(driver: DriverKind, request: &Request) -> bool {
-    driver.capabilities().fences_owners && request.patch().is_some_and(|patch| patch.layout.is_some())
+    driver.capabilities().fences_owners && request.lists_cluster()
 }
 
 impl Attempt<'_> {

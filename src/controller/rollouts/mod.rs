@@ -174,8 +174,16 @@ impl Rollouts<'_> {
     /// move back, for example because the older Redis that they came from cannot read the newer one's data.
     ///
     /// # Errors
-    /// [`Rejection::Conflict`] if the rollback cannot work, and any error of [`Controller::submit`].
+    /// [`Rejection::Conflict`] if the rollback cannot work, [`Rejection::Invalid`] for a throttle that movers would
+    /// ignore, and any error of [`Controller::submit`].
     pub async fn steer(self, caller: &Caller, op: Op) -> Result<CommandReceipt, ControlError> {
+        if let Op::Throttle { cluster, slots_per_second: Some(_), .. } = &op
+            && self.controller.cluster(cluster).is_ok_and(|cluster| cluster.driver.capabilities().external_movers)
+            && self.is_new_and_valid(caller, cluster, &op)?
+        {
+            let reason = "cannot be kept, because the movers decide how fast slots move; pause the rollout instead";
+            return Err(Rejection::invalid("slots_per_second", &reason).into());
+        }
         if let Op::Steer { cluster, plan, verb: SteerVerb::RollBack, .. } = &op {
             self.controller.linearize().await?;
             let cluster = self.controller.cluster(cluster)?;

@@ -7,6 +7,7 @@ use slotkeeper_core::domain::{Closure, PlanState, Version};
 use super::super::expiry::EXPIRY_INTERVAL;
 use super::*;
 use crate::state::AuditOnlyOp;
+use crate::state::{PAST_DEADLINE, StateChange};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -159,6 +160,10 @@ async fn nothing_expires_for_an_hour_after_a_jump() {
     pass(&fixture, 0).await;
     pass(&fixture, 59 * 60_000).await;
     assert_eq!(state(), PlanState::Proposed);
+    // The first transition is the proposal.
+    let transitions = fixture.controller.rollouts().transitions();
+    let overdue = StateChange::StartRefused { plan: record.plan.id.clone(), reason: PAST_DEADLINE.to_owned() };
+    assert_eq!([1, 2].map(|seq| transitions.next_after(seq).map(|next| next.change.clone())), [Some(overdue), None]);
     pass(&fixture, 60_000).await;
     assert_eq!(state(), PlanState::Closed(Closure::Expired));
 }

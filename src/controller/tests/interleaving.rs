@@ -69,11 +69,21 @@ impl Effect {
             && self.promoted.is_subset(&whole.promoted)
     }
 
-    /// Returns whether a rollback of `plan` may have this effect.
-    fn undoes_part_of(&self, plan: &Plan) -> bool {
+    /// Returns whether a rollback of `plan` may have this effect on the topology `before`.
+    fn undoes_part_of(&self, plan: &Plan, before: &Topology) -> bool {
         let whole = Self::announced_by(plan);
+        // Decision 0029: a shard that the plan has added leaves with whichever nodes it has by then.
+        let is_founded = |shard: &ShardId| {
+            let mut kinds = plan.body.actions.iter().map(|action| &action.kind);
+            let primary = plan.nodes.get(shard).map(|nodes| &nodes[0].id);
+            kinds.any(|kind| matches!(kind, ActionKind::Join { node, replica_of: None } if Some(node) == primary))
+        };
+        let mut removed = self.removed.clone();
+        for (node, ..) in list_members(before).iter().filter(|(_, shard, _)| is_founded(shard)) {
+            removed.remove(node);
+        }
         let has_action_for = |node: &NodeId| plan.body.actions.iter().any(|action| action.kind.nodes().contains(&node));
-        let mut nodes = self.joined.iter().map(|(node, ..)| node).chain(&self.removed).chain(&self.promoted);
+        let mut nodes = self.joined.iter().map(|(node, ..)| node).chain(&removed).chain(&self.promoted);
         self.moves.iter().all(|(slot, (from, to))| whole.moves.get(slot) == Some(&(to.clone(), from.clone())))
             && nodes.all(has_action_for)
     }
@@ -188,17 +198,17 @@ impl Oracle {
                 let run = self.runs.get_mut(plan).unwrap();
                 assert!(!matches!(run.last_verb, Some(SteerVerb::Pause | SteerVerb::Abort)), "{plan} was stopped");
                 run.in_flight.extend(actions);
-                self.check_effect(plan, &effect);
+                self.check_effect(plan, &effect, &before);
             }
             (Op::Finish { plan, actions, .. }, Ok(_)) => {
                 let run = self.runs.get_mut(plan).unwrap();
                 run.in_flight.retain(|action| !actions.contains(action));
                 run.effect.record(&before, &after);
-                self.check_effect(plan, &effect);
+                self.check_effect(plan, &effect, &before);
             }
             (Op::Complete { plan, .. }, Ok(_)) => {
                 self.assert_alone(plan);
-                self.check_effect(plan, &effect);
+                self.check_effect(plan, &effect, &before);
                 self.check_end(plan);
             }
             (Op::Steer { plan, verb, .. }, Ok(_)) => {
@@ -245,9 +255,9 @@ impl Oracle {
         self.runs.insert(plan.clone(), Run::default());
     }
 
-    fn check_effect(&self, id: &PlanId, effect: &Effect) {
+    fn check_effect(&self, id: &PlanId, effect: &Effect, before: &Topology) {
         let plan = &self.proposals[id].plan;
-        let is_undone = self.runs[id].has_rolled_back && effect.undoes_part_of(plan);
+        let is_undone = self.runs[id].has_rolled_back && effect.undoes_part_of(plan, before);
         assert!(effect.is_part_of(&Effect::announced_by(plan)) || is_undone, "nobody has approved what {id} did");
     }
 
@@ -464,7 +474,7 @@ async fn only_approved_and_fresh_plans_change_the_topology() {
 /// Takes about five minutes of one core, so `scripts/run-tests` leaves it out of `make test`.
 #[tokio::test(start_paused = true)]
 async fn many_seeds_reach_every_kind_of_event() {
-    let events = run_seeds(26).await;
+    let events = run_seeds(30).await;
     let expected = [
         "approval outdated",
         "approved plan amended",

@@ -437,7 +437,8 @@ impl RolloutRunner {
 fn repeats_block(step: &RunnerStep, record: &PlanRecord) -> bool {
     let (RunnerStep::Block(cause), Some(rollout)) = (step, &record.rollout) else { return false };
     let Some(stored) = &rollout.cause else { return false };
-    if !record.state().is_blocked() || stored.code != cause.code {
+    if !record.state().is_blocked() || stored.code != cause.code || (stored.remedy.is_none() && cause.remedy.is_some())
+    {
         return false;
     }
     let describe_remedy = |cause: &Cause| cause.remedy.as_ref().map(Remedy::to_string).unwrap_or_default();

@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
 use slotkeeper_core::domain::{Address, Host, Rejection, Topology, Zones};
-use slotkeeper_core::wire::{AdoptRequest, AdoptResponse, Text, TopologyBody, schema};
+use slotkeeper_core::wire::{AdoptRequest, AdoptResponse, RemedyView, Text, TopologyBody, schema};
 use utoipa::IntoParams;
 
 use super::{ClusterPath, ConditionalHeaders};
@@ -154,7 +154,8 @@ pub async fn adopt_cluster(
             import_nodes_text(&app.controller, &caller, &name, text, default_host, &options).await
         }
     };
-    let ImportResult { receipt, cluster, notes } = imported.map_err(|error| app.cluster_error(&name, error))?;
+    let ImportResult { receipt, cluster, notes, remedies } =
+        imported.map_err(|error| app.cluster_error(&name, error))?;
     // The receipt is `None` if nothing was committed, as in a dry run.
     let version = views::version_after(receipt.as_ref(), &cluster);
     let generation = version.generation.0;
@@ -163,5 +164,6 @@ pub async fn adopt_cluster(
     if options.dry_run {
         nodes.extend(cluster.nodes.keys().filter_map(|id| views::node(&cluster, id)));
     }
-    Ok(Json(AdoptResponse { generation, epoch, cluster: views::cluster(&cluster), notes, nodes }))
+    let remedies = remedies.iter().map(RemedyView::without_choices).collect();
+    Ok(Json(AdoptResponse { generation, epoch, cluster: views::cluster(&cluster), notes, remedies, nodes }))
 }

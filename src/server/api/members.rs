@@ -10,9 +10,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Deserializer};
-use slotkeeper_core::domain::{ClusterName, Instant, MemberId, Rejection, is_peer_address};
+use slotkeeper_core::domain::{ClusterName, Instant, MemberId, Preparation, Rejection, Remedy, is_peer_address};
 use slotkeeper_core::wire::{
-    JoinResponse, MemberAdded, MemberRequest, MemberView, Page, PeerView, ReasonRequest, StatusView, Text, Timestamp,
+    JoinResponse, MemberAdded, MemberRequest, MemberView, Page, PeerView, ReasonRequest, RemedyView, StatusView, Text,
+    Timestamp,
 };
 use tokio::time::timeout;
 use utoipa::IntoParams;
@@ -49,10 +50,21 @@ pub async fn status(
     let names: Vec<ClusterName> = clusters.iter().map(|cluster| cluster.name.clone()).collect();
     // The observer polls the Redis nodes of each cluster. `statuses` has its latest results.
     let (statuses, mut warnings) = tokio::join!(app.controller.observer().statuses(&names), list_silent_members(&app));
+    let mut advice = Vec::new();
+    if !warnings.is_empty() {
+        advice.push(Preparation::StartMember);
+    }
     for (id, divergence) in app.controller.member_admin().list_diverged() {
         warnings.push(divergence.describe(id));
+        if divergence.is_minority && !advice.contains(&Preparation::ReplaceMember) {
+            advice.push(Preparation::ReplaceMember);
+        }
     }
-    warnings.extend(list_expiring_certificates(&app));
+    let expiring = list_expiring_certificates(&app);
+    if !expiring.is_empty() {
+        advice.push(Preparation::RenewCertificates);
+    }
+    warnings.extend(expiring);
     Ok(Json(StatusView {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         member_id: status.id,
@@ -76,6 +88,7 @@ pub async fn status(
             .filter_map(|cluster| views::drift_summary(cluster, statuses.get(&cluster.name)?))
             .collect(),
         warnings,
+        remedies: advice.into_iter().map(|advice| RemedyView::without_choices(&Remedy::Suggest(advice))).collect(),
     }))
 }
 

@@ -158,6 +158,7 @@ impl App {
             changes,
             failures: views::failures(&result.cluster, &result.shortfalls),
             notes: result.notes,
+            remedies: result.remedies.iter().map(RemedyView::without_choices).collect(),
             unlisted: result.unlisted,
             rejoining: result.rejoining,
         };

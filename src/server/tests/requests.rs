@@ -113,7 +113,10 @@ async fn response_names_the_other_open_plans_of_the_caller() {
     let team = Team::start().await;
     let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
     for (role, is_named) in [(Operator, true), (Admin, false)] {
-        let notes = team.post(role, "nodes/10.0.0.2:7000/drain", json!({})).await.json()["notes"].to_string();
+        let response = team.post(role, "nodes/10.0.0.2:7000/drain", json!({})).await.json();
+        let withdrawal = format!("withdraw plan {}", plan["id"].as_str().unwrap());
+        assert_eq!(response["remedies"][0]["hint"] == withdrawal, is_named, "{response}");
+        let notes = response["notes"].to_string();
         assert_eq!(notes.contains(plan["id"].as_str().unwrap()), is_named, "{notes}");
     }
 }
@@ -241,6 +244,17 @@ async fn outcome_follows_the_review_and_the_rollout() {
 }
 
 #[tokio::test]
+async fn throttle_that_movers_would_ignore_is_refused() {
+    let team = Team::start().await;
+    let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
+    team.post(Approver, &path_of(&plan, "/approvals"), json!({"digest": plan["digest"]})).await;
+    team.post(Operator, &path_of(&plan, "/rollout"), json!({})).await;
+    let refusal =
+        team.post(Operator, &path_of(&plan, "/rollout/throttle"), json!({"slots_per_second": 1})).await.json();
+    assert_eq!((&refusal["code"], &refusal["field"]), (&json!("invalid-argument"), &json!("slots_per_second")));
+}
+
+#[tokio::test]
 async fn writes_return_their_resource_with_its_revision_and_epoch() {
     let team = Team::start().await;
     let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
@@ -253,7 +267,7 @@ async fn writes_return_their_resource_with_its_revision_and_epoch() {
         (Approver, "POST", &plan_path, "/approvals", json!({"digest": plan["digest"]})),
         (Operator, "POST", &rollout, "", json!({})),
         (Operator, "POST", &rollout, "/pause", json!({})),
-        (Operator, "POST", &rollout, "/throttle", json!({"slots_per_second": 1})),
+        (Operator, "POST", &rollout, "/throttle", json!({"slots_per_second": null})),
         (Operator, "POST", &rollout, "/abort", json!({})),
         (Role::Admin, "PATCH", "", "", json!({"policy": {"approvals": 2}})),
     ] {

@@ -8,7 +8,7 @@
 //!
 //! `Op::Expire` does not remove expired tokens. They remain listed until the leader revokes them.
 
-use slotkeeper_core::domain::{Closure, Instant, PlanState, PlanVerb};
+use slotkeeper_core::domain::{Closure, ClusterName, Instant, PlanId, PlanState, PlanVerb, Rejection};
 
 use super::review::plan_outcome;
 use super::{Context, Outcome, leases};
@@ -55,6 +55,21 @@ impl State {
             Ok(outcome)
         });
         expired.expect("the cluster and its rollout exist")
+    }
+
+    /// Tells people of a plan that a jump of the clocks has taken past its deadline, while they can still save it.
+    pub(super) fn report_overdue(
+        &mut self,
+        context: &Context<'_>,
+        name: &ClusterName,
+        plan: &PlanId,
+    ) -> Result<Outcome, Rejection> {
+        let cluster = self.clusters.get(name).ok_or_else(|| Rejection::not_found("cluster", name))?;
+        // The plan can have been closed or refreshed since the leader looked.
+        if cluster.list_expired_plans(context.now).any(|record| record.plan.id == *plan) {
+            self.transitions.record_overdue(name, plan, context.now, &context.by.principal);
+        }
+        Ok(Outcome::default())
     }
 
     /// Ends the plans of all clusters that have not started before their expiry time.

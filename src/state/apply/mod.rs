@@ -190,6 +190,7 @@ impl State {
             }
             Op::Expire => Ok(self.expire(context)),
             Op::SetTimeBack { to } => Ok(self.set_time_back(context, *to)),
+            Op::ReportOverdue { cluster, plan } => self.report_overdue(context, cluster, plan),
             Op::Member { change } => self.change_members(context, change),
             Op::Note { what } => Ok(members::note(what)),
             Op::ReportMembers { silent } => {
@@ -373,6 +374,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         | Op::ImportTopology { .. }
         | Op::Expire
         | Op::SetTimeBack { .. }
+        | Op::ReportOverdue { .. }
         | Op::Member { .. }
         | Op::Note { .. }
         | Op::AdvanceWebhook { .. }

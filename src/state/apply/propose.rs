@@ -178,6 +178,15 @@ fn check_other_plans(cluster: &Cluster, new: &PlanRecord) -> Result<(), Rejectio
         let changes = vec![format!("plan {} was proposed first for the same request", duplicate.plan.id)];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
+    // A list replaces its author's previous one, which a concurrent request can have sent. Its proposer plans again.
+    if new.has_rules_of_18()
+        && new.derivation.previous.is_none()
+        && new.request.lists_cluster()
+        && let Some(list) = own_plans.iter().find(|open| open.request.lists_cluster() && open.request != new.request)
+    {
+        let changes = vec![format!("plan {} was proposed first for another list", list.plan.id)];
+        return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
+    }
     // A Redis server reports its own ID, which is the same under all of its addresses.
     if cluster.driver.capabilities().observes_nodes {
         return Ok(());

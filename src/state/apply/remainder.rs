@@ -192,12 +192,15 @@ fn revert_actions(copy: &mut Cluster, record: &PlanRecord) {
     let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
     let irreversible = list_irreversible(copy, record);
     for action in record.plan.body.actions.iter().rev() {
-        let is_in_flight = rollout.state_of(action.id).is_some_and(ActionState::is_in_flight);
+        let state = rollout.state_of(action.id);
+        let is_in_flight = state.is_some_and(ActionState::is_in_flight);
+        // The prediction must not change with each attempt to undo an action, or the waiting plans keep going stale.
+        let is_reverting = state == Some(ActionState::Reverting) && record.has_rules_of_18();
         // In a cache fleet, slots change their owner as soon as their move begins, so a move in flight is undone too.
         // Any other action is undone only if it has finished.
         let is_in_effect = match action.kind {
             ActionKind::MoveSlots { .. } => rollout.is_revertible(action.id) || is_in_flight,
-            _ => rollout.is_revertible(action.id),
+            _ => rollout.is_revertible(action.id) || is_reverting,
         };
         if is_in_effect && !irreversible.contains(&action.id) && can_revert(copy, record, action) {
             // `came_from` is the shard to which a replica returns, if the action has moved one.

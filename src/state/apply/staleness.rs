@@ -10,6 +10,7 @@
 //!
 //! Each `*_conflict` method returns why something is impossible, or `None` if it is possible.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
@@ -258,7 +259,7 @@ impl Cluster {
         // The simulator indexes every node, so it is built only for a plan that needs it.
         let mut roles = plan.body.actions.iter().any(changes_role).then(|| RoleSimulator::of(self));
         // A plan that gives up a dead shard assigns its slots to others, and can then repair one of those slots.
-        let reassigned = plan.body.reassigned_slots();
+        let reassigned = LazyCell::new(|| plan.body.reassigned_slots());
         let mut conflicts = Vec::new();
         for action in &plan.body.actions {
             // Such a repair expects the owner that the plan itself assigns, and not the present one.

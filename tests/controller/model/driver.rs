@@ -27,7 +27,7 @@ const JOIN_ATTEMPTS: u32 = 3;
 /// Why an action is not complete yet.
 enum Obstacle {
     /// The action stalls if this lasts.
-    Waiting(String),
+    Waiting(Reason),
     /// A replica receives a full copy, which has no time limit unless the rollout is ending.
     Copying {
         since: Instant,
@@ -44,6 +44,10 @@ impl From<NodesError> for Obstacle {
 
 fn fail(message: String) -> Obstacle {
     Obstacle::Error(DriverError::Failed(message.into()))
+}
+
+fn wait(message: String) -> Obstacle {
+    Obstacle::Waiting(message.into())
 }
 
 fn find_shard<'a>(topology: &'a Topology, id: &ShardId) -> Result<&'a TopologyShard, Obstacle> {
@@ -79,7 +83,7 @@ impl Model {
 
     fn require_primary(&self, topology: &Topology, shard: &ShardId) -> Result<NodeId, Obstacle> {
         let primary = self.find_shard_primary(find_shard(topology, shard)?);
-        Ok(primary.map_err(Obstacle::Waiting)?.id.clone())
+        Ok(primary.map_err(wait)?.id.clone())
     }
 
     /// Takes the action as far as it can go now.
@@ -97,10 +101,16 @@ impl Model {
             ActionKind::AssignSlots { from, to, ranges } => self.assign_slots(job, from.as_ref(), to, ranges),
             ActionKind::Join { .. } if is_rollback => self.undo_join(job),
             ActionKind::Join { node, replica_of } => self.join(job, node, replica_of.as_ref()),
-            ActionKind::Remove { node } => self.remove(job, &job.topology, node),
+            ActionKind::Remove { node } => {
+                self.require_other_copy(job, node)?;
+                self.remove(job, &job.topology, node)
+            }
             ActionKind::Promote { shard, from, .. } if is_rollback => self.switch_over(job, shard, from),
             ActionKind::Promote { shard, to, .. } => self.switch_over(job, shard, to),
             ActionKind::SetReplicaOf { node, shard } => {
+                if !is_rollback {
+                    self.require_other_copy(job, node)?;
+                }
                 let shard = job.came_from.as_ref().filter(|_| is_rollback).unwrap_or(shard);
                 self.attach(&job.topology, node, shard)
             }
@@ -112,7 +122,7 @@ impl Model {
                     .find_owner(*slot)
                     .is_some_and(|holder| self.find_running(holder).is_none() && !is_given_up(holder))
                 {
-                    return Err(Obstacle::Waiting(format!("the owner of slot {slot} is unreachable")));
+                    return Err(wait(format!("the owner of slot {slot} is unreachable")));
                 }
                 self.transfer(&SlotSet::from_iter([*slot]), &owner);
                 Ok(())
@@ -166,7 +176,13 @@ impl Model {
                 Some(Link::Up) => return Ok(()),
                 Some(Link::Copying { since, speed }) => obstacle = Some(Obstacle::Copying { since, speed }),
                 _ if job.accepts(&Risk::UnreachableReplica(node.id.clone())) => {}
-                _ => _ = obstacle.get_or_insert(Obstacle::Waiting(format!("the replica {node} does not confirm"))),
+                _ => {
+                    let remedy = Remedy::StartReplica(node.to_string()).or(Remedy::SkipReplica(node.id.clone()));
+                    obstacle.get_or_insert(Obstacle::Waiting(Reason::new(
+                        format!("the replica {node} does not confirm"),
+                        remedy,
+                    )));
+                }
             }
         }
         obstacle.map_or(Ok(()), Err)
@@ -196,7 +212,7 @@ impl Model {
         let is_returning = job.checks.iter().any(|check| check.risks.contains(&Risk::NewIdentity(id.clone())));
         if !self.entries.contains_key(id) {
             if job.has_joined(id) {
-                return Err(Obstacle::Waiting(format!("{node} does not know its primary")));
+                return Err(wait(format!("{node} does not know its primary")));
             } else if !is_returning {
                 self.check_join(&job.topology, &job.planned, node)?;
             } else if self.query(&node.into())?.own_id() != Some(id) {
@@ -237,14 +253,14 @@ impl Model {
             return Err(fail(format!("{id} is the primary of shard {shard}")));
         }
         let Some(server) = self.find_running(id).filter(|_| self.entries.contains_key(id)) else {
-            return Err(Obstacle::Waiting(format!("{id} is unreachable")));
+            return Err(wait(format!("{id} is unreachable")));
         };
         let entry = &self.entries[id];
         if entry.primary.as_ref() == Some(&primary) {
             return match server.link {
                 Link::Up => Ok(()),
                 Link::Copying { since, speed } => Err(Obstacle::Copying { since, speed }),
-                Link::Down => Err(Obstacle::Waiting(format!("the replication link of {id} is down"))),
+                Link::Down => Err(wait(format!("the replication link of {id} is down"))),
             };
         }
         if entry.primary.is_none() && (!entry.slots.is_empty() || !server.keys.is_empty()) {
@@ -253,6 +269,30 @@ impl Model {
         self.entries.get_mut(id).expect("the node is a member").primary = Some(primary);
         self.settle();
         self.attach(topology, id, shard)
+    }
+
+    /// Keeps the only linked replica of a shard while the replicas that stay reply, and have no link.
+    fn require_other_copy(&self, job: &Job, leaving: &NodeId) -> Result<(), Obstacle> {
+        let mut shards = job.topology.shards.iter().filter(|shard| job.topology.table.count_of(&shard.id) > 0);
+        let Some(shard) = shards.find(|shard| shard.replicas.iter().any(|node| node.id == *leaving)) else {
+            return Ok(());
+        };
+        let read_link = |node: &Node| self.find_running(&node.id).map(|server| server.link);
+        let staying = shard.replicas.iter().filter(|node| node.state == NodeState::Active && node.id != *leaving);
+        let staying: Vec<_> = staying.filter(|node| !is_given_up(job, node)).map(read_link).collect();
+        let is_only_copy = read_link(find_node(&job.topology, leaving)?) == Some(Link::Up)
+            && staying.iter().all(|link| link.is_some_and(|link| link != Link::Up));
+        match staying.first() {
+            None => Ok(()),
+            _ if !is_only_copy => Ok(()),
+            _ if job.is_ending() || job.must_make_way() => {
+                Err(fail(format!("{leaving} is the only synchronized replica of its shard")))
+            }
+            Some(Some(Link::Copying { since, speed })) => Err(Obstacle::Copying { since: *since, speed: *speed }),
+            Some(_) => {
+                Err(Obstacle::Copying { since: self.server(number_of(leaving)).power_since, speed: CopySpeed::Failing })
+            }
+        }
     }
 
     fn remove(&mut self, job: &Job, topology: &Topology, id: &NodeId) -> Result<(), Obstacle> {
@@ -312,7 +352,7 @@ impl Model {
             self.meet(number_of(to));
         }
         let Some(successor) = self.find_running(to).filter(|_| self.entries.contains_key(to)) else {
-            return Err(Obstacle::Waiting(format!("{to} is unreachable")));
+            return Err(wait(format!("{to} is unreachable")));
         };
         let former = match self.find_primary(to) {
             Some(former) => former.clone(),
@@ -329,7 +369,7 @@ impl Model {
             is_gone && (self.has_majority() || needs_no_votes)
         };
         if !may_promote {
-            return Err(Obstacle::Waiting(format!("{to} cannot take over from {former} yet")));
+            return Err(wait(format!("{to} cannot take over from {former} yet")));
         }
         self.promote(&former, to);
         Ok(())
@@ -394,7 +434,7 @@ impl Servers {
                     (reason, started)
                 }
                 Err(Obstacle::Error(error)) => return Err(error),
-                Err(Obstacle::Waiting(message)) => (message.into(), stalled_since),
+                Err(Obstacle::Waiting(reason)) => (reason, stalled_since),
                 Err(Obstacle::Copying { since, speed }) => {
                     if !job.is_ending() {
                         stalled_since = Instant::now();

@@ -117,8 +117,10 @@ impl Approvals {
                 // The controller can have judged by the cluster at the review, or by the present one.
                 let lists = [&self.replicated[plan], &list_replicated(&self.nodes)];
                 let is_like_others = lists.iter().any(|shards| shards.iter().all(|other| other == shard));
+                let is_replacement = record.plan.has_action("promote") && !self.replicated[plan].contains(shard);
                 if !is_acknowledged(world, record, shard)
                     && !world.exempts(Exemption::NoOtherShardHasReplica, is_like_others)
+                    && !world.exempts(Exemption::ShardHadNoReplica, is_replacement)
                 {
                     world.report(Breach::LastReplicaErasedWithoutAcknowledgement, "", &detail);
                 }
@@ -250,11 +252,9 @@ fn may_leader_approve(world: &World, record: &PlanRecord, is_failover: bool) -> 
         return world.exempts(Exemption::LeaderEjectsOrReturns, is_automatic && plan.is_by_leader() && is_failover);
     }
     let is_follow_up = record.request != plan.id;
-    let only_repairs = !plan.actions.is_empty() && plan.actions.iter().all(|action| action.kind.starts_with("repair_"));
     let gives_up_data = plan.has_action("assign_slots") || plan.has_action("promote");
     let is_remedy = is_automatic && (plan.is_by_leader() || is_follow_up) && !gives_up_data;
-    world.exempts(Exemption::FollowUpOnlyRepairs, is_follow_up && only_repairs)
-        || world.exempts(Exemption::LeaderHealsRedis, is_remedy)
+    world.exempts(Exemption::LeaderHealsRedis, is_remedy)
 }
 
 /// Returns whether the plan only takes work from the `nodes` that have failed, and gives it to ejected ones that run.

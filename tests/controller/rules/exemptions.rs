@@ -17,8 +17,6 @@ pub enum Exemption {
     /// `concepts.md`: a plan without actions, risks and new servers needs a review only for the replicas that it gives
     /// up, which `copies` judges.
     PlanOnlyEditsRecords,
-    /// Decision 0027: a follow-up only repairs what its rollout has left.
-    FollowUpOnlyRepairs,
     /// `on-call.md`: with `automatic`, the leader approves a remedy that gives up no data.
     LeaderHealsRedis,
     /// `cache-fleet.md`: with `automatic`, the leader ejects the servers that have failed, and lets them return.
@@ -27,6 +25,8 @@ pub enum Exemption {
     PersonFinishesJoin,
     /// `findings.md`: to remove the last replica needs no acknowledgement if no other shard has one.
     NoOtherShardHasReplica,
+    /// `findings.md`: a plan that replaces the only node of a shard does not cause its lack of a replica.
+    ShardHadNoReplica,
     /// A replica that has failed cannot take over, so it is no copy to give up.
     ReplicaHasFailed,
 
@@ -47,6 +47,8 @@ pub enum Exemption {
     RollbackKeepsOnlyShard,
     /// Another plan has made the new replica the primary of its shard.
     RollbackKeepsPromotedReplica,
+    /// A later plan has joined the server again.
+    OtherPlanAddsServer,
     /// A request fails if another plan has removed a server that it lists.
     ListedServerHasLeft,
 
@@ -69,6 +71,8 @@ pub enum Exemption {
     OverlapLasts,
     /// A person who has paused a rollout, or has not asked for a start, needs no message.
     PersonKnowsOfWait,
+    /// A stale plan that says that it waits for a maintenance can be refreshed only after that.
+    MaintenanceDelaysRefresh,
     /// The plan could not start anyway, and keeps its place.
     QueueIsHeld,
     /// The servers run, but another tool has opened or moved a slot, or one is full.

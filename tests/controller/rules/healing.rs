@@ -62,6 +62,7 @@ impl Healing {
                 && !world.exempts(Exemption::OutagePlanHasObstacle, matches!(code, "server" | "operator"))
                 && !world.exempts(Exemption::OtherOutageEndsFirst, is_ending_outage(world))
                 && !world.exempts(Exemption::MoverHasLease, has_lease(&records))
+                && !world.exempts(Exemption::ServersAreNotProbed, is_switchover_by_movers(world, record))
                 && deadlines.is_overdue(format!("{} does not start", plan.id), START_MAX_S)
             {
                 // Without a named obstacle, the plan waits for the verdict on another one.
@@ -114,6 +115,15 @@ fn calls_for_repair(world: &World, problem: &Finding) -> bool {
     let mut nodes = records.nodes.iter().filter(|node| problem.nodes.contains(&node.id));
     problem.remedy.as_ref().is_some_and(|remedy| remedy.kind == "repair")
         || nodes.any(|node| model.is_emptied_owner(&node.id, &node.address))
+}
+
+/// Nobody has told the controller that the primary of such a plan is down.
+fn is_switchover_by_movers(world: &World, record: &PlanRecord) -> bool {
+    let journal = world.journal.borrow();
+    let request = journal.find_request(&world.records(), record);
+    world.setup.driver == DriverName::Manual
+        && request.is_some_and(|request| request.body["lost"] != true)
+        && !record.plan.has_action("assign_slots")
 }
 
 fn has_lease(records: &Records) -> bool {

@@ -48,7 +48,7 @@ impl Leases {
         let Some(record) = records.cluster.active_plan.as_ref().and_then(|id| records.plans.get(id)) else { return };
         let Some(rollout) = &record.rollout else { return };
         let events = world.journal.borrow().events;
-        let stall = format!("{} {:?} {} {events}", record.plan.id, rollout.state, rollout.progress.actions_done);
+        let stall = format!("{} {:?} {} {events}", record.plan.id, rollout.state, rollout.count_actions_in_effect());
         if stall != self.stall {
             *self = Self { stall, ..Self::default() };
         }

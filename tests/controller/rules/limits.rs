@@ -83,7 +83,9 @@ impl Limits {
         let has_advanced = has_begun_action || slots_done > trace.slots_done;
         (trace.begun, trace.slots_done) = (begun, slots_done);
         if world.journal.borrow().throttled.contains(&record.plan.id) {
-            let (since_s, slots_before) = *trace.throttled.get_or_insert((now_s, slots_done));
+            // The slots of a cache have their new owner once their move has begun, but count only at its end.
+            let in_flight = rollout.progress.actions_in_flight * record.plan.limits.slots_per_move;
+            let (since_s, slots_before) = *trace.throttled.get_or_insert((now_s, slots_done + in_flight));
             let slots = slots_done.saturating_sub(slots_before);
             judge_rate(world, record, THROTTLED_SLOTS_PER_SECOND, slots, now_s - since_s);
         }

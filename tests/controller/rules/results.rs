@@ -126,13 +126,17 @@ fn has_trouble(world: &World) -> bool {
 fn judge_rollback(world: &World, record: &PlanRecord, trace: &Trace) {
     let records = world.records();
     let others = records.plans.values().filter(|other| other.sequence > record.sequence && other.rollout.is_some());
-    let promotions = others.flat_map(|other| &other.plan.actions).filter(|action| action.kind == "promote");
+    let actions = others.flat_map(|other| &other.plan.actions);
+    let joins = actions.clone().filter(|action| action.kind == "join");
+    let joined: BTreeSet<&String> = joins.filter_map(|action| action.node.as_ref()).collect();
+    let promotions = actions.filter(|action| action.kind == "promote");
     let promoted: BTreeSet<&String> = promotions.filter_map(|action| action.to.as_ref()).collect();
     let is_added = |node: &&Node| node.server().is_some_and(|server| trace.added.contains(&server));
     for node in records.nodes.iter().filter(is_added).filter(|node| node.state == "active") {
         let is_only_shard = records.nodes.iter().all(|other| other.shard == node.shard || other.state != "active");
         if !world.exempts(Exemption::RollbackKeepsOnlyShard, is_only_shard)
             && !world.exempts(Exemption::RollbackKeepsPromotedReplica, promoted.contains(&node.id))
+            && !world.exempts(Exemption::OtherPlanAddsServer, joined.contains(&node.id))
         {
             world.report(
                 Breach::RollbackLeavesServer,

@@ -80,7 +80,7 @@ impl Waits {
             let others = records.plans.values().filter(|other| other.plan.id != record.plan.id);
             others.filter_map(|other| other.rollout.as_ref()?.ended_at.as_ref()).count()
         };
-        let actions_done = rollout.progress.actions_done;
+        let actions_done = rollout.count_actions_in_effect();
         self.appeals.retain(|_, appeal| appeal.calls == calls);
         if record.outcome.needs_person {
             let state = record.plan.state.word().to_owned();
@@ -104,7 +104,11 @@ impl Waits {
         let records = world.records();
         for record in records.list_unfinished() {
             let id = &record.plan.id;
-            if is_queued(record) && !record.plan.freshness.fresh && deadlines.is_overdue(format!("{id} is stale"), 30) {
+            if is_queued(record)
+                && !record.plan.freshness.fresh
+                && !world.exempts(Exemption::MaintenanceDelaysRefresh, record.outcome.wait_code() == "maintenance")
+                && deadlines.is_overdue(format!("{id} is stale"), 30)
+            {
                 self.stale.insert(id.clone());
             }
             if is_void(world, &records, record) && deadlines.is_overdue(format!("{id} is void"), WAIT_MAX_S) {
@@ -114,7 +118,7 @@ impl Waits {
             let progress = record
                 .rollout
                 .as_ref()
-                .map(|rollout| (&rollout.state, rollout.progress.actions_done, rollout.progress.slots_done));
+                .map(|rollout| (&rollout.state, rollout.count_actions_in_effect(), rollout.progress.slots_done));
             // The leader repeats the checks of one plan at a time.
             let delayed = records.list_unfinished().filter(|other| other.outcome.wait_code() == "server").count();
             // A plan that becomes the next one has the whole time for its checks again.

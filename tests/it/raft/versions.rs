@@ -100,8 +100,14 @@ async fn forwarded_command_that_the_leader_cannot_parse_asks_for_an_upgrade() {
     peer.member.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn command_that_does_not_read_back_never_enters_the_log() {
+#[test]
+fn command_that_does_not_read_back_never_enters_the_log() {
+    // Without optimization, the parser needs more than a thread's default stack to reach its depth limit.
+    std::thread::Builder::new().stack_size(16 << 20).spawn(submit_unreadable_command).unwrap().join().unwrap();
+}
+
+#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+async fn submit_unreadable_command() {
     let members = GroupConfig::new(fast_tuning()).await.start_all().await;
     must_submit(&members[0].raft, &create("a")).await;
     // This operation can be written, but exceeds the parser's depth limit.

@@ -8,6 +8,7 @@ use crate::api::Api;
 use crate::commands::{cluster, whoami};
 use crate::error::CliError;
 use crate::settings::Settings;
+use crate::shared::hints;
 use crate::term::output::escape;
 
 /// How many of the 64 hex digits of the state hash the text output shows. The JSON output has all of them.
@@ -52,6 +53,7 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
     for warning in &status.warnings {
         let _ = writeln!(text, "warning: {}", escape(warning));
     }
+    text += &hints::lines(&status.remedies, settings);
     // Below the table of clusters, `list` says why a rollout is stalled. Those messages name Redis servers by their
     // 40-digit node IDs. `add_node_addresses` fetches the addresses, so that the output shows `HOST:PORT`.
     let settings_with_addresses = cluster::add_node_addresses(&api, &clusters, settings);

@@ -9,11 +9,11 @@
 //! The commands must work when pasted into a shell, so [`HintedText`] keeps hints apart from the text that is wrapped
 //! and abbreviated.
 
-use std::fmt;
+use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::Remedy;
-use slotkeeper_core::wire::{CauseView, Problem};
+use slotkeeper_core::wire::{CauseView, Problem, RemedyView};
 use slotkeeper_render::remedy::Shell;
 
 use crate::settings::Settings;
@@ -32,6 +32,17 @@ pub fn reason_and_cause(reason: Option<&str>, cause: Option<&CauseView>) -> Opti
 #[must_use]
 pub fn line(remedy: Option<Remedy>, settings: &Settings) -> String {
     remedy.map(|remedy| format!("      hint: {}\n", escape(&render(&remedy, settings)))).unwrap_or_default()
+}
+
+/// Formats what the notes or warnings of a response advise, one hint per line.
+#[must_use]
+pub fn lines(remedies: &[RemedyView], settings: &Settings) -> String {
+    let mut text = String::new();
+    for view in remedies {
+        let remedy = view.data.clone().unwrap_or_else(|| Remedy::Newer(view.hint.clone()));
+        let _ = writeln!(text, "hint: {}", escape(&render(&remedy, settings)));
+    }
+    text
 }
 
 /// Returns the text of a hint, with commands that carry the flags of the present invocation.
@@ -56,6 +67,7 @@ pub fn after_refusal(problem: &Problem) -> Option<String> {
         | "maintenance-pending" => Some(format!("plan show {}", plan?)),
         "plan-stale" => Some(format!("plan refresh {}", plan.map_or("PLAN", String::as_str))),
         "rollout-active" => Some(format!("rollout watch {}    # then repeat this command", plan?)),
+        "in-use" => Some("plan create --drain NODE    # its plan first moves what depends on the node".to_owned()),
         "maintenance-refused" => Some("check".to_owned()),
         "last-admin-token" => Some("token create NAME --role admin".to_owned()),
         "invalid-argument" if problem.field.as_deref() == Some("limits.pace") => {
@@ -130,7 +142,7 @@ mod tests {
     use serde_json::{from_value, json};
     use slotkeeper_client::ClientError;
     use slotkeeper_core::domain::{Ack, Address, Condition, LimitKind, RolloutDirection, Slot};
-    use slotkeeper_core::wire::{AdoptRequest, FindingView, NodePatch, PlanRequest, RemedyView, SteerRequest};
+    use slotkeeper_core::wire::{AdoptRequest, FindingView, NodePatch, PlanRequest, SteerRequest};
 
     use super::*;
     use crate::error::CliError;
@@ -246,13 +258,19 @@ mod tests {
             ReplaceTable,
             ReplaceMember,
             RevokeToken,
+            StartMember,
+            RenewCertificates,
+            SwitchOver,
+            MoveSlots,
+            UndoChanges("p-1".parse().unwrap()),
         ] {
-            let remedy = Some(RemedyView::without_choices(&Remedy::Prepare(advice)));
+            let remedy = Some(RemedyView::without_choices(&advice.after_refusal()));
             let mut text = print_refusal(Problem { remedy, ..Problem::default() }, None);
             for (name, value) in [
                 ("HOST:PORT", "h:9"),
                 ("NODE", "h:9"),
                 ("SHARD", "s"),
+                ("SLOTS", "1-9"),
                 ("DRIVER", "redis"),
                 ("MEMBER", "2"),
                 ("TOKEN", "t"),
@@ -273,7 +291,7 @@ mod tests {
     fn every_documented_refusal_names_a_command_or_is_exempt() {
         // The remedy is another input, another person or time, or it depends on the command, which then adds it.
         let exempt = "approval-refused self-approval host-refused sign-in-refused sign-in-failed action-refused \
-                      already-exists conflict in-use limit-exceeded node-unreachable";
+                      already-exists conflict limit-exceeded node-unreachable";
         let program =
             crate::ClientCommand::augment_subcommands(GlobalArgs::augment_args(clap::Command::new("slotkeeper")));
         let mut named = 0;
@@ -289,7 +307,7 @@ mod tests {
                 named += 1;
             }
         }
-        assert_eq!(named, 10);
+        assert_eq!(named, 11);
     }
 
     #[test]

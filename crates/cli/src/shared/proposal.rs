@@ -13,6 +13,7 @@ use slotkeeper_render::format::describe_keys;
 
 use crate::error::CliError;
 use crate::settings::Settings;
+use crate::shared::hints;
 use crate::term::output::{OutputFormat, WIDTH, escape, plural, wrap};
 use crate::term::table::notes;
 
@@ -30,7 +31,7 @@ pub fn print(response: &PlanResponse, effect: &str, settings: &Settings) -> Resu
         } else {
             describe_changes(&response.changes)
         };
-        settings.prose(&(head + &notes(&response.notes) + &summary))?;
+        settings.prose(&(head + &notes(&response.notes) + &hints::lines(&response.remedies, settings) + &summary))?;
     } else {
         settings.output.json(response)?;
     }

@@ -120,6 +120,9 @@ pub struct AdoptResponse {
     pub cluster: ClusterView,
     /// Warnings about skipped or failing nodes, unassigned slots and durability settings.
     pub notes: Vec<String>,
+    /// What the `notes` advise.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remedies: Vec<super::RemedyView>,
     /// For a dry run, the nodes that the adoption would record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeView>,

@@ -153,6 +153,9 @@ pub struct StatusView {
     /// wording may change between versions.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// What the `warnings` advise.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remedies: Vec<super::RemedyView>,
 }
 
 /// A summary of a cluster's drift.

@@ -187,6 +187,9 @@ pub struct PlanResponse {
     /// Warnings about the servers and the request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// What the `notes` advise.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remedies: Vec<super::RemedyView>,
     /// The `HOST:PORT` of each node that `desired` does not list, and that the request does not drain.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Address, Node, NodeState, Rejection, Shard, ShardId, Weight};
+use slotkeeper_core::domain::{Address, Node, NodeState, Rejection, Remedy, Shard, ShardId, Weight};
 
 use super::Comparison;
 use crate::controller::planning::task::Difference;
@@ -44,7 +44,10 @@ impl Comparison<'_> {
                 NodeState::Lost if self.patch.undrain.contains(id) => {}
                 // `request::workers` says why a listed worker has no slots.
                 NodeState::Lost if self.patch.layout.is_some() && self.cluster.probes_workers() => {}
-                NodeState::Lost => result.notes.push(format!("{address} is marked as lost, and stays so")),
+                NodeState::Lost => {
+                    result.notes.push(format!("{address} is marked as lost, and stays so"));
+                    result.remedies.push(Remedy::Undrain(node.id.clone()));
+                }
             }
             if let Some(zone) = self.zone_at(address).filter(|zone| node.zone.as_ref() != Some(zone)) {
                 // The outer `Some` says that the zone changes. `Some(None)` would remove it.

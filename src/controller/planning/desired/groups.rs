@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Rejection, ShardId, ShardRef};
+use slotkeeper_core::domain::{Preparation, Rejection, Remedy, ShardId, ShardRef};
 
 use super::{Comparison, Group};
 use crate::controller::RequestedShard;
@@ -74,6 +74,7 @@ impl<'a> Comparison<'a> {
                 result
                     .notes
                     .push(format!("{address} is the primary of that shard; only a switchover changes its role"));
+                result.remedies.push(Remedy::Suggest(Preparation::SwitchOver));
             }
             // The shard has a group already if the same request creates it, or has added another replica to it.
             if let Some(group) = groups.iter_mut().find(|group| self.is_named(group, named)) {

@@ -89,7 +89,14 @@ impl Apply<'_> {
         let notes = self.list_notes(&response);
         self.report.borrow_mut().rejoining.clone_from(&response.rejoining);
         self.report.borrow_mut().failures.clone_from(&response.failures);
+        // The hints belong to the controller's notes, which the real request repeats after its preview.
+        let has_new_note = response.notes.iter().any(|note| !self.report.borrow().notes.contains(note));
         self.print_notes(notes)?;
+        if has_new_note && matches!(self.settings.output.format, OutputFormat::Table | OutputFormat::Wide) {
+            for hint in hints::lines(&response.remedies, self.settings).lines() {
+                self.settings.output.text(hint)?;
+            }
+        }
         // The real request returns the same changes as its preview, and they should be printed only once.
         let shown = std::mem::replace(&mut self.report.borrow_mut().changes, response.changes.clone());
         let is_json = matches!(self.settings.output.format, OutputFormat::Json | OutputFormat::Jsonl);

@@ -21,11 +21,11 @@ use crate::error::{CliError, Exit};
 use crate::local::{LocalRecord, ReadLocal};
 use crate::settings::Settings;
 use crate::shared::args::ReasonArgs;
-use crate::shared::cluster_toml;
 use crate::shared::prompt::confirm;
 use crate::shared::seed::SeedArg;
 use crate::shared::session::find_state_root;
 use crate::shared::zones::ZoneArgs;
+use crate::shared::{cluster_toml, hints};
 use crate::term::output::plural;
 use crate::term::{input, table};
 
@@ -311,6 +311,7 @@ pub fn report(response: &AdoptResponse, source: ImportSource, api: &Api, setting
         );
     }
     text += &table::notes(&response.notes);
+    text += &hints::lines(&response.remedies, settings);
     settings.prose(&text)?;
     if source != ImportSource::Seed {
         return Ok(());

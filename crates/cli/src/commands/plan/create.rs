@@ -144,6 +144,9 @@ fn print_notes(response: &PlanResponse, settings: &Settings) {
     for note in response.notes.iter().chain(response.failures.iter().map(|failure| &failure.message)) {
         settings.output.note(&format!("note: {}", escape(note)));
     }
+    for hint in hints::lines(&response.remedies, settings).lines() {
+        settings.output.note(hint);
+    }
     if let Some(remedy) = response.failures.iter().find_map(|failure| failure.remedy.as_ref()?.data.as_ref()) {
         settings.output.note(&format!("hint: {}", hints::render(remedy, settings)));
     }

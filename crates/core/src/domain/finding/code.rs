@@ -129,7 +129,7 @@ finding_codes! {
         /// Warns that the approval of this switchover covers a whole roll.
         Roll = "roll",
         /// A shard has no replica. A Redis plan that causes this needs an acknowledgement, unless no other shard has
-        /// one.
+        /// one before the plan. A replica that is down or runs as a primary is no reason to erase another.
         SingleNodeShard = "single-node-shard",
         /// A cache has plain keys, so servers can serve old values. A revert and the return of an unflushed node need
         /// an acknowledgement.

@@ -283,12 +283,14 @@ pub enum Remedy {
     },
     /// Do this, and then repeat the request that was refused.
     Prepare(Preparation),
+    /// Do this, as a note or a warning advises, or in place of the request that was refused.
+    Suggest(Preparation),
 
     /// A remedy of a newer release, of which a client knows only the text of the `hint` field.
     Newer(String),
 }
 
-/// What a refused request needs first.
+/// What a refusal, a note or a warning advises.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Preparation {
@@ -312,6 +314,27 @@ pub enum Preparation {
     ReplaceMember,
     /// Revoke a token.
     RevokeToken,
+    /// Start a member of the group, or else replace it.
+    StartMember,
+    /// Renew the certificates of the members.
+    RenewCertificates,
+    /// Switch a shard over to a replica.
+    SwitchOver,
+    /// Move named slots.
+    MoveSlots,
+    /// Undo the changes of this plan one by one.
+    UndoChanges(PlanId),
+}
+
+impl Preparation {
+    /// Returns the remedy for a request that was refused with this advice.
+    #[must_use]
+    pub const fn after_refusal(self) -> Remedy {
+        match self {
+            Self::MoveSlots | Self::UndoChanges(_) => Remedy::Suggest(self),
+            _ => Remedy::Prepare(self),
+        }
+    }
 }
 
 /// What a [`Remedy::Wait`] waits for.

@@ -118,6 +118,7 @@ impl Writer<'_> {
                 .and(Step::SetAddress { node: from.clone(), to: to.clone() }),
 
             Remedy::Prepare(preparation) => describe_preparation(preparation).and(", and repeat the request"),
+            Remedy::Suggest(preparation) => describe_preparation(preparation),
 
             // Remedies that refer to a check of the cluster.
             Remedy::Check => say(Step::Check),
@@ -283,9 +284,11 @@ impl Writer<'_> {
             sentence =
                 sentence.and("if a server is running with a new node ID, ").and(self.add_server_back(nodes)).and("; ");
         }
+        // A node without an address is marked as lost already, and any repair gives it up.
+        let give_up = if nodes.is_empty() { Step::Repair } else { Step::GiveUp { lost: nodes.to_vec() } };
         sentence = sentence
             .and(format!("if {pronoun} permanently lost, "))
-            .and(self.after_rollout(Step::GiveUp { lost: nodes.to_vec() }))
+            .and(self.after_rollout(give_up))
             .and(", which gives up the keys that no other node has");
         if may_have_moved { sentence.and(self.describe_new_addresses()) } else { sentence }
     }
@@ -405,7 +408,9 @@ fn resume_with(ack: Ack) -> Sentence {
 
 fn describe_preparation(preparation: &Preparation) -> Sentence {
     match preparation {
-        Preparation::WithdrawPlan(plan) => say("withdraw that plan").by_command(format!("plan withdraw {plan}")),
+        Preparation::WithdrawPlan(plan) => {
+            say(format!("withdraw plan {plan}")).by_command(format!("plan withdraw {plan}"))
+        }
         Preparation::EndMaintenance => say("end the maintenance").by_command("maintenance end --node NODE"),
         Preparation::UndrainNode => say("return the node to service").by_command("node undrain NODE"),
         Preparation::RemoveNode => say("remove the node").by_request(" --drain NODE"),
@@ -420,8 +425,20 @@ fn describe_preparation(preparation: &Preparation) -> Sentence {
         Preparation::ReplaceMember => say("remove the member")
             .by_command("member remove MEMBER")
             .and(", add it again")
-            .by_command("member add --advertise-peer-address HOST:PORT"),
+            .by_command("member add --advertise-peer-address HOST:PORT --voter"),
         Preparation::RevokeToken => say("revoke the token").by_command("token revoke TOKEN"),
+        Preparation::StartMember => {
+            say("start the member; if it is gone for good, ").and(describe_preparation(&Preparation::ReplaceMember))
+        }
+        Preparation::RenewCertificates => {
+            say("renew the certificates").by_command("init --certs-only --dir DIR --host HOST")
+        }
+        Preparation::SwitchOver => say("switch the shard over").by_command("shard switchover SHARD"),
+        Preparation::MoveSlots => say("request a move of the slots").by_request(" --move-slots SLOTS --to SHARD"),
+        Preparation::UndoChanges(plan) => say("read the plan")
+            .by_command(format!("plan show {plan}"))
+            .and(", and request the opposite of its changes")
+            .by_request(" --move-slots SLOTS --to SHARD"),
     }
 }
 
