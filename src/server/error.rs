@@ -177,10 +177,10 @@ impl ApiError {
         error
     }
 
-    /// Adds what to do about the fault that has caused the error.
+    /// Adds what to do about the fault that has caused the error. With `None`, the error keeps its own advice.
     #[must_use]
     pub fn remedy(mut self, remedy: Option<RemedyView>) -> Self {
-        self.problem.remedy = remedy;
+        self.problem.remedy = remedy.or(self.problem.remedy);
         self
     }
 

@@ -244,6 +244,20 @@ async fn outcome_follows_the_review_and_the_rollout() {
 }
 
 #[tokio::test]
+async fn refused_request_keeps_the_advice_of_its_refusal() {
+    let team = Team::start().await;
+    let mut moves = Vec::new();
+    for to in ["10.0.0.2:7000", "10.0.0.3:7000"] {
+        let plan = team.ask(Operator, "plans", json!({"move_slots": {"ranges": [[0, 9]], "to": to}})).await;
+        team.approve(&plan).await;
+        team.execute(&plan).await;
+        moves.push(plan["id"].clone());
+    }
+    let refusal = team.post(Operator, "plans", json!({"revert": moves[0]})).await.json();
+    assert_eq!(refusal["remedy"]["hint"], "request a move of the slots", "{refusal}");
+}
+
+#[tokio::test]
 async fn throttle_that_movers_would_ignore_is_refused() {
     let team = Team::start().await;
     let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
