@@ -370,6 +370,10 @@ async fn wait_for_a_replica_that_was_reset_advises_a_repair() {
     })
     .await;
     assert!(fixture.cluster.servers[leaving].query(&["INFO", "replication"]).text().contains("master_link_status:up"));
+
+    fixture.run_urgent(json!({"repair": true})).await;
+    fixture.wait_until_done(&plan).await;
+    assert_eq!(fixture.cluster.view(leaving).len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
