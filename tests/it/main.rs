@@ -6,6 +6,7 @@ mod client;
 mod cluster_nodes;
 mod doc_references;
 mod e2e;
+mod hand_over_model;
 mod openapi;
 mod plan;
 mod plan_state;
