@@ -3,19 +3,24 @@
 Start with `TopologyCache`. `slotkeeper.memcached` and `slotkeeper.redis` contain the adapters for cache libraries.
 """
 
+from ._async_worker import AsyncWorker
 from ._cache import AsyncTopologyCache, TopologyCache
-from ._errors import InvalidTopologyError, NoRouteError, SlotkeeperError
+from ._errors import InvalidTopologyError, NoRouteError, NotOwnerError, SlotkeeperError
 from ._file import read_topology_file
+from ._probe import ProbeReply
 from ._topology import Location, Node, Placement, ServerKind, Topology, Version, slot_of_key
 from ._worker import SlotChange, Worker
 
 __all__ = [
     "AsyncTopologyCache",
+    "AsyncWorker",
     "InvalidTopologyError",
     "Location",
     "NoRouteError",
     "Node",
+    "NotOwnerError",
     "Placement",
+    "ProbeReply",
     "ServerKind",
     "SlotChange",
     "SlotkeeperError",

@@ -59,7 +59,8 @@ class _BaseCache:
         if not timeout > 0:
             raise ValueError(f"invalid timeout {timeout!r}: expected a positive number of seconds")
         self.error: str | None = None
-        self._path = f"/v1/clusters/{quote(cluster, safe='')}/topology"
+        self._cluster_path = f"/v1/clusters/{quote(cluster, safe='')}"
+        self._path = f"{self._cluster_path}/topology"
         self._token, self._ssl_context = token, ssl_context
         self._wait, self._timeout, self._spread = wait, timeout, spread
         self._file = None if file is None else Path(file).absolute()
@@ -124,6 +125,8 @@ class _BaseCache:
         self._watchers: set[Callable[[], None]] = set()
         self._controller_found = threading.Event()
         self._confirming: set[str] = set()
+        # An event loop can take this lock, whereas the other one is held while the file is written.
+        self._confirming_lock = threading.Lock()
         self._endpoints = [Endpoint(url.strip(), self._token, self._ssl_context) for url in self._urls]
         self._reshuffle(self._endpoints)
         # `Thread.start` waits for the thread. With gevent, that would run other greenlets in the middle of a fork.
@@ -183,7 +186,7 @@ class _BaseCache:
 
         Each endpoint gets a thread, so that a silent one causes no delay.
         """
-        with self._lock:
+        with self._confirming_lock:
             urls = set() if self._closed else set(self._urls) - self._confirming
             self._confirming |= urls
         for url in urls:
@@ -198,8 +201,33 @@ class _BaseCache:
             log.debug("%s has not confirmed the topology: %s", endpoint.url, error)
         finally:
             endpoint.disconnect()
-            with self._lock:
+            with self._confirming_lock:
                 self._confirming.discard(url)
+
+    def _catch_up(self) -> None:
+        """Gets every change that was committed before this call, unless no member can confirm that."""
+
+        def read(endpoint: Endpoint) -> None:
+            if body := endpoint.get(f"{self._path}?consistency=linearizable", self._wait + self._timeout):
+                self._store_unless_overtaken(Topology(body), None, time.monotonic())
+
+        self._ask_any_member(read)
+
+    def _request_probe(self, node: Node) -> None:
+        """Asks the controller to probe a worker now, and waits for that. Ignores a failure."""
+        target = f"{self._cluster_path}/nodes/{quote(str(node), safe=':')}/probe"
+        self._ask_any_member(lambda endpoint: endpoint.post(target, None, self._timeout))
+
+    def _ask_any_member(self, send: Callable[[Endpoint], object]) -> None:
+        for url in [endpoint.url for endpoint in self._endpoints]:
+            endpoint = Endpoint(url, self._token, self._ssl_context)
+            try:
+                send(endpoint)
+                return
+            except Exception as error:  # The polling thread reports the errors of the endpoints.
+                log.debug("a request to %s has failed: %s", url, error)
+            finally:
+                endpoint.disconnect()
 
     def _follow_stream(self, endpoint: Endpoint, is_active: Callable[[], bool]) -> float:
         """Waits for changes on a stream, which costs the member less than long polls. Returns the seconds to pause.
@@ -256,13 +284,17 @@ class _BaseCache:
                 return self._poll(endpoint, require_fresh, wait, delta=False)
         else:
             topology = Topology(body)
-        # A confirmation and a poll can fetch the same version at the same time.
-        cached = self._topology
-        if cached and cached is not base and cached.version >= topology.version:
-            self._polled_at = polled_at
-        else:
-            self._store(topology, polled_at)
+        self._store_unless_overtaken(topology, base, polled_at)
         return True
+
+    def _store_unless_overtaken(self, topology: Topology, base: Topology | None, polled_at: float | None) -> None:
+        """Several threads can fetch the same version. `base` is the topology that the request has named."""
+        with self._lock:
+            cached = self._topology
+            if cached and cached is not base and cached.version >= topology.version:
+                self._polled_at = polled_at
+            else:
+                self._store(topology, polled_at)
 
     def _store(self, topology: Topology, polled_at: float | None) -> None:
         with self._lock:

@@ -81,10 +81,10 @@ class Endpoint:
         with self._send(target, self._headers, timeout) as response:
             return _read_json(response)
 
-    def post(self, target: str, body: dict[str, Any], timeout: float) -> dict[str, Any] | None:
-        """Sends `body` as JSON, and otherwise behaves like `get`."""
-        headers = self._headers | {"Content-Type": "application/json"}
-        with self._send(target, headers, timeout, json.dumps(body).encode()) as response:
+    def post(self, target: str, body: dict[str, Any] | None, timeout: float) -> dict[str, Any] | None:
+        """Sends `body` as JSON, if there is one, and otherwise behaves like `get`."""
+        headers = self._headers if body is None else self._headers | {"Content-Type": "application/json"}
+        with self._send(target, headers, timeout, b"" if body is None else json.dumps(body).encode()) as response:
             return _read_json(response)
 
     def stream(self, target: str, timeout: float) -> Generator[dict[str, Any] | None, None, None]:

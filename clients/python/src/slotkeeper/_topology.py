@@ -47,6 +47,13 @@ class Version(NamedTuple):
     def __str__(self) -> str:
         return f"{self.generation}.{self.epoch}"
 
+    @classmethod
+    def parse(cls, text: str) -> Version:
+        """Reads the form that `str` returns. Raises `ValueError` for any other text."""
+        if not (match := re.fullmatch(r"([0-9]{1,20})\.([0-9]{1,20})", text.strip())):
+            raise ValueError(f"invalid version {text!r}: expected GENERATION.EPOCH")
+        return cls(int(match[1]), int(match[2]))
+
 
 class Node(NamedTuple):
     """The address of a data node."""
@@ -79,6 +86,14 @@ class Placement(NamedTuple):
     lock: bytes | None
 
 
+class PendingRelease(NamedTuple):
+    """An entry of `releasing`: a worker that has lost these slots, and has not confirmed their release."""
+
+    node: Node
+    ranges: tuple[range, ...]
+    timeout_seconds: float
+
+
 class _Copy(NamedTuple):
     node: Node
     ownership: int
@@ -109,6 +124,7 @@ class Topology:
             self._owners = _owners(document)
             self._ownership = _ownership(document.get("ownership", []))
             self._previous = self._previous_owners(document["moving"])
+            self.releasing = tuple(map(_pending_release, document.get("releasing", [])))
             in_use = set(self._owners).union(move["from"] for move in document["moving"])
             self.idle_nodes = self.nodes - {copy.node for shard in in_use if shard for copy in self._copies[shard]}
 
@@ -171,7 +187,12 @@ class Topology:
 
     def list_owned(self, node: Node) -> dict[int, int]:
         """Returns the ownership number of each slot whose primary is `node`."""
-        return {slot: number for slot, number in enumerate(self._ownership) if number and self.node(slot) == node}
+        owned: dict[int, int] = {}
+        if self._is_numbered():
+            shards = [shard for shard in self.document["shards"] if self.primaries[shard["id"]] == node]
+            for first, last in sorted(pair for shard in shards for pair in shard["ranges"]):
+                owned.update(enumerate(self._ownership[first : last + 1], first))
+        return owned
 
     def previous_node(self, slot: int) -> Node | None:
         """Returns the previous owner of a slot during the overlap that follows its move."""
@@ -208,7 +229,11 @@ class Topology:
                 "moving": delta["moving"],
                 "ownership": list(_runs(numbers)) if self._is_numbered() else [],
             }
-            return Topology(self.document | changes)
+            document = self.document | changes | {"releasing": delta.get("releasing", [])}
+            # Like the controller, leave out the empty list.
+            if document["releasing"] == []:
+                del document["releasing"]
+            return Topology(document)
 
     def _shard(self, slot: int) -> str:
         shard = self._owners[slot]
@@ -264,6 +289,11 @@ def _tree_slot(slot: int, position: int) -> int:
 def _preference_list(shard: dict[str, Any]) -> list[_Copy]:
     replicas = [replica for replica in shard["replicas"] if "ownership" in replica]
     return [_Copy(_node(body), _integer(body.get("ownership", 0))) for body in [shard["primary"], *replicas]]
+
+
+def _pending_release(entry: dict[str, Any]) -> PendingRelease:
+    ranges = tuple(range(*_bounds(pair)) for pair in entry["ranges"])
+    return PendingRelease(_node(entry), ranges, _integer(entry["timeout_ms"]) / 1000)
 
 
 def _ownership(runs: list[list[int]]) -> list[int]:

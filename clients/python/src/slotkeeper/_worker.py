@@ -1,19 +1,22 @@
-"""Tells a process which slots it owns in a cluster with the driver `none`."""
+"""A worker of a cluster with the driver `none`, for applications that use threads."""
 
 from __future__ import annotations
 
+import inspect
+import threading
 import time
-from collections.abc import Iterator
-from ipaddress import ip_address
-from typing import NamedTuple
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from http import HTTPStatus
+from typing import Any, NamedTuple, TypeVar
 
+from ._base_worker import GUARD_TIMEOUT_SECONDS, PROBE_DELAY_SECONDS, TICK_SECONDS, BaseGuard, BaseWorker, Callback
 from ._cache import TopologyCache
-from ._topology import Key, Node, Topology, Version
+from ._hand_over import Batch
+from ._probe import Headers, ProbeReply, parse_probe
+from ._topology import Key, Topology, Version
 
-# How often a waiting thread checks whether the topology has expired, or has been confirmed again.
-EXPIRY_CHECK_SECONDS = 0.1
-# A topology stays current for at least this many heartbeat intervals, in which the cache can leave a hung controller.
-HEARTBEATS_MIN = 3
+_T = TypeVar("_T")
 
 
 class SlotChange(NamedTuple):
@@ -27,46 +30,97 @@ class SlotChange(NamedTuple):
     gained: dict[int, int]
 
 
-class Worker:
+class Worker(BaseWorker):
     """The slots of one process. The class is thread-safe.
 
-    Processes learn of a change at different times, so two of them can believe that they own a slot. Only fencing
-    excludes the former owner: store the highest ownership number with the data, and refuse writes with a lower one.
+    With the *hand-over*, the previous owner of a slot releases it before the next one acquires it. It is in use once
+    the worker has a callback, or `guard` or `answer_probe` has been called. A forked child cannot continue it.
+
+    After a failover or a timeout, and without the hand-over, two processes can believe that they own a slot. Only
+    fencing excludes the former owner: store the highest ownership number with the data, and refuse writes with a lower
+    one.
 
     Args:
         cache: The topology of the cluster. A `client` token is enough.
         address: The host and port of this process, written as in the topology.
+        acquire: Loads the state of slots, which it gets with their ownership numbers. After an exception, it is called
+            again for those that the worker still wants, and `release` is not called for the others.
+        release: Saves and drops the state of slots whose work has ended. After an exception, it is called again for
+            those that the controller still waits for. Each call of either callback has its own thread, and calls that
+            run at the same time share no slot.
         release_after: Let go of the slots after this many seconds without a current topology, until there is one again.
             By default, the worker keeps serving while the controllers are unreachable.
 
     Raises:
         ValueError: `address` is no pair, or `release_after` is less than three times the cache's `wait`.
+        TypeError: A callback is a coroutine function.
     """
 
-    def __init__(self, cache: TopologyCache, address: tuple[str, int], *, release_after: float | None = None) -> None:
-        if isinstance(address, str):
-            raise ValueError(f"invalid address {address!r}: expected (host, port)")
-        self._current_seconds = cache._wait * HEARTBEATS_MIN
-        if release_after is not None and not release_after >= self._current_seconds:
-            raise ValueError(f"invalid release_after {release_after!r}: expected at least {self._current_seconds} s")
-        host, port = address
-        self.address = Node(_normalize_host(host), int(port))
-        self._cache = cache
-        self._release_after = release_after
-        self._is_stopping = False
+    _cache: TopologyCache
 
-    def find_ownership(self, key: Key) -> tuple[int, int] | None:
-        """Returns the slot of a key and its ownership number, or `None` if the worker does not own that slot."""
-        topology = self._read_topology()
-        if topology is None:
-            return None
-        slot = topology.slot_of(key)
-        if topology.node(slot) != self.address or not topology.ownership(slot):
-            return None
-        return slot, topology.ownership(slot)
+    def __init__(
+        self,
+        cache: TopologyCache,
+        address: tuple[str, int],
+        *,
+        acquire: Callable[[dict[int, int]], object] | None = None,
+        release: Callable[[dict[int, int]], object] | None = None,
+        release_after: float | None = None,
+    ) -> None:
+        if inspect.iscoroutinefunction(acquire) or inspect.iscoroutinefunction(release):
+            raise TypeError("Worker cannot await a callback that is defined with async def; use AsyncWorker")
+        super().__init__(cache, address, acquire, release, release_after)
+        self._changed = threading.Condition(self._lock)
+        if acquire is not None or release is not None:
+            self._start_hand_over()
+
+    def guard(
+        self, key: Key, *, version: Version | str | None = None, timeout: float | None = GUARD_TIMEOUT_SECONDS
+    ) -> AbstractContextManager[tuple[int, int]]:
+        """Waits until the key's slot is served, yields it with its ownership number, and delays its release meanwhile.
+
+        A guard is no lock: several can have the same slot. One inside another for the same slot begins at once.
+
+        Args:
+            key: The key of the request or job.
+            version: The version with which another worker has forwarded the request. The guard waits for it first.
+            timeout: The seconds for which the guard waits, or `None` for no limit.
+
+        Raises:
+            NotOwnerError: The worker does not own the slot.
+            TimeoutError: The worker has not served the slot in time.
+            ValueError: `version` is invalid.
+        """
+        return _Guard(self, key, version, timeout)
+
+    def answer_probe(self, headers: Headers, error: str | None = None) -> ProbeReply:
+        """Returns the reply to the controller's probe. This can take 50 ms.
+
+        `headers` are those of the request, in any case. `error` is the reason why a check of the application fails.
+
+        Do not call this for the platform's readiness or liveness probe. It fails on all workers while the controllers
+        are down, although they keep serving their slots.
+        """
+        self._start_hand_over()
+        probe = parse_probe(headers)
+        self._wait(lambda: self._can_report(probe), PROBE_DELAY_SECONDS)
+        return self._reply(probe, error)
+
+    def wsgi_probe(
+        self, environ: dict[str, Any], start_response: Callable[[str, list[tuple[str, str]]], object]
+    ) -> list[bytes]:
+        """A WSGI application that replies to every request with `answer_probe`."""
+        headers = {name[5:].replace("_", "-"): value for name, value in environ.items() if name.startswith("HTTP_")}
+        status, content_type, body = self.answer_probe(headers)
+        status_line = f"{status} {HTTPStatus(status).phrase}"
+        start_response(status_line, [("Content-Type", content_type), ("Content-Length", str(len(body)))])
+        return [body]
 
     def watch(self) -> Iterator[SlotChange]:
-        """Yields each change until the cache is closed. The first one has the slots that the worker already owns."""
+        """Yields each change until the cache is closed. The first one has the slots that the worker already owns.
+
+        The changes are those of the topology. They do not wait for the hand-over.
+        """
         known: Topology | None = None
         before: dict[int, int] = {}
         while not self._cache._closed:
@@ -80,34 +134,23 @@ class Worker:
                 yield SlotChange(lost=_subtract(before, owned), gained=_subtract(owned, before))
             before = owned
 
-    def check_health(self, listed_as: str | None) -> str | None:
-        """Returns why the worker cannot take slots, or `None`. Send the reason with status 503 to the probe.
-
-        `listed_as` is the request's header `Slotkeeper-Node`. Under another address, the worker would find no slots.
-
-        Do not call this for the platform's readiness or liveness probe. It fails on all workers while the controllers
-        are down, although they keep serving their slots.
-        """
-        if listed_as is not None and listed_as != str(self.address):
-            return f"the address of this worker is {self.address}"
-        if self._is_stopping:
-            return "the worker is stopping"
-        if not self._is_current(self._current_seconds):
-            # The probe shows that a controller runs. After its outage, the cache can back off for so long that the next
-            # probes would fail too, and the worker would lose its slots.
-            if listed_as is not None:
-                self._cache._request_confirmation()
-            reason = self._cache.error or "no up-to-date controller has responded"
-            return f"the worker has no current topology: {reason}"
-        if not self._cache.topology.ownership(0):
-            return "the topology has no ownership numbers: a worker needs a cluster with the driver none"
-        return None
-
     def stop(self, timeout: float) -> bool:
-        """Makes `check_health` fail, and waits up to `timeout` seconds until the worker has no slots.
+        """Fails the probe, and waits up to `timeout` seconds until other workers have the slots.
 
-        Keep serving meanwhile. Returns whether the slots are gone. They stay if no other worker can take them.
+        Keep serving requests and probes meanwhile. Returns whether the slots are gone. They stay if no other worker can
+        take them. With the hand-over, the worker then releases them all the same. That waits for the work in progress
+        without a limit, so do not call this inside a guard or a callback.
         """
+        if not self._is_handing_over:
+            return self._stop_without_hand_over(timeout)
+        self._start_hand_over()
+        self._announce_stop()
+        self._wait(self._can_quit, timeout)
+        self._quit()
+        self._wait(self._slots.is_idle, None)
+        return not self._slots.owned
+
+    def _stop_without_hand_over(self, timeout: float) -> bool:
         self._is_stopping = True
         deadline = time.monotonic() + timeout
         while self._list_owned(self._read_topology()):
@@ -116,29 +159,49 @@ class Worker:
             self._wait_briefly()
         return True
 
-    def _is_current(self, seconds: float) -> bool:
-        age = self._cache.poll_age
-        return age is not None and age < seconds
+    def _launch(self, callback: Callback, batch: Batch) -> None:
+        def call() -> None:
+            try:
+                callback(batch.slots.copy())
+            except BaseException as error:  # Even `SystemExit` would only end this thread, and strand its slots.
+                self._finish(batch, error)
+            else:
+                self._finish(batch, None)
 
-    def _read_topology(self) -> Topology | None:
-        if self._release_after is not None and not self._is_current(self._release_after):
-            return None
-        return self._cache._topology
+        threading.Thread(target=call, name=f"slotkeeper-{batch.action.value}", daemon=True).start()
+
+    def _wake(self) -> None:
+        self._changed.notify_all()
+
+    def _wait(self, poll: Callable[[], _T], timeout: float | None) -> _T:
+        """Calls `poll` with the lock until it returns a true value or the time is up. Returns its last result."""
+        with self._lock:
+            return poll() or self._changed.wait_for(poll, timeout and min(timeout, threading.TIMEOUT_MAX))
+
+    def _after_fork(self) -> None:
+        super()._after_fork()
+        self._changed = threading.Condition(self._lock)
 
     def _list_owned(self, topology: Topology | None) -> dict[int, int]:
         return {} if topology is None else topology.list_owned(self.address)
 
     def _wait_briefly(self) -> None:
         cached = self._cache._topology
-        self._cache.wait_for_change(cached.version if cached else Version(0, 0), EXPIRY_CHECK_SECONDS)
+        self._cache.wait_for_change(cached.version if cached else Version(0, 0), TICK_SECONDS)
 
 
-def _normalize_host(host: str) -> str:
-    """Returns the spelling that the controller publishes."""
-    try:
-        return str(ip_address(host.strip("[]")))
-    except ValueError:
-        return host.lower()
+class _Guard(BaseGuard):
+    __slots__ = ()
+    _worker: Worker
+
+    def __enter__(self) -> tuple[int, int]:
+        self._worker._start_hand_over()
+        if ownership := self._worker._wait(self._try_begin, self._timeout):
+            return ownership
+        raise self._explain_timeout()
+
+    def __exit__(self, *_: object) -> None:
+        self._end()
 
 
 def _subtract(numbers: dict[int, int], others: dict[int, int]) -> dict[int, int]:

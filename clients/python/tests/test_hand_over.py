@@ -1,0 +1,190 @@
+"""Tests the state of a worker's slots against the rules of docs/reference/worker-protocol.md, without any I/O."""
+
+import random
+
+import pytest
+
+from slotkeeper import Node, Topology
+from slotkeeper._hand_over import Action, HandOver, Intent
+
+ME, OTHER = Node("h", 1), Node("h", 2)
+SLOTS = range(6)
+ACQUIRE, RELEASE = Action.ACQUIRE, Action.RELEASE
+SERVE = Intent.SERVE
+
+
+def build(epoch, table, releasing=()):
+    """`table` has the owner and number of the first slots. `releasing` has a worker, a slot and seconds per entry."""
+    ranges = {ME: [], OTHER: [[len(table), 16383]]}
+    for slot, (owner, _) in enumerate(table):
+        ranges[owner].append([slot, slot])
+    return Topology(
+        {"kind": "full", "cluster_id": "c", "generation": 1, "epoch": epoch, "slots": 16384}
+        | {"key_hash": "crc16-xmodem", "hash_tag": "{}", "unassigned": [], "moving": []}
+        | {
+            "shards": [{"id": str(n), "primary": n._asdict(), "replicas": [], "ranges": ranges[n]} for n in ranges],
+            "ownership": [[slot, slot, number] for slot, (_, number) in enumerate(table)] + [[len(table), 16383, 1]],
+            "releasing": [n._asdict() | {"ranges": [[s, s]], "timeout_ms": t * 1000} for n, s, t in releasing],
+        }
+    )
+
+
+def serve(table):
+    slots = HandOver(ME)
+    (batch,) = slots.update(build(1, table), SERVE, 0)
+    assert slots.finish(batch, True, 0) == []
+    return slots
+
+
+def test_slot_that_returned_unseen_is_released_first():
+    slots = serve([(ME, 1), (ME, 1)])
+    (release,) = slots.update(build(5, [(ME, 3), (ME, 1)]), SERVE, 1)
+    assert release[:2] == (RELEASE, {0: 1})
+    assert (slots.find_served(0), slots.find_served(1), slots.list_working()) == (None, 1, [(0, 1)])
+    (acquire,) = slots.finish(release, True, 1)
+    assert acquire[:2] == (ACQUIRE, {0: 3})
+
+
+def test_timeout_starts_again_with_a_new_number():
+    slots = HandOver(ME)
+    assert slots.update(build(1, [(ME, 2), (ME, 2)], [(OTHER, 0, 30), (OTHER, 1, 30)]), SERVE, 100) == []
+    later = build(3, [(ME, 2), (ME, 4)], [(OTHER, 0, 30), (OTHER, 1, 30)])
+    assert slots.update(later, SERVE, 110) == slots.update(later, SERVE, 129.9) == []
+    assert [batch.slots for batch in slots.update(later, SERVE, 130)] == [{0: 2}]
+    assert [batch.slots for batch in slots.update(later, SERVE, 140)] == [{1: 4}]
+
+
+def test_quitting_worker_tries_a_failed_release_once_more():
+    slots, lost = serve([(ME, 1)]), build(2, [(OTHER, 2)], [(ME, 0, 30)])
+    (release,) = slots.update(lost, SERVE, 0)
+    assert slots.finish(release, False, 0) == []
+    (retry,) = slots.update(lost, Intent.QUIT, 0)
+    assert (retry.slots, slots.is_idle()) == ({0: 1}, False)
+    assert slots.finish(retry, False, 0) == []
+    assert slots.is_idle()
+
+
+def test_delta_replaces_releasing():
+    delta = {"cluster_id": "c", "generation": 1, "from": 1, "to": 2, "shards": [], "removed": [], "ranges": []}
+    base, entry = build(1, [(ME, 2)], [(OTHER, 0, 30)]), {"host": "h", "port": 3, "ranges": [[4, 5]], "timeout_ms": 500}
+    assert base.apply(delta | {"moving": []}).releasing == ()
+    assert base.apply(delta | {"moving": [], "releasing": [entry]}).releasing == ((("h", 3), (range(4, 6),), 0.5),)
+
+
+class History:
+    """Plays the controller and the application, and follows each slot by the tables of the protocol."""
+
+    def __init__(self, seed):
+        self.random, self.slots = random.Random(seed), HandOver(ME)
+        self.now, self.epoch, self.intent = 0, 1, SERVE
+        self.table, self.releasing = [(ME, 1)] * len(SLOTS), []
+        self.first_seen, self.running, self.jobs = {}, [], []
+        # The state and the number of each slot that is not idle, and when its callback has last failed.
+        self.states, self.failed_at = {}, {}
+        self.publish()
+
+    def find_wanted(self, slot):
+        owner, number = self.table[slot]
+        if owner == ME and self.intent is SERVE:
+            waited = self.now - self.first_seen[slot, number]
+            if all(waited >= seconds for _, listed, seconds in self.releasing if listed == slot):
+                return number
+
+    def publish(self):
+        for slot, (_, number) in enumerate(self.table):
+            self.first_seen.setdefault((slot, number), self.now)
+        self.topology = build(self.epoch, self.table, self.releasing)
+        self.update()
+
+    def update(self):
+        self.check(self.slots.update(self.topology, self.intent, self.now))
+
+    def change(self):
+        # The worker sees only the last of these versions.
+        for _ in range(self.random.randint(1, 3)):
+            self.epoch += 1
+            self.releasing = [entry for entry in self.releasing if self.random.random() < 0.7]
+            for slot in self.random.sample(SLOTS, self.random.randint(0, 2)):
+                owner, _ = self.table[slot]
+                self.table[slot] = ME if owner == OTHER else OTHER, self.epoch
+                if self.random.random() < 0.8:
+                    self.releasing.append((owner, slot, self.random.choice([5, 30])))
+        self.publish()
+
+    def wait(self):
+        self.now += self.random.choice([0.125, 1, 5, 30])
+        self.update()
+
+    def toggle(self):
+        self.intent = self.random.choice([SERVE, SERVE, SERVE, Intent.PAUSE])
+        self.update()
+
+    def begin_job(self):
+        if self.slots.find_served(slot := self.random.choice(SLOTS)):
+            self.slots.begin_job(slot)
+            self.jobs.append(slot)
+
+    def end_job(self):
+        if self.jobs:
+            self.check(self.slots.end_job(self.jobs.pop(self.random.randrange(len(self.jobs)))))
+
+    def finish(self, failure_rate=0.3):
+        if self.running:
+            batch = self.running.pop(self.random.randrange(len(self.running)))
+            has_succeeded = self.random.random() >= failure_rate
+            for slot, number in batch.slots.items():
+                if not has_succeeded:
+                    self.states[slot], self.failed_at[slot] = (f"failed {batch.action.value}", number), self.now
+                elif batch.action is ACQUIRE:
+                    self.states[slot] = "served", number
+                else:
+                    del self.states[slot]
+            self.check(self.slots.finish(batch, has_succeeded, self.now))
+
+    def check(self, batches):
+        awaited = {slot for node, slot, _ in self.releasing if node == ME}
+        for slot, (state, number) in list(self.states.items()):
+            if (state == "failed acquire" and self.find_wanted(slot) != number) or (
+                state == "failed release" and slot not in awaited
+            ):
+                del self.states[slot]
+        for batch in batches:
+            assert batch.slots
+            self.running.append(batch)
+            for slot, number in batch.slots.items():
+                state = self.states.get(slot)
+                assert slot not in self.jobs
+                if state == (f"failed {batch.action.value}", number):
+                    assert self.now > self.failed_at[slot]
+                elif batch.action is ACQUIRE:
+                    assert state is None and self.find_wanted(slot) == number
+                else:
+                    assert state == ("served", number) and self.find_wanted(slot) != number
+                self.states[slot] = "running", number
+        for slot in SLOTS:
+            (state, number), wanted = self.states.get(slot, ("idle", None)), self.find_wanted(slot)
+            assert self.slots.find_served(slot) == (number if state == "served" and number == wanted else None)
+            # Nothing that could start is left waiting.
+            assert not (state == "idle" and wanted)
+            assert not (state == "served" and number != wanted and slot not in self.jobs)
+            assert not (state.startswith("failed") and self.now >= self.failed_at[slot] + 5)
+        working = [slot for first, last in self.slots.list_working() for slot in range(first, last + 1)]
+        assert working == sorted(self.states)
+        assert self.slots.running_releases == sum(batch.action is RELEASE for batch in self.running)
+        is_owner = any(owner == ME for owner, _ in self.table)
+        assert self.slots.is_relieved() == (not (is_owner or awaited or self.states))
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_random_history_follows_the_protocol(seed):
+    history = History(seed)
+    steps = [history.change, history.wait, history.toggle, history.begin_job, history.end_job, history.finish]
+    for step in history.random.choices(steps, [2, 2, 0.5, 4, 2, 6], k=600):
+        step()
+    history.intent, history.releasing, history.now = SERVE, [], history.now + 5
+    history.publish()
+    while history.jobs or history.running:
+        history.end_job()
+        history.finish(failure_rate=0)
+    expected = [number if owner == ME else None for owner, number in history.table]
+    assert [history.slots.find_served(slot) for slot in SLOTS] == expected
