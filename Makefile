@@ -26,7 +26,8 @@ help:
 	@scripts/list-targets 'More demos' demo-cache demo-service
 	@scripts/list-targets 'Test suites' test-fast test-full verify audit
 	@scripts/list-targets 'Tests of one area' test-redis test-matrix test-cache test-python test-service \
-	  test-console test-monitoring test-fuzz test-generated-clients test-interface test-upgrade test-releases test-deploy
+	  test-lists test-console test-monitoring test-fuzz test-generated-clients test-interface test-upgrade \
+	  test-releases test-deploy
 	@scripts/list-targets 'Long tests with random changes and faults' simulate test-field test-repair proof soak \
 	  soak-members soak-simulation
 	@scripts/list-targets 'Benchmarks' bench bench-migration bench-cache bench-fanout bench-maintenance bench-large \
@@ -162,10 +163,18 @@ test-service: python-client postgres build-service ## Test both examples under r
 	printf '%s\n' tables workers | xargs -P 2 -I EXAMPLE \
 	  $(PYTHON_CLIENT)/python tests/service/seeds.py EXAMPLE --jobs $(JOBS) $(ONLY)
 
+.PHONY: test-lists
+test-lists: build-service ## Test the lists of workers from DNS and from a real Kubernetes control plane
+	@scripts/provide curl jq
+	@scripts/install-deps network
+	@scripts/install-tools $(TOOLS) kubernetes
+	PATH="$(abspath $(TOOLS))/kubernetes/bin:$$PATH" tests/lists/run
+
 # .ci/run runs the same targets, except for test-matrix, test-cache and test-upgrade, with fewer seeds and scenarios.
 .PHONY: test-full
 test-full: export SLOTKEEPER_TEST_FULL := 1
 test-full: test test-redis test-matrix test-python test-generated-clients test-console test-monitoring test-fuzz
+test-full: test-lists
 test-full: test-field test-interruptions test-unattended test-repair test-service test-cache test-upgrade test-releases
 test-full: ## The entire suite, with 300 simulation seeds and all property cases
 
