@@ -76,7 +76,7 @@ class AsyncWorker(BaseWorker):
         await self._wait(self._can_quit, timeout)
         self._quit()
         await self._wait(self._slots.is_idle, None)
-        return not self._slots.owned
+        return not self._slots.owns_slots()
 
     def _join_loop(self) -> asyncio.AbstractEventLoop:
         loop = asyncio.get_running_loop()

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import re
+from collections.abc import Iterable
 from enum import Enum
 from math import inf
 from typing import NamedTuple
 
-from ._topology import Node, Topology
+from ._topology import SLOTS, Node, Topology
 
 # All times are in seconds.
 RETRY_DELAYS = 0.1, 0.2, 0.5, 1.0, 2.0
+# A set of slots, with one bit for each. A change can then move thousands of slots without a loop over them.
+Mask = int
 
 
 class Action(Enum):
@@ -29,11 +32,19 @@ class Intent(Enum):
 
 
 class Batch(NamedTuple):
-    """One call of the application. `slots` maps slots to ownership numbers."""
+    """One call of the application. `slots` maps the slots of `mask` to ownership numbers."""
 
     action: Action
     slots: dict[int, int]
-    failures: int = 0
+    mask: Mask
+    failures: int
+
+
+class _Retry(NamedTuple):
+    due: float
+    action: Action
+    mask: Mask
+    failures: int
 
 
 class HandOver:
@@ -46,17 +57,23 @@ class HandOver:
         self._address = address
         self.topology: Topology | None = None
         self.intent = Intent.PAUSE
-        self.owned: dict[int, int] = {}
         self.running_releases = 0
-        self._owned_since: dict[int, float] = {}
-        self._wanted: dict[int, int] = {}
+        self._owned_by_number: dict[int, Mask] = {}
+        # The owned slots, by the time at which the worker first saw them under their number.
+        self._arrivals: list[tuple[float, Mask]] = []
+        self._wanted: Mask = 0
         self._wanted_changes_at = inf
         # The slots for which `releasing` names this worker.
-        self._awaited: set[int] = set()
-        # Each of these is served, in a running batch, or in a batch that waits for its retry.
-        self._working: set[int] = set()
-        self._served: dict[int, int] = {}
-        self._retries: list[tuple[float, Batch]] = []
+        self._awaited: Mask = 0
+        # Each of these is served, in a running batch, or waiting for a retry.
+        self._working: Mask = 0
+        # The number under which each working slot was acquired, and the slots that are no longer owned under it.
+        self._numbers = [0] * SLOTS
+        self._outdated: Mask = 0
+        self._served: Mask = 0
+        # The served slots on which new work may start.
+        self._open: Mask = 0
+        self._retries: list[_Retry] = []
         self._jobs: dict[int, int] = {}
 
     def update(self, topology: Topology | None, intent: Intent, now: float) -> list[Batch]:
@@ -67,29 +84,27 @@ class HandOver:
             self._adopt(topology, now)
         self.intent = intent
         self._choose_wanted(now)
-        return self._review_retries(now) + self._start_releases(self._served) + self._start_acquisitions(self._wanted)
+        return self._review_retries(now) + self._reconcile(self._served)
 
     def is_due(self, now: float) -> bool:
         """Returns whether `update` has something to do although nothing but the time has changed."""
-        return now >= self._wanted_changes_at or any(now >= due for due, _ in self._retries)
+        return now >= self._wanted_changes_at or any(now >= retry.due for retry in self._retries)
 
     def finish(self, batch: Batch, has_succeeded: bool, now: float) -> list[Batch]:
         if batch.action is Action.RELEASE:
             self.running_releases -= 1
         if has_succeeded and batch.action is Action.ACQUIRE:
-            self._served.update(batch.slots)
-            return self._start_releases(batch.slots)
-        if has_succeeded or self.intent is Intent.QUIT:
-            self._working.difference_update(batch.slots)
-        elif retry := self._keep_needed(batch):
+            self._served |= batch.mask
+        elif has_succeeded or self.intent is Intent.QUIT:
+            self._working &= ~batch.mask
+        elif mask := self._keep_needed(batch.action, batch.mask):
             delay = RETRY_DELAYS[min(batch.failures, len(RETRY_DELAYS) - 1)]
-            self._retries.append((now + delay, retry._replace(failures=batch.failures + 1)))
-        return self._start_acquisitions(batch.slots)
+            self._retries.append(_Retry(now + delay, batch.action, mask, batch.failures + 1))
+        return self._reconcile(batch.mask)
 
     def find_served(self, slot: int) -> int | None:
         """Returns the slot's ownership number if new work may start on it."""
-        number = self._served.get(slot)
-        return number if number == self._wanted.get(slot) else None
+        return self._numbers[slot] if self._open >> slot & 1 else None
 
     def begin_job(self, slot: int) -> None:
         """The slot must have passed `find_served`, or have another job in progress."""
@@ -98,81 +113,103 @@ class HandOver:
     def end_job(self, slot: int) -> list[Batch]:
         if others := self._jobs.pop(slot) - 1:
             self._jobs[slot] = others
-        return [] if self.find_served(slot) else self._start_releases([slot])
+            return []
+        return [] if self._served == self._open or self.find_served(slot) else self._start_release(1 << slot)
 
     def list_working(self) -> list[tuple[int, int]]:
         """Returns the slots that are not idle, as ascending inclusive ranges."""
-        working = self._working
-        firsts = sorted([slot for slot in working if slot - 1 not in working])
-        lasts = sorted([slot for slot in working if slot + 1 not in working])
-        return list(zip(firsts, lasts, strict=True))
+        return [(slots[0], slots[-1]) for slots in _list_ranges(self._working)]
 
     def is_idle(self) -> bool:
         return not self._working
 
+    def owns_slots(self) -> bool:
+        return bool(self._owned_by_number)
+
     def is_relieved(self) -> bool:
         """Returns whether the worker can exit without anybody waiting for it."""
-        return not (self.owned or self._working or self._awaited)
+        return not (self.owns_slots() or self._working or self._awaited)
 
     def _adopt(self, topology: Topology, now: float) -> None:
-        before, since = self.owned, self._owned_since
-        self.topology, self.owned = topology, topology.list_owned(self._address)
-        if self.owned != before:
-            self._owned_since = {
-                slot: since[slot] if before.get(slot) == number else now for slot, number in self.owned.items()
-            }
-        entries = [entry for entry in topology.releasing if entry.node == self._address]
-        self._awaited = set().union(*(slots for entry in entries for slots in entry.ranges))
+        by_number: dict[int, Mask] = {}
+        for slots, number in topology.list_owned_ranges(self._address):
+            by_number[number] = by_number.get(number, 0) | _build_mask([slots])
+        kept = _unite(mask & self._owned_by_number.get(number, 0) for number, mask in by_number.items())
+        arrivals = [(at, mask & kept) for at, mask in self._arrivals] + [(now, _unite(by_number.values()) & ~kept)]
+        self._arrivals = [(at, mask) for at, mask in arrivals if mask]
+        self._outdated |= self._working & ~kept
+        self._awaited = _unite(_build_mask(entry.ranges) for entry in topology.releasing if entry.node == self._address)
+        self.topology, self._owned_by_number = topology, by_number
 
     def _choose_wanted(self, now: float) -> None:
-        self._wanted, self._wanted_changes_at = {}, inf
+        self._wanted, self._wanted_changes_at = 0, inf
         if self.topology is None or self.intent is not Intent.SERVE:
             return
-        self._wanted = self.owned.copy()
+        self._wanted = _unite(self._owned_by_number.values())
         for _, ranges, timeout in self.topology.releasing:
-            for slots in ranges:
-                for slot in self.owned.keys() & slots:
-                    if now < (ends_at := self._owned_since[slot] + timeout):
-                        self._wanted.pop(slot, None)
-                        if ends_at < self._wanted_changes_at:
-                            self._wanted_changes_at = ends_at
+            listed = _build_mask(ranges)
+            for at, mask in self._arrivals:
+                if now < at + timeout and (blocked := mask & listed):
+                    self._wanted &= ~blocked
+                    self._wanted_changes_at = min(self._wanted_changes_at, at + timeout)
 
     def _review_retries(self, now: float) -> list[Batch]:
         retries, self._retries = self._retries, []
         batches = []
-        for due, failed in retries:
-            if batch := self._keep_needed(failed):
-                if now >= due or self.intent is Intent.QUIT:
-                    batches += self._start(batch)
+        for retry in retries:
+            if mask := self._keep_needed(retry.action, retry.mask):
+                if now >= retry.due or self.intent is Intent.QUIT:
+                    batches += self._start(retry.action, mask, retry.failures)
                 else:
-                    self._retries.append((due, batch))
+                    self._retries.append(retry._replace(mask=mask))
         return batches
 
-    def _keep_needed(self, failed: Batch) -> Batch | None:
-        """Returns the part of a failed batch that is worth a retry. The other slots become idle."""
-        if failed.action is Action.ACQUIRE:
-            slots = {slot: number for slot, number in failed.slots.items() if self._wanted.get(slot) == number}
-        else:
-            slots = {slot: number for slot, number in failed.slots.items() if slot in self._awaited}
-        self._working -= failed.slots.keys() - slots.keys()
-        return failed._replace(slots=slots) if slots else None
+    def _keep_needed(self, action: Action, failed: Mask) -> Mask:
+        """Returns the slots of a failed batch that are worth a retry. The others become idle."""
+        needed = failed & (self._wanted & ~self._outdated if action is Action.ACQUIRE else self._awaited)
+        self._working &= ~failed | needed
+        return needed
 
-    def _start_acquisitions(self, candidates: Collection[int]) -> list[Batch]:
-        wanted, working = self._wanted, self._working
-        slots = {slot: wanted[slot] for slot in candidates if slot not in working and slot in wanted}
-        working.update(slots)
-        return self._start(Batch(Action.ACQUIRE, slots))
+    def _reconcile(self, candidates: Mask) -> list[Batch]:
+        """Only `candidates` can be released, so that the end of each release does not cost a look at all jobs."""
+        self._open = self._served & self._wanted & ~self._outdated
+        if closed := candidates & self._served & ~self._open:
+            closed &= ~_unite(1 << slot for slot in self._jobs)
+        return self._start_release(closed) + self._start_acquisition(self._wanted & ~self._working)
 
-    def _start_releases(self, candidates: Collection[int]) -> list[Batch]:
-        served, wanted, jobs = self._served, self._wanted, self._jobs
-        slots = {slot: served[slot] for slot in candidates if served[slot] != wanted.get(slot) and slot not in jobs}
-        for slot in slots:
-            del served[slot]
-        return self._start(Batch(Action.RELEASE, slots))
+    def _start_acquisition(self, mask: Mask) -> list[Batch]:
+        if self.topology:
+            for slots in _list_ranges(mask):
+                self._numbers[slots.start : slots.stop] = map(self.topology.ownership, slots)
+        self._working |= mask
+        self._outdated &= ~mask
+        return self._start(Action.ACQUIRE, mask)
 
-    def _start(self, batch: Batch) -> list[Batch]:
-        if not batch.slots:
+    def _start_release(self, mask: Mask) -> list[Batch]:
+        self._served &= ~mask
+        return self._start(Action.RELEASE, mask)
+
+    def _start(self, action: Action, mask: Mask, failures: int = 0) -> list[Batch]:
+        if not mask:
             return []
-        if batch.action is Action.RELEASE:
+        if action is Action.RELEASE:
             self.running_releases += 1
-        return [batch]
+        numbers: dict[int, int] = {}
+        for slots in _list_ranges(mask):
+            numbers.update(enumerate(self._numbers[slots.start : slots.stop], slots.start))
+        return [Batch(action, numbers, mask, failures)]
+
+
+def _unite(masks: Iterable[Mask]) -> Mask:
+    union = 0
+    for mask in masks:
+        union |= mask
+    return union
+
+
+def _build_mask(ranges: Iterable[range]) -> Mask:
+    return _unite((1 << len(slots)) - 1 << slots.start for slots in ranges)
+
+
+def _list_ranges(mask: Mask) -> list[range]:
+    return [range(*run.span()) for run in re.finditer("1+", f"{mask:b}"[::-1])]

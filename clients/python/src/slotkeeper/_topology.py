@@ -187,12 +187,17 @@ class Topology:
 
     def list_owned(self, node: Node) -> dict[int, int]:
         """Returns the ownership number of each slot whose primary is `node`."""
-        owned: dict[int, int] = {}
-        if self._is_numbered():
-            shards = [shard for shard in self.document["shards"] if self.primaries[shard["id"]] == node]
-            for first, last in sorted(pair for shard in shards for pair in shard["ranges"]):
-                owned.update(enumerate(self._ownership[first : last + 1], first))
-        return owned
+        return {slot: number for slots, number in self.list_owned_ranges(node) for slot in slots}
+
+    def list_owned_ranges(self, node: Node) -> list[tuple[range, int]]:
+        """Returns the slots of `list_owned` as ascending ranges, each with its ownership number."""
+        shards = [shard for shard in self.document["shards"] if self.primaries[shard["id"]] == node]
+        return [
+            (range(start + first, start + last + 1), number)
+            for start, stop in sorted(_bounds(pair) for shard in shards for pair in shard["ranges"])
+            for first, last, number in _runs(self._ownership[start:stop])
+            if number
+        ]
 
     def previous_node(self, slot: int) -> Node | None:
         """Returns the previous owner of a slot during the overlap that follows its move."""

@@ -148,7 +148,7 @@ class Worker(BaseWorker):
         self._wait(self._can_quit, timeout)
         self._quit()
         self._wait(self._slots.is_idle, None)
-        return not self._slots.owned
+        return not self._slots.owns_slots()
 
     def _stop_without_hand_over(self, timeout: float) -> bool:
         self._is_stopping = True
