@@ -1,16 +1,17 @@
-"""Runs examples/workers with three controllers, and adds, stops and kills workers while clients use them."""
+"""Runs examples/workers with three controllers, and adds, replaces and kills workers while clients use them."""
 
 import sys
 import tempfile
+import time
 from contextlib import contextmanager
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/service"))
 
-from deployment import eventually
-from workers import Workers
+from workers import NAMES, Workers
 
 SLOTS_PER_CELL = 256
+LOAD_SECONDS = 1
 
 
 def draw_slots(service):
@@ -21,34 +22,52 @@ def draw_slots(service):
 
 
 @contextmanager
-def step(service, title):
+def step(service, title, retries=False):
     print(f"\n{title}", flush=True)
-    with service.under_load() as seconds:
+    with service.under_load(retries=retries) as seconds:
+        time.sleep(LOAD_SECONDS)
         yield
     draw_slots(service)
-    print(f"  {len(seconds)} requests; the slowest took {max(seconds):.2f} s with its retries")
+    outcome = "with retries" if retries else "none failed"
+    print(f"  {len(seconds)} requests, {outcome}; the slowest took {max(seconds):.2f} s")
 
 
 def main():
-    print("Start PostgreSQL, three controllers and three workers", flush=True)
+    print(
+        "Start PostgreSQL, three controllers and three workers, which save their counters only on release", flush=True
+    )
     with tempfile.TemporaryDirectory() as directory, Workers(directory) as service:
         service.start(3, health={})
         draw_slots(service)
-        first, second, _ = service.workers
         with step(service, "Add a worker"):
             service.start_worker()
             service.settle()
-        with step(service, f"Stop {first} with SIGTERM"):
-            service.stop_worker(first)
-        with step(service, f"Kill {second} with SIGKILL"):
-            name = service.find_name(second)
-            service.workers[second].kill()
-            print(f"  Its slots were served again after {service.increment(name):.1f} s")
-        with step(service, "Start both again"):
-            service.workers[first].start()
-            service.workers[second].start()
-            eventually(lambda: set(service.count_slots().values()) == {4096}, "equal shares")
-        print(f"\nThe database has each of the {service.check()} acknowledged increments exactly once.")
+        with step(service, "Replace each worker: start a new one, and send SIGTERM to an old one"):
+            for old in list(service.workers):
+                service.start_worker()
+                service.settle()
+                service.stop_worker(old)
+                del service.workers[old]
+            service.settle()
+            print(f"  Each old worker has exited within {max(service.exit_seconds):.2f} s")
+        service.check_planned()
+        print(
+            f"\nAll {len(service.replies)} increments have counted exactly once, and no slot had two workers at work."
+        )
+
+        victim = next(iter(service.workers))
+        names = [name for name in NAMES if str(service.cache.route(name)) == victim]
+        with step(service, f"Kill {victim} with SIGKILL", retries=True):
+            service.kill_worker(victim)
+            started = time.monotonic()
+            service.increment_with_retries(names[0])
+            print(f"  Its slots were served again after {time.monotonic() - started:.1f} s")
+        lost = service.check()
+        assert {reply.name for reply in lost} <= set(names)
+        print(
+            f"\nIts {len(names)} counters have fallen back to their last save, which has lost {len(lost)} increments."
+        )
+        print(f"The other {len(NAMES) - len(names)} counters have lost nothing.")
 
 
 if __name__ == "__main__":

@@ -154,12 +154,12 @@ class Deployment(Processes):
         with (self.directory / "events.log").open("a") as log:
             print(time.strftime("%H:%M:%S", time.gmtime()), event, detail, file=log)
 
-    def call(self, method, path, body=None):
-        """Sends a request to the controllers as the admin, until one of them can answer."""
+    def call(self, method, path, body=None, token=None):
+        """Sends a request to the controllers, by default as the admin, until one of them can answer."""
         key = secrets.token_hex(8)
 
         def attempt():
-            headers = {"Authorization": f"Bearer {self.token_file.read_text().strip()}"}
+            headers = {"Authorization": f"Bearer {token or self.token_file.read_text().strip()}"}
             if body is not None:
                 headers |= {"Content-Type": "application/json", "Idempotency-Key": key}
             for endpoint in self.endpoints:

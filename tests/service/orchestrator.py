@@ -12,10 +12,10 @@ from contextlib import ExitStack, contextmanager, suppress
 
 from deployment import CLUSTER, NETWORK_ERRORS, RefusedError, eventually, free_port, send
 from workers import build_list_request
+from workers_history import SLOTS
 
 LIST_INTERVAL_SECONDS = 1
 WATCH_INTERVAL_SECONDS = 0.05
-SLOTS = 16384
 ZONES = 3
 # A platform lists a dead instance until its readiness probe has failed several times, or its host has timed out.
 DEAD_LISTED_SECONDS = 7
@@ -75,7 +75,10 @@ class Orchestrator:
             if previous == (topology.version, up, can_serve):
                 continue
             previous = topology.version, up, can_serve
-            unserved = {slot for slot in range(SLOTS) if can_serve and str(topology.node(slot)) not in up}
+            unserved = set(range(SLOTS) if can_serve else ())
+            for shard in topology.document["shards"]:
+                if str(topology.primaries[shard["id"]]) in up:
+                    unserved.difference_update(*(range(first, last + 1) for first, last in shard["ranges"]))
             served_again = [since for slot, since in unserved_since.items() if slot not in unserved]
             seconds = now - min(served_again, default=now)
             if seconds > self.unserved_seconds_max:
@@ -98,10 +101,14 @@ class Orchestrator:
     def terminate(self, addresses):
         """Sends SIGTERM. A platform takes a moment to drop such workers from its list."""
         for address in addresses:
-            self.service.workers[address].child.terminate()
+            self.service.terminate_worker(address)
         time.sleep(self.rng.uniform(0, 0.5))
         for address in addresses:
             del self.service.workers[address]
+
+    def kill(self, address):
+        del self.running[address]
+        self.service.kill_worker(address)
 
     def scale(self, count):
         """Starts or stops workers, all at once."""
@@ -116,7 +123,7 @@ class Orchestrator:
         old = list(self.service.workers)
         self.rng.shuffle(old)
         count = len(old)
-        surge, unavailable = math.ceil(count * strategy[0]), math.floor(count * strategy[1])
+        surge, unavailable = (math.ceil(count * strategy[0]), math.floor(count * strategy[1]))
         self.service.note("deploys", f"{count} workers, surge {surge}, unavailable {unavailable}")
         starting, started = [], 0
         while old or starting or started < count:
@@ -158,7 +165,7 @@ class Orchestrator:
         victims = self.rng.sample(list(self.service.workers), self.rng.randint(count // 2 + 1, count - 1))
         self.service.note("mass crashes", f"{len(victims)} of {count}")
         for address in victims:
-            self.running.pop(address).kill()
+            self.kill(address)
         time.sleep(DEAD_LISTED_SECONDS)
         for address in victims:
             del self.service.workers[address]
@@ -172,9 +179,9 @@ class Orchestrator:
         def crash_repeatedly(address, pauses):
             process = self.running[address]
             for down_seconds, up_seconds in pauses:
-                self.running.pop(address).kill()
+                self.kill(address)
                 time.sleep(down_seconds)
-                process.start()
+                self.service.restart_killed_worker(address)
                 self.list_when_ready(address, process)
                 time.sleep(up_seconds)
 
@@ -188,6 +195,7 @@ class Orchestrator:
         self.service.note("lost zones", f"{len(zone)} of {len(self.service.workers)}")
         with ExitStack() as outage:
             for address in zone:
+                outage.enter_context(self.service.victim(address))
                 outage.enter_context(self.running.pop(address).stopped())
             time.sleep(DEAD_LISTED_SECONDS)
         for address in zone:

@@ -8,7 +8,8 @@ import unittest
 from pathlib import Path
 
 from deployment import BINARY, CLUSTER, ROOT, TIMEOUT, Deployment, RefusedError, eventually, free_port, send
-from workers import Workers, WrongCountError, build_list_request
+from workers import NAMES, Workers, build_list_request
+from workers_history import OverlapError, WrongCountError
 
 OUTAGE_SECONDS = 15
 
@@ -19,10 +20,73 @@ class WorkersTest(unittest.TestCase):
         service.start(count, controllers=1, **options)
         return service
 
-    def test_former_owner_loses_a_write_without_fencing(self):
+    def test_former_owner_overwrites_a_save_without_fencing(self):
         service = self.start(2, is_fenced=False)
         service.outlive_ownership(next(iter(service.workers)))
-        self.assertRaises(WrongCountError, service.check)
+        self.assertRaisesRegex(WrongCountError, "has replaced", service.check)
+
+    def test_save_of_a_former_owner_is_dropped(self):
+        service = self.start(2)
+        former, process = next(iter(service.workers.items()))
+        service.outlive_ownership(former)
+        self.assertEqual([reply.value for reply in service.check()], [1, 2])
+        self.assertEqual(process.log.read_text().count("dropped the state of 1 slots"), 1)
+        # Without its fault as an excuse, the same run must fail each check.
+        service.faults.clear()
+        history = service.read_history()
+        self.assertRaises(OverlapError, history.check_exclusion)
+        self.assertRaises(WrongCountError, history.check_replies)
+        self.assertRaisesRegex(WrongCountError, "is lost", history.check_losses)
+
+    def test_kill_loses_only_what_its_victim_has_not_saved(self):
+        service = self.start(1)
+        for name in NAMES:
+            service.increment(name)
+        victim = service.start_worker()
+        service.settle()
+        for name in NAMES:
+            service.increment(name)
+        names = [name for name in NAMES if str(service.cache.route(name)) == victim]
+        service.kill_worker(victim)
+        for name in NAMES:
+            service.increment_with_retries(name)
+        self.assertEqual([(reply.name, reply.value) for reply in service.check()], [(name, 2) for name in names])
+
+    def test_check_notices_a_victim_that_starts_below_the_saved_value(self):
+        service = self.start(1)
+        service.increment(NAMES[0])
+        service.check()
+        (victim,) = service.workers
+        service.kill_worker(victim)
+        service.database.query("DELETE FROM slots")
+        service.restart_killed_worker(victim)
+        service.increment_with_retries(NAMES[0])
+        self.assertRaisesRegex(WrongCountError, "below the saved value 1", service.read_history().check_losses)
+
+    def test_retry_at_any_worker_counts_once_also_after_a_hand_over(self):
+        service = self.start(2)
+        # PostgreSQL's text cannot hold this name, and a failed save would lose the other counters too.
+        name = "%00" + "long" * 1000
+        for address in service.workers:
+            self.assertEqual(send(address, "PUT", f"/counters/{name}/first"), (200, b"1\n"))
+        former, service.workers = service.workers, {}
+        successor = service.start_worker()
+        service.settle()
+        for address in [successor, *former]:
+            self.assertEqual(send(address, "PUT", f"/counters/{name}/second"), (200, b"2\n"))
+            self.assertEqual(send(address, "PUT", f"/counters/{name}/first"), (200, b"1\n"))
+
+    def test_hand_over_during_an_outage_of_the_database_loses_nothing(self):
+        service = self.start(2)
+        with service.under_load():
+            service.start_worker()
+            time.sleep(1)
+            service.database.kill()
+            service.call("POST", f"{CLUSTER}/plans", build_list_request(service.workers))
+            time.sleep(2)
+            service.database.start()
+            service.settle()
+        service.check_planned()
 
     def test_rolling_restart_hands_over_the_slots_and_fails_no_request(self):
         service = self.start(3)
@@ -33,7 +97,8 @@ class WorkersTest(unittest.TestCase):
                 process.start()
                 service.wait_until_healthy(address)
             eventually(lambda: sorted(service.count_slots().values()) == [5461, 5461, 5462], "equal shares")
-        service.check()
+        service.check_planned()
+        self.assertEqual(service.check(), [])
 
     def test_crashes_one_after_another_never_suspend_failover(self):
         service = self.start(6)
@@ -126,11 +191,11 @@ class WorkersTest(unittest.TestCase):
         eventually(lambda: send(releasing, "PUT", path) == (200, b"1\n"))
         with service.processes[1].stopped():
             eventually(lambda: send(releasing, "PUT", path)[0] == 421)
-            eventually(lambda: "lost slots" in service.workers[releasing].log.read_text())
+            eventually(lambda: "released slots" in service.workers[releasing].log.read_text())
             eventually(lambda: send(keeping, "GET", "/")[0] == 503)
             service.increment(service.find_name(keeping))
         service.settle()
-        service.increment(service.find_name(releasing))
+        eventually(lambda: send(releasing, "PUT", f"{path}-again") == (200, b"2\n"))
 
     def test_guide(self):
         script = "".join(re.findall(r"```sh\n(.*?)```", (ROOT / "docs/how-to/workers.md").read_text(), re.DOTALL))
@@ -144,4 +209,4 @@ class WorkersTest(unittest.TestCase):
             script = f"trap 'kill $(jobs -p); wait' EXIT\n{script}"
             shell = guide.spawn("guide", "timeout", 2 * TIMEOUT, "bash", "-ec", script)
             self.assertEqual(shell.child.wait(), 0, shell.log.read_text())
-            self.assertEqual(re.findall(r"^\d+$", shell.log.read_text(), re.MULTILINE), ["1", "2"])
+            self.assertEqual(re.findall(r"^\d+$", shell.log.read_text(), re.MULTILINE), ["1", "1", "2"])

@@ -6,11 +6,23 @@ import threading
 import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from deployment import BINARY, CLUSTER, NETWORK_ERRORS, ROOT, Deployment, eventually, format_urls, free_port, send
+from deployment import (
+    BINARY,
+    CLUSTER,
+    NETWORK_ERRORS,
+    ROOT,
+    Deployment,
+    eventually,
+    format_urls,
+    free_port,
+    send,
+    start_thread,
+)
 from postgres import Postgres
+from workers_history import ALL_SLOTS, History, Reply, Save, Span, list_holds, parse_slots
 
 from slotkeeper import TopologyCache
 
@@ -19,27 +31,44 @@ NAMES = [f"counter-{index}" for index in range(40)]
 CLIENTS = 4
 REQUEST_DELAY_SECONDS = 0.05
 REQUEST_TIMEOUT_SECONDS = 1
+PLANNED_TIMEOUT_SECONDS = 10
 FAST_PROBES = {"interval": "300ms", "recovery": "100ms"}
-REMOVE_FENCING = "CREATE OR REPLACE FUNCTION check_fence(held integer, load bigint) RETURNS void LANGUAGE sql AS ''"
+# The controller can still count a victim as unhealthy for this long after the end of its fault.
+RECOVERY_SECONDS = 2
+# A client can lack the current topology for this long after the death of its controller, or of the leader.
+RECONNECT_SECONDS = 4
+REMOVE_FENCING = "CREATE OR REPLACE FUNCTION is_fenced(held int4range, number bigint) RETURNS boolean RETURN false"
+RECORD_SAVES = """
+    CREATE TABLE saves (id serial, state json, at double precision DEFAULT extract(epoch FROM clock_timestamp()));
+    CREATE FUNCTION record_save() RETURNS trigger LANGUAGE plpgsql
+    AS 'BEGIN INSERT INTO saves (state) VALUES (new.state); RETURN NULL; END';
+    CREATE TRIGGER record_save AFTER INSERT OR UPDATE ON slots FOR EACH ROW EXECUTE FUNCTION record_save()
+"""
 
 
 def build_list_request(addresses):
     return {"desired": {"nodes": list(addresses), "prune": True}, "rebalance": {"by": "slots"}, "start": True}
 
 
-class WrongCountError(AssertionError):
-    """An acknowledged increment was lost or doubled."""
-
-
 class Workers(Deployment):
-    """`workers` has the process at each address that the platform lists."""
+    """`workers` has the process at each address that the platform lists.
+
+    `faults` has the spans in which a worker may lose state. Everything else counts as a planned change.
+    """
 
     def start(self, count, controllers=3, health=FAST_PROBES, is_fenced=True):
         self.workers = {}
         self.links = {}
-        self.replies = defaultdict(list)
+        self.logs = {}
+        self.stopping = set()
+        self.exit_seconds = []
+        self.replies = []
+        self.faults = []
+        self.killed_at = defaultdict(list)
+        self.leader_killed_at = []
         self.database = Postgres(self)
         self.database.query((ROOT / "examples/workers/schema.sql").read_text())
+        self.database.query(RECORD_SAVES)
         if not is_fenced:
             self.database.query(REMOVE_FENCING)
         self.start_cluster("none", controllers, healing="automatic", health={"probe": "http", **health})
@@ -59,16 +88,75 @@ class Workers(Deployment):
         return address
 
     def spawn_worker(self, address, endpoints, *options):
-        return self.spawn(address.replace(".", "-"), COUNTER, address, "--endpoint", format_urls(endpoints), *options)
+        name = address.replace(".", "-")
+        process = self.spawn(name, COUNTER, address, "--endpoint", format_urls(endpoints), *options)
+        self.logs[address] = process.log
+        return process
 
     def wait_until_healthy(self, address):
         eventually(lambda: send(address, "GET", "/")[0] == 200, f"the worker {address}")
 
+    def terminate_worker(self, address):
+        """Sends SIGTERM, and records in the background how long the exit takes."""
+        process, started = self.workers[address].child, time.monotonic()
+        self.stopping.add(address)
+        process.terminate()
+
+        def wait():
+            if process.wait() == 0:
+                self.exit_seconds.append(time.monotonic() - started)
+
+        start_thread(wait)
+
     def stop_worker(self, address):
         process = self.workers[address].child
-        process.terminate()
+        self.terminate_worker(address)
         eventually(lambda: process.poll() is not None, f"the exit of {address}")
         assert process.returncode == 0
+
+    @contextmanager
+    def victim(self, address, slots=ALL_SLOTS):
+        """Allows the worker at `address` to lose the state of the `slots` that it holds within the context."""
+        start = time.time()
+        yield
+        self.faults.append(Span(address, slots, start, time.time() + RECOVERY_SECONDS))
+
+    def kill_worker(self, address):
+        with self.victim(address):
+            self.workers[address].kill()
+            self.killed_at[address].append(time.time())
+
+    def restart_killed_worker(self, address):
+        with self.victim(address):
+            self.workers[address].start()
+
+    @contextmanager
+    def inject_into_worker(self, fault, address):
+        if fault == "kill":
+            self.note("faults", f"kill {address}")
+            self.kill_worker(address)
+            yield
+            self.restart_killed_worker(address)
+        else:
+            with self.victim(address), self.inject(fault, self.workers[address], self.links[address]):
+                yield
+
+    def back_up(self):
+        super().back_up()
+        self.backed_up_slots = {}
+        for shard in self.read_topology()["shards"]:
+            slots = sum(parse_slots(f"{first}-{last}") for first, last in shard["ranges"])
+            self.backed_up_slots[f"{shard['primary']['host']}:{shard['primary']['port']}"] = slots
+
+    def restore(self):
+        """A worker keeps the state of the slots that it has in the backup. Nobody waits for its other slots."""
+        with ExitStack() as victims:
+            for address in self.workers:
+                victims.enter_context(self.victim(address, ALL_SLOTS & ~self.backed_up_slots.get(address, 0)))
+            super().restore()
+
+    def set_policy(self, **policy):
+        self.call("PATCH", CLUSTER, {"policy": policy})
 
     def count_slots(self):
         """Returns the number of slots of each node in the latest topology."""
@@ -81,6 +169,8 @@ class Workers(Deployment):
     def is_settled(self):
         """Returns whether the cluster has exactly the listed workers, which are healthy and have equal shares."""
         if self.call("GET", CLUSTER)["health"]["status"] != "healthy":
+            return False
+        if self.read_topology().get("releasing"):
             return False
         counts = self.count_slots()
         return counts.keys() == self.workers.keys() and max(counts.values()) - min(counts.values()) <= 1
@@ -101,34 +191,57 @@ class Workers(Deployment):
         """Returns a counter of the worker at `address`."""
         return next(name for name in NAMES if str(self.cache.route(name)) == address)
 
-    def try_increment(self, address, name, request):
-        """Returns whether the worker has acknowledged the request."""
-        with suppress(*NETWORK_ERRORS):
-            status, reply = send(address, "PUT", f"/counters/{name}/{request}", timeout=REQUEST_TIMEOUT_SECONDS)
-            assert status in (200, 421, 503), reply
-            if status == 200:
-                self.replies[name].append(int(reply))
-                return True
-        return False
+    def send_increment(self, address, name, request, timeout):
+        """Returns the status and the body of the reply."""
+        start = time.time()
+        status, body = send(address, "PUT", f"/counters/{name}/{request}", timeout=timeout)
+        if status == 200:
+            self.replies.append(Reply(name, request, int(body), start, time.time()))
+        return status, body
 
     def increment(self, name, first_address=None):
-        """Retries one request until it is acknowledged. Returns the seconds that this took."""
-        started = time.monotonic()
+        """Sends one request, which must succeed."""
         request = secrets.token_hex(8)
-        if not (first_address and self.try_increment(first_address, name, request)):
-            eventually(lambda: self.try_increment(str(self.cache.route(name)), name, request), f"a reply for {name}")
-        return time.monotonic() - started
+        address = first_address or str(self.cache.route(name))
+        try:
+            reply = self.send_increment(address, name, request, PLANNED_TIMEOUT_SECONDS)
+        except ConnectionError:
+            # A worker exits within 0.5 s, which is less than a client needs to find another controller.
+            is_reconnecting = any(time.time() - at < RECONNECT_SECONDS for at in self.leader_killed_at)
+            if not (is_reconnecting and address in self.stopping):
+                raise
+            self.note("connections to an exited worker after a leader kill", address)
+            eventually(lambda: str(self.cache.route(name)) not in self.stopping, "a newer topology")
+            reply = self.send_increment(str(self.cache.route(name)), name, request, PLANNED_TIMEOUT_SECONDS)
+        assert reply[0] == 200, (address, name, reply)
+
+    def increment_with_retries(self, name, first_address=None):
+        """Repeats one request until it is acknowledged."""
+        request = secrets.token_hex(8)
+
+        def attempt(address):
+            with suppress(*NETWORK_ERRORS):
+                status, body = self.send_increment(address, name, request, REQUEST_TIMEOUT_SECONDS)
+                assert status in (200, 421, 503), body
+                return status == 200
+            return False
+
+        if not (first_address and attempt(first_address)):
+            eventually(lambda: attempt(str(self.cache.route(name))), f"a reply for {name}")
 
     @contextmanager
-    def under_load(self, seed=0, stray_share=0):
+    def under_load(self, seed=0, stray_share=0, retries=False):
         """Yields the list of all requests' seconds. Stray requests imitate a client that has an old topology."""
         is_over = threading.Event()
+        increment = self.increment_with_retries if retries else self.increment
         seconds = []
 
         def run_client(rng):
             while not is_over.wait(REQUEST_DELAY_SECONDS):
                 stray = rng.choice(list(self.workers)) if rng.random() < stray_share else None
-                seconds.append(self.increment(rng.choice(NAMES), stray))
+                started = time.monotonic()
+                increment(rng.choice(NAMES), None if stray in self.stopping else stray)
+                seconds.append(time.monotonic() - started)
 
         with ThreadPoolExecutor(CLIENTS) as pool:
             clients = [pool.submit(run_client, random.Random(f"{seed} {index}")) for index in range(CLIENTS)]
@@ -151,8 +264,10 @@ class Workers(Deployment):
             self.try_post(f"{CLUSTER}/plans", move)
             return str(self.cache.route(name)) != address
 
-        with self.links[address].cut():
+        with self.inject_into_worker("cut off", address):
+            self.set_policy(health={"release_timeout": "1s"})
             eventually(has_moved, f"the move of slot {slot}")
+            self.set_policy(health={"release_timeout": "30s"})
             yield
 
     def outlive_ownership(self, address):
@@ -163,12 +278,35 @@ class Workers(Deployment):
             self.increment(name)
             self.increment(name, first_address=address)
 
+    def read_history(self):
+        saves = []
+        for state, at in self.database.query("SELECT state, at FROM saves ORDER BY id"):
+            for name, counter in state.items():
+                assert counter["value"] == len(counter["requests"]), f"{name} has forgotten some of its requests"
+                saves.append(Save(name, counter["requests"][::-1], at))
+        holds = []
+        for address, log in self.logs.items():
+            holds += list_holds(address, log.read_text(), self.killed_at[address])
+        return History(list(self.replies), saves, holds, self.faults)
+
+    def check_planned(self):
+        """Checks a run without faults. A last request for each counter shows that its state is still there."""
+        assert not self.faults
+        for name in NAMES:
+            self.increment(name)
+        history = self.read_history()
+        history.check_replies()
+        history.check_exclusion()
+
     def check(self):
-        """Checks that N requests for a counter got the replies 1 to N and stored N. Returns the number of requests."""
-        stored = dict(self.database.query("SELECT name, value FROM counters"))
-        for name, replies in self.replies.items():
-            if sorted(replies) != list(range(1, len(replies) + 1)) or stored.get(name) != len(replies):
-                raise WrongCountError(f"{name} is {stored.get(name)} after the replies {sorted(replies)}")
+        """Makes the workers save all counters, and checks the whole run. Returns the replies that faults have lost."""
+        self.workers = {}
+        self.start_worker()
+        self.settle()
+        history = self.read_history()
+        history.check_saves()
+        lost = history.check_losses()
+        history.check_exclusion()
         for log in self.directory.glob("*.log"):
             assert "panicked" not in log.read_text(), log
-        return sum(len(replies) for replies in self.replies.values())
+        return lost

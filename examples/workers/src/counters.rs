@@ -1,79 +1,111 @@
-//! Keeps the counters of each slot in memory, and writes each change to the database. `schema.sql` has the fencing.
+//! Keeps the counters of each slot in memory, and saves them only when it releases the slot. A worker that fails loses
+//! what it has counted since it acquired its slots. `schema.sql` has the fencing.
 
-use std::collections::HashMap;
-use std::time::Duration;
+use std::collections::{HashMap, VecDeque};
 
-use anyhow::{Context as _, Result};
-use deadpool_postgres::{Client, Pool};
-use slotkeeper_client::domain::{SLOT_COUNT, Slot};
-use tokio::sync::Mutex;
-use tokio::time::timeout;
+use deadpool_postgres::Pool;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use slotkeeper_client::domain::SLOT_COUNT;
+use slotkeeper_client::{CallbackError, SlotCallbacks, SlotGuard, WorkerRange};
+use tracing::{info, warn};
 
-const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A retry counts again if the counter has had this many other requests meanwhile.
+const REQUESTS_KEPT: usize = 1000;
 
 pub struct Counters {
     database: Pool,
-    /// The state of each slot, from its first request on.
-    slots: Vec<Mutex<Option<LoadedSlot>>>,
+    /// The counters of each slot, by name.
+    slots: Vec<Mutex<HashMap<String, Counter>>>,
 }
 
-struct LoadedSlot {
-    ownership: u64,
-    /// The result of `take_slot`, which the database checks in each write.
-    load: i64,
-    values: HashMap<String, i64>,
+#[derive(Default, Serialize, Deserialize)]
+struct Counter {
+    value: usize,
+    /// The IDs of the latest requests, the newest first. They move with the slot, so a retry is safe at its next owner.
+    requests: VecDeque<String>,
 }
 
 impl Counters {
     pub fn new(database: Pool) -> Self {
-        let slots = (0..SLOT_COUNT).map(|_| Mutex::default()).collect();
-        Self { database, slots }
-    }
-
-    pub async fn check_database(&self) -> Result<()> {
-        self.database.get().await?.batch_execute("SELECT FROM slots LIMIT 0").await?;
-        Ok(())
+        Self { database, slots: (0..SLOT_COUNT).map(|_| Mutex::default()).collect() }
     }
 
     /// Adds one to the counter `name`, unless `request` has done so before. Returns the result of that request.
-    pub async fn increment(&self, slot: Slot, ownership: u64, name: &str, request: &str) -> Result<i64> {
-        let written = timeout(WRITE_TIMEOUT, self.write(slot, ownership, name, request)).await;
-        written.context("the database has not replied")?
+    pub fn increment(&self, guard: &SlotGuard, name: String, request: String) -> usize {
+        let mut counters = self.slots[guard.slot.index()].lock();
+        let counter = counters.entry(name).or_default();
+        if let Some(age) = counter.requests.iter().position(|earlier| *earlier == request) {
+            return counter.value - age;
+        }
+        counter.requests.push_front(request);
+        counter.requests.truncate(REQUESTS_KEPT);
+        counter.value += 1;
+        counter.value
     }
 
-    /// Frees the memory of a slot.
-    pub async fn forget(&self, slot: Slot) {
-        *self.slots[slot.index()].lock().await = None;
+    async fn load(&self, ranges: &[WorkerRange]) -> Result<(), CallbackError> {
+        let (mut firsts, mut lasts, mut numbers) = (Vec::new(), Vec::new(), Vec::new());
+        for WorkerRange { range, ownership } in ranges {
+            firsts.push(i32::from(range.first().get()));
+            lasts.push(i32::from(range.last().get()));
+            numbers.push(i64::try_from(*ownership)?);
+        }
+        let statement = "SELECT slot, state::text FROM acquire_slots($1, $2, $3)";
+        for row in self.database.get().await?.query(statement, &[&firsts, &lasts, &numbers]).await? {
+            let slot = usize::try_from(row.try_get::<_, i32>(0)?)?;
+            *self.slots[slot].lock() = serde_json::from_str(row.try_get(1)?)?;
+        }
+        Ok(())
     }
 
-    async fn write(&self, slot: Slot, ownership: u64, name: &str, request: &str) -> Result<i64> {
-        let mut state = self.slots[slot.index()].lock().await;
-        let database = self.database.get().await?;
-        let slot = i32::from(slot.get());
-        // The state is put back only after a success, because a failed or cancelled write may still have committed.
-        let mut loaded = match state.take() {
-            Some(loaded) if loaded.ownership == ownership => loaded,
-            _ => load_slot(&database, slot, ownership).await?,
-        };
-        let value = loaded.values.entry(name.to_owned()).or_default();
-        let statement = database.prepare_cached("SELECT write_counter($1, $2, $3, $4, $5)").await?;
-        let row = database.query_one(&statement, &[&slot, &loaded.load, &name, &request, &(*value + 1)]).await?;
-        let reply: i64 = row.try_get(0)?;
-        // The reply to a repeated request can be an old value.
-        *value = reply.max(*value);
-        *state = Some(loaded);
-        Ok(reply)
+    async fn save(&self, ranges: &[WorkerRange]) -> Result<(), CallbackError> {
+        let (mut slots, mut numbers, mut states) = (Vec::new(), Vec::new(), Vec::new());
+        for WorkerRange { range, ownership } in ranges {
+            for slot in range.slots() {
+                let counters = self.slots[slot.index()].lock();
+                if !counters.is_empty() {
+                    slots.push(i32::from(slot.get()));
+                    numbers.push(i64::try_from(*ownership)?);
+                    states.push(serde_json::to_string(&*counters)?);
+                }
+            }
+        }
+        if slots.is_empty() {
+            return Ok(());
+        }
+        let statement = "SELECT save_slots($1, $2, $3)";
+        let saved = self.database.get().await?.query(statement, &[&slots, &numbers, &states]).await?;
+        if saved.len() < slots.len() {
+            // This is no error, because a retry would be fenced too.
+            warn!("dropped the state of {} slots, which have a later owner", slots.len() - saved.len());
+        }
+        Ok(())
+    }
+
+    fn forget(&self, ranges: &[WorkerRange]) {
+        for slot in ranges.iter().flat_map(|owned| owned.range.slots()) {
+            *self.slots[slot.index()].lock() = HashMap::new();
+        }
     }
 }
 
-/// Fences the former owner, and only then reads the counters. In the other order, it could write in between.
-async fn load_slot(database: &Client, slot: i32, ownership: u64) -> Result<LoadedSlot> {
-    let taken = database.query_one("SELECT take_slot($1, $2)", &[&slot, &i64::try_from(ownership)?]).await?;
-    let load: Option<i64> = taken.try_get(0)?;
-    let load = load.with_context(|| format!("slot {slot} has a newer owner"))?;
-    let mut values = HashMap::new();
-    for row in database.query("SELECT name, value FROM counters WHERE slot = $1", &[&slot]).await? {
-        values.insert(row.try_get(0)?, row.try_get(1)?);
+impl SlotCallbacks for Counters {
+    async fn acquire(&self, slots: &[WorkerRange]) -> Result<(), CallbackError> {
+        info!("acquiring slots {}", format_ranges(slots));
+        // A release that has failed for good leaves its counters behind.
+        self.forget(slots);
+        self.load(slots).await.inspect_err(|error| warn!(error, "cannot load slots {}", format_ranges(slots)))
     }
-    Ok(LoadedSlot { ownership, load, values })
+
+    async fn release(&self, slots: &[WorkerRange]) -> Result<(), CallbackError> {
+        self.save(slots).await.inspect_err(|error| warn!(error, "cannot save slots {}", format_ranges(slots)))?;
+        self.forget(slots);
+        info!("released slots {}", format_ranges(slots));
+        Ok(())
+    }
+}
+
+fn format_ranges(ranges: &[WorkerRange]) -> String {
+    ranges.iter().map(|owned| owned.range.to_string()).collect::<Vec<_>>().join(",")
 }

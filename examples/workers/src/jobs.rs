@@ -1,7 +1,7 @@
 //! Runs a job whose effect lies outside the database, such as sending an invoice, at most once.
 //!
-//! Whenever a slot changes its owner, two workers can believe for a moment that they own it. Both would run its jobs,
-//! so each first takes the job in the database.
+//! After a failover, the former owner of a slot can still be at work. Both workers would run its jobs, so each first
+//! takes the job in the database.
 
 use anyhow::Result;
 use deadpool_postgres::Pool;
@@ -14,7 +14,7 @@ pub async fn run_once(database: &Pool, name: &str) -> Result<bool> {
     if !has_taken {
         return Ok(false);
     }
-    eprintln!("running job {name:?}");
+    tracing::info!("running job {name:?}");
     connection.execute("UPDATE jobs SET finished_at = now() WHERE name = $1", &[&name]).await?;
     Ok(true)
 }

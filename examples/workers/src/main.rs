@@ -1,28 +1,36 @@
 //! A worker that serves the counters of its slots, and runs their jobs. See `docs/how-to/workers.md`.
 
 mod counters;
+mod forward;
 mod jobs;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use axum::Router;
+use axum::body::Body;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, Response, StatusCode};
+use axum::middleware::from_fn_with_state;
 use axum::routing::{get, put};
+use axum::{Extension, Router};
 use clap::Parser;
 use deadpool_postgres::tokio_postgres::NoTls;
 use deadpool_postgres::{Manager, Pool};
+use hyper_util::client::legacy::{Client as HttpClient, connect::HttpConnector};
+use hyper_util::rt::TokioExecutor;
 use slotkeeper_client::domain::{Address, ClusterName};
-use slotkeeper_client::{CacheOptions, Client, TopologyCache, Worker};
+use slotkeeper_client::{CacheOptions, Client, SlotGuard, TopologyCache, Worker};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::OnceCell;
 
 use self::counters::Counters;
 
 /// Kubernetes kills a process 30 s after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long a worker that has stopped still forwards the requests of clients whose topology is a little behind.
+const LINGER: Duration = Duration::from_millis(250);
 
 #[derive(Parser)]
 struct Options {
@@ -47,15 +55,17 @@ struct Options {
 
 struct App {
     worker: Worker,
-    counters: Counters,
+    counters: Arc<Counters>,
+    peers: HttpClient<HttpConnector, Body>,
     database: Pool,
+    database_check: OnceCell<()>,
 }
-
-type Reply = Result<String, (StatusCode, String)>;
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let options = Options::parse();
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_target(false).init();
+    let mut terminate = signal(SignalKind::terminate())?;
     let address = options.address.to_string();
     let listener = TcpListener::bind(&address).await.with_context(|| format!("cannot listen on {address}"))?;
 
@@ -66,61 +76,59 @@ async fn main() -> Result<()> {
         worker = worker.release_after(limit)?;
     }
     let database = Pool::builder(Manager::new(options.database.parse()?, NoTls)).build()?;
-    let app = Arc::new(App { worker: worker.clone(), counters: Counters::new(database.clone()), database });
-    tokio::spawn(forget_lost_slots(Arc::clone(&app)));
+    let counters = Arc::new(Counters::new(database.clone()));
+    let worker = worker.with_callbacks(Arc::clone(&counters));
+    let peers = HttpClient::builder(TokioExecutor::new()).build_http();
+    let app = Arc::new(App { worker: worker.clone(), counters, peers, database, database_check: OnceCell::new() });
 
-    let mut terminate = signal(SignalKind::terminate())?;
     let stopped = async move {
         terminate.recv().await;
         if !worker.stop(STOP_TIMEOUT).await {
-            eprintln!("stopping, although no other worker has taken the slots");
+            tracing::warn!("stopping, although no other worker has taken the slots");
         }
+        tokio::time::sleep(LINGER).await;
     };
     let router = Router::new()
-        .route("/", get(check_health))
-        // The platform's readiness probe must not depend on the controllers, as `check_health` does.
-        .route("/ready", get("ok\n"))
         .route("/counters/{name}/{request}", put(increment))
-        .route("/jobs/{name}", put(run_job));
+        .route("/jobs/{name}", put(run_job))
+        .route_layer(from_fn_with_state(Arc::clone(&app), forward::guard_or_forward))
+        .route("/", get(answer_probe))
+        // The platform's readiness probe must not depend on the controllers, as `answer_probe` does.
+        .route("/ready", get("ok\n"));
     axum::serve(listener, router.with_state(app)).with_graceful_shutdown(stopped).await?;
     Ok(())
 }
 
-async fn forget_lost_slots(app: Arc<App>) {
-    let mut changes = app.worker.watch();
-    loop {
-        for lost in changes.next().await.lost {
-            for slot in lost.range.slots() {
-                app.counters.forget(slot).await;
-            }
-            eprintln!("lost slots {}", lost.range);
-        }
-    }
+async fn increment(
+    State(app): State<Arc<App>>,
+    Extension(guard): Extension<Arc<SlotGuard>>,
+    Path((name, request)): Path<(String, String)>,
+) -> String {
+    format!("{}\n", app.counters.increment(&guard, name, request))
 }
 
-async fn increment(State(app): State<Arc<App>>, Path((name, request)): Path<(String, String)>) -> Reply {
-    let Some((slot, ownership)) = app.worker.find_ownership(name.as_bytes()) else {
-        return Err((StatusCode::MISDIRECTED_REQUEST, "this worker does not own the counter\n".to_owned()));
-    };
-    let value = app.counters.increment(slot, ownership, &name, &request).await.map_err(refuse)?;
-    Ok(format!("{value}\n"))
-}
-
-async fn run_job(State(app): State<Arc<App>>, Path(name): Path<String>) -> Reply {
-    if app.worker.find_ownership(name.as_bytes()).is_none() {
-        return Err((StatusCode::MISDIRECTED_REQUEST, "this worker does not own the job\n".to_owned()));
-    }
+async fn run_job(
+    State(app): State<Arc<App>>,
+    Extension(guard): Extension<Arc<SlotGuard>>,
+    Path(name): Path<String>,
+) -> Result<&'static str, (StatusCode, String)> {
     // The job gets its own task, because a client that disconnects would otherwise cancel a job that is taken.
-    let job = tokio::spawn(async move { jobs::run_once(&app.database, &name).await });
+    let job = tokio::spawn(async move {
+        let _guard = guard;
+        jobs::run_once(&app.database, &name).await
+    });
     let has_run = job.await.map_err(refuse)?.map_err(refuse)?;
-    Ok(if has_run { "ran\n" } else { "already taken\n" }.to_owned())
+    Ok(if has_run { "ran\n" } else { "already taken\n" })
 }
 
-async fn check_health(State(app): State<Arc<App>>, headers: HeaderMap) -> Reply {
-    let listed_as = headers.get("slotkeeper-node").and_then(|address| address.to_str().ok());
-    app.worker.check_health(listed_as).map_err(refuse)?;
-    app.counters.check_database().await.context("cannot use the database").map_err(refuse)?;
-    Ok("ok\n".to_owned())
+async fn answer_probe(State(app): State<Arc<App>>, headers: HeaderMap) -> Response<String> {
+    // A later outage of the database must not fail the probe: a failover would lose the counters in memory.
+    let checked = app.database_check.get_or_try_init(|| check_database(&app.database)).await;
+    app.worker.answer_probe(&headers, checked.err().map(|error| format!("cannot use the database: {error:#}"))).await
+}
+
+async fn check_database(database: &Pool) -> Result<()> {
+    Ok(database.get().await?.batch_execute("SELECT FROM fences LIMIT 0").await?)
 }
 
 fn refuse(reason: impl std::fmt::Display) -> (StatusCode, String) {
