@@ -49,6 +49,7 @@ fn topology(text: &str) -> Topology {
         shards: shards.collect(),
         table: imported.table,
         moving: Vec::new(),
+        releasing: Vec::new(),
         keys: KeyLayout::default(),
     }
 }

@@ -68,6 +68,7 @@ impl Notification {
             StateChange::ProblemEnded(problem) => announce_recovery(problem),
             StateChange::ProblemStuck(problem) => announce_obstacle(problem, cluster),
             StateChange::KeysLost { shard, primary } => announce_loss(shard, primary),
+            StateChange::ReleaseTimedOut { worker, slots } => announce_release_timeout(worker, *slots),
             StateChange::Member { id, address, is_silent } => announce_member(*id, address, *is_silent),
             StateChange::MemberDiverged { id, divergence } => announce_divergence(*id, divergence),
             StateChange::Failover { shard, from, to } => Message {
@@ -377,6 +378,21 @@ fn announce_loss(shard: &ShardId, primary: &Address) -> Message {
         "Hint: if you need the keys, restore them from a backup, or from the files of a stopped replica".to_owned(),
     ];
     Message { kind: "keys.lost", lines, data: json!({"shard": shard, "primary": primary.to_string()}), plan: None }
+}
+
+fn announce_release_timeout(worker: &Address, slots: usize) -> Message {
+    let lines = vec![
+        format!(
+            "Worker {worker} has not released {slots} of its former slots in time, so their new owners have started."
+        ),
+        "Hint: look in its log for a job or a release that hangs, or raise the cluster's release timeout".to_owned(),
+    ];
+    Message {
+        kind: "release.timed_out",
+        lines,
+        data: json!({"worker": worker.to_string(), "slots": slots}),
+        plan: None,
+    }
 }
 
 fn announce_member(id: MemberId, address: &str, is_silent: bool) -> Message {

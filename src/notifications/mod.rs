@@ -111,6 +111,9 @@ fn log_transition(controller: &Controller, transition: &Transition) {
             warn!(%cluster, detail = problem.finding.text, obstacle = problem.obstacle, seq, "problem needs a person");
         }
         StateChange::KeysLost { shard, primary } => warn!(%cluster, %shard, %primary, seq, "shard has lost its keys"),
+        StateChange::ReleaseTimedOut { worker, slots } => {
+            warn!(%cluster, %worker, slots, seq, "worker has not released its slots in time");
+        }
         StateChange::Member { id, address, is_silent: true } => warn!(member = id, address, seq, "member is silent"),
         StateChange::Member { id, address, .. } => info!(member = id, address, seq, "member is no longer silent"),
         StateChange::MemberDiverged { id, divergence } => warn!(member = id, seq, "{}", divergence.describe(*id)),

@@ -26,6 +26,7 @@ fn topology(generation: u64, epoch: u64) -> Topology {
         shards: Vec::new(),
         table: SlotTable::new(),
         moving: Vec::new(),
+        releasing: Vec::new(),
         keys: KeyLayout::default(),
     }
 }

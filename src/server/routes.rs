@@ -143,6 +143,7 @@ pub const ROUTES: &[ApiRoute] = &[
     route("GET", "/v1/clusters/{cluster}/nodes/{node}", Read),
     route("PATCH", "/v1/clusters/{cluster}/nodes/{node}", Operate),
     route("POST", "/v1/clusters/{cluster}/nodes/{node}/drain", Operate),
+    route("POST", "/v1/clusters/{cluster}/nodes/{node}/probe", ReadTopology),
     route("GET", "/v1/clusters/{cluster}/shards", Read),
     route("GET", "/v1/clusters/{cluster}/shards/{shard}", Read),
     route("POST", "/v1/clusters/{cluster}/shards/{shard}/primary", Move),

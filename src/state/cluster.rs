@@ -15,7 +15,7 @@ use slotkeeper_core::domain::{
 use super::sessions::{Account, AccountId};
 use super::{
     Approval, AuditHead, Change, IdempotencyCache, Interruption, LastingProblem, Members, Nodes, Ownership, PlanRecord,
-    Previous, Shards, StateVersion, Transitions, UndoLog, Versioned,
+    Previous, Release, Shards, StateVersion, Transitions, UndoLog, Versioned,
 };
 
 /// Maximum number of clusters.
@@ -153,6 +153,12 @@ pub struct Cluster {
     /// How often a shard has lost its keys outside a rollout.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub key_losses: u64,
+    /// The slots that workers have lost and not yet released, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub releases: Vec<Release>,
+    /// How often a worker has not released its slots in time.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub release_timeouts: u64,
 }
 
 /// The number of keys that one server process has had at some time.
@@ -208,6 +214,7 @@ pub struct ApprovedRoll {
 
 /// The replicated health of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub struct NodeHealth {
     /// The current status.
     pub status: HealthStatus,
@@ -230,6 +237,10 @@ pub struct NodeHealth {
     /// one. Its return then needs the approvals of an ordinary plan.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_unreviewed_share: bool,
+    /// Whether the node is a worker whose outage began because it said that it is stopping. That is no failure, so the
+    /// leader takes it out of service and returns it under any setting of `healing`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_stopped: bool,
     /// Identifies the server process that last replied, so that a restart can be noticed. The leader reads it only from
     /// the memcached servers of shards with replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -16,7 +16,10 @@ use slotkeeper_core::domain::{
     TargetMemory, TokenId, Version, Weight, Zone, double_option,
 };
 
-use super::{Credential, Derivation, Divergence, KeyCount, Precondition, ProblemSubject, Proposal, Request, Source};
+use super::{
+    Credential, Derivation, Divergence, KeyCount, Precondition, ProblemSubject, Proposal, ReleaseReport, Request,
+    Source,
+};
 
 /// The command version of slotkeeper 0.3.0, which every later build supports. It also numbers the format of stores and
 /// backups, and the peer protocol, and never changes.
@@ -419,6 +422,20 @@ pub enum Op {
         cluster: ClusterName,
         /// The shard that the slots have left.
         shard: ShardId,
+    },
+    /// Stop waiting for slots that workers have lost.
+    EndReleases {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// What the leader has found out about each worker.
+        reports: Vec<ReleaseReport>,
+    },
+    /// Record that workers have said that they are stopping.
+    ReportStopping {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The addresses that were probed.
+        workers: Vec<Address>,
     },
     /// Record that the leader has finished copying the values of a memcached shard to a replica.
     EndFill {
@@ -965,7 +982,16 @@ impl Op {
     pub fn version(&self) -> u16 {
         match self {
             Self::InTerm { what, .. } => what.version(),
-            Self::Settle { .. } | Self::ExpireLeases { .. } | Self::ReportOverdue { .. } => VERSION_18,
+            Self::Settle { .. }
+            | Self::ExpireLeases { .. }
+            | Self::ReportOverdue { .. }
+            | Self::EndReleases { .. }
+            | Self::ReportStopping { .. } => VERSION_18,
+            Self::CreateCluster { policy, .. } | Self::ConfigureCluster { policy: Some(policy), .. }
+                if policy.has_hand_over_settings() =>
+            {
+                VERSION_18
+            }
             Self::ReportProblems { found, ended, .. } => {
                 let subjects = found.iter().map(|(subject, _)| subject).chain(ended);
                 subjects.map(ProblemSubject::version).max().unwrap_or(BASE_VERSION)
@@ -1050,6 +1076,7 @@ impl Op {
             | Self::SetTargetMemory { .. }
             | Self::EndValueMove { .. }
             | Self::EndOverlaps { .. } => "rollout.progress",
+            Self::EndReleases { .. } => "slot.release",
             Self::EndFill { .. } => "node.fill",
             Self::ObserveAddresses { .. } | Self::ReportRunIds { .. } => "node.observe",
             Self::Retry { .. } => "rollout.resume",
@@ -1061,7 +1088,7 @@ impl Op {
                 ..
             } => "maintenance.end",
             Self::Observe { .. } | Self::ObserveMigrations { .. } | Self::ObserveKeys { .. } => "cluster.observe",
-            Self::ReportHealth { .. } => "node.health",
+            Self::ReportHealth { .. } | Self::ReportStopping { .. } => "node.health",
             Self::ReportProblems { .. } | Self::ExplainProblem { .. } => "cluster.problems",
             Self::ReportMembers { .. } => "member.health",
             Self::ReportDivergence { .. } => "member.divergence",
@@ -1132,6 +1159,8 @@ impl Op {
             | Self::SetMigrated { cluster, .. }
             | Self::EndValueMove { cluster, .. }
             | Self::EndOverlaps { cluster, .. }
+            | Self::EndReleases { cluster, .. }
+            | Self::ReportStopping { cluster, .. }
             | Self::EndFill { cluster, .. }
             | Self::ReportRunIds { cluster, .. }
             | Self::ReturnReplicas { cluster }
@@ -1235,6 +1264,8 @@ impl Op {
             | Self::SetMigrated { .. }
             | Self::EndValueMove { .. }
             | Self::EndOverlaps { .. }
+            | Self::EndReleases { .. }
+            | Self::ReportStopping { .. }
             | Self::EndFill { .. }
             | Self::ReportRunIds { .. }
             | Self::ReturnReplicas { .. }

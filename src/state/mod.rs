@@ -36,6 +36,7 @@ mod precondition;
 mod problem;
 mod queue;
 mod record;
+mod releases;
 mod request;
 mod restore;
 mod sessions;
@@ -66,6 +67,7 @@ pub use precondition::{Precondition, Resource};
 pub use problem::{LastingProblem, PROBLEMS_MAX, ProblemSubject};
 pub use queue::{Interruption, Precedence};
 pub use record::{Approval, PlanClosure, PlanRecord, Start};
+pub use releases::{Release, ReleaseReport, ReleaseResult};
 pub use request::{
     Addition, BoundsChange, Departure, Derivation, DesiredNodes, Expectation, FollowUp, Layout, Patch, Previous,
     Proposal, Repair, Request, RequestKind, RequestedShard, Switchover, UnresolvedRequest,

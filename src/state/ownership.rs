@@ -87,6 +87,18 @@ impl Ownership {
         self.latest == 0
     }
 
+    /// Returns the slots whose number differs from that in `before`.
+    pub(super) fn list_renewed_since(&self, before: &Self) -> Vec<SlotRange> {
+        let mut renewed = Vec::new();
+        if self.slots == before.slots {
+            return renewed;
+        }
+        for (range, number) in self.slots.runs() {
+            renewed.extend(before.slots.runs_in(range).filter(|(_, former)| *former != number).map(|(part, _)| part));
+        }
+        renewed
+    }
+
     /// Records the result of a fill. Does nothing if the node has no record.
     pub(super) fn set_fill_state(&mut self, id: &NodeId, state: FillState) {
         if let Some(node) = self.nodes.get_mut(id) {

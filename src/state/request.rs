@@ -301,6 +301,23 @@ impl Request {
         self.patch().is_some_and(|patch| patch.layout.is_some())
     }
 
+    /// Returns the number of servers if the request is a list of all of them, each with a shard of its own, and asks for
+    /// nothing else but even shares.
+    #[must_use]
+    pub fn count_plainly_listed(&self) -> Option<usize> {
+        let (RequestKind::Change(patch) | RequestKind::Rebalance { patch, goal: Goal::EXACT_BALANCE, .. }) = &self.kind
+        else {
+            return None;
+        };
+        let layout = patch.layout.as_ref()?;
+        let is_plain = match &layout.members {
+            DesiredNodes::Pool { replicas, .. } => *replicas == 0,
+            DesiredNodes::Shards(shards) => shards.iter().all(|shard| shard.nodes.len() == 1 && shard.weight.is_none()),
+        };
+        let has_only_list = Patch { layout: None, ..patch.clone() } == Patch::default();
+        (is_plain && has_only_list && layout.prune).then(|| patch.list_servers().len())
+    }
+
     /// Returns the request with which the leader takes the dead `nodes` of a cache or a plain table out of service.
     #[must_use]
     pub fn failover(nodes: Vec<NodeId>) -> Self {

@@ -82,6 +82,13 @@ pub enum StateChange {
         /// The address of its primary.
         primary: Address,
     },
+    /// A worker has not released slots in time, so their new owners have started without that.
+    ReleaseTimedOut {
+        /// The worker.
+        worker: Address,
+        /// The number of slots.
+        slots: usize,
+    },
     /// A member of the group has fallen silent, or has ceased to be.
     Member {
         /// The member.
@@ -212,6 +219,18 @@ impl Transitions {
     /// Queues the transition for a plan whose expiry the leader withholds.
     pub(super) fn record_overdue(&mut self, cluster: &ClusterName, plan: &PlanId, at: Instant, by: &Principal) {
         let change = StateChange::StartRefused { plan: plan.clone(), reason: PAST_DEADLINE.to_owned() };
+        self.push(Transition { seq: self.last_seq + 1, at, by: by.clone(), cluster: Some(cluster.clone()), change });
+    }
+
+    pub(super) fn record_release_timeout(
+        &mut self,
+        cluster: &ClusterName,
+        worker: &Address,
+        slots: usize,
+        at: Instant,
+        by: &Principal,
+    ) {
+        let change = StateChange::ReleaseTimedOut { worker: worker.clone(), slots };
         self.push(Transition { seq: self.last_seq + 1, at, by: by.clone(), cluster: Some(cluster.clone()), change });
     }
 

@@ -36,6 +36,7 @@ impl Cluster {
             shards: self.shards.values().map(|entry| shard(&entry.value)).collect(),
             table: self.table.clone(),
             moving: self.published_moves(),
+            releasing: self.releases.iter().map(|release| release.releasing.clone()).collect(),
             keys: self.key_layout(),
         }
     }
@@ -107,6 +108,7 @@ impl Cluster {
         let joins = self.unjoined.differences(&other.unjoined, |(), ()| true);
         self.table == other.table
             && self.moving == other.moving
+            && self.releases == other.releases
             && self.ownership == other.ownership
             && nodes.count() + shards.count() + joins.count() == 0
     }

@@ -12,7 +12,7 @@ use axum::http::{Request, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use slotkeeper_core::domain::{SlotRange, SlotSet};
+use slotkeeper_core::domain::{Epoch, Generation, SlotRange, SlotSet, Version};
 use tower::ServiceExt as _;
 
 use crate::forgery::Forgery;
@@ -203,13 +203,28 @@ impl Node {
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct Topology {
+    pub generation: u64,
     pub epoch: u64,
     pub shards: Vec<TopologyShard>,
     pub unassigned: SlotSet,
     pub moving: Vec<Moving>,
+    #[serde(default)]
+    pub releasing: Vec<Releasing>,
     /// Each entry has the first slot, the last slot and their number.
     #[serde(default)]
     pub ownership: Vec<(usize, usize, u64)>,
+}
+
+impl Topology {
+    pub const fn version(&self) -> Version {
+        Version { generation: Generation(self.generation), epoch: Epoch(self.epoch) }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub struct Releasing {
+    pub host: String,
+    pub ranges: SlotSet,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]

@@ -24,7 +24,7 @@ const LISTED_ELSEWHERE: [(&str, &str); 7] = [
     ("limit", "slots_per_second windows"),
     (
         "event",
-        "request steer maintenance policy reviewer-leaves stop copies fill drop-user open-slot move-slot \
+        "request steer maintenance policy reviewer-leaves stop terminate copies fill drop-user open-slot move-slot \
          remove-replica election lose-reply step-clock suspend mover",
     ),
 ];
@@ -38,6 +38,20 @@ const OUT_OF_SCOPE: [&str; 2] = [
 
 /// The exemptions that a series can miss, each with a timeline that needs it.
 pub const RARE_EXEMPTIONS: &[(Exemption, &str)] = &[
+    (
+        Exemption::ReleaseTimesOut,
+        r#"
+            approvals=0 driver=none healing=report replicas=0 review_s=2 shards=5
+            00:01:00 request by=ann name=r1 body={"move_slots":{"ranges":[[16380,16383]],"to":"10.0.0.3:6379"},"start":true}
+        "#,
+    ),
+    (
+        Exemption::LeaderFollowsStop,
+        "
+            approvals=1 driver=none healing=report replicas=0 review_s=2 shards=3
+            00:01:00 terminate for_s=5 server=1
+        ",
+    ),
     (
         Exemption::MoverHasLease,
         r#"

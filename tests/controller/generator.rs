@@ -293,6 +293,9 @@ impl Generator {
             }
             DriverName::Cache | DriverName::Manual | DriverName::None => Return::Empty,
         };
+        if self.setup.driver == DriverName::None && self.chance(0.4) {
+            return Some(Event::Terminate { server, for_s });
+        }
         // Someone who gives up dead servers often does so at once.
         if kind == Kind::Crash && self.kinds.contains(&Kind::GiveUp) && self.chance(0.6) {
             let address = world.servers.read().server(server).address.to_string();

@@ -140,6 +140,13 @@ impl World {
                 self.journal.borrow_mut().reviewer_returns_s = self.clock.now_s() + for_s;
             }
             Event::Stop { server, power, for_s, returns } => self.stop_server(server, power, for_s, returns),
+            Event::Terminate { server, for_s } => {
+                if self.servers.read().is_running(server) {
+                    self.servers.change(|model| model.workers.begin_stop(server));
+                    sleep(Duration::from_secs(10)).await;
+                    self.stop_server(server, Power::Refusing, for_s, Return::Empty);
+                }
+            }
             Event::Copies { speed } => self.servers.change(|model| model.set_copy_speed(speed)),
             Event::Fill { server } => self.servers.change(|model| model.fill(server)),
             Event::DropUser { server } => self.servers.change(|model| model.set_application_user(server, false)),

@@ -76,6 +76,23 @@ const CASES: &[Case] = &[
             ),
         ],
     },
+    // Workers with a slow job, a lag and a hung job lose slots, and one stops.
+    Case {
+        timeline: r#"
+            approvals=0 driver=none healing=report replicas=0 review_s=2 shards=5
+            00:01:00 request by=ann name=r1 body={"add":["10.0.0.6:6379"],"start":true}
+            00:03:00 terminate for_s=5 server=1
+        "#,
+        plants: &[
+            ("slot-has-two-workers", &[Body("/topology", |topology| topology["releasing"] = json!([]))]),
+            (
+                "release-never-ends",
+                &[Body("/topology", |topology| topology["releasing"] = json!([{"host": "10.0.0.1", "ranges": []}]))],
+            ),
+            ("unannounced:release-timeout", &[Silence("release.timed_out")]),
+            ("stopping-worker-keeps-slots", &[Call("PATCH", "", r#"{"policy":{"health":{"interval":"10m"}}}"#)]),
+        ],
+    },
     // Changes that need a review, although they have no action.
     Case {
         timeline: r#"

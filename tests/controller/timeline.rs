@@ -98,6 +98,8 @@ pub enum Event {
     ReviewerLeaves { for_s: u64 },
     /// Stops a server. It starts again after `for_s`, or when the faults end.
     Stop { server: ServerNumber, power: Power, for_s: u64, returns: Return },
+    /// A worker says that it is stopping, and exits ten seconds later. It starts again after `for_s`.
+    Terminate { server: ServerNumber, for_s: u64 },
     /// Sets how the full copies to replicas go from now on.
     Copies { speed: CopySpeed },
     /// Clients fill a primary nearly to its memory limit.
@@ -177,6 +179,7 @@ impl Event {
         matches!(
             self,
             Self::Stop { .. }
+                | Self::Terminate { .. }
                 | Self::Copies { .. }
                 | Self::Fill { .. }
                 | Self::OpenSlot { .. }

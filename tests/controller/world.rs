@@ -177,7 +177,9 @@ impl World {
 
     pub fn note_stopped_servers(&self) {
         let model = self.servers.read();
-        for server in (1..=SERVER_COUNT).filter(|server| !model.is_running(*server)) {
+        for server in
+            (1..=SERVER_COUNT).filter(|server| !model.is_running(*server) || model.workers.is_stopping(*server))
+        {
             self.down_at_s.borrow_mut().insert(server, self.clock.awake_s());
         }
     }

@@ -1,4 +1,4 @@
-"""Counts requests in memory, and saves the counters only on release. Usage: worker.py CONTROLLER_URL PORT"""
+"""Counts requests in memory, and saves the counts only on release. Usage: worker.py CONTROLLER_URL PORT"""
 
 import json
 import os
@@ -6,56 +6,42 @@ import signal
 import sqlite3
 import sys
 import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from flask import Flask
 
 from slotkeeper import NotOwnerError, TopologyCache, Worker
 
-# The condition fences a former owner: it cannot overwrite what a later one has saved.
-SAVE = """INSERT INTO saved VALUES (?, ?, ?) ON CONFLICT (slot) DO UPDATE
-          SET number = excluded.number, counts = excluded.counts WHERE number <= excluded.number"""
-database = sqlite3.connect("counters.db", check_same_thread=False)
-database.execute("CREATE TABLE IF NOT EXISTS saved (slot PRIMARY KEY, number, counts)")
+app, lock, stopping = Flask(__name__), threading.Lock(), threading.Event()
+database = sqlite3.connect("counts.db", check_same_thread=False)
+database.execute("CREATE TABLE IF NOT EXISTS saved (slot, number, counts)")
 counts: dict[int, dict[str, int]] = {}
-database_lock, counts_lock, stopping = threading.Lock(), threading.Lock(), threading.Event()
 
 
 def acquire(slots: dict[int, int]) -> None:
-    with database_lock:
-        saved = dict(database.execute("SELECT slot, counts FROM saved"))
-    counts.update({slot: json.loads(saved[slot]) if slot in saved else {} for slot in slots})
+    with lock:  # The highest ownership number wins, so the late save of a former owner changes nothing.
+        saved = dict(database.execute("SELECT slot, counts FROM saved ORDER BY number, rowid"))
+        counts.update({slot: json.loads(saved.get(slot, "{}")) for slot in slots})
 
 
 def release(slots: dict[int, int]) -> None:
-    with database_lock, database:
-        database.executemany(SAVE, [(slot, slots[slot], json.dumps(counts[slot])) for slot in slots if counts[slot]])
-    for slot in slots:
-        del counts[slot]
+    rows = [(slot, number, json.dumps(counts[slot])) for slot, number in slots.items() if counts[slot]]
+    with lock, database:
+        database.executemany("INSERT INTO saved VALUES (?, ?, ?)", rows)
 
 
-class Handler(BaseHTTPRequestHandler):
-    def do_GET(self) -> None:
-        self.reply(*worker.answer_probe(self.headers))
-
-    def do_POST(self) -> None:
-        try:
-            with worker.guard(self.path) as (slot, _), counts_lock:
-                counts[slot][self.path] = count = counts[slot].get(self.path, 0) + 1
-                self.reply(200, "text/plain", b"%d\n" % count)
-        except (NotOwnerError, TimeoutError) as error:
-            self.reply(503, "text/plain", f"{error}\n".encode())
-
-    def reply(self, status: int, content_type: str, body: bytes) -> None:
-        self.send_response(status)
-        self.send_header("Content-Type", content_type)
-        self.end_headers()
-        self.wfile.write(body)
+@app.post("/<key>")
+def count(key: str) -> str:
+    with worker.guard(key) as (slot, _), lock:
+        counts[slot][key] = counts[slot].get(key, 0) + 1
+        return f"{counts[slot][key]}\n"
 
 
-address = "127.0.0.1", int(sys.argv[2])
-server = ThreadingHTTPServer(address, Handler)
+host, port = "127.0.0.1", int(sys.argv[2])
 cache = TopologyCache(sys.argv[1], token=os.environ.get("SLOTKEEPER_TOKEN"))
-worker = Worker(cache, address, acquire=acquire, release=release)
+worker = Worker(cache, (host, port), acquire=acquire, release=release)
+app.add_url_rule("/", "probe", lambda: worker.wsgi_probe)
+app.register_error_handler(NotOwnerError, lambda error: (f"{error}\n", 421))
 signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-threading.Thread(target=server.serve_forever, daemon=True).start()
+threading.Thread(target=app.run, args=(host, port), daemon=True).start()
 stopping.wait()
 worker.stop(timeout=20)

@@ -54,14 +54,17 @@ def test_timeout_starts_again_with_a_new_number():
     assert [batch.slots for batch in slots.update(later, SERVE, 140)] == [{1: 4}]
 
 
-def test_quitting_worker_tries_a_failed_release_once_more():
-    slots, lost = serve([(ME, 1)]), build(2, [(OTHER, 2)], [(ME, 0, 30)])
-    (release,) = slots.update(lost, SERVE, 0)
-    assert slots.finish(release, False, 0) == []
-    (retry,) = slots.update(lost, Intent.QUIT, 0)
-    assert (retry.slots, slots.is_idle()) == ({0: 1}, False)
-    assert slots.finish(retry, False, 0) == []
-    assert slots.is_idle()
+@pytest.mark.parametrize(
+    ("releasing", "intent", "expected"), [([], SERVE, 10), ([(ME, 0, 30)], Intent.QUIT, 10), ([(ME, 0, 30)], SERVE, 50)]
+)
+def test_failing_release_is_tried_ten_times_and_while_a_worker_waits(releasing, intent, expected):
+    slots, lost = serve([(ME, 1)]), build(2, [(OTHER, 2)], releasing)
+    attempts = 0
+    for now in range(0, 250, 5):
+        for release in slots.update(lost, intent, now):
+            attempts += 1
+            assert (release.slots, slots.finish(release, False, now)) == ({0: 1}, [])
+    assert (attempts, slots.is_idle()) == (expected, expected == 10)
 
 
 def test_delta_replaces_releasing():
@@ -80,7 +83,7 @@ class History:
         self.table, self.releasing = [(ME, 1)] * len(SLOTS), []
         self.first_seen, self.running, self.jobs = {}, [], []
         # The state and the number of each slot that is not idle, and when its callback has last failed.
-        self.states, self.failed_at = {}, {}
+        self.states, self.failed_at, self.failures = {}, {}, {}
         self.publish()
 
     def find_wanted(self, slot):
@@ -135,6 +138,7 @@ class History:
             for slot, number in batch.slots.items():
                 if not has_succeeded:
                     self.states[slot], self.failed_at[slot] = (f"failed {batch.action.value}", number), self.now
+                    self.failures[slot] += 1
                 elif batch.action is ACQUIRE:
                     self.states[slot] = "served", number
                 else:
@@ -145,7 +149,7 @@ class History:
         awaited = {slot for node, slot, _ in self.releasing if node == ME}
         for slot, (state, number) in list(self.states.items()):
             if (state == "failed acquire" and self.find_wanted(slot) != number) or (
-                state == "failed release" and slot not in awaited
+                state == "failed release" and slot not in awaited and self.failures[slot] >= 10
             ):
                 del self.states[slot]
         for batch in batches:
@@ -158,8 +162,10 @@ class History:
                     assert self.now > self.failed_at[slot]
                 elif batch.action is ACQUIRE:
                     assert state is None and self.find_wanted(slot) == number
+                    self.failures[slot] = 0
                 else:
                     assert state == ("served", number) and self.find_wanted(slot) != number
+                    self.failures[slot] = 0
                 self.states[slot] = "running", number
         for slot in SLOTS:
             (state, number), wanted = self.states.get(slot, ("idle", None)), self.find_wanted(slot)

@@ -355,11 +355,11 @@ def test_example_keeps_its_counters_through_a_deploy(cluster):
     eventually(lambda: all(send(node, "GET", "/")[0] == 200 for node in nodes))
     fleet.finish("plan", "create", *(f"--add={node}" for node in nodes))
     fleet.catch_up(cluster.cache)
-    paths = [f"/room-{number}" for number in range(20)]
+    paths = [f"room-{number}" for number in range(20)]
     assert set(map(cluster.cache.route, paths)) == set(nodes)
 
     def count(path):
-        status, _, body = send(cluster.cache.route(path), "POST", path)
+        status, _, body = send(cluster.cache.route(path), "POST", f"/{path}")
         return status == 200 and int(body)
 
     for expected, worker in enumerate(workers, 1):

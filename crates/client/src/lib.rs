@@ -33,7 +33,7 @@
 //! | Start during a controller outage | [`CacheOptions::file`] | `follow_changes` |
 //! | Store values in a cache cluster, also while slots move | [`Routes::locate`] | `read_through` |
 //! | Spread the reads of a hot key | [`Routes::locate_hot_copies`] | `read_through` |
-//! | Learn which slots this process owns | [`Worker`] | |
+//! | Serve the slots of this process, and hand them over | [`Worker`] | |
 //! | Add nodes, approve plans, control rollouts | [`ClusterClient`], [`PlanHandle`] | |
 
 mod backoff;
@@ -59,4 +59,6 @@ pub use routes::Routes;
 pub use slotkeeper_core::{domain, wire};
 pub use stored_key::ServerKind;
 pub use topology_file::{read_topology_file, write_topology_file};
-pub use worker::{SlotChange, SlotChanges, Unhealthy, Worker, WorkerRange};
+pub use worker::{
+    CallbackError, NotOwner, SlotCallbacks, SlotChange, SlotChanges, SlotGuard, Unhealthy, Worker, WorkerRange,
+};

@@ -344,6 +344,7 @@ fn topologies() -> impl Strategy<Value = Topology> {
             shards,
             table,
             moving,
+            releasing: Vec::new(),
             keys: KeyLayout::default(),
         }
     })

@@ -191,7 +191,9 @@ fn describe_outage(cluster: &Cluster, node: &Node) -> Check {
         return Check { nodes, ..Check::fail(FindingCode::Unreachable, text) };
     }
     let mut text = format!("{node} fails its health checks: {}", health.error.as_deref().unwrap_or("no reply"));
-    if cluster.is_failover_suspended() {
+    if let Some(relief) = cluster.describe_waiting_relief(&node.id) {
+        text = format!("{text}; {relief}");
+    } else if cluster.is_failover_suspended() {
         text.push_str("; failover is suspended, because too many nodes are down at once");
     }
     let remedy = Some(Box::new(Remedy::Treat(Condition::Unreachable)));

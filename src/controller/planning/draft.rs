@@ -127,7 +127,9 @@ pub fn draft(
     if no_plan_reason.is_some() && effects.is_trivial() {
         return Ok(Draft { no_plan_reason, ..Draft::default() });
     }
-    plan.approvals_required = cluster.count_required_approvals(&plan, &effects);
+    if !task.difference.is_approved_in_advance || !effects.risks.is_empty() {
+        plan.approvals_required = cluster.count_required_approvals(&plan, &effects);
+    }
     if let Some(roll) = &task.roll {
         add_to_roll(&mut plan, roll);
     }

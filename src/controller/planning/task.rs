@@ -92,6 +92,8 @@ pub struct Difference {
     pub unlisted: Vec<Address>,
     /// Whether the request lists the whole cluster.
     pub lists_cluster: bool,
+    /// Whether the request is a list of workers that the policy's `auto_approve_workers` covers.
+    pub is_approved_in_advance: bool,
     /// The listed addresses at which known nodes run, which have left their recorded ones.
     pub moved: Vec<Address>,
     /// The listed nodes that the plan removes, so that the next plan can add them in another place.

@@ -1,7 +1,8 @@
 //! Decides after each round of probes whether the leader ejects dead primaries, or readmits recovered ones.
 //!
 //! Both are plans. The cluster's setting `healing` says who approves them: a person with `propose`, and the state
-//! machine with `automatic` (see `state::apply::approval`). With `report`, the leader proposes nothing.
+//! machine with `automatic` (see `state::apply::approval`). With `report`, the leader proposes nothing. The `stops` of
+//! workers, and their returns, need no approval under any setting.
 //!
 //! A failover marks the primaries as lost. Its plan promotes a healthy replica of each, or gives the slots to the other
 //! shards. The leader withdraws it if the primaries recover before it is approved.
@@ -22,9 +23,15 @@ use crate::state::{Edit, UndoLog};
 impl HealthChecker {
     /// Takes the step that the health of the nodes calls for, if there is one.
     pub(super) async fn eject_or_readmit(&mut self) -> Result<(), ControlError> {
+        let stopping = self.list_stopping(&*self.controller.cluster(&self.cluster)?);
+        let stops = if stopping.is_empty() { Ok(()) } else { self.eject_stopping(&stopping).await };
+        stops.and(self.heal().await)
+    }
+
+    async fn heal(&mut self) -> Result<(), ControlError> {
         let cluster = self.controller.cluster(&self.cluster)?;
         if cluster.policy.healing == HealingMode::Report {
-            return Ok(());
+            return if cluster.is_idle() { self.readmit(&cluster).await } else { Ok(()) };
         }
         // A recovered memcached replica needs no plan. It takes no slots, and clients use a new key prefix for it, so
         // they never read its old values.
@@ -37,7 +44,7 @@ impl HealthChecker {
         self.proposed_failovers.retain(|node| cluster.health_status(node).is_in_outage());
         let mut failed = self.tracker.failed_nodes(&cluster);
         // If a person has rejected a node's failover, that holds for the whole outage.
-        failed.retain(|node| !cluster.is_ejection_declined(node));
+        failed.retain(|node| !cluster.is_ejection_declined(node) && !cluster.is_stopping(node));
 
         if failed.iter().any(|node| self.needs_failover(&cluster, node)) {
             self.eject(&cluster, &failed).await
@@ -72,7 +79,11 @@ impl HealthChecker {
 }
 
 /// Returns a caller with a reason such as `failover of 10.0.0.1:11211 and 2 more`.
-fn failover_caller<'a>(prefix: &str, cluster: &Cluster, mut nodes: impl Iterator<Item = &'a NodeId>) -> Caller {
+pub(super) fn failover_caller<'a>(
+    prefix: &str,
+    cluster: &Cluster,
+    mut nodes: impl Iterator<Item = &'a NodeId>,
+) -> Caller {
     let reason = nodes.next().map(|first| match nodes.count() {
         0 => format!("{prefix} {}", cluster.nodes[first].value),
         more => format!("{prefix} {} and {more} more", cluster.nodes[first].value),
@@ -114,7 +125,12 @@ impl HealthChecker {
         Ok(())
     }
 
-    fn plan_ejection(&self, caller: &Caller, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<Op, ControlError> {
+    pub(super) fn plan_ejection(
+        &self,
+        caller: &Caller,
+        cluster: &Cluster,
+        failed: &BTreeSet<NodeId>,
+    ) -> Result<Op, ControlError> {
         // A failover is urgent, so it is planned for the cluster in which a running rollout has stopped.
         let interrupted = cluster.at_interruption();
         let nodes = list_nodes_to_eject(&interrupted, failed);
@@ -206,7 +222,14 @@ impl HealthChecker {
 
     fn list_recovered_primaries(&self, cluster: &Cluster) -> Vec<NodeId> {
         let shards = cluster.shards.values().map(|shard| &shard.value);
-        shards.filter(|shard| self.can_readmit(cluster, shard)).map(|shard| shard.primary.clone()).collect()
+        let recovered = shards.filter(|shard| self.can_readmit(cluster, shard)).map(|shard| shard.primary.clone());
+        // The return of a worker that had only stopped needs no person, so it must not share a plan that does.
+        let (restarted, failed): (Vec<_>, Vec<_>) = recovered.partition(|node| cluster.has_stopped(node));
+        match cluster.policy.healing {
+            HealingMode::Automatic => [restarted, failed].concat(),
+            HealingMode::Propose if restarted.is_empty() => failed,
+            HealingMode::Propose | HealingMode::Report => restarted,
+        }
     }
 
     fn can_readmit(&self, cluster: &Cluster, shard: &Shard) -> bool {

@@ -9,12 +9,16 @@
 //! 4. Propose a plan that takes dead primaries out of service, or that brings recovered ones back (`failover`).
 //! 5. Record which memcached servers have restarted.
 //! 6. End the overlaps of previous owners that have failed (`previous_owners`).
+//!
+//! Two things do not wait for a round: the `stops` of workers, and their `releases` of slots.
 
 mod failover;
 mod new_servers;
 mod previous_owners;
 pub(super) mod probe;
 mod promotion;
+mod releases;
+mod stops;
 mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,12 +26,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use slotkeeper_core::domain::{Address, ClusterName, Instant as WallTime, Node, NodeId, ShardId};
+use slotkeeper_core::domain::{Address, ClusterName, Instant as WallTime, Node, NodeId, ShardId, Version};
 use slotkeeper_driver::health::{ProbeError, Prober};
-use tokio::time::Instant;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 pub use self::previous_owners::STALL_MS_MAX;
+use self::releases::{FailureCounts, ReleaseWatcher};
 use self::tracker::HealthTracker;
 use super::{Caller, ControlError, Controller, Op};
 
@@ -70,7 +76,15 @@ impl HealthChecker {
     }
 
     /// Probes the nodes until the cluster is deleted or the future is dropped.
-    pub async fn run(mut self) {
+    pub async fn run(self) {
+        let (counts, failures) = watch::channel(FailureCounts::new());
+        let controller = self.controller.clone();
+        let prober = Arc::clone(&self.prober);
+        let releases = ReleaseWatcher { controller, prober, cluster: self.cluster.clone(), term: self.term, failures };
+        futures::join!(Box::pin(self.run_rounds(counts)), Box::pin(releases.run()));
+    }
+
+    async fn run_rounds(mut self, failure_counts: watch::Sender<FailureCounts>) {
         let started = Instant::now();
         let mut last_error = None;
         while let Ok(cluster) = self.controller.cluster(&self.cluster) {
@@ -80,9 +94,13 @@ impl HealthChecker {
             // tries again.
             let replication_errors = Box::pin(self.redirect_replicas()).await.unwrap_or_default();
             let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let results = Box::pin(self.probe_nodes(&cluster, replication_errors)).await;
+            let mut results = Box::pin(self.probe_nodes(&cluster, replication_errors)).await;
+            let stops_outcome = Box::pin(self.record_stops(&cluster, &mut results)).await;
             let passed = list_passed(&results).cloned().collect();
-            let round_outcome = Box::pin(self.handle_round(results, now_ms)).await;
+            let failed = results.iter().filter(|(_, result)| matches!(result, Err(ProbeError::Failed(_))));
+            let counts = failed.map(|(node, _)| (Address::from(node), self.tracker.failures(node).saturating_add(1)));
+            failure_counts.send_replace(counts.collect());
+            let round_outcome = stops_outcome.and(Box::pin(self.handle_round(results, now_ms)).await);
             let restarts_outcome = Box::pin(self.notice_restarts(passed)).await;
             let overlaps_outcome = Box::pin(self.check_previous_owners()).await;
 
@@ -94,7 +112,31 @@ impl HealthChecker {
                 warn!(cluster = %self.cluster, error = message, "could not apply health check results; retrying");
             }
             last_error = error;
-            Box::pin(self.complete_promotions_until(next_round, cluster.version())).await;
+            Box::pin(self.react_until(next_round, cluster.version())).await;
+        }
+    }
+
+    /// Waits for the next round at `deadline`. Meanwhile, it redirects the replicas as soon as the topology differs from
+    /// `version`, because a promoted replica rejects writes until then, and ejects the workers that are stopping. The
+    /// next round repeats a failed attempt, and records its errors.
+    async fn react_until(&mut self, deadline: Instant, mut version: Version) {
+        let mut applied = self.controller.applied();
+        let mut tried = BTreeSet::new();
+        while let Ok(cluster) = self.controller.cluster(&self.cluster) {
+            if cluster.version() != version {
+                version = cluster.version();
+                _ = self.redirect_replicas().await;
+            }
+            let stopping = self.list_stopping(&cluster);
+            if !stopping.is_subset(&tried) {
+                _ = self.eject_stopping(&stopping).await;
+                tried = stopping;
+            }
+            tokio::select! {
+                biased;
+                () = sleep_until(deadline) => return,
+                Ok(()) = applied.changed() => {}
+            }
         }
     }
 

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, future, stream};
 use slotkeeper_core::domain::{
-    Action, ActionKind, Address, Finding, FindingCode, HealthStatus, Node, NodeId, NodeState, PlanBody, ProbeKind,
-    Rejection, ShardId,
+    Action, ActionKind, Address, Finding, FindingCode, HealthPolicy, HealthStatus, Node, NodeId, NodeState, PlanBody,
+    ProbeKind, Rejection, ShardId,
 };
 use slotkeeper_driver::health::{ProbeError, Prober, Protocol};
 
@@ -86,23 +86,46 @@ impl NodeQueries<'_> {
         caller: &Caller,
         cluster: &Cluster,
         workers: &[Node],
-    ) -> Result<BTreeMap<NodeId, String>, ControlError> {
+    ) -> Result<BTreeMap<NodeId, ProbeError>, ControlError> {
         let mut errors = BTreeMap::new();
         let mut servers = Vec::new();
         for worker in workers {
             match cluster.health.get(&worker.id) {
                 Some(health) if health.status == HealthStatus::Unhealthy => {
-                    errors.insert(worker.id.clone(), health.error.clone().unwrap_or_default());
+                    errors.insert(worker.id.clone(), ProbeError::Failed(health.error.clone().unwrap_or_default()));
                 }
                 _ => servers.push((worker, ServerRole::of(cluster, worker))),
             }
         }
         for (worker, result) in self.probe_requested(caller, cluster, servers, None).await? {
             if let Err(error) = result {
-                errors.insert(worker.id.clone(), error.to_string());
+                errors.insert(worker.id.clone(), error);
             }
         }
         Ok(errors)
+    }
+
+    /// Returns those of the failing `workers` that may only be slow: they accept connections, and reply late or pass
+    /// this second probe.
+    pub(in crate::controller) async fn list_late_workers<'a>(
+        self,
+        cluster: &Cluster,
+        workers: Vec<&'a Node>,
+    ) -> Vec<&'a Node> {
+        let Some(prober) = self.find_prober(cluster).filter(|_| cluster.hands_slots_over()) else { return Vec::new() };
+        let prober = prober.as_ref();
+        let policy = &cluster.policy.health;
+        let connect = &HealthPolicy { probe: ProbeKind::Tcp, ..policy.clone() };
+        let mut checks = Vec::new();
+        for worker in workers {
+            checks.push(async move {
+                let address = Address::from(worker);
+                let probe = prober.probe_worker(policy, &address, &cluster.id, cluster.version());
+                let (reply, connection) = future::join(probe, prober.probe(connect, worker)).await;
+                (reply.result.is_ok() || (reply.is_missing && connection.is_ok())).then_some(worker)
+            });
+        }
+        stream::iter(checks).buffered(CONCURRENT_PROBES_MAX).filter_map(future::ready).collect().await
     }
 
     /// Runs [`check_servers`] for servers that a request names. Every probe of an address that is not on record goes
@@ -205,7 +228,9 @@ impl NodeQueries<'_> {
             ProbeError::Failed(_) => format!(
                 "{node} cannot take over slots, because it fails its probe ({error}); repair it, or drain it as lost"
             ),
-            ProbeError::Inconclusive(_) => format!("{node} cannot take over slots, because {error}"),
+            ProbeError::Inconclusive(_) | ProbeError::Stopping => {
+                format!("{node} cannot take over slots, because {error}")
+            }
         })
     }
 }

@@ -83,6 +83,9 @@ async fn check_server(
     role: ServerRole<'_>,
 ) -> Result<Option<Protocol>, ProbeError> {
     let policy = &cluster.policy.health;
+    if cluster.hands_slots_over() {
+        return prober.probe_worker(policy, &node.into(), &cluster.id, cluster.version()).await.result.map(|()| None);
+    }
     if !cluster.driver.capabilities().caches_values {
         return prober.probe(policy, node).await.map(|()| None);
     }

@@ -7,9 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, Shard, ShardId, Version};
+use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, Shard, ShardId};
 use slotkeeper_driver::health::ProbeError;
-use tokio::time::{Instant, sleep_until};
 use tracing::info;
 
 use super::HealthChecker;
@@ -67,24 +66,6 @@ impl HealthChecker {
             }
         }
         Ok(errors)
-    }
-
-    /// Waits for the next round at `deadline`. Meanwhile, redirects the replicas as soon as the topology differs from
-    /// `version`, because a promoted replica rejects writes until then. The next round repeats a failed attempt and
-    /// records its errors.
-    pub(super) async fn complete_promotions_until(&self, deadline: Instant, mut version: Version) {
-        let mut applied = self.controller.applied();
-        while let Ok(cluster) = self.controller.cluster(&self.cluster) {
-            if cluster.version() != version {
-                version = cluster.version();
-                _ = self.redirect_replicas().await;
-            }
-            tokio::select! {
-                biased;
-                () = sleep_until(deadline) => return,
-                Ok(()) = applied.changed() => {}
-            }
-        }
     }
 }
 

@@ -4,6 +4,8 @@
 //! A request says what should hold, such as "10.0.0.7:6379 is a replica of shard a", and never changes. Its first plan,
 //! each refresh and each follow-up begin with `derive_task`, which may query the servers but commits nothing.
 
+use std::sync::Arc;
+
 use slotkeeper_core::domain::{Address, Goal, Rejection, ShardId, ShardRef, SlotMove};
 
 use super::{Attempt, reuse, verification};
@@ -23,7 +25,7 @@ impl Attempt<'_> {
             difference.unmet_expectation = Some(expectation.clone());
             return Ok(self.create_task(cluster, strategy, difference)?);
         }
-        let (strategy, difference) = match &self.submission.request.kind {
+        let (mut strategy, mut difference) = match &self.submission.request.kind {
             RequestKind::Change(patch) => (Strategy::Resize, self.compare(cluster, patch).await?),
             RequestKind::Rebalance { patch, goal, statistics_sha256 } => {
                 // The user has uploaded the load of each slot, but a stored request keeps only the hash of that.
@@ -52,6 +54,9 @@ impl Attempt<'_> {
         };
         if !difference.moved.is_empty() {
             return Box::pin(self.derive_reconnection(cluster, difference.moved)).await;
+        }
+        if self.keeps_operators_layout(cluster, &mut difference) {
+            strategy = Strategy::Rebalance(Goal::Budget { max_moves: 0 });
         }
         let mut task = self.create_task(cluster, strategy, difference)?;
         // A balance by load needs statistics. If the user has uploaded none, read them from the servers.
@@ -119,7 +124,11 @@ impl Attempt<'_> {
             // Fail if the follow-up would bring back a node that was declared dead during the rollout.
             verification::check_nothing_returns(cluster, finished, &difference.changes)?;
         }
-        let statistics = submission.statistics.clone();
+        let mut statistics = submission.statistics.clone();
+        // Where data moves, a missing slot can be a large one whose server did not reply.
+        if !cluster.driver.capabilities().moves_data {
+            statistics = statistics.map(|listed| Arc::new(listed.with_idle_rest()));
+        }
         Ok(Task {
             strategy,
             difference,

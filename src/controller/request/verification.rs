@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    Address, ClusterName, Drift, Finding, FindingCode, HealthStatus, NodeId, PlanId, Rejection, Remedy, SHORTFALLS_MAX,
-    ShardId, Shortfall, ShortfallCode, WrongRole,
+    Address, ClusterName, Drift, Finding, FindingCode, NodeId, PlanId, Rejection, Remedy, SHORTFALLS_MAX, ShardId,
+    Shortfall, ShortfallCode, WrongRole,
 };
 use slotkeeper_driver::nodes::Depth;
 use tokio::time::{Instant, sleep};
@@ -380,8 +380,7 @@ fn serves_all_slots(cluster: &Cluster, drift: &[Drift]) -> bool {
 
 /// Returns whether the node does not reply, another server replies at its address, or it fails its health checks.
 fn is_down(cluster: &Cluster, drift: &[Drift], node: &NodeId) -> bool {
-    has_drift(drift, node, &[FindingCode::Unreachable, FindingCode::OtherNode])
-        || cluster.health_status(node) == HealthStatus::Unhealthy
+    has_drift(drift, node, &[FindingCode::Unreachable, FindingCode::OtherNode]) || cluster.has_failed(node)
 }
 
 /// Returns whether `drift` has an item about `node` with one of `codes`.

@@ -10,10 +10,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{DriverKind, HealthStatus, Instant, Node, NodeId};
+use slotkeeper_core::domain::{DriverKind, HealthStatus, Instant, Node, NodeId, ShardState};
+use slotkeeper_driver::health::ProbeError;
 
 use super::Attempt;
-use crate::controller::planning::task::Difference;
+use crate::controller::planning::task::{Difference, NodeActions};
 use crate::controller::{Change, Cluster, ControlError, Request};
 use crate::state::FailedProbe;
 
@@ -53,16 +54,71 @@ impl Attempt<'_> {
         workers.extend(difference.listed.iter().filter_map(|id| Some(cluster.nodes.get(id)?.value.clone())));
         let errors = self.controller.nodes().probe_workers(self.caller, cluster, &workers).await?;
         check_some_pass(&workers, &errors)?;
+        self.check_few_are_late(cluster, &workers, &errors).await?;
+        // The probe of an address outside `allow_networks` is inconclusive.
+        let is_forbidden = |node: &Node| matches!(errors.get(&node.id), Some(ProbeError::Inconclusive(_)));
+        difference.is_approved_in_advance = cluster.is_within_worker_range(&self.submission.request)
+            && !additions.iter().flat_map(Change::new_nodes).any(is_forbidden);
         // A probe can take its whole timeout, in which the leader may have found more workers unhealthy.
         let latest = self.controller.cluster(&cluster.name)?;
         let fitting = Fitting { cluster, latest: &latest, errors: &errors, now: self.controller.now() };
         fitting.apply(&workers, difference);
         Ok(())
     }
+
+    /// Refuses a list if more workers are slow than a failover may eject. They are probably overloaded, or the
+    /// controller is, and their slots would only overload the others too.
+    async fn check_few_are_late(
+        self,
+        cluster: &Cluster,
+        workers: &[Node],
+        errors: &BTreeMap<NodeId, ProbeError>,
+    ) -> Result<(), ControlError> {
+        let percent_max = usize::from(cluster.policy.health.max_ejected_percent);
+        let are_too_many = |count: usize| count > 1 && count * 100 > workers.len() * percent_max;
+        if !are_too_many(errors.len()) {
+            return Ok(());
+        }
+        let failing = workers.iter().filter(|worker| errors.contains_key(&worker.id)).collect();
+        let late = self.controller.nodes().list_late_workers(cluster, failing).await;
+        match late.iter().find(|worker| !cluster.is_lost(&worker.id)) {
+            Some(first) if are_too_many(late.len()) => Err(ControlError::NodeUnreachable(format!(
+                "nothing was changed, because {} of the {} listed workers, such as {first}, reply too late, and the \
+                 others would get all slots; relieve them, raise the probe's timeout, or leave them out of the list",
+                late.len(),
+                workers.len()
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether a list must move nothing, and says why in `difference`. A platform repeats its list every few
+    /// seconds, which would undo each move of an operator at once.
+    pub(super) fn keeps_operators_layout(self, cluster: &Cluster, difference: &mut Difference) -> bool {
+        let request = &self.submission.request;
+        let is_unchanged = difference.changes.is_empty() && difference.node_actions == NodeActions::default();
+        if !lists_workers(cluster.driver, request) || request.count_plainly_listed().is_none() || !is_unchanged {
+            return false;
+        }
+        let mut shards = cluster.shards.values().zip(cluster.table.counts());
+        let has_draining_owner = shards.any(|(shard, slots)| slots > 0 && shard.value.state == ShardState::Draining);
+        if has_draining_owner || cluster.table.unassigned_count() > 0 {
+            return false;
+        }
+        let moves = cluster.plans.values().filter(|record| record.plan.body.touched() > 0);
+        let started = moves.filter_map(|record| Some(((record.rollout.as_ref()?.started_at, record.sequence), record)));
+        let Some((_, last)) = started.max_by_key(|(order, _)| *order) else { return false };
+        if last.plan.author.is_system() || last.request.count_plainly_listed().is_some() {
+            return false;
+        }
+        let plan = &last.plan.id;
+        difference.notes.push(format!("the list has not changed, so the slots stay where plan {plan} has put them"));
+        true
+    }
 }
 
 /// Refuses a list in which every worker has an error. The fault may then be in the controller's own network.
-fn check_some_pass(workers: &[Node], errors: &BTreeMap<NodeId, String>) -> Result<(), ControlError> {
+fn check_some_pass(workers: &[Node], errors: &BTreeMap<NodeId, ProbeError>) -> Result<(), ControlError> {
     if workers.iter().any(|worker| !errors.contains_key(&worker.id)) {
         return Ok(());
     }
@@ -79,7 +135,7 @@ struct Fitting<'a> {
     /// The cluster after the probes, which has the most recent health.
     latest: &'a Cluster,
     /// The error of each listed worker that fails its probe.
-    errors: &'a BTreeMap<NodeId, String>,
+    errors: &'a BTreeMap<NodeId, ProbeError>,
     now: Instant,
 }
 
@@ -125,7 +181,7 @@ impl Fitting<'_> {
     }
 
     /// Ejects a failing worker, unless it has only begun to fail. Returns the note for the user.
-    fn exclude(&self, worker: &Node, error: &str, changes: &mut Vec<Change>) -> String {
+    fn exclude(&self, worker: &Node, error: &ProbeError, changes: &mut Vec<Change>) -> String {
         let id = &worker.id;
         let is_new = !self.cluster.nodes.contains_key(id);
         if !self.cluster.is_lost(id) {
@@ -138,7 +194,7 @@ impl Fitting<'_> {
             if !is_new && self.latest.health_status(id) != HealthStatus::Unhealthy {
                 return format!("{worker} gets no further slots until it passes its probe: {error}");
             }
-            let probe = FailedProbe { at: self.now, error: error.to_owned() };
+            let probe = FailedProbe { at: self.now, error: error.to_string() };
             changes.push(Change::EjectNode { node: id.clone(), probe });
         }
         format!("{worker} gets no slots until it passes its probe: {error}")

@@ -168,8 +168,8 @@ impl JobRunner {
         // Callers retry only `Unavailable`. An inconclusive probe means a wrong setting, such as a password, which a
         // retry does not fix.
         let describe = |error: ProbeError| match error {
-            ProbeError::Failed(reason) => ValueError::Unavailable(format!("{source} fails its probe: {reason}")),
             ProbeError::Inconclusive(reason) => ValueError::Refused(format!("{source} cannot be used: {reason}")),
+            failure => ValueError::Unavailable(format!("{source} fails its probe: {failure}")),
         };
         // Clients store the key `user` as `7:user`, where 7 is a number that rises when the slot gets a new owner. A
         // scan has only that prefix to recognize the keys of its cluster. Two clusters can use the same numbers, so on

@@ -94,6 +94,7 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(nodes::list_nodes, nodes::add_node))
         .routes(routes!(nodes::show_node, nodes::change_node))
         .routes(routes!(nodes::drain_node))
+        .routes(routes!(nodes::probe_node))
         .routes(routes!(shards::list_shards))
         .routes(routes!(shards::show_shard))
         .routes(routes!(shards::report_primary))

@@ -18,10 +18,10 @@ use super::{
 };
 use crate::controller::{Caller, Change, Resource};
 use crate::server::error::ApiError;
-use crate::server::extract::body::{Json as Body, MaybeJson};
+use crate::server::extract::body::{Json as Body, MaybeJson, NoBody};
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
-use crate::server::extract::write::ConditionalWrite;
+use crate::server::extract::write::{ConditionalWrite, WriteRequest};
 use crate::server::{App, Shared, views};
 
 impl App {
@@ -179,4 +179,21 @@ pub async fn drain_node(
     }
     let body = PlanRequest { drain: vec![node], lost, keep, shutdown, start, reason, ..PlanRequest::default() };
     app.propose(&caller, &cluster, &body, input.query.dry_run).await.map_err(rename_field)
+}
+
+/// Probe a worker now.
+///
+/// A worker that is stopping asks for this, so that it loses its slots without waiting for the next probe. Nothing
+/// changes unless the worker's reply says that it is stopping. Needs the driver `none` and an HTTP probe.
+#[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes/{node}/probe", tag = "nodes", params(NodePath),
+    responses((status = 204, description = "The worker was probed.")))]
+pub async fn probe_node(
+    State(app): State<Shared>,
+    PathParams(path): PathParams<NodePath>,
+    _: WriteRequest<NoBody>,
+) -> Result<StatusCode, ApiError> {
+    app.controller.linearize().await?;
+    let cluster = app.controller.cluster(&path.cluster)?;
+    app.controller.nodes().probe_for_stop(&cluster, &node_id(&cluster, &path.node)?).await?;
+    Ok(StatusCode::NO_CONTENT)
 }

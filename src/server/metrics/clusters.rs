@@ -82,6 +82,9 @@ impl ClusterCollector {
         let losses = self.series(|cluster| cluster.key_losses);
         gauges(encoder, "cluster_key_losses", "Times that a primary has run without the keys of its shard", losses)?;
 
+        let timeouts = self.series(|cluster| cluster.release_timeouts);
+        gauges(encoder, "cluster_release_timeouts", "Times that a worker has not released slots in time", timeouts)?;
+
         // The leader stops ejecting nodes if many seem down, because it may itself be cut off.
         let suspended = self.series(|cluster| cluster.is_failover_suspended().into());
         gauges(encoder, "cluster_failover_suspended", "1 if too many nodes are down to eject one", suspended)

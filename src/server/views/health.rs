@@ -1,10 +1,10 @@
 //! Describes the health of a cluster whose nodes are probed, such as a cache. The results of the probes are part of the
 //! replicated state.
 
-use slotkeeper_core::domain::{FillState, HealthStatus, NodeState};
+use slotkeeper_core::domain::{FillState, HealthStatus, NodeId, NodeState};
 use slotkeeper_core::wire::ClusterHealthView;
 
-use crate::controller::Cluster;
+use crate::controller::{Cluster, ProblemSubject};
 
 /// The most nodes that a cluster's health lists for one kind of problem.
 const NODES_SHOWN: usize = 10;
@@ -14,12 +14,20 @@ pub(super) fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
     // A node in maintenance may be down, and does not count. The worst status comes first.
     let mut failing: Vec<_> = cluster.nodes.keys().map(|id| (id, cluster.health_status(id))).collect();
     failing.retain(|(id, status)| *status != HealthStatus::Healthy && !cluster.may_be_down(id));
-    failing.sort_by_key(|(_, status)| (*status != HealthStatus::Unhealthy, *status != HealthStatus::Recovering));
+    // Nor does a worker that has stopped, until its absence has become a problem.
+    let has_problem =
+        |id: &NodeId| cluster.problems.iter().any(|problem| problem.subject == ProblemSubject::Node(id.clone()));
+    failing.retain(|(id, _)| !cluster.is_stopping(id) || cluster.has_failed(id) || has_problem(id));
+    failing.sort_by_key(|(id, status)| {
+        (*status != HealthStatus::Unhealthy, *status != HealthStatus::Recovering, cluster.is_lost(id))
+    });
     let worst_status = failing.first().map_or(HealthStatus::Healthy, |(_, status)| *status);
 
     let mut problems = Vec::new();
     let failover_suspended = cluster.is_failover_suspended();
-    if failover_suspended {
+    // A waiting plan shows that other nodes reply, so the leader's network is not the cause.
+    let is_explained = failing.iter().any(|(id, _)| cluster.describe_waiting_relief(id).is_some());
+    if failover_suspended && !is_explained {
         problems.push(format!(
             "failover is suspended: more than {}% of the nodes are down at once; check the leader's network, and \
              restart the nodes or drain them as lost",
@@ -33,7 +41,8 @@ pub(super) fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
         }
         let error = cluster.health.get(*id).and_then(|health| health.error.as_deref()).unwrap_or("no result yet");
         let state = if *status == HealthStatus::Unhealthy { "is unhealthy" } else { "has unknown health" };
-        problems.push(format!("node {} {state}: {error}", cluster.nodes[*id].value));
+        let relief = cluster.describe_waiting_relief(id).map(|relief| format!("; {relief}")).unwrap_or_default();
+        problems.push(format!("node {} {state}: {error}{relief}", cluster.nodes[*id].value));
     }
     problems.extend(describe_recovered_nodes(cluster).take(NODES_SHOWN.saturating_sub(failing.len())));
     problems.extend(describe_incomplete_replicas(cluster));

@@ -6,7 +6,9 @@
 //! | Review | The plan that enough people have approved, and each refresh whose effects lie within it |
 //! | Roll | The later switchovers of a rolling restart whose first plan was reviewed |
 //! | Policy | A user's plan without risks, if the policy requires no review for its size |
+//! | Range | A plain list of as many workers as the policy has approved in advance |
 //! | Healing | The leader's harmless repairs, failovers and returns, as the setting `healing` allows |
+//! | Stop | The leader's plans that take a stopping worker out of service, and return it |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +21,9 @@ use slotkeeper_core::domain::{
 use super::Context;
 use super::review::applies_to;
 use crate::state::effects::is_exposure_within;
-use crate::state::{Approval, ApprovedRoll, AuditEvent, Cluster, Edit, Effects, Excess, PlanRecord, VERSION_18};
+use crate::state::{
+    Approval, ApprovedRoll, AuditEvent, Cluster, Edit, Effects, Excess, PlanRecord, Request, VERSION_18,
+};
 
 /// The most approvals that a plan can require.
 const APPROVALS_MAX: u8 = 2;
@@ -113,6 +117,14 @@ impl Cluster {
         record.plan.list_warnings().filter(|check| check.needs_ack || check.is_harmful_warning()).collect()
     }
 
+    /// Returns whether `request` only lists all workers, and has as many as the policy's `auto_approve_workers` allows.
+    #[must_use]
+    pub fn is_within_worker_range(&self, request: &Request) -> bool {
+        let Some(range) = self.policy.auto_approve_workers else { return false };
+        let range = usize::from(range.min)..=usize::from(range.max);
+        request.count_plainly_listed().is_some_and(|count| range.contains(&count))
+    }
+
     /// Returns whether the policy lets a user's plan run without any approval.
     fn is_exempt(&self, plan: &Plan, effects: &Effects<'_>) -> bool {
         let needs_none = plan.approvals_required == 0 || self.is_small(effects);
@@ -157,7 +169,8 @@ pub(super) fn check_policy(cluster: &Cluster, record: &PlanRecord) -> Result<(),
     }
 
     let effects = record.effects();
-    let requires_too_few = plan.approvals_required < policy.approvals && !cluster.is_small(&effects);
+    let may_skip_review = cluster.is_small(&effects) || cluster.is_within_worker_range(&record.request);
+    let requires_too_few = plan.approvals_required < policy.approvals && !may_skip_review;
     if plan.approvals_required > APPROVALS_MAX || requires_too_few {
         let reason = format!("is {}, but the policy requires {}", plan.approvals_required, policy.approvals);
         return Err(Rejection::invalid("approvals_required", &reason));
@@ -235,12 +248,18 @@ fn is_covered(cluster: &Cluster, record: &PlanRecord, effects: &Effects<'_>, ver
 fn may_leader_approve(cluster: &Cluster, record: &PlanRecord) -> bool {
     let heals_automatically = cluster.policy.healing == HealingMode::Automatic;
     if !record.derivation.is_follow_up_repair {
-        return heals_automatically && record.plan.author.is_system();
+        return (heals_automatically || only_follows_stops(cluster, &record.edits)) && record.plan.author.is_system();
     }
     // This plan repairs drift that the leader has found right after an approved rollout. If it edits no node or shard
     // record, it needs no second review under any policy.
     let only_restores_approved_state = record.edits.is_empty();
     heals_automatically || only_restores_approved_state
+}
+
+/// Returns whether `edits` only change the states of workers that have said that they are stopping.
+fn only_follows_stops(cluster: &Cluster, edits: &[Edit]) -> bool {
+    !edits.is_empty()
+        && edits.iter().all(|edit| matches!(edit, Edit::SetState { node, .. } if cluster.has_stopped(node)))
 }
 
 /// Returns whether the plan does nothing but take failed nodes out of service, and have others serve their slots.
@@ -250,7 +269,8 @@ fn is_failover(cluster: &Cluster, effects: &Effects<'_>) -> bool {
         _ => false,
     };
     let only_restores_service = effects.moved.is_empty() && effects.admitted.is_empty() && effects.erased.is_empty();
-    only_restores_service && effects.edits.iter().all(ejects_failed_node) && !cluster.is_failover_suspended()
+    let may_be_cut_off = cluster.is_failover_suspended() && !only_follows_stops(cluster, effects.edits);
+    only_restores_service && effects.edits.iter().all(ejects_failed_node) && !may_be_cut_off
 }
 
 /// Returns whether the plan does nothing but give recovered nodes their work back.

@@ -66,6 +66,8 @@ impl State {
             problems: Vec::new(),
             key_counts: SharedMap::new(),
             key_losses: 0,
+            releases: Vec::new(),
+            release_timeouts: 0,
         };
         // This gives the slots of a `cache` or `none` cluster their first ownership numbers.
         cluster.update_ownership(&cluster.clone());

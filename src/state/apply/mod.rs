@@ -35,6 +35,7 @@ mod probes_and_failover;
 mod problems;
 mod propose;
 mod queue;
+mod releases;
 mod remainder;
 mod review;
 mod roles;
@@ -55,7 +56,7 @@ use slotkeeper_core::domain::{Actor, ClusterName, Instant, NodeId, PlanId, Rejec
 
 use super::{
     Applied, AuditEvent, AuditRecord, BASE_VERSION, COMMAND_VERSION, Change, Cluster, Command, CommandReceipt, Event,
-    Op, PlanRecord, State, StateVersion, invariants,
+    Op, PlanRecord, State, StateVersion, VERSION_18, invariants,
 };
 
 /// Maximum length in bytes of a command's reason or an error message. A longer reason is rejected. A longer error
@@ -191,6 +192,7 @@ impl State {
             Op::Expire => Ok(self.expire(context)),
             Op::SetTimeBack { to } => Ok(self.set_time_back(context, *to)),
             Op::ReportOverdue { cluster, plan } => self.report_overdue(context, cluster, plan),
+            Op::EndReleases { cluster, reports } => self.end_releases(context, cluster, reports),
             Op::Member { change } => self.change_members(context, change),
             Op::Note { what } => Ok(members::note(what)),
             Op::ReportMembers { silent } => {
@@ -270,6 +272,12 @@ impl State {
         // on the numbers.
         after.prune_health(before);
         after.update_ownership(before);
+        if !after.hands_slots_over() {
+            after.releases.clear();
+        } else if context.version.max(self.version.0) >= VERSION_18 {
+            // A state of that version is in a group whose members all have this rule, whatever the command's version.
+            after.add_releases(before);
+        }
         after.bump_plan_revisions(before);
         // The handler could not put the plan's new revision into the receipt, because it is known only now.
         if let (Some(plan), None) = (&outcome.receipt.plan, outcome.receipt.revision) {
@@ -358,6 +366,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::ReportElection { failover, .. } => election::record(cluster, context, failover),
         Op::ReportRunIds { run_ids, .. } => Ok(cache_values::report_run_ids(cluster, context, run_ids)),
         Op::ReportHealth { reports, .. } => probes_and_failover::report_health(cluster, context, reports),
+        Op::ReportStopping { workers, .. } => Ok(releases::report_stopping(cluster, context, workers)),
         Op::ReportProblems { found, ended, .. } => problems::report_problems(cluster, context, found, ended),
         Op::Eject { nodes, proposal, .. } => probes_and_failover::eject(cluster, context, nodes, proposal.as_ref()),
         Op::Readmit { nodes, proposal, .. } => probes_and_failover::readmit(cluster, context, nodes, proposal),
@@ -375,6 +384,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         | Op::Expire
         | Op::SetTimeBack { .. }
         | Op::ReportOverdue { .. }
+        | Op::EndReleases { .. }
         | Op::Member { .. }
         | Op::Note { .. }
         | Op::AdvanceWebhook { .. }

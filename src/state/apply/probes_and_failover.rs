@@ -4,16 +4,14 @@
 //! A node's health is only the result of its probes. Its ejection is a separate decision, for which the leader submits
 //! two commands:
 //!
-//! {3654}
-//! {3655}
-//!
-//! {3656}
+//! - `Op::Eject` proposes the plan that marks failed or stopping nodes as lost.
+//! - `Op::Readmit` proposes the plan that returns them to service.
 
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Address, HealingMode, HealthStatus, Instant, Node, NodeId, NodeState, PlanId, ProbeKind, Rejection, SharedMap,
-    Shortfall, ShortfallCode,
+    ActionKind, Address, HealingMode, HealthStatus, Instant, Node, NodeId, NodeState, PlanId, PlanState, ProbeKind,
+    Rejection, SharedMap, Shortfall, ShortfallCode,
 };
 
 use super::{Context, Outcome, change, propose, review, rollout};
@@ -47,6 +45,7 @@ pub(super) fn report_health(
         if let Some(old) = old {
             health.ejected = old.ejected;
             health.has_unreviewed_share = old.has_unreviewed_share;
+            health.has_stopped = old.has_stopped && (status != HealthStatus::Healthy || cluster.is_lost(&node));
             health.run_id.clone_from(&old.run_id);
         }
         cluster.health.insert(node.clone(), health);
@@ -91,7 +90,7 @@ pub(super) fn note_ejection(cluster: &mut Cluster, node: &NodeId, probe: &Failed
     cluster.health.insert(node.clone(), NodeHealth { ejected: true, ..health });
 }
 
-const fn first_record(status: HealthStatus, error: Option<String>, since: Instant) -> NodeHealth {
+pub(super) const fn first_record(status: HealthStatus, error: Option<String>, since: Instant) -> NodeHealth {
     NodeHealth {
         status,
         since,
@@ -100,6 +99,7 @@ const fn first_record(status: HealthStatus, error: Option<String>, since: Instan
         ejected: false,
         is_declined: false,
         has_unreviewed_share: false,
+        has_stopped: false,
         run_id: None,
     }
 }
@@ -184,6 +184,7 @@ impl Cluster {
                 let is_lost = new.value.state == NodeState::Lost;
                 health.ejected &= is_lost;
                 health.has_unreviewed_share &= is_lost;
+                health.has_stopped &= is_lost || health.status.is_in_outage();
             } else {
                 // The node is removed, or its earlier probes say nothing about it any more.
                 self.health.remove(id);
@@ -224,7 +225,7 @@ pub(super) fn eject(
     if let Some(primary) = primaries.iter().find(|primary| cluster.is_ejection_declined(primary)) {
         return Err(Rejection::conflict(format!("a person has declined the ejection of {primary}")));
     }
-    if cluster.is_failover_suspended() {
+    if cluster.is_failover_suspended() && !cluster.have_all_stopped(nodes) {
         return Err(Rejection::conflict("failover is suspended: too many nodes are down at once".to_owned()));
     }
     // This is decided now, because the steps below change the states of the nodes.
@@ -305,7 +306,8 @@ pub(super) fn readmit(
 
 /// Checks that failover is enabled, and that `nodes` still have the health for which the leader has made its decision.
 fn check_status(cluster: &Cluster, nodes: &[NodeId], is_expected: fn(HealthStatus) -> bool) -> Result<(), Rejection> {
-    if !cluster.policy.health.is_enabled() || cluster.policy.healing == HealingMode::Report {
+    let is_only_reported = cluster.policy.healing == HealingMode::Report && !cluster.have_all_stopped(nodes);
+    if !cluster.policy.health.is_enabled() || is_only_reported {
         return Err(Rejection::conflict(format!("failover is disabled in cluster {}", cluster.name)));
     }
     match nodes.iter().find(|node| !cluster.nodes.contains_key(*node) || !is_expected(cluster.health_status(node))) {
@@ -327,7 +329,8 @@ impl Cluster {
     /// Whether so many nodes are down at the same time that failover must be suspended. A node is down if it is
     /// unhealthy, or if `is_failing` returns true for it. A node that passes its probes again is not.
     ///
-    /// Nodes that are already out of service are not counted, so that failures one after another do not add up.
+    /// Nodes that are stopping or already out of service are not counted, so that failures one after another do not add
+    /// up.
     #[must_use]
     pub fn exceeds_ejection_limit(&self, is_failing: impl Fn(&NodeId) -> bool) -> bool {
         let mut total = 0_usize;
@@ -338,7 +341,7 @@ impl Cluster {
                 let is_unhealthy = self.health_status(id) == HealthStatus::Unhealthy;
                 let serves_slots = shard.value.primary == *id && slots > 0;
                 let is_out_of_service = !serves_slots && (state != NodeState::Active || is_unhealthy);
-                if is_out_of_service {
+                if is_out_of_service || self.is_stopping(id) {
                     continue;
                 }
                 total += 1;
@@ -351,6 +354,27 @@ impl Cluster {
         // A single failure never counts against the percentage, or a small cluster could not fail over at all.
         let exceeds_percent = down > 1 && down * 100 > total * usize::from(self.policy.health.max_ejected_percent);
         are_all_down || exceeds_percent
+    }
+
+    /// Returns the newest plan that has not started, and that would have another node serve the slots of `node`.
+    #[must_use]
+    fn find_waiting_relief(&self, node: &NodeId) -> Option<&Arc<PlanRecord>> {
+        let shard = self.shards.containing(node).filter(|_| self.serves_slots(node))?;
+        let relieves = |record: &&Arc<PlanRecord>| {
+            let body = &record.plan.body;
+            let is_emptied = body.shards.iter().any(|change| change.id == *shard && change.after == 0);
+            let mut kinds = body.actions.iter().map(|action| &action.kind);
+            is_emptied || kinds.any(|kind| matches!(kind, ActionKind::Promote { from, .. } if from == node))
+        };
+        self.open_plans().filter(relieves).max_by_key(|record| record.sequence)
+    }
+
+    /// Says which waiting plan would end the outage of `node`, if one would.
+    #[must_use]
+    pub fn describe_waiting_relief(&self, node: &NodeId) -> Option<String> {
+        let record = self.find_waiting_relief(node)?;
+        let wait = if record.state() == PlanState::Proposed { "waits for its review" } else { "has not started" };
+        Some(format!("plan {} would have other nodes serve its slots, but {wait}", record.plan.id))
     }
 
     /// Returns the open plan with which the leader proposes a failover or a return. There is at most one.

@@ -81,6 +81,10 @@ pub(super) fn validate_policy(policy: &Policy, driver: DriverKind) -> Result<(),
     if policy.plain_keys && driver.capabilities().fences_owners {
         return Err(Rejection::invalid("policy.plain_keys", &"must be false with the driver none"));
     }
+    if policy.auto_approve_workers.is_some() && !(driver.capabilities().fences_owners && policy.health.is_enabled()) {
+        let reason = "needs the driver none and a probe, which checks each listed address";
+        return Err(Rejection::invalid("policy.auto_approve_workers", &reason));
+    }
     check_backoff_support(policy, driver)?;
     let limits = policy.limits.validate().and(policy.limits.check_support(driver));
     limits.map_err(|invalid| Rejection::invalid(&format!("policy.limits.{}", invalid.what), &invalid.reason))?;
@@ -148,6 +152,7 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
             ("tokens_may_approve", json!(policy.tokens_may_approve)),
             ("ttl_ms", json!(policy.ttl_ms)),
             ("auto_approve_max_slots", json!(policy.auto_approve_max_slots)),
+            ("auto_approve_workers", json!(policy.auto_approve_workers.map(|count| count.to_string()))),
             ("moves_per_source", json!(limits.moves_per_source)),
             ("moves_per_target", json!(limits.moves_per_target)),
             ("slots_per_move", json!(limits.slots_per_move)),
@@ -169,6 +174,7 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
             ("health.recovery_ms", json!(health.recovery_ms)),
             ("health.max_ejected_percent", json!(health.max_ejected_percent)),
             ("health.flush_on_return", json!(health.flush_on_return)),
+            ("health.release_timeout_ms", json!(health.release_timeout_ms)),
             ("hash_tags", json!(policy.hash_tags)),
             ("plain_keys", json!(policy.plain_keys)),
             ("lease_timeout_ms", json!(policy.lease_timeout_ms)),

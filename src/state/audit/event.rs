@@ -90,6 +90,10 @@ pub enum AuditEvent {
     ProblemChanged,
     KeysCounted,
     KeysLost { shard: ShardId },
+    NodeStopping { node: NodeId },
+    SlotsReleased { slots: usize },
+    ReleaseFailed { worker: Address, slots: usize },
+    ReleaseTimedOut { worker: Address, slots: usize },
     ProblemEnded { finding: String },
     // The approval of a roll's first plan, `reviewed`, also covers this plan.
     RollContinued { reviewed: PlanId },
@@ -193,6 +197,7 @@ impl AuditEvent {
                 | Self::RequestFulfilled
                 | Self::ProblemChanged
                 | Self::KeysCounted
+                | Self::SlotsReleased { .. }
         )
     }
 

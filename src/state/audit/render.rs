@@ -155,6 +155,14 @@ impl Display for AuditEvent {
                 Some(mover) => write!(f, "the lease of {mover} on {action} expired"),
                 None => write!(f, "the lease on {action} expired"),
             },
+            Self::NodeStopping { node } => write!(f, "node {node} is stopping"),
+            Self::SlotsReleased { slots } => write!(f, "{} released", plural(*slots, "slot")),
+            Self::ReleaseFailed { worker, slots } => {
+                write!(f, "{worker} has failed before it released {}", plural(*slots, "slot"))
+            }
+            Self::ReleaseTimedOut { worker, slots } => {
+                write!(f, "{worker} has not released {} in time", plural(*slots, "slot"))
+            }
             Self::OverlapEnded { slots } => write!(f, "the overlap of {} ended", plural(*slots, "slot")),
             Self::ThrottleSet { slots_per_second } => write!(f, "throttled to {slots_per_second} slots/s"),
             Self::ThrottleCleared { slots_per_second: Some(rate) } => {

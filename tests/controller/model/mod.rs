@@ -9,11 +9,13 @@
 //! | `admin` | The queries of the Redis driver |
 //! | `driver` | The actions of the Redis driver |
 //! | `probes` | The probes of caches and workers, and the moving of cached values |
+//! | `workers` | The hand-over between workers |
 
 mod admin;
 mod driver;
 mod probes;
 mod readings;
+mod workers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -162,6 +164,7 @@ pub struct Model {
     /// Counts the changes.
     pub version: u64,
     pub deeds: Vec<Deed>,
+    pub workers: workers::Workers,
     /// Counts the pauses of the controller.
     pub pauses: u64,
     query_begins: Arc<Notify>,
@@ -188,6 +191,7 @@ impl Servers {
             replies: BTreeMap::new(),
             version: 0,
             deeds: Vec::new(),
+            workers: workers::Workers::default(),
             pauses: 0,
             query_begins: Arc::default(),
         };
@@ -387,6 +391,7 @@ impl Model {
     }
 
     pub fn stop(&mut self, number: ServerNumber, power: Power) {
+        self.workers.exit(number);
         let server = &mut self.servers[number - 1];
         server.power = power;
         server.power_since = Instant::now();

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
-use slotkeeper_core::domain::{Address, HealthPolicy, Node, SlotSet};
+use slotkeeper_core::domain::{Address, ClusterId, HealthPolicy, Node, SlotSet, Version};
 use slotkeeper_driver::cache::{Protocol, Remainder, ValueError, ValueJob, ValueMover};
-use slotkeeper_driver::health::{CacheServer, ProbeError, Prober, ReplicationSource, WriteAccess};
+use slotkeeper_driver::health::{CacheServer, ProbeError, Prober, ReplicationSource, WorkerReply, WriteAccess};
 use tokio::time::timeout;
 
 use super::admin::ROUND_TRIP;
@@ -17,6 +17,13 @@ const JOB_TIME: Duration = Duration::from_secs(3);
 impl Servers {
     fn read_power(&self, address: &Address) -> Power {
         self.read().find_at(address).map_or(Power::Silent, |server| server.power)
+    }
+
+    async fn reach(&self, policy: &HealthPolicy, address: &Address) -> Result<(), ProbeError> {
+        let power = self.read_power(address);
+        let time = if power == Power::Silent { Duration::from_millis(policy.timeout_ms) } else { ROUND_TRIP };
+        let has_replied = self.await_reply(time).await && power == Power::Running;
+        if has_replied { Ok(()) } else { Err(ProbeError::Failed("no reply".to_owned())) }
     }
 
     async fn run_job(&self, job: &ValueJob, servers: &[&Address]) -> Result<(), ValueError> {
@@ -32,11 +39,29 @@ impl Servers {
 
 impl Prober for Servers {
     fn probe<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Result<(), ProbeError>> {
+        Box::pin(async move { self.reach(policy, &node.into()).await })
+    }
+
+    fn probe_worker<'a>(
+        &'a self,
+        policy: &'a HealthPolicy,
+        worker: &'a Address,
+        _: &'a ClusterId,
+        _: Version,
+    ) -> BoxFuture<'a, WorkerReply> {
         Box::pin(async move {
-            let power = self.read_power(&node.into());
-            let time = if power == Power::Silent { Duration::from_millis(policy.timeout_ms) } else { ROUND_TRIP };
-            let has_replied = self.await_reply(time).await && power == Power::Running;
-            if has_replied { Ok(()) } else { Err(ProbeError::Failed("no reply".to_owned())) }
+            let is_missing = self.read_power(worker) == Power::Silent;
+            if let Err(error) = self.reach(policy, worker).await {
+                return WorkerReply { is_missing, ..Err(error).into() };
+            }
+            let mut model = self.read();
+            let Some(server) = model.find_at(worker).filter(|server| server.power == Power::Running) else {
+                return Err(ProbeError::Failed("the connection was reset".to_owned())).into();
+            };
+            let number = server.number;
+            let report = model.workers.report(number);
+            let result = if model.workers.is_stopping(number) { Err(ProbeError::Stopping) } else { Ok(()) };
+            WorkerReply { report, ..result.into() }
         })
     }
 

@@ -14,7 +14,7 @@ use crate::records::{PlanRecord, Records};
 use crate::timeline::DriverName;
 use crate::world::World;
 
-const ANNOUNCEMENT_MAX_S: u64 = 90;
+pub const ANNOUNCEMENT_MAX_S: u64 = 90;
 const FIRST_COPY_FAILS: &str = "new-replica-cannot-synchronize";
 /// After this time without progress, a rollout counts as stalled.
 const STALL_S: u64 = 30;

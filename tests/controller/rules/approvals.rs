@@ -249,12 +249,26 @@ fn may_leader_approve(world: &World, record: &PlanRecord, is_failover: bool) -> 
     }
     let is_automatic = record.healing == Healing::Automatic;
     if world.setup.driver != DriverName::Redis {
-        return world.exempts(Exemption::LeaderEjectsOrReturns, is_automatic && plan.is_by_leader() && is_failover);
+        let is_remedy = plan.is_by_leader() && is_failover;
+        return world.exempts(Exemption::LeaderEjectsOrReturns, is_automatic && is_remedy)
+            || world.exempts(Exemption::LeaderFollowsStop, is_remedy && follows_stop(world, plan));
     }
     let is_follow_up = record.request != plan.id;
     let gives_up_data = plan.has_action("assign_slots") || plan.has_action("promote");
     let is_remedy = is_automatic && (plan.is_by_leader() || is_follow_up) && !gives_up_data;
     world.exempts(Exemption::LeaderHealsRedis, is_remedy)
+}
+
+/// Returns whether each action takes work from a worker that has said that it is stopping, or gives work back to one.
+fn follows_stop(world: &World, plan: &Plan) -> bool {
+    let records = world.records();
+    let have_stopped = &world.servers.read().workers.have_stopped;
+    plan.actions.iter().all(|action| {
+        let id = if action.kind == "move_slots" { &action.to } else { &action.from };
+        let named =
+            records.nodes.iter().filter(|node| Some(&node.id) == id.as_ref() || Some(&node.shard) == id.as_ref());
+        named.filter_map(Node::server).any(|server| have_stopped.contains(&server))
+    })
 }
 
 /// Returns whether the plan only takes work from the `nodes` that have failed, and gives it to ejected ones that run.

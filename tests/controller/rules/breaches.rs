@@ -31,6 +31,7 @@ pub enum Breach {
     RetryIsAppliedAgain,
 
     InvalidTopology,
+    SlotHasTwoWorkers,
     TopologyFloods,
     FenceDoesNotRise,
     LeaseGrantedTwice,
@@ -47,6 +48,8 @@ pub enum Breach {
     PersonAndWaitDisagree,
     GoesOnWithoutNeededPerson,
     LeaseOutlastsMover,
+    ReleaseNeverEnds,
+    StoppingWorkerKeepsSlots,
 
     Unannounced,
     AnnouncedTwice,
@@ -82,6 +85,7 @@ impl Breach {
             Self::KeysLostWithoutReport => 4,
             Self::RepeatedRequestIsAnother | Self::RetryGetsOtherResult | Self::RetryIsAppliedAgain => 5,
             Self::InvalidTopology
+            | Self::SlotHasTwoWorkers
             | Self::TopologyFloods
             | Self::FenceDoesNotRise
             | Self::LeaseGrantedTwice
@@ -96,7 +100,9 @@ impl Breach {
             | Self::VoidRequestStaysOpen
             | Self::PersonAndWaitDisagree
             | Self::GoesOnWithoutNeededPerson
-            | Self::LeaseOutlastsMover => 7,
+            | Self::LeaseOutlastsMover
+            | Self::ReleaseNeverEnds
+            | Self::StoppingWorkerKeepsSlots => 7,
             Self::Unannounced | Self::AnnouncedTwice | Self::ProblemWithoutFault => 8,
             Self::ProblemGetsNoPlan | Self::OutageWaits => 9,
             Self::PlanRepeats

@@ -21,6 +21,8 @@ pub enum Exemption {
     LeaderHealsRedis,
     /// `cache-fleet.md`: with `automatic`, the leader ejects the servers that have failed, and lets them return.
     LeaderEjectsOrReturns,
+    /// `workers.md`: under any policy, the leader takes the slots from a stopping worker, and lets it return.
+    LeaderFollowsStop,
     /// A person's plan may finish a join that someone has disturbed.
     PersonFinishesJoin,
     /// `findings.md`: to remove the last replica needs no acknowledgement if no other shard has one.
@@ -65,6 +67,8 @@ pub enum Exemption {
     SlotReturnsInOverlap,
     /// `consistency.md`: expiry follows a jump of the clocks.
     ClockStepEndsLease,
+    /// `worker-protocol.md`: the new owner starts after the release timeout.
+    ReleaseTimesOut,
 
     // Rule 7.
     /// The rollout of a cache waits for the end of its overlap.

@@ -7,8 +7,8 @@
 //! | 3 | After `done`, the request holds. A failure has a cause, and a rollback leaves nothing | `results` |
 //! | 4 | No key disappears without a report that names its shard or its slots | `announcements` |
 //! | 5 | A request in another order is the same request, and a retry is applied once | `World::repeat`, `retries` |
-//! | 6 | Topologies are valid and rare, their numbers only rise, and nothing panics | `topology`, `leases`, `movers` |
-//! | 7 | What a request waits for exists and can move. A needed person is told | `waits`, `leases` |
+//! | 6 | Topologies are valid and rare, numbers only rise, a slot has one worker, and nothing panics | `topology`, `leases`, `movers`, `hand_overs` |
+//! | 7 | What a request waits for exists and can move. A needed person is told | `waits`, `leases`, `hand_overs` |
 //! | 8 | An outage and the loss of a last replica are announced in 90 s, and nothing twice | `announcements` |
 //! | 9 | A problem gets its plan in two minutes, and a plan that ends an outage starts in 30 s | `healing` |
 //! | 10 | Once the faults stop, every request ends, the newest list holds, and the cluster is healthy | `healing` |
@@ -22,6 +22,7 @@ mod approvals;
 mod breaches;
 mod copies;
 mod exemptions;
+mod hand_overs;
 mod healing;
 mod leases;
 mod limits;
@@ -29,7 +30,7 @@ mod results;
 mod topology;
 mod waits;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use self::announcements::Announcements;
 use self::approvals::Approvals;
@@ -44,7 +45,7 @@ use self::topology::Topologies;
 use self::waits::Waits;
 use crate::api::Node;
 use crate::member::Notification;
-use crate::model::Link;
+use crate::model::{Link, ServerNumber};
 use crate::records::Records;
 use crate::timeline::DriverName;
 use crate::world::World;
@@ -67,6 +68,7 @@ pub struct Rules {
     waits: Waits,
     announcements: Announcements,
     healing: Healing,
+    late_workers: BTreeSet<ServerNumber>,
     deadlines: Deadlines,
     /// What the log last said about each plan.
     descriptions: BTreeMap<String, String>,
@@ -84,6 +86,7 @@ impl Rules {
             waits: Waits::default(),
             announcements: Announcements::default(),
             healing: Healing::default(),
+            late_workers: BTreeSet::new(),
             deadlines: Deadlines::default(),
             descriptions: BTreeMap::new(),
         }
@@ -129,6 +132,7 @@ impl Rules {
         self.limits.note_time(world);
         self.limits.judge_requests(world);
         self.leases.judge(world, &mut self.deadlines);
+        hand_overs::judge(world, &mut self.deadlines, &mut self.late_workers);
         self.waits.judge(world, &mut self.deadlines);
         self.announcements.judge(world, &mut self.deadlines);
         self.healing.judge(world, &mut self.deadlines);

@@ -37,6 +37,7 @@ mod requests;
 mod store_identity;
 mod surfaces;
 mod tls;
+mod workers;
 
 use std::collections::BTreeMap;
 

@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use slotkeeper::state::{
     Change, Closing, Cluster, Command, Derivation, Failover, HealthReport, Idempotency, LeaseReport, MaintenanceStep,
-    ObservedAddress, Op, Patch, Place, Previous, Proposal, ReplicaMigration, Request, RequestKind, State, SteerVerb,
-    Switchover,
+    ObservedAddress, Op, Patch, Place, Previous, Proposal, ReleaseReport, ReleaseResult, ReplicaMigration, Request,
+    RequestKind, State, SteerVerb, Switchover,
 };
 use slotkeeper_core::domain::{
-    Ack, Action, ActionId, ActionKind, Actor, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterName,
-    ClusterScope, DriverKind, Goal, HealthPolicy, Host, Instant, Intent, Limits, MaintenanceKey, Migrated, Node,
-    NodeState, Plan, PlanBody, PlanId, PlanMetrics, Policy, Principal, PrincipalName, Quota, Role, Shard, ShardBounds,
-    ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
+    Ack, Action, ActionId, ActionKind, Actor, Address, Base, Cause, CauseCode, Certificate, Check, CheckLevel,
+    ClusterName, ClusterScope, DriverKind, Epoch, Goal, HealthPolicy, Host, Instant, Intent, Limits, MaintenanceKey,
+    Migrated, Node, NodeState, Plan, PlanBody, PlanId, PlanMetrics, Policy, Principal, PrincipalName, Quota, Role,
+    Shard, ShardBounds, ShardChange, ShardId, SlotSet, SlotTable, Summary, Tolerance, Version, Weight, WorkerCount,
 };
 
 /// A line split into positional words and `key=value` pairs.
@@ -86,6 +86,8 @@ pub fn command(state: &State, line: &str, at: Instant) -> Command {
             | "eject"
             | "readmit"
             | "end-overlaps"
+            | "released"
+            | "stopping"
     );
     let by = words.get::<String>("by").map_or_else(
         || if system { Actor::system("executor") } else { actor("root", Role::Admin) },
@@ -204,6 +206,8 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         "expire" => Op::Expire,
         "set-time" => Op::SetTimeBack { to: at },
         "end-overlaps" => Op::EndOverlaps { cluster: name(), shard: id(words.word(2)) },
+        "stopping" => Op::ReportStopping { cluster: name(), workers: vec![address_of(words.word(2))] },
+        "released" => Op::EndReleases { cluster: name(), reports: vec![release_report(state, words)] },
         "token" => Op::CreateToken {
             id: id(words.word(1)),
             name: id(words.word(2)),
@@ -217,6 +221,24 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         "revoke" => Op::RevokeToken { id: id(words.word(1)), may_be_last: !words.has("keep") },
         _ => health_op(state, words, by, at),
     }
+}
+
+fn address_of(node: &str) -> Address {
+    (&node_at(node, None, None)).into()
+}
+
+/// `released C NODE epoch=N [working=RANGE | failed | timed-out]`.
+fn release_report(state: &State, words: &Words<'_>) -> ReleaseReport {
+    let generation = state.clusters.get(&id::<ClusterName>(words.word(1))).map(|cluster| cluster.generation);
+    let version = Version { generation: generation.unwrap_or_default(), epoch: Epoch(words.get("epoch").unwrap()) };
+    let result = if words.has("failed") {
+        ReleaseResult::Failed
+    } else if words.has("timed-out") {
+        ReleaseResult::TimedOut
+    } else {
+        ReleaseResult::Released { working: SlotSet::from_ranges(words.get("working")).unwrap() }
+    };
+    ReleaseReport { worker: address_of(words.word(2)), version, result }
 }
 
 /// `health C NODE STATUS`, `eject C NODE => P ACTION…`, `readmit C NODE [flushed] => P ACTION…`.
@@ -302,6 +324,7 @@ fn policy(words: &Words<'_>, base: &Policy) -> Policy {
         tokens_may_approve: base.tokens_may_approve,
         ttl_ms: words.get("ttl").map_or(base.ttl_ms, |seconds: u64| seconds * 1000),
         auto_approve_max_slots: words.get("auto").or(base.auto_approve_max_slots),
+        auto_approve_workers: words.get("workers").map(|max| WorkerCount { min: 1, max }).or(base.auto_approve_workers),
         healing: words.get("healing").map_or(base.healing, variant),
         health: HealthPolicy {
             probe: words.get("probe").map_or(base.health.probe, variant),

@@ -152,6 +152,10 @@ fn show(cluster: &Cluster) -> String {
         writeln!(text, "  moving {} {} -> {} served {:?}", moving.range, moving.from, moving.to, moving.serving)
             .unwrap();
     }
+    for release in &cluster.releases {
+        let releasing = &release.releasing;
+        writeln!(text, "  {} releases {} since {}", releasing.worker, releasing.slots, release.since).unwrap();
+    }
     if !cluster.removed.is_empty() {
         let removed: Vec<&str> = cluster.removed.iter().map(slotkeeper_core::domain::NodeId::as_str).collect();
         writeln!(text, "  removed {}", removed.join(" ")).unwrap();

@@ -7,3 +7,4 @@ pub mod linearizability;
 pub mod mock_server;
 pub mod network;
 pub mod nodes_text;
+pub mod worker;

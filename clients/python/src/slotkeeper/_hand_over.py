@@ -12,6 +12,8 @@ from ._topology import SLOTS, Node, Topology
 
 # All times are in seconds.
 RETRY_DELAYS = 0.1, 0.2, 0.5, 1.0, 2.0
+# A release is tried this often even if no other worker waits for it, because giving up loses the state.
+RELEASE_ATTEMPTS_MIN = 10
 # A set of slots, with one bit for each. A change can then move thousands of slots without a loop over them.
 Mask = int
 
@@ -27,7 +29,7 @@ class Intent(Enum):
     SERVE = "serve"
     # It wants no slot for now.
     PAUSE = "pause"
-    # It wants no slot and is about to exit, so a release gets only one more attempt.
+    # It wants no slot and is about to exit, so it does not retry a release for as long as others wait.
     QUIT = "quit"
 
 
@@ -95,9 +97,9 @@ class HandOver:
             self.running_releases -= 1
         if has_succeeded and batch.action is Action.ACQUIRE:
             self._served |= batch.mask
-        elif has_succeeded or self.intent is Intent.QUIT:
+        elif has_succeeded:
             self._working &= ~batch.mask
-        elif mask := self._keep_needed(batch.action, batch.mask):
+        elif mask := self._keep_needed(batch.action, batch.mask, batch.failures + 1):
             delay = RETRY_DELAYS[min(batch.failures, len(RETRY_DELAYS) - 1)]
             self._retries.append(_Retry(now + delay, batch.action, mask, batch.failures + 1))
         return self._reconcile(batch.mask)
@@ -157,16 +159,21 @@ class HandOver:
         retries, self._retries = self._retries, []
         batches = []
         for retry in retries:
-            if mask := self._keep_needed(retry.action, retry.mask):
-                if now >= retry.due or self.intent is Intent.QUIT:
+            if mask := self._keep_needed(retry.action, retry.mask, retry.failures):
+                if now >= retry.due:
                     batches += self._start(retry.action, mask, retry.failures)
                 else:
                     self._retries.append(retry._replace(mask=mask))
         return batches
 
-    def _keep_needed(self, action: Action, failed: Mask) -> Mask:
+    def _keep_needed(self, action: Action, failed: Mask, failures: int) -> Mask:
         """Returns the slots of a failed batch that are worth a retry. The others become idle."""
-        needed = failed & (self._wanted & ~self._outdated if action is Action.ACQUIRE else self._awaited)
+        if action is Action.ACQUIRE:
+            needed = failed & self._wanted & ~self._outdated
+        elif failures < RELEASE_ATTEMPTS_MIN:
+            needed = failed
+        else:
+            needed = 0 if self.intent is Intent.QUIT else failed & self._awaited
         self._working &= ~failed | needed
         return needed
 

@@ -482,6 +482,7 @@ mod tests {
             shards,
             table,
             moving: Vec::new(),
+            releasing: Vec::new(),
             keys: slotkeeper_core::domain::KeyLayout::default(),
         }
     }

@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use slotkeeper_core::domain::{DriverKind, HealingMode, Invalid, Limits, Pace, ProbeKind, SlotRange, Window};
+use slotkeeper_core::domain::{
+    DriverKind, HealingMode, Invalid, Limits, Pace, ProbeKind, SlotRange, Window, WorkerCount,
+};
 use slotkeeper_core::wire::{HealthPolicyPatch, LimitsPatch, PolicyPatch, ShardRef, SlotMoveRequest, Text};
 
 use crate::error::CliError;
@@ -215,6 +217,9 @@ pub struct PolicyArgs {
     /// review with the others); none disables this
     #[arg(long, value_name = "N|none", value_parser = number_or_none)]
     pub auto_approve_max_slots: Option<Bound>,
+    /// Automatically approve a plain list of this many workers, such as 4-30 (driver none); none disables this
+    #[arg(long, value_name = "MIN-MAX|none", value_parser = worker_count_or_none)]
+    pub auto_approve_workers: Option<Bound<WorkerCount>>,
     /// What the leader does about a problem: report, propose (a plan for review) or automatic
     #[arg(long, value_name = "MODE", value_parser = variant::<HealingMode>)]
     pub healing: Option<HealingMode>,
@@ -254,6 +259,7 @@ impl PolicyArgs {
             tokens_may_approve: self.tokens_may_approve,
             ttl_ms: self.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
             auto_approve_max_slots: self.auto_approve_max_slots.map(|bound| bound.0),
+            auto_approve_workers: self.auto_approve_workers.map(|bound| bound.0),
             limits: limits_patch(&self.limits),
             // This setting has no flag.
             max_transfer_bytes: None,
@@ -294,6 +300,9 @@ pub struct HealthArgs {
     /// Delete all values on an ejected node when it recovers
     #[arg(long, value_name = "BOOL")]
     pub flush_on_return: Option<bool>,
+    /// How long the new owner of a slot waits for a worker that does not release it (driver none)
+    #[arg(long = "release-timeout", value_name = "DURATION", value_parser = duration_ms)]
+    pub release_timeout_ms: Option<u64>,
 }
 
 impl HealthArgs {
@@ -308,6 +317,7 @@ impl HealthArgs {
             recovery_ms: self.recovery_ms,
             max_ejected_percent: self.max_ejected_percent,
             flush_on_return: self.flush_on_return,
+            release_timeout_ms: self.release_timeout_ms,
         };
         (patch != HealthPolicyPatch::default()).then_some(patch)
     }
@@ -337,6 +347,17 @@ pub fn number_or_none(text: &str) -> Result<Bound, String> {
     text.parse()
         .map(|number| Bound(Some(number)))
         .map_err(|_| format!("expected a non-negative integer or none, got {text:?}"))
+}
+
+fn worker_count_or_none(text: &str) -> Result<Bound<WorkerCount>, String> {
+    if text == "none" {
+        return Ok(Bound(None));
+    }
+    let (min, max) = text.split_once('-').unwrap_or((text, text));
+    match (min.trim().parse(), max.trim().parse()) {
+        (Ok(min), Ok(max)) => Ok(Bound(Some(WorkerCount { min, max }))),
+        _ => Err(format!("expected a range such as 4-30, or none, got {text:?}")),
+    }
 }
 
 pub fn duration_ms(text: &str) -> Result<u64, String> {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 pub use current::CacheError;
 use current::{CurrentTopology, OfferOutcome};
-use slotkeeper_core::domain::{ClusterId, ClusterName, Node, Version};
+use slotkeeper_core::domain::{Address, ClusterId, ClusterName, Node, Version};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -120,6 +120,16 @@ impl TopologyCache {
     /// Asks the controllers to confirm the cached topology now, in the background, even if the poller is backing off.
     pub(crate) fn request_confirmation(&self) {
         self.shared.confirmation_wanted.notify_waiters();
+    }
+
+    /// Fetches a topology that has every committed change.
+    pub(crate) async fn catch_up(&self) -> Result<(), CacheError> {
+        self.shared.current.offer(self.shared.cluster.topology_linearizable().await?).map(drop)
+    }
+
+    /// Asks a controller to probe `worker` now.
+    pub(crate) async fn request_probe(&self, worker: &Address) -> Result<(), ClientError> {
+        self.shared.cluster.probe_worker(worker).await
     }
 
     /// Fetches the topology now, for example after a `MOVED` reply.
@@ -253,7 +263,7 @@ struct LastRefresh {
 }
 
 #[derive(Debug)]
-struct AbortOnDrop(AbortHandle);
+pub(crate) struct AbortOnDrop(pub AbortHandle);
 
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {

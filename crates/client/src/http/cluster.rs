@@ -1,7 +1,7 @@
 //! Requests for one cluster: configuration, nodes, shards, maintenance, plans and slots. Each method sends one request
 //! of the controllers' HTTP API.
 
-use slotkeeper_core::domain::{ClusterName, NodeId, ShardId, Slot};
+use slotkeeper_core::domain::{Address, ClusterName, NodeId, ShardId, Slot};
 use slotkeeper_core::wire::{
     AdoptRequest, AdoptResponse, ClusterPatch, ClusterView, DrainRequest, DriftView, ExplainView, KeySlotView,
     LiveStatisticsView, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, NodeAdd, NodePatch,
@@ -56,6 +56,12 @@ impl ClusterClient {
     /// Returns [`ClientError`] if the request fails.
     pub async fn show(&self) -> Result<ClusterView, ClientError> {
         self.client.call(ApiRequest::get(self.path(""))).await
+    }
+
+    pub(crate) async fn probe_worker(&self, worker: &Address) -> Result<(), ClientError> {
+        // A path cannot have the brackets of an IPv6 address.
+        let worker = worker.to_string().replace('[', "%5B").replace(']', "%5D");
+        self.client.send(ApiRequest::post_empty(self.path(&format!("/nodes/{worker}/probe")))).await.map(drop)
     }
 
     /// Changes the cluster's driver or policy.

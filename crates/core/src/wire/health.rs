@@ -44,6 +44,12 @@ pub struct HealthPolicyBody {
     pub max_ejected_percent: u8,
     /// Whether the leader deletes all cached values on a node that recovers after a failover took it out of service.
     pub flush_on_return: bool,
+    /// With the driver `none`, how long the new owner of a slot waits for a worker that replies but does not release
+    /// it, from `100ms` to `10m`.
+    #[serde(rename = "release_timeout", with = "crate::wire::duration")]
+    #[serde(default = "HealthPolicy::default_release_timeout_ms")]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::DurationText))]
+    pub release_timeout_ms: u64,
 }
 
 /// Changes to the health check and failover settings. Omitted fields are unchanged.
@@ -88,6 +94,12 @@ pub struct HealthPolicyPatch {
     /// Whether the leader deletes all cached values on a node that recovers after a failover took it out of service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flush_on_return: Option<bool>,
+    /// With the driver `none`, how long the new owner of a slot waits for a worker that replies but does not release
+    /// it, from `100ms` to `10m`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "release_timeout", with = "crate::wire::duration::option")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
+    pub release_timeout_ms: Option<u64>,
 }
 
 /// The result of a node's health checks.
@@ -134,6 +146,7 @@ impl HealthPolicyPatch {
             recovery_ms: self.recovery_ms.unwrap_or(base.recovery_ms),
             max_ejected_percent: self.max_ejected_percent.unwrap_or(base.max_ejected_percent),
             flush_on_return: self.flush_on_return.unwrap_or(base.flush_on_return),
+            release_timeout_ms: self.release_timeout_ms.unwrap_or(base.release_timeout_ms),
         }
     }
 }
@@ -149,6 +162,7 @@ impl From<HealthPolicy> for HealthPolicyBody {
             recovery_ms: policy.recovery_ms,
             max_ejected_percent: policy.max_ejected_percent,
             flush_on_return: policy.flush_on_return,
+            release_timeout_ms: policy.release_timeout_ms,
         }
     }
 }

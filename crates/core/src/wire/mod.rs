@@ -43,6 +43,7 @@ mod text;
 pub mod timestamp;
 mod token;
 mod topology;
+mod worker;
 
 pub use crate::domain::{NodeRef, ShardRef};
 pub use adopt::{AdoptRequest, AdoptResponse};
@@ -84,6 +85,7 @@ pub use text::Text;
 pub use timestamp::Timestamp;
 pub use token::{SignInBegin, SignInBegun, SignInFinish, TokenCreate, TokenCreated, TokenResponse, TokenView, WhoAmI};
 pub use topology::{
-    DeltaKind, HASH_TAG, KEY_HASH, MovingBody, OwnedRange, ShardChangeBody, TopologyBody, TopologyDelta, TopologyKind,
-    TopologyNodeBody, TopologyResponse, TopologyShardBody,
+    DeltaKind, HASH_TAG, KEY_HASH, MovingBody, OwnedRange, ReleasingBody, ShardChangeBody, TopologyBody, TopologyDelta,
+    TopologyKind, TopologyNodeBody, TopologyResponse, TopologyShardBody,
 };
+pub use worker::{CLUSTER_HEADER, NODE_HEADER, VERSION_HEADER, WORKER_REPORT_TYPE, WorkerReport};

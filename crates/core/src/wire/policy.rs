@@ -13,7 +13,7 @@ use super::problem::FieldError;
 use super::schema;
 use super::{HealthPolicyBody, HealthPolicyPatch};
 use crate::domain::{
-    BackoffLimits, DriverKind, HealingMode, Limits, Pace, Policy, RequestedLimits, Window, double_option,
+    BackoffLimits, DriverKind, HealingMode, Limits, Pace, Policy, RequestedLimits, Window, WorkerCount, double_option,
 };
 
 /// The review policy and rollout limits of a cluster.
@@ -37,6 +37,9 @@ pub struct PolicyBody {
     /// least as large as the largest shard. A plan that removes a node or assigns it to another shard erases a copy, so
     /// the slots of the node's shard count too, and its size is never zero. `null` disables automatic approval.
     pub auto_approve_max_slots: Option<u32>,
+    /// With the driver `none` and a probe, a list of this many workers is approved automatically, if it prunes, sets no
+    /// weight, names no slot and adds no address outside `allow_networks`. `null` disables this.
+    pub auto_approve_workers: Option<WorkerCount>,
     /// Rollout limits.
     pub limits: LimitsView,
     /// The `redis` driver can combine several slot moves into one atomic migration, up to this estimated total size in
@@ -140,6 +143,11 @@ pub struct PolicyPatch {
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>))]
     pub auto_approve_max_slots: Option<Option<u32>>,
+    /// With the driver `none` and a probe, a list of this many workers is approved automatically, if it prunes, sets no
+    /// weight, names no slot and adds no address outside `allow_networks`. `null` disables this.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<WorkerCount>))]
+    pub auto_approve_workers: Option<Option<WorkerCount>>,
     /// Rollout limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<LimitsPatch>,
@@ -247,6 +255,7 @@ impl PolicyPatch {
             tokens_may_approve: self.tokens_may_approve.unwrap_or(base.tokens_may_approve),
             ttl_ms: self.ttl_ms.unwrap_or(base.ttl_ms),
             auto_approve_max_slots: self.auto_approve_max_slots.unwrap_or(base.auto_approve_max_slots),
+            auto_approve_workers: self.auto_approve_workers.unwrap_or(base.auto_approve_workers),
             limits,
             max_transfer_bytes: self.max_transfer_bytes.unwrap_or(base.max_transfer_bytes),
             backoff: BackoffLimits {
@@ -281,6 +290,7 @@ impl From<&Policy> for PolicyBody {
             tokens_may_approve: policy.tokens_may_approve,
             ttl_ms: policy.ttl_ms,
             auto_approve_max_slots: policy.auto_approve_max_slots,
+            auto_approve_workers: policy.auto_approve_workers,
             limits: (&policy.limits).into(),
             max_transfer_bytes: policy.max_transfer_bytes,
             max_node_latency_ms: policy.backoff.node_latency_ms,

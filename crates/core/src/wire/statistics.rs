@@ -18,7 +18,8 @@ pub struct StatisticsView {
     /// Measurement time.
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = DateTime))]
     pub taken_at: Timestamp,
-    /// One entry per assigned slot. All entries must have the same metrics.
+    /// One entry per assigned slot. With the drivers `none` and `cache`, idle slots may be left out. All entries must
+    /// have the same metrics.
     #[serde(deserialize_with = "rows")]
     #[cfg_attr(feature = "openapi", schema(max_items = 16384))]
     pub slots: Vec<SlotStatistics>,

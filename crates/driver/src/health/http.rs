@@ -8,15 +8,17 @@ use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::LazyLock;
 
-use reqwest::{Client, Response, StatusCode, Url, redirect};
-use slotkeeper_core::domain::{HealthPolicy, Node, ProbeKind};
+use reqwest::header::CONTENT_TYPE;
+use reqwest::{Client, RequestBuilder, Response, StatusCode, Url, redirect};
+use slotkeeper_core::domain::{Address, ClusterId, HealthPolicy, ProbeKind, Version};
+use slotkeeper_core::wire::{CLUSTER_HEADER, NODE_HEADER, VERSION_HEADER, WORKER_REPORT_TYPE, WorkerReport};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use super::{ERROR_CHARS_MAX, ProbeError};
+use super::{ERROR_CHARS_MAX, ProbeError, WorkerReply};
 use crate::redis::{Origin, RedisSettings, RedisTls, Trust, tcp, tls};
 
-/// Tells the node under which address the topology lists it.
-const NODE_HEADER: &str = "slotkeeper-node";
+/// Enough for a report in which every other slot is a range of its own.
+const REPORT_BYTES_MAX: usize = 256 * 1024;
 
 /// Reading the system's certificates takes too long to repeat it for each probe.
 static SYSTEM_TRUST: LazyLock<Result<ClientConfig, String>> = LazyLock::new(|| {
@@ -24,7 +26,48 @@ static SYSTEM_TRUST: LazyLock<Result<ClientConfig, String>> = LazyLock::new(|| {
 });
 
 /// Sends a `GET` request to `node`, and fails unless its status is 2xx. The caller sets the time limit.
-pub(super) async fn probe(settings: &RedisSettings, policy: &HealthPolicy, node: &Node) -> Result<(), ProbeError> {
+pub(super) async fn probe(settings: &RedisSettings, policy: &HealthPolicy, node: &Address) -> Result<(), ProbeError> {
+    check_status(send(prepare(settings, policy, node).await?).await?).await
+}
+
+/// Like [`probe`], with the headers and the report of `docs/reference/worker-protocol.md`.
+pub(super) async fn probe_worker(
+    settings: &RedisSettings,
+    policy: &HealthPolicy,
+    worker: &Address,
+    cluster: &ClusterId,
+    version: Version,
+) -> Result<WorkerReply, ProbeError> {
+    let request = prepare(settings, policy, worker).await?;
+    let request = request.header(CLUSTER_HEADER, cluster.as_str()).header(VERSION_HEADER, version.to_string());
+    let mut response = send(request).await?;
+    let status = response.status();
+    let media_type = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(';').next());
+    if !media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case(WORKER_REPORT_TYPE)) {
+        return Ok(check_status(response).await.into());
+    }
+    let body = read_start(&mut response, REPORT_BYTES_MAX).await;
+    let report: WorkerReport = serde_json::from_slice(&body).map_err(|error| {
+        ProbeError::Failed(format!(
+            "invalid report: {}",
+            error.to_string().chars().take(ERROR_CHARS_MAX).collect::<String>()
+        ))
+    })?;
+    let result = if report.stopping {
+        Err(ProbeError::Stopping)
+    } else if status.is_success() {
+        Ok(())
+    } else {
+        Err(describe_refusal(status, report.error.as_deref().unwrap_or_default()))
+    };
+    Ok(WorkerReply { report: Some(report), ..result.into() })
+}
+
+async fn prepare(
+    settings: &RedisSettings,
+    policy: &HealthPolicy,
+    node: &Address,
+) -> Result<RequestBuilder, ProbeError> {
     let addresses = tcp::resolve(&settings.networks, &node.host, node.port).await?;
     let mut authority = node.to_string();
     let tls_config = match (policy.probe, settings.access(&node.host, node.port)) {
@@ -42,13 +85,11 @@ pub(super) async fn probe(settings: &RedisSettings, policy: &HealthPolicy, node:
     let url = format!("{}://{authority}{}", policy.probe.as_str(), policy.http_path);
     let url = Url::parse(&url).map_err(|error| ProbeError::Inconclusive(format!("cannot request {url}: {error}")))?;
     let client = build_client(&url, &addresses, tls_config)?;
+    Ok(client.get(url).header(NODE_HEADER, node.to_string()))
+}
 
-    let response = client.get(url).header(NODE_HEADER, node.to_string()).send().await;
-    let response = response.map_err(|error| ProbeError::Failed(describe_root_cause(&error)))?;
-    if response.status().is_success() {
-        return Ok(());
-    }
-    Err(ProbeError::Failed(describe_refusal(response).await))
+async fn send(request: RequestBuilder) -> Result<Response, ProbeError> {
+    request.send().await.map_err(|error| ProbeError::Failed(describe_root_cause(&error)))
 }
 
 /// Builds a client that connects only to `addresses`. A proxy, a redirect or a second name lookup could lead it to an
@@ -64,21 +105,34 @@ fn build_client(url: &Url, addresses: &[SocketAddr], tls_config: ClientConfig) -
     client.map_err(|error| ProbeError::Inconclusive(describe_root_cause(&error)))
 }
 
-/// Returns the status, and for status 503 also the start of the body. Other bodies are not quoted, because an API user
-/// could otherwise register any internal service as a node and read its responses.
-async fn describe_refusal(mut response: Response) -> String {
+/// Fails unless the status is 2xx. Only the body of status 503 is quoted, because an API user could otherwise register
+/// any internal service as a node and read its responses.
+async fn check_status(mut response: Response) -> Result<(), ProbeError> {
     let status = response.status();
+    if status.is_success() {
+        return Ok(());
+    }
+    let bytes_max = if status == StatusCode::SERVICE_UNAVAILABLE { ERROR_CHARS_MAX } else { 0 };
+    Err(describe_refusal(status, &String::from_utf8_lossy(&read_start(&mut response, bytes_max).await)))
+}
+
+/// Returns as much of the first `bytes_max` bytes of the body as arrives.
+async fn read_start(response: &mut Response, bytes_max: usize) -> Vec<u8> {
     let mut body = Vec::new();
-    while status == StatusCode::SERVICE_UNAVAILABLE && body.len() < ERROR_CHARS_MAX {
+    while body.len() < bytes_max {
         let Ok(Some(chunk)) = response.chunk().await else { break };
         body.extend_from_slice(&chunk);
     }
-    body.truncate(ERROR_CHARS_MAX);
-    let reason = String::from_utf8_lossy(&body).replace(char::is_control, " ");
-    match reason.trim() {
+    body.truncate(bytes_max);
+    body
+}
+
+fn describe_refusal(status: StatusCode, reason: &str) -> ProbeError {
+    let reason: String = reason.chars().take(ERROR_CHARS_MAX).collect();
+    ProbeError::Failed(match reason.replace(char::is_control, " ").trim() {
         "" => format!("HTTP {status}"),
         reason => format!("HTTP {}: {reason}", status.as_u16()),
-    }
+    })
 }
 
 /// Returns the message of the innermost error, because the outer ones only say that a request has failed.

@@ -15,7 +15,8 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use redis::Value;
-use slotkeeper_core::domain::{ClusterName, Condition, HealthPolicy, Node, ProbeKind};
+use slotkeeper_core::domain::{Address, ClusterId, ClusterName, Condition, HealthPolicy, Node, ProbeKind, Version};
+use slotkeeper_core::wire::WorkerReport;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -70,6 +71,26 @@ pub enum ProbeError {
     /// reason for a failover.
     #[error("{0}")]
     Inconclusive(String),
+    /// The node is a worker that wants to exit.
+    #[error("the worker is stopping")]
+    Stopping,
+}
+
+/// What a worker has replied to a probe.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WorkerReply {
+    /// Whether it has passed.
+    pub result: Result<(), ProbeError>,
+    /// Its report, if it takes part in the hand-over. A worker that fails the probe can send one too.
+    pub report: Option<WorkerReport>,
+    /// Whether the probe has timed out.
+    pub is_missing: bool,
+}
+
+impl From<Result<(), ProbeError>> for WorkerReply {
+    fn from(result: Result<(), ProbeError>) -> Self {
+        Self { result, report: None, is_missing: false }
+    }
 }
 
 impl ProbeError {
@@ -106,6 +127,15 @@ pub trait Prober: Send + Sync {
 
     /// Probes a node once. Fails unless the node sends the expected reply within the policy's timeout.
     fn probe<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Result<(), ProbeError>>;
+
+    /// Probes a worker once over HTTP, and tells it the ID and the topology version of its cluster.
+    fn probe_worker<'a>(
+        &'a self,
+        policy: &'a HealthPolicy,
+        worker: &'a Address,
+        cluster: &'a ClusterId,
+        version: Version,
+    ) -> BoxFuture<'a, WorkerReply>;
 
     /// Probes a cache server once, and describes it unless the probe is TCP or HTTP. Redis gets a write that changes
     /// nothing, because a replica, a Sentinel and a node of a Redis Cluster also reply to `PING`.
@@ -185,10 +215,29 @@ impl Prober for NetworkProber {
                 ProbeKind::Tcp => self.connect(node).await.map(drop),
                 ProbeKind::Redis => self.call_redis(node, &redis::cmd("PING")).await.map(drop),
                 ProbeKind::Memcached => self.exchange(node, "version\r\n", "VERSION ", "a memcached version").await,
-                ProbeKind::Http | ProbeKind::Https => Box::pin(http::probe(&self.settings(), policy, node)).await,
+                ProbeKind::Http | ProbeKind::Https => {
+                    Box::pin(http::probe(&self.settings(), policy, &node.into())).await
+                }
             }
         };
         Box::pin(with_timeout(policy, probe))
+    }
+
+    fn probe_worker<'a>(
+        &'a self,
+        policy: &'a HealthPolicy,
+        worker: &'a Address,
+        cluster: &'a ClusterId,
+        version: Version,
+    ) -> BoxFuture<'a, WorkerReply> {
+        Box::pin(async move {
+            let settings = self.settings();
+            let probe = Box::pin(http::probe_worker(&settings, policy, worker, cluster, version));
+            match with_timeout(policy, async { Ok(probe.await) }).await {
+                Ok(reply) => reply.unwrap_or_else(|error| Err(error).into()),
+                Err(timeout) => WorkerReply { is_missing: true, ..Err(timeout).into() },
+            }
+        })
     }
 
     fn probe_cache<'a>(

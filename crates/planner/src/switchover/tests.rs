@@ -29,7 +29,15 @@ fn topology(shards: &[String]) -> Topology {
         built.push(TopologyShard { id, weight: Weight::ONE, state: ShardState::Active, primary, replicas });
     }
     let (cluster_id, version) = (ClusterId::new("c").unwrap(), "1.1".parse().unwrap());
-    Topology { cluster_id, version, shards: built, table, moving: Vec::new(), keys: KeyLayout::default() }
+    Topology {
+        cluster_id,
+        version,
+        shards: built,
+        table,
+        moving: Vec::new(),
+        releasing: Vec::new(),
+        keys: KeyLayout::default(),
+    }
 }
 
 fn layout(text: &str) -> Topology {

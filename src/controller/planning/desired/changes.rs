@@ -109,7 +109,7 @@ impl Comparison<'_> {
 }
 
 /// Returns the change that sets the given weight, slot limits and pins of a shard, and leaves the others as they are.
-fn set_shard(shard: &ShardId, weight: Option<Weight>, bounds: BoundsChange) -> Change {
+pub(super) fn set_shard(shard: &ShardId, weight: Option<Weight>, bounds: BoundsChange) -> Change {
     let BoundsChange { min_slots, max_slots, pinned } = bounds;
     Change::SetShard { shard: shard.clone(), if_match: None, weight, min_slots, max_slots, pinned }
 }

@@ -10,8 +10,9 @@ use slotkeeper_core::domain::{
 };
 
 use super::Comparison;
+use super::changes::set_shard;
 use crate::controller::planning::task::Difference;
-use crate::controller::{Change, Departure};
+use crate::controller::{BoundsChange, Change, Departure};
 
 impl<'a> Comparison<'a> {
     /// Drains and removes the unwanted and the rejoining nodes. The `incomplete` shards get more nodes in the next
@@ -36,6 +37,7 @@ impl<'a> Comparison<'a> {
         unwanted.extend(self.list_orphans(&unwanted));
         self.check_replica_moves(&result.node_actions.replica_moves, &unwanted)?;
 
+        self.unpin_departing_workers(&unwanted, result);
         self.drain_shards(result)?;
         // The record of a primary can be removed only after those of its replicas.
         let mut replicas_first: Vec<&NodeId> = unwanted.iter().copied().collect();
@@ -44,6 +46,21 @@ impl<'a> Comparison<'a> {
             self.drain_node(id, &unwanted, result);
         }
         Ok(())
+    }
+
+    /// Frees the slots that are pinned to the workers which a list omits. The platform stops those workers anyway.
+    fn unpin_departing_workers(&self, unwanted: &BTreeSet<&NodeId>, result: &mut Difference) {
+        if !self.patch.prunes() || !self.cluster.driver.capabilities().fences_owners {
+            return;
+        }
+        for shard in self.cluster.shards.values().map(|shard| &shard.value) {
+            if !shard.pinned.is_empty() && shard.nodes().all(|node| unwanted.contains(node)) {
+                let bounds = BoundsChange { pinned: Some(Vec::new()), ..BoundsChange::default() };
+                result.changes.push(set_shard(&shard.id, None, bounds));
+                let worker = &self.cluster.nodes[&shard.primary].value;
+                result.notes.push(format!("{worker} leaves, so slots {} are no longer pinned", shard.pinned));
+            }
+        }
     }
 
     /// Returns the nodes that the patch drains by name. It ignores those that have left.

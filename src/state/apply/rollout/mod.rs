@@ -11,7 +11,7 @@ pub(super) mod steer;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionState, Activity, HealthStatus, Plan, PlanId, PlanState, PlanVerb, Rejection, Rollout, SHORTFALLS_MAX,
+    ActionState, Activity, Plan, PlanId, PlanState, PlanVerb, Rejection, Rollout, SHORTFALLS_MAX,
 };
 
 pub(super) use self::reports::{
@@ -60,7 +60,7 @@ fn conclude_at_once(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
         return Ok(Vec::new());
     }
     let mut shortfalls = Vec::new();
-    for node in expectation.nodes.iter().filter(|node| cluster.health_status(node) == HealthStatus::Unhealthy) {
+    for node in expectation.nodes.iter().filter(|node| cluster.has_failed(node)) {
         shortfalls.extend(cluster.describe_listed_outage(node));
     }
     shortfalls.truncate(SHORTFALLS_MAX);
@@ -76,7 +76,9 @@ fn open_rollout(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Re
     // recover.
     cluster.mark_ejected(id);
     let approvals = cluster.record(id)?.approvals.len();
-    probes_and_failover::note_unreviewed_shares(cluster, approvals);
+    if !cluster.is_within_worker_range(&cluster.record(id)?.request) {
+        probes_and_failover::note_unreviewed_shares(cluster, approvals);
+    }
     let record = cluster.record_mut(id)?;
     record.change_state(PlanVerb::Start, "start")?;
     // Some requests need a further plan after this one. The leader starts that in the name of the user who has started

@@ -333,7 +333,11 @@ fn driver_settings(cluster: &ClusterView) -> (&'static str, String) {
     let limit = |value: Option<u64>, unit: &str| value.map_or_else(|| "none".to_owned(), |n| format!("{n}{unit}"));
     match cluster.driver {
         DriverKind::Cache => ("keys", format!("hash tags: {}, plain keys: {}", policy.hash_tags, policy.plain_keys)),
-        DriverKind::None => ("keys", format!("hash tags: {}", policy.hash_tags)),
+        DriverKind::None => {
+            let range = policy.auto_approve_workers.map_or_else(|| "none".to_owned(), |count| count.to_string());
+            let timeout = format_millis(policy.health.release_timeout_ms);
+            ("workers", format!("auto-approve: {range}, release timeout {timeout}, hash tags: {}", policy.hash_tags))
+        }
         DriverKind::Manual => ("leases", format!("time out after {}", format_millis(policy.lease_timeout_ms))),
         DriverKind::Redis => {
             let text = format!(

@@ -53,6 +53,14 @@ pub struct HealthPolicy {
     /// Whether the leader deletes all cached values on a recovered node before returning it to service after a
     /// failover.
     pub flush_on_return: bool,
+    /// How long the new owner of a slot waits for a worker that replies, but does not release it.
+    #[serde(default = "HealthPolicy::default_release_timeout_ms", skip_serializing_if = "is_default_release_timeout")]
+    pub release_timeout_ms: u64,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
+const fn is_default_release_timeout(ms: &u64) -> bool {
+    *ms == HealthPolicy::default_release_timeout_ms()
 }
 
 /// The conclusion from a node's recent probes.
@@ -104,6 +112,7 @@ impl Default for HealthPolicy {
             recovery_ms: 10_000,
             max_ejected_percent: 50,
             flush_on_return: false,
+            release_timeout_ms: Self::default_release_timeout_ms(),
         }
     }
 }
@@ -122,6 +131,12 @@ impl HealthPolicy {
         }
     }
 
+    /// Returns the default of [`Self::release_timeout_ms`].
+    #[must_use]
+    pub const fn default_release_timeout_ms() -> u64 {
+        30_000
+    }
+
     /// Whether the leader probes the nodes.
     #[must_use]
     pub fn is_enabled(&self) -> bool {
@@ -137,6 +152,7 @@ impl HealthPolicy {
             ("health.interval", self.interval_ms),
             ("health.timeout", self.timeout_ms),
             ("health.recovery", self.recovery_ms),
+            ("health.release_timeout", self.release_timeout_ms),
         ] {
             if !(100..=600_000).contains(&ms) {
                 return Err(Invalid::new(what, format!("{} is not between 100ms and 10m", format_millis(ms))));

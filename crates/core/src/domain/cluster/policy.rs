@@ -21,6 +21,9 @@ pub struct Policy {
     pub ttl_ms: u64,
     /// Plans that move, repair, erase or put at risk at most this many slots need no approval.
     pub auto_approve_max_slots: Option<u32>,
+    /// A plain list of this many workers needs no approval.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub auto_approve_workers: Option<WorkerCount>,
     /// Upper limits for rollouts.
     pub limits: Limits,
     /// A rollout may combine several slot moves into one atomic slot migration of Redis or Valkey, up to this estimated
@@ -54,6 +57,7 @@ impl Policy {
             tokens_may_approve: true,
             ttl_ms: 24 * 3600 * 1000,
             auto_approve_max_slots: None,
+            auto_approve_workers: None,
             limits: driver.default_limits(),
             max_transfer_bytes: 1 << 30,
             backoff: BackoffLimits::NONE,
@@ -102,6 +106,13 @@ impl Policy {
         self
     }
 
+    /// Returns whether a setting is in use that release 0.3.0 does not know.
+    #[must_use]
+    pub const fn has_hand_over_settings(&self) -> bool {
+        self.auto_approve_workers.is_some()
+            || self.health.release_timeout_ms != HealthPolicy::default_release_timeout_ms()
+    }
+
     /// Checks the bounds of every field.
     ///
     /// # Errors
@@ -117,9 +128,36 @@ impl Policy {
             let timeout = format_millis(self.lease_timeout_ms);
             return Err(Invalid::new("lease_timeout", format!("{timeout} is not between 1s and 1d")));
         }
+        if let Some(count) = self.auto_approve_workers
+            && !(1..=count.max).contains(&count.min)
+        {
+            return Err(Invalid::new(
+                "auto_approve_workers",
+                format!("{count} is not a range that begins at 1 or more"),
+            ));
+        }
         self.backoff.validate()?;
         self.health.validate()?;
         self.limits.validate()
+    }
+}
+
+/// A range of numbers of workers, with both ends included.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct WorkerCount {
+    /// The fewest workers.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 65535))]
+    pub min: u16,
+    /// The most workers.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 65535))]
+    pub max: u16,
+}
+
+impl std::fmt::Display for WorkerCount {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}-{}", self.min, self.max)
     }
 }
 

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{ClusterId, Node, NodeId, ShardId, ShardState, SlotNumbers, SlotRange, SlotTable, Version, Weight};
+use crate::domain::{
+    Address, ClusterId, Node, NodeId, ShardId, ShardState, SlotNumbers, SlotRange, SlotSet, SlotTable, Version, Weight,
+};
 
 /// The shards, nodes and slot table that clients see. For a given version, it is identical on every Raft member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,8 +26,21 @@ pub struct Topology {
     pub table: SlotTable,
     /// The slot ranges that are being moved, ascending and disjoint.
     pub moving: Vec<Moving>,
+    /// The slots on which a previous owner may still work. Only a cluster of workers has any.
+    pub releasing: Vec<Releasing>,
     /// How clients hash and store keys.
     pub keys: KeyLayout,
+}
+
+/// Slots that a worker has lost, and has yet to release. Their new owner waits for that.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Releasing {
+    /// The worker, which may have left the cluster.
+    pub worker: Address,
+    /// The slots.
+    pub slots: SlotSet,
+    /// How long the new owner waits at most.
+    pub timeout_ms: u64,
 }
 
 /// How clients hash and store keys. `docs/reference/cache-protocol.md` has the whole protocol.

@@ -3,7 +3,7 @@
 //! The statistics are collected from the servers or uploaded by the user, and may omit slots. The planner balances load
 //! by them, and estimates how much data a plan moves.
 
-use crate::domain::{Instant, Invalid, LoadMetric, SLOT_COUNT, Slot, SlotSet};
+use crate::domain::{Instant, Invalid, LoadMetric, SLOT_COUNT, Slot, SlotRange, SlotSet};
 
 /// The maximum total of one metric over all slots. Prevents overflow when the planner multiplies loads by weights and
 /// tolerances.
@@ -77,6 +77,14 @@ impl Statistics {
             column.values[slot.index()] = value;
         }
         Ok(())
+    }
+
+    /// Returns these statistics with 0 for every slot that they omit.
+    #[must_use]
+    pub fn with_idle_rest(&self) -> Self {
+        let mut all = self.clone();
+        all.listed.insert_range(SlotRange::ALL);
+        all
     }
 
     /// Returns the column for `metric`, if present, indexed by slot. Unrecorded slots are 0.

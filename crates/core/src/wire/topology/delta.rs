@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::encode::{encode_run, moving_bodies};
-use super::parse::{check_distinct_nodes, parse_moving_ranges, parse_range, parse_run, parse_shard};
-use super::{MovingBody, TopologyBody, TopologyNodeBody};
+use super::parse::{check_distinct_nodes, parse_moving_ranges, parse_range, parse_releasing, parse_run, parse_shard};
+use super::{MovingBody, ReleasingBody, TopologyBody, TopologyNodeBody};
 use crate::domain::{
     ClusterId, Epoch, Generation, Invalid, KeyLayout, Node, SLOT_COUNT, ShardId, ShardState, SlotSet, SlotTable,
     Topology, TopologyShard, Version,
@@ -51,6 +51,9 @@ pub struct TopologyDelta {
     pub ranges: Vec<OwnedRange>,
     /// All slot ranges being migrated. Replaces the previous list.
     pub moving: Vec<MovingBody>,
+    /// All slots that a worker has lost and not yet released. Replaces the previous list, also if omitted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub releasing: Vec<ReleasingBody>,
     /// The first slot, last slot and current ownership number of the ranges whose number may have changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(example = json!([[0, 16383, 1_772_460_301]])))]
@@ -127,6 +130,7 @@ impl TopologyDelta {
             removed: shards.iter().filter(|id| !exists(id)).cloned().collect(),
             ranges: list_owned_ranges(table, slots),
             moving: moving_bodies(topology),
+            releasing: topology.releasing.iter().map(ReleasingBody::from).collect(),
             ownership: slots
                 .ranges()
                 .into_iter()
@@ -158,6 +162,7 @@ impl TopologyDelta {
         check_distinct_nodes(&topology.shards)?;
         forget_numbers_of_removed_nodes(&mut topology);
         topology.moving = parse_moving_ranges(self.moving, &topology.table, &mut topology.keys)?;
+        topology.releasing = parse_releasing(self.releasing)?;
         Ok(topology)
     }
 

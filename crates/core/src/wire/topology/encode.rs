@@ -4,9 +4,10 @@
 //! or the move to which it belongs.
 
 use super::{
-    HASH_TAG, KEY_HASH, MovingBody, ShardChangeBody, TopologyBody, TopologyKind, TopologyNodeBody, TopologyShardBody,
+    HASH_TAG, KEY_HASH, MovingBody, ReleasingBody, ShardChangeBody, TopologyBody, TopologyKind, TopologyNodeBody,
+    TopologyShardBody,
 };
-use crate::domain::{KeyLayout, Moving, Node, SlotRange, Topology, TopologyShard, Zone};
+use crate::domain::{KeyLayout, Moving, Node, Releasing, SlotRange, Topology, TopologyShard, Zone};
 
 impl From<&Topology> for TopologyBody {
     fn from(topology: &Topology) -> Self {
@@ -33,6 +34,7 @@ impl From<&Topology> for TopologyBody {
             shards,
             unassigned,
             moving: moving_bodies(topology),
+            releasing: topology.releasing.iter().map(ReleasingBody::from).collect(),
             ownership: keys.numbers.runs().map(encode_run).collect(),
         }
     }
@@ -72,6 +74,17 @@ impl From<&Moving> for MovingBody {
             to: moving.to.to_string(),
             serving: moving.serving,
             ownership: None,
+        }
+    }
+}
+
+impl From<&Releasing> for ReleasingBody {
+    fn from(releasing: &Releasing) -> Self {
+        Self {
+            host: releasing.worker.host.to_string(),
+            port: releasing.worker.port,
+            ranges: releasing.slots.ranges().into_iter().map(encode_range).collect(),
+            timeout_ms: releasing.timeout_ms,
         }
     }
 }

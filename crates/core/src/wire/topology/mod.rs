@@ -51,6 +51,9 @@ pub struct TopologyBody {
     pub unassigned: Vec<[u16; 2]>,
     /// Slot ranges being migrated.
     pub moving: Vec<MovingBody>,
+    /// The slots that a worker has lost and not yet released. Their new owner waits for that. Omitted if empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub releasing: Vec<ReleasingBody>,
     /// The first slot, last slot and ownership number of each range, in ascending order. A slot's number increases when
     /// it gets a new owner. The clients of a cache put it into their stored keys, and workers fence with it. Omitted
     /// if clients store plain keys.
@@ -124,6 +127,21 @@ pub struct MovingBody {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub ownership: Option<u64>,
+}
+
+/// Slots that a worker has lost, and may still work on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ReleasingBody {
+    /// Host of the worker, which may have left `shards`.
+    pub host: String,
+    /// Port of the worker.
+    pub port: u16,
+    /// Inclusive ranges of the slots.
+    #[cfg_attr(feature = "openapi", schema(example = json!([[0, 99]])))]
+    pub ranges: Vec<[u16; 2]>,
+    /// How long the new owner waits at most, by its own clock.
+    pub timeout_ms: u64,
 }
 
 #[cfg(test)]

@@ -12,10 +12,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
-use super::{HASH_TAG, KEY_HASH, MovingBody, ShardChangeBody, TopologyBody, TopologyNodeBody, TopologyShardBody};
+use super::{
+    HASH_TAG, KEY_HASH, MovingBody, ReleasingBody, ShardChangeBody, TopologyBody, TopologyNodeBody, TopologyShardBody,
+};
 use crate::domain::{
-    ClusterId, Epoch, Generation, Host, Invalid, KeyLayout, Moving, Node, NodeId, NodeState, SLOT_COUNT, Serving,
-    ShardId, Slot, SlotNumbers, SlotRange, SlotSet, SlotTable, Topology, TopologyShard, Version, Weight, Zone,
+    Address, ClusterId, Epoch, Generation, Host, Invalid, KeyLayout, Moving, Node, NodeId, NodeState, Releasing,
+    SLOT_COUNT, Serving, ShardId, Slot, SlotNumbers, SlotRange, SlotSet, SlotTable, Topology, TopologyShard, Version,
+    Weight, Zone,
 };
 
 /// Validates a topology response and converts it. The response has no node states, so every node is set to active.
@@ -43,7 +46,9 @@ impl TryFrom<TopologyBody> for Topology {
         shards.sort_by(|a, b| a.id.cmp(&b.id));
         let moving = parse_moving_ranges(body.moving, &table, &mut layout)?;
         let version = Version { generation: Generation(body.generation), epoch: Epoch(body.epoch) };
-        Ok(Self { cluster_id: ClusterId::new(&body.cluster_id)?, version, shards, table, moving, keys: layout })
+        let releasing = parse_releasing(body.releasing)?;
+        let cluster_id = ClusterId::new(&body.cluster_id)?;
+        Ok(Self { cluster_id, version, shards, table, moving, releasing, keys: layout })
     }
 }
 
@@ -145,6 +150,18 @@ fn build_table(
         }
     }
     Ok(table)
+}
+
+pub(super) fn parse_releasing(bodies: Vec<ReleasingBody>) -> Result<Vec<Releasing>, Invalid> {
+    let mut entries = Vec::with_capacity(bodies.len());
+    for ReleasingBody { host, port, ranges, timeout_ms } in bodies {
+        let mut slots = SlotSet::new();
+        for bounds in ranges {
+            slots.insert_range(parse_range(bounds)?);
+        }
+        entries.push(Releasing { worker: Address { host: Host::try_from(host)?, port }, slots, timeout_ms });
+    }
+    Ok(entries)
 }
 
 /// Parses the moving ranges, which must be sorted and disjoint, and replaces `layout.previous`.

@@ -63,6 +63,7 @@ fn topology() -> Topology {
         shards: shards.collect(),
         table: imported.table,
         moving: Vec::new(),
+        releasing: Vec::new(),
         keys: KeyLayout::default(),
     }
 }

@@ -49,6 +49,7 @@ fn topology() -> Topology {
         shards: shards.collect(),
         table: imported.table.clone(),
         moving: Vec::new(),
+        releasing: Vec::new(),
         keys: KeyLayout::default(),
     }
 }
