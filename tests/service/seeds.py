@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Changes an example at random under load and faults, and checks that no acknowledged write is lost or doubled.
 
-A seed fixes the random draws, but not the timing. The logs of a failed seed stay in target/service.
+The only exception is what a failed worker has not saved. A seed fixes the random draws, but not the timing.
+The logs of a failed seed stay in target/service.
 """
 
 import argparse

@@ -167,13 +167,12 @@ class Workers(Deployment):
         return counts
 
     def is_settled(self):
-        """Returns whether the cluster has exactly the listed workers, which are healthy and have equal shares."""
+        """Returns whether the cluster has exactly the listed workers, healthy, with equal shares and no release due."""
         if self.call("GET", CLUSTER)["health"]["status"] != "healthy":
             return False
-        if self.read_topology().get("releasing"):
-            return False
         counts = self.count_slots()
-        return counts.keys() == self.workers.keys() and max(counts.values()) - min(counts.values()) <= 1
+        are_equal = counts.keys() == self.workers.keys() and max(counts.values()) - min(counts.values()) <= 1
+        return are_equal and not self.read_topology().get("releasing")
 
     def settle(self):
         """Posts the list of workers, as a platform does, until the cluster has settled."""

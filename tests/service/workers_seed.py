@@ -22,6 +22,8 @@ FAULT_MAX_SECONDS = 4
 REQUEST_SECONDS = 0.05
 DEFAULT_PROBES = {"interval": "1s", "recovery": "1s"}
 UNSERVED_SECONDS_MAX = 5
+# An unchanged list keeps the slots where an operator has put them, so that operator must ask for even shares.
+EVEN_OUT = {"rebalance": {"by": "slots"}}
 REVIEWED_POLICY = {"approvals": 1, "auto_approve_workers": {"min": 4, "max": 30}}
 # With the default probes, a failover needs 3 s of silence.
 PAUSE_MAX_SECONDS = 2
@@ -60,6 +62,7 @@ class PlannedChanges:
         assert plan["state"] == "done", plan["state"]
         time.sleep(self.rng.uniform(0, REQUEST_SECONDS))
         self.run_reviewed(revert=plan["id"])
+        self.run_reviewed(**EVEN_OUT)
 
     def pause_during_change(self):
         """A worker pauses while it loses slots to a new one, and gains some from one that stops."""
@@ -97,7 +100,7 @@ class PlannedChanges:
             moves.result()
         assert epochs >= 2, "the worker has skipped no epoch"
         self.service.counts["epochs in a pause"] += epochs
-        # An unchanged list would keep this layout.
+        # The next round may need all four workers.
         self.resize()
 
     def kill_leader_during(self, change):
@@ -151,6 +154,7 @@ def revert(service, rng):
     time.sleep(rng.uniform(0, 1))
     if service.try_post(f"{CLUSTER}/plans", {"revert": plan["id"], "start": True}):
         service.note("reverts")
+        service.request(**EVEN_OUT)
 
 
 def inject(service, rng, victim, fault):
@@ -170,8 +174,7 @@ def inject(service, rng, victim, fault):
 
 def outlive_ownership(service, rng):
     service.outlive_ownership(str(service.cache.route(rng.choice(NAMES))))
-    # An unchanged list would keep the moved slot where it is.
-    service.request(rebalance={"by": "slots"})
+    service.request(**EVEN_OUT)
 
 
 def restore(service, _rng):
