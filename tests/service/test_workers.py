@@ -100,6 +100,19 @@ class WorkersTest(unittest.TestCase):
         service.check_planned()
         self.assertEqual(service.check(), [])
 
+    def test_stopping_worker_serves_slots_that_it_had_not_heard_of(self):
+        service = self.start(1)
+        service.increment(NAMES[0])
+        address = service.start_worker()
+        with service.links[address].cut():
+            service.request(add=[address], drain=list(service.workers)[:1], keep=True)
+            eventually(lambda: not service.read_topology().get("releasing"), "the release")
+            service.terminate_worker(address)
+            time.sleep(0.2)
+        # The worker has no successor, so it must not exit yet.
+        time.sleep(1)
+        self.assertEqual(send(address, "PUT", f"/counters/{NAMES[0]}/second"), (200, b"2\n"))
+
     def test_crashes_one_after_another_never_suspend_failover(self):
         service = self.start(6)
         *victims, survivor = service.workers
