@@ -51,7 +51,7 @@ build-service:
 	$(COMPILE) build $(BUILD_FLAGS) --bin slotkeeper --bin counter
 
 .PHONY: demo-service
-demo-service: python-client postgres build-service ## Add, stop and kill workers that write to PostgreSQL, under load
+demo-service: python-client postgres build-service ## Add, stop and kill workers that keep their state in memory, under load
 	@$(PYTHON_CLIENT)/python demo/service.py
 
 .PHONY: demo

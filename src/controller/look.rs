@@ -16,7 +16,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy)]
 pub(super) struct Look {
     began: Instant,
-    /// Whether this process has stood still during the look.
+    /// Whether this process has was paused during the look.
     pub(super) was_paused: bool,
 }
 

@@ -1015,6 +1015,8 @@ impl Op {
             | Self::Eject { .. }
             | Self::Readmit { .. }
             | Self::ScheduleStart { failure: Some(_), .. }
+            // This can return a worker.
+            | Self::ReturnReplicas { .. }
             // These can delay a lease, or correct the stored times.
             | Self::ReportLease { .. }
             | Self::SetTimeBack { .. } => VERSION_18,

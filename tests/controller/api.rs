@@ -181,6 +181,7 @@ pub struct Shard {
     pub replicas: Vec<String>,
     pub ranges: SlotSet,
     pub weight: u64,
+    pub max_slots: Option<usize>,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]

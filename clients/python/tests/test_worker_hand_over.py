@@ -221,6 +221,17 @@ def test_stop_hands_over_and_the_last_worker_still_releases(cluster, kind):
     assert refusal.value.owner is None
 
 
+def test_stop_gives_up_on_a_hung_job(cluster, kind, monkeypatch, caplog):
+    for module in "_worker", "_async_worker":
+        monkeypatch.setattr(f"slotkeeper.{module}.QUIT_SECONDS", 0.2)
+    first, last = cluster.start(kind), cluster.start(kind)
+    cluster.assign(first, last)
+    end_job = begin_slow_job(first, KEY)
+    assert not first.stop(1)
+    assert "stopping with slots that are not released" in caplog.text
+    end_job()
+
+
 def test_stopping_worker_does_not_wait_for_the_next_probe(cluster, kind):
     first, last = cluster.start(kind), cluster.start(kind)
     cluster.assign(first, last)

@@ -30,16 +30,20 @@ impl HealthChecker {
 
     async fn heal(&mut self) -> Result<(), ControlError> {
         let cluster = self.controller.cluster(&self.cluster)?;
-        if cluster.policy.healing == HealingMode::Report {
-            return if cluster.is_idle() { self.readmit(&cluster).await } else { Ok(()) };
+        let only_reports = cluster.policy.healing == HealingMode::Report;
+        if only_reports && !cluster.hands_slots_over() {
+            return Ok(());
         }
-        // A recovered memcached replica needs no plan. It takes no slots, and clients use a new key prefix for it, so
-        // they never read its old values.
-        if !cluster.list_recovered_replicas().is_empty() {
+        // A recovered replica needs no plan, because it takes no slots. The clients of a memcached server use a new key
+        // prefix for it, so they never read its old values.
+        if !cluster.list_recovered_replicas(self.controller.inner.group.feature_level()).is_empty() {
             self.submit(&Caller::system("failover"), Op::ReturnReplicas { cluster: self.cluster.clone() }).await?;
         }
 
         let cluster = self.controller.cluster(&self.cluster)?;
+        if only_reports {
+            return if cluster.is_idle() { self.readmit(&cluster).await } else { Ok(()) };
+        }
         // The next outage of a node that has recovered gets a new proposal.
         self.proposed_failovers.retain(|node| cluster.health_status(node).is_in_outage());
         let mut failed = self.tracker.failed_nodes(&cluster);
@@ -281,9 +285,9 @@ impl HealthChecker {
     }
 }
 
-/// Only a memcached server has a run ID on record.
+/// Among cache servers, only memcached has a run ID on record.
 fn may_be_redis(cluster: &Cluster, node: &NodeId) -> bool {
-    cluster.run_id(node).is_none()
+    cluster.driver.capabilities().caches_values && cluster.run_id(node).is_none()
 }
 
 /// Keeps the check `stale-cache` from warning. That check reads the former states of the nodes from the undo log.

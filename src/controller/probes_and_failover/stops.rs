@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Address, HealthStatus, NodeId, NodeState, Rejection};
+use slotkeeper_core::domain::{Address, HealthStatus, Node, NodeId, NodeState, Rejection};
 use slotkeeper_driver::health::ProbeError;
 
 use super::failover::failover_caller;
@@ -61,16 +61,19 @@ impl HealthChecker {
     pub(super) fn list_stopping(&self, cluster: &Cluster) -> BTreeSet<NodeId> {
         let is_in_service = |id: &NodeId| cluster.serves_slots(id) || !cluster.is_drained(id);
         let mut stopping = BTreeSet::new();
-        let mut has_heir = false;
         for (id, health) in &cluster.health {
-            let node = &cluster.nodes[id].value;
-            if cluster.is_stopping(id) && cluster.is_primary(id) && is_in_service(id) {
+            if health.has_stopped && cluster.is_stopping(id) && cluster.is_primary(id) && is_in_service(id) {
                 stopping.insert(id.clone());
             }
-            let is_healthy = health.status == HealthStatus::Healthy && self.tracker.failures(node) == 0;
-            has_heir |= is_healthy && node.state == NodeState::Active;
         }
-        if has_heir { stopping } else { BTreeSet::new() }
+        let can_inherit = |node: &Node| {
+            let is_healthy = cluster.health_status(&node.id) == HealthStatus::Healthy;
+            is_healthy && node.state == NodeState::Active && self.tracker.failures(node) == 0
+        };
+        if !stopping.is_empty() && !cluster.nodes.values().any(|node| can_inherit(&node.value)) {
+            stopping.clear();
+        }
+        stopping
     }
 
     /// Gives the slots of the `stopping` workers to the others.

@@ -59,6 +59,10 @@ impl Attempt<'_> {
         let is_forbidden = |node: &Node| matches!(errors.get(&node.id), Some(ProbeError::Inconclusive(_)));
         difference.is_approved_in_advance = cluster.is_within_worker_range(&self.submission.request)
             && !additions.iter().flat_map(Change::new_nodes).any(is_forbidden);
+        let has_range = cluster.policy.auto_approve_workers.is_some() && cluster.policy.approvals > 0;
+        if has_range && !difference.is_approved_in_advance {
+            keep_ejected_workers(cluster, difference);
+        }
         // A probe can take its whole timeout, in which the leader may have found more workers unhealthy.
         let latest = self.controller.cluster(&cluster.name)?;
         let fitting = Fitting { cluster, latest: &latest, errors: &errors, now: self.controller.now() };
@@ -114,6 +118,21 @@ impl Attempt<'_> {
         let plan = &last.plan.id;
         difference.notes.push(format!("the list has not changed, so the slots stay where plan {plan} has put them"));
         true
+    }
+}
+
+/// Keeps on record the ejected workers that a list outside the approved range omits. Their removal would need no review,
+/// but their return would then need one.
+fn keep_ejected_workers(cluster: &Cluster, difference: &mut Difference) {
+    let is_ejected = |node: &NodeId| cluster.health.get(node).is_some_and(|health| health.ejected);
+    let (kept, removed): (Vec<_>, _) = difference.node_actions.removals.iter().cloned().partition(is_ejected);
+    difference.node_actions.removals = removed;
+    let kept_shards: BTreeSet<_> = kept.iter().filter_map(|node| cluster.shards.containing(node)).collect();
+    difference
+        .changes
+        .retain(|change| !matches!(change, Change::SetShard { shard, .. } if kept_shards.contains(shard)));
+    if !kept.is_empty() {
+        difference.notes.push("the list is not approved in advance, so the ejected workers stay on record".to_owned());
     }
 }
 

@@ -27,15 +27,15 @@
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, Address, FillState, HealthStatus, Moving, NodeId, NodeState, PlanId, Rejection, Shard,
-    ShardId, SlotRange, SlotSet, ranges_of,
+    ActionId, ActionKind, Address, FillState, HealingMode, HealthStatus, Moving, NodeId, NodeState, PlanId, Rejection,
+    Shard, ShardId, SlotRange, SlotSet, ranges_of,
 };
 
 use super::action_outcomes::promote;
 use super::active::{active_rollout, active_rollout_mut, end_when_idle};
 use super::nodes::set_node_state;
 use super::{Context, Outcome, actions};
-use crate::state::{AuditEvent, Cluster, Overlap};
+use crate::state::{AuditEvent, Cluster, Overlap, VERSION_18};
 
 impl Cluster {
     /// Whether the leader has yet to move the values of a slot in `range`.
@@ -138,18 +138,24 @@ impl Cluster {
         self.health.get(node)?.run_id.as_deref()
     }
 
-    /// Returns the lost replicas that are healthy again, and can return to service at once. The list is empty if the
-    /// leader fills no replicas in this cluster, as with Redis servers.
+    /// Returns the lost replicas that are healthy again, and can return to service at once. Those are memcached
+    /// servers, which the leader fills, and from command `version` 18 on also workers, which have no data.
     #[must_use]
-    pub fn list_recovered_replicas(&self) -> Vec<NodeId> {
+    pub fn list_recovered_replicas(&self, version: u16) -> Vec<NodeId> {
         let mut recovered = Vec::new();
-        if !self.fills_replicas() {
+        let has_workers = self.probes_workers() && version >= VERSION_18;
+        if !self.fills_replicas() && !has_workers {
             return recovered;
         }
         for (id, health) in &self.health {
             let shard = &self.shard_of(id).expect("every node is in a shard").value;
             // `ejected` means that an automatic failover, and not an operator, has marked the node as lost.
-            let has_recovered = health.ejected && health.status == HealthStatus::Healthy && health.run_id.is_some();
+            let may_return = if has_workers {
+                (health.has_stopped || self.policy.healing != HealingMode::Report) && !health.has_unreviewed_share
+            } else {
+                health.run_id.is_some()
+            };
+            let has_recovered = health.ejected && health.status == HealthStatus::Healthy && may_return;
             // The replica needs a primary in service, from which it is filled. It also waits while the running plan has
             // changed a node of this shard, because a rollback of that plan restores the earlier node states.
             if has_recovered && !self.is_drained(&shard.primary) && !self.changes_nodes_of(shard) {
@@ -218,9 +224,9 @@ fn find_successor<'a>(cluster: &Cluster, shard: &'a Shard) -> Option<&'a NodeId>
 }
 
 /// Returns the nodes of [`Cluster::list_recovered_replicas`] to service.
-pub(super) fn return_replicas(cluster: &mut Cluster) -> Outcome {
+pub(super) fn return_replicas(cluster: &mut Cluster, context: &Context<'_>) -> Outcome {
     let mut audit = Vec::new();
-    for node in cluster.list_recovered_replicas() {
+    for node in cluster.list_recovered_replicas(context.version) {
         set_node_state(cluster, &node, NodeState::Active);
         audit.push(AuditEvent::NodeRecovered { node });
     }

@@ -371,7 +371,7 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::Eject { nodes, proposal, .. } => probes_and_failover::eject(cluster, context, nodes, proposal.as_ref()),
         Op::Readmit { nodes, proposal, .. } => probes_and_failover::readmit(cluster, context, nodes, proposal),
         Op::ExpireLeases { .. } => leases::expire_leases(cluster, context),
-        Op::ReturnReplicas { .. } => Ok(cache_values::return_replicas(cluster)),
+        Op::ReturnReplicas { .. } => Ok(cache_values::return_replicas(cluster, context)),
         Op::EndOverlaps { shard, .. } => Ok(cache_values::give_up_previous_owner(cluster, shard)),
         Op::EndFill { node, number, is_complete, .. } => {
             Ok(cache_values::end_fill(cluster, node, *number, *is_complete))

@@ -61,7 +61,7 @@ pub(super) fn report_stopping(cluster: &mut Cluster, context: &Context<'_>, work
         if !cluster.hands_slots_over() || cluster.is_stopping(&node) {
             continue;
         }
-        let error = Some("the worker is stopping".to_owned());
+        let error = Some("the worker has said that it is stopping".to_owned());
         let mut health = NodeHealth { has_stopped: true, ..first_record(HealthStatus::Unhealthy, error, context.now) };
         if let Some(old) = cluster.health.get(&node) {
             health.ejected = old.ejected;

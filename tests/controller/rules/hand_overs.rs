@@ -56,9 +56,11 @@ pub fn judge(world: &World, deadlines: &mut Deadlines, late_workers: &mut BTreeS
     let is_stopping =
         |node: &Node| node.server().is_some_and(|server| world.servers.read().workers.is_stopping(server));
     let owners = records.shards.iter().filter(|shard| !shard.ranges.is_empty());
-    let owners: Vec<_> = owners.map(|shard| records.find_node(&shard.primary)).collect();
-    let has_heir = owners.iter().any(|node| node.state == "active" && !world.has_failed_lately(node));
-    for node in owners.into_iter().filter(|node| has_heir && is_stopping(node)) {
+    let has_heir = owners.clone().any(|shard| {
+        let node = records.find_node(&shard.primary);
+        shard.weight > 0 && shard.max_slots.is_none() && node.state == "active" && !world.has_failed_lately(node)
+    });
+    for node in owners.map(|shard| records.find_node(&shard.primary)).filter(|node| has_heir && is_stopping(node)) {
         if deadlines.is_overdue(format!("{} stops {term:?}", node.id), SLACK_S) {
             world.report(Breach::StoppingWorkerKeepsSlots, "", &node.address);
         }

@@ -128,6 +128,8 @@ async fn job_in_progress_holds_only_its_own_slot() {
     assert_eq!(fleet.topology().await["releasing"], expected);
     assert_eq!(old.worker.guard(KEY).await.unwrap_err().owner.as_ref(), Some(&new.address));
     assert_eq!(new.worker.find_ownership(KEY), None);
+    let check = fleet.member.cli_ok(&["check"]);
+    assert!(check.contains(&format!("slots 12739 are not served until {} has released", old.address)), "{check}");
 
     let former_number = job.ownership;
     let (held, ()) = tokio::join!(biased; new.worker.guard(KEY), async { drop(job) });
@@ -198,6 +200,34 @@ async fn stopping_worker_hands_over_and_returns_without_a_person() {
     fleet.wait_for_share(&restarted, 8192).await;
     let node = fleet.member.get(&format!("{CLUSTER}/nodes/{}", restarted.address)).await.expect(200);
     assert_eq!((&node["health"]["outages"], fleet.ledger.list_shared()), (&json!(0), Vec::new()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarted_worker_takes_over_again_from_its_former_replica() {
+    let fleet = Fleet::new(json!({})).await;
+    let (first, second) = (fleet.start(SLOW).await, fleet.start(SLOW).await);
+    fleet
+        .request(json!({"add": [{"address": first.address}, {"address": second.address, "replica_of": first.address}]}))
+        .await;
+    fleet.wait_for_share(&first, 16384).await;
+    assert!(first.worker.stop(Duration::from_secs(120)).await);
+    let port = first.address.port;
+    first.kill().await;
+    let restarted = fleet.start_at(port, "default", SLOW).await;
+    assert!(second.worker.stop(Duration::from_secs(120)).await);
+    fleet.wait_for_share(&restarted, 16384).await;
+    assert_eq!(fleet.ledger.list_shared(), [0; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_that_a_short_list_omits_returns_without_a_review() {
+    let fleet = Fleet::new(json!({"approvals": 1, "auto_approve_workers": {"min": 2, "max": 3}})).await;
+    let (leaving, staying) = fleet.start_pair().await;
+    assert!(leaving.worker.stop(Duration::from_secs(120)).await);
+    let port = leaving.address.port;
+    leaving.kill().await;
+    assert_eq!(fleet.list(&[&staying]).await["plan"], Value::Null);
+    fleet.wait_for_share(&fleet.start_at(port, "default", SLOW).await, 8192).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

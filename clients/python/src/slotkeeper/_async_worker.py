@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import Context
 from typing import Any, TypeVar
 
-from ._base_worker import GUARD_TIMEOUT_SECONDS, PROBE_DELAY_SECONDS, BaseGuard, BaseWorker, Callback
+from ._base_worker import QUIT_SECONDS, GUARD_TIMEOUT_SECONDS, PROBE_DELAY_SECONDS, BaseGuard, BaseWorker, Callback
 from ._cache import AsyncTopologyCache, TopologyCache
 from ._errors import SlotkeeperError
 from ._hand_over import Batch
@@ -73,10 +73,11 @@ class AsyncWorker(BaseWorker):
         """Like `Worker.stop`. After a cancellation, the worker is still stopping, and this can be called again."""
         self._join_loop()
         self._announce_stop()
-        await self._wait(self._can_quit, timeout)
+        is_relieved = await self._wait(self._can_quit, timeout) and self._slots.is_relieved()
         self._quit()
-        await self._wait(self._slots.is_idle, None)
-        return not self._slots.owns_slots()
+        if not await self._wait(self._slots.is_idle, QUIT_SECONDS):
+            self._warn_of_unreleased_slots()
+        return is_relieved
 
     def _join_loop(self) -> asyncio.AbstractEventLoop:
         loop = asyncio.get_running_loop()

@@ -24,6 +24,8 @@ HEARTBEATS_MIN = 3
 PROBE_DELAY_SECONDS = 0.05
 # This outlasts the default release timeout of a cluster, and leaves time for the acquisition.
 GUARD_TIMEOUT_SECONDS = 40.0
+# How long a worker whose time to stop is over still waits for its jobs and releases.
+QUIT_SECONDS = 15.0
 
 Callback = Callable[[dict[int, int]], Any]
 # The outermost guards of this thread or task. A task inherits them, so some may have ended.
@@ -212,6 +214,9 @@ class BaseWorker(ABC):
     def _announce_stop(self) -> None:
         def announce() -> None:
             self._cache._request_probe(self.address)
+            # Until then, a plan could give the worker slots that it has not heard of.
+            self._cache._catch_up()
+            self._update()
             with self._lock:
                 self._has_announced_stop = True
                 self._wake()
@@ -222,6 +227,9 @@ class BaseWorker(ABC):
     def _can_quit(self) -> bool:
         """Needs the lock. A worker without slots also waits for its probe, or the controller would count a failure."""
         return self._cache._closed or (self._has_announced_stop and self._slots.is_relieved())
+
+    def _warn_of_unreleased_slots(self) -> None:
+        log.warning("stopping with slots that are not released: %s", self._slots.list_working())
 
     def _quit(self) -> None:
         self._is_quitting = True

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from http import HTTPStatus
 from typing import Any, NamedTuple, TypeVar
 
-from ._base_worker import GUARD_TIMEOUT_SECONDS, PROBE_DELAY_SECONDS, TICK_SECONDS, BaseGuard, BaseWorker, Callback
+from ._base_worker import QUIT_SECONDS, GUARD_TIMEOUT_SECONDS, PROBE_DELAY_SECONDS, TICK_SECONDS, BaseGuard, BaseWorker, Callback
 from ._cache import TopologyCache
 from ._hand_over import Batch
 from ._probe import Headers, ProbeReply, parse_probe
@@ -139,16 +139,17 @@ class Worker(BaseWorker):
 
         Keep serving requests and probes meanwhile. Returns whether the slots are gone. They stay if no other worker can
         take them. With the hand-over, the worker then releases them all the same. That waits for the work in progress
-        without a limit, so do not call this inside a guard or a callback.
+        for up to another 15 s, so do not call this inside a guard or a callback.
         """
         if not self._is_handing_over:
             return self._stop_without_hand_over(timeout)
         self._start_hand_over()
         self._announce_stop()
-        self._wait(self._can_quit, timeout)
+        is_relieved = self._wait(self._can_quit, timeout) and self._slots.is_relieved()
         self._quit()
-        self._wait(self._slots.is_idle, None)
-        return not self._slots.owns_slots()
+        if not self._wait(self._slots.is_idle, QUIT_SECONDS):
+            self._warn_of_unreleased_slots()
+        return is_relieved
 
     def _stop_without_hand_over(self, timeout: float) -> bool:
         self._is_stopping = True

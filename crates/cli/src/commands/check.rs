@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
-use slotkeeper_core::domain::{CauseCode, Condition, FindingCode, NodeId, Remedy, Serving, Topology, Zone};
+use slotkeeper_core::domain::{CauseCode, Condition, FindingCode, NodeId, Releasing, Remedy, Serving, Topology, Zone};
 use slotkeeper_core::wire::{
     CauseView, ClusterView, DriftView, FindingView, NodeRole, NodeStatusView, NodeView, RolloutView,
 };
@@ -136,6 +136,9 @@ fn format_moving_slots(topology: &Topology, settings: &Settings) -> String {
             Serving::To => "are in their overlap after a move",
         };
         let _ = writeln!(text, "      slots {} {phase} from {from} to {to}", moving.range);
+    }
+    for Releasing { worker, slots, .. } in &topology.releasing {
+        let _ = writeln!(text, "      slots {slots} are not served until {worker} has released them");
     }
     text
 }

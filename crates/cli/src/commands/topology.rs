@@ -224,5 +224,8 @@ fn format_table(topology: &Topology, wide: bool) -> String {
         let to = names.show(moving.to.as_str());
         let _ = writeln!(text, "moving {} {from} -> {to}", moving.range);
     }
+    for releasing in &topology.releasing {
+        let _ = writeln!(text, "{} is releasing {}", releasing.worker, releasing.slots);
+    }
     text
 }

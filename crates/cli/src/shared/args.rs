@@ -356,7 +356,7 @@ fn worker_count_or_none(text: &str) -> Result<Bound<WorkerCount>, String> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     match (min.trim().parse(), max.trim().parse()) {
         (Ok(min), Ok(max)) => Ok(Bound(Some(WorkerCount { min, max }))),
-        _ => Err(format!("expected a range such as 4-30, or none, got {text:?}")),
+        _ => Err(format!("expected a range within 1-65535, such as 4-30, or none, got {text:?}")),
     }
 }
 

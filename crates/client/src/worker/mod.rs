@@ -34,6 +34,9 @@ const HEARTBEATS_MIN: u32 = 3;
 /// How long a worker without slots delays its exit to tell the controller, which would otherwise give it some.
 const PROBE_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a worker whose time to stop is over still waits for its jobs and releases.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// The slots of one process. Clones share their state.
 ///
 /// In a planned change, the previous owner of a slot ends its work and releases the slot before the next one acquires
@@ -147,8 +150,8 @@ impl Worker {
     /// Tells the controller that the worker is stopping, and waits up to `limit` until other workers have its slots.
     /// Keep answering requests and probes meanwhile.
     ///
-    /// Returns whether they have. If not, as when no other worker can take the slots, it releases them all the same,
-    /// which waits for the work in progress.
+    /// Returns whether they have. If not, as when no other worker can take the slots, it releases them all the same.
+    /// That waits for the work in progress, for up to another 15 s.
     pub async fn stop(&self, limit: Duration) -> bool {
         self.is_stopping.store(true, Ordering::Relaxed);
         let Some((hand_over, _)) = self.hand_over.get() else {
@@ -158,11 +161,17 @@ impl Worker {
         let address = &self.view.address;
         let handed_over = hand_over
             .wait_for(|state| (state.slots.is_empty() && state.list_awaited(address).is_empty()).then_some(()));
-        // If the request fails, the next regular probe has the same effect.
-        let asking = timeout(PROBE_REQUEST_TIMEOUT, self.view.cache.request_probe(address));
-        let has_successors = timeout(limit, futures::future::join(asking, handed_over)).await.is_ok();
+        let asking = timeout(PROBE_REQUEST_TIMEOUT, async {
+            // If the request fails, the next regular probe has the same effect.
+            _ = self.view.cache.request_probe(address).await;
+            // Until then, a plan could give the worker slots that it has not heard of.
+            self.view.cache.catch_up().await
+        });
+        let has_successors = timeout(limit, futures::FutureExt::then(asking, |_| handed_over)).await.is_ok();
         hand_over.lock().is_leaving = true;
-        hand_over.wait_for(|state| state.slots.is_empty().then_some(())).await;
+        if timeout(LEAVE_TIMEOUT, hand_over.wait_for(|state| state.slots.is_empty().then_some(()))).await.is_err() {
+            tracing::warn!(slots = %hand_over.lock().slots.list_working(), "stopping with slots that are not released");
+        }
         has_successors
     }
 

@@ -131,10 +131,7 @@ impl Policy {
         if let Some(count) = self.auto_approve_workers
             && !(1..=count.max).contains(&count.min)
         {
-            return Err(Invalid::new(
-                "auto_approve_workers",
-                format!("{count} is not a range that begins at 1 or more"),
-            ));
+            return Err(Invalid::new("auto_approve_workers", format!("{count} needs a minimum from 1 to its maximum")));
         }
         self.backoff.validate()?;
         self.health.validate()?;
