@@ -1,8 +1,8 @@
 //! Keeps the next owner of a slot waiting until the worker that has lost it has released it. See decision 0025.
 //!
-//! Like the ownership numbers, a [`Release`] is derived after each command, so that no command can skip it. Every worker
-//! that loses a slot gets one, also a worker that was still waiting for that slot: the controller cannot know whether it
-//! has started.
+//! Like the ownership numbers, a [`Release`] is derived after each command, so that no command can skip it. Every
+//! worker that loses a slot gets one, also a worker that was still waiting for that slot: the controller cannot know
+//! whether it has started.
 
 use std::collections::BTreeMap;
 

@@ -301,8 +301,8 @@ impl Request {
         self.patch().is_some_and(|patch| patch.layout.is_some())
     }
 
-    /// Returns the number of servers if the request is a list of all of them, each with a shard of its own, and asks for
-    /// nothing else but even shares.
+    /// Returns the number of servers if the request is a list of all of them, each with a shard of its own, and asks
+    /// for nothing else but even shares.
     #[must_use]
     pub fn count_plainly_listed(&self) -> Option<usize> {
         let (RequestKind::Change(patch) | RequestKind::Rebalance { patch, goal: Goal::EXACT_BALANCE, .. }) = &self.kind

@@ -139,13 +139,16 @@ impl World {
 
     async fn take_lease(&self, mover: Person) -> Option<(Lease, Action)> {
         let (plan, is_rollback) = self.find_work()?;
-        let query = if is_rollback { "done&limit=1000".to_owned() } else { format!("pending&limit={CANDIDATES_MAX}") };
+        // The first actions can all be waiting for one that has failed.
+        let is_awaited = self.records().plans[&plan].outcome.wait_code() == "mover";
+        let candidates = if is_awaited && !is_rollback { 1000 } else { CANDIDATES_MAX };
+        let query = if is_rollback { "done&limit=1000".to_owned() } else { format!("pending&limit={candidates}") };
         let mut page: Page<RolloutAction> =
             self.member.api.get(&format!("/plans/{plan}/actions?state={query}")).await?;
         if is_rollback {
             page.items.reverse();
         }
-        for RolloutAction { id, action, .. } in page.items.into_iter().take(CANDIDATES_MAX) {
+        for RolloutAction { id, action, .. } in page.items.into_iter().take(candidates) {
             let renewed_s = self.clock.now_s();
             let path = format!("{CLUSTER}/plans/{plan}/rollout/actions/{id}/begin");
             let reply = self.member.api.send(mover, "POST", &path, &json!({})).await;

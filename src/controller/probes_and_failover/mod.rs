@@ -116,9 +116,9 @@ impl HealthChecker {
         }
     }
 
-    /// Waits for the next round at `deadline`. Meanwhile, it redirects the replicas as soon as the topology differs from
-    /// `version`, because a promoted replica rejects writes until then, and ejects the workers that are stopping. The
-    /// next round repeats a failed attempt, and records its errors.
+    /// Waits for the next round at `deadline`. Meanwhile, it redirects the replicas as soon as the topology differs
+    /// from `version`, because a promoted replica rejects writes until then, and ejects the workers that are stopping.
+    /// The next round repeats a failed attempt, and records its errors.
     async fn react_until(&mut self, deadline: Instant, mut version: Version) {
         let mut applied = self.controller.applied();
         let mut tried = BTreeSet::new();

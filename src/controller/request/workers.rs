@@ -121,8 +121,8 @@ impl Attempt<'_> {
     }
 }
 
-/// Keeps on record the ejected workers that a list outside the approved range omits. Their removal would need no review,
-/// but their return would then need one.
+/// Keeps on record the ejected workers that a list outside the approved range omits. Their removal would need no
+/// review, but their return would then need one.
 fn keep_ejected_workers(cluster: &Cluster, difference: &mut Difference) {
     let is_ejected = |node: &NodeId| cluster.health.get(node).is_some_and(|health| health.ejected);
     let (kept, removed): (Vec<_>, _) = difference.node_actions.removals.iter().cloned().partition(is_ejected);

@@ -1,4 +1,5 @@
-//! The workers of a cluster with the driver `none`. They follow `worker-protocol.md`, each with the habit of its number.
+//! The workers of a cluster with the driver `none`. They follow `worker-protocol.md`, each with the habit of its
+//! number.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Rule 6: no slot has two workers. Rule 7: a release ends, and a stopping worker loses its slots (`worker-protocol.md`).
+//! Rule 6: no slot has two workers. Rule 7: a release ends, and a stopping worker loses its slots
+//! (`worker-protocol.md`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -206,8 +206,6 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         "expire" => Op::Expire,
         "set-time" => Op::SetTimeBack { to: at },
         "end-overlaps" => Op::EndOverlaps { cluster: name(), shard: id(words.word(2)) },
-        "stopping" => Op::ReportStopping { cluster: name(), workers: vec![address_of(words.word(2))] },
-        "released" => Op::EndReleases { cluster: name(), reports: vec![release_report(state, words)] },
         "token" => Op::CreateToken {
             id: id(words.word(1)),
             name: id(words.word(2)),
@@ -223,10 +221,6 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
     }
 }
 
-fn address_of(node: &str) -> Address {
-    (&node_at(node, None, None)).into()
-}
-
 /// `released C NODE epoch=N [working=RANGE | failed | timed-out]`.
 fn release_report(state: &State, words: &Words<'_>) -> ReleaseReport {
     let generation = state.clusters.get(&id::<ClusterName>(words.word(1))).map(|cluster| cluster.generation);
@@ -238,10 +232,10 @@ fn release_report(state: &State, words: &Words<'_>) -> ReleaseReport {
     } else {
         ReleaseResult::Released { working: SlotSet::from_ranges(words.get("working")).unwrap() }
     };
-    ReleaseReport { worker: address_of(words.word(2)), version, result }
+    ReleaseReport { worker: Address::from(&node_at(words.word(2), None, None)), version, result }
 }
 
-/// `health C NODE STATUS`, `eject C NODE => P ACTION…`, `readmit C NODE [flushed] => P ACTION…`.
+/// `health C NODE STATUS`, `stopping C NODE`, `eject C NODE => P ACTION…`, `readmit C NODE [flushed] => P ACTION…`.
 fn health_op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
     let (cluster, node) = (id(words.word(1)), node_at(words.word(2), None, None));
     let nodes = vec![node.id.clone()];
@@ -256,6 +250,8 @@ fn health_op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
             let (address, status) = ((&node).into(), variant(words.word(3).to_owned()));
             Op::ReportHealth { cluster, reports: vec![HealthReport { node: node.id, address, status, error: None }] }
         }
+        "stopping" => Op::ReportStopping { cluster, workers: vec![(&node).into()] },
+        "released" => Op::EndReleases { cluster, reports: vec![release_report(state, words)] },
         "elect" => {
             let shard = variant(words.word(3).to_owned());
             let from = variant(words.word(4).to_owned());

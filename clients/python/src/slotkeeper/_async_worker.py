@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import Context
 from typing import Any, TypeVar
 
-from ._base_worker import QUIT_SECONDS, GUARD_TIMEOUT_SECONDS, PROBE_DELAY_SECONDS, BaseGuard, BaseWorker, Callback
+from ._base_worker import GUARD_TIMEOUT_SECONDS, PROBE_DELAY_SECONDS, QUIT_SECONDS, BaseGuard, BaseWorker, Callback
 from ._cache import AsyncTopologyCache, TopologyCache
 from ._errors import SlotkeeperError
 from ._hand_over import Batch

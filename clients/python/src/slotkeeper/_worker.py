@@ -10,7 +10,15 @@ from contextlib import AbstractContextManager
 from http import HTTPStatus
 from typing import Any, NamedTuple, TypeVar
 
-from ._base_worker import QUIT_SECONDS, GUARD_TIMEOUT_SECONDS, PROBE_DELAY_SECONDS, TICK_SECONDS, BaseGuard, BaseWorker, Callback
+from ._base_worker import (
+    GUARD_TIMEOUT_SECONDS,
+    PROBE_DELAY_SECONDS,
+    QUIT_SECONDS,
+    TICK_SECONDS,
+    BaseGuard,
+    BaseWorker,
+    Callback,
+)
 from ._cache import TopologyCache
 from ._hand_over import Batch
 from ._probe import Headers, ProbeReply, parse_probe

@@ -40,8 +40,8 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The slots of one process. Clones share their state.
 ///
 /// In a planned change, the previous owner of a slot ends its work and releases the slot before the next one acquires
-/// it. After a failure or a timeout, only fencing excludes the former owner: store the highest ownership number with the
-/// data, and refuse writes with a lower one.
+/// it. After a failure or a timeout, only fencing excludes the former owner: store the highest ownership number with
+/// the data, and refuse writes with a lower one.
 ///
 /// ```no_run
 /// # use slotkeeper_client::{SlotCallbacks, TopologyCache, Worker};
@@ -126,8 +126,9 @@ impl Worker {
         _ = self.view.cache.watch().wait_for(|cached| *cached >= Some(version)).await;
     }
 
-    /// Returns the slot of `key` and its ownership number, or `None` if the worker does not own that slot. A worker that
-    /// takes part in the hand-over must also have acquired it. Unlike a guard, the result does not delay a release.
+    /// Returns the slot of `key` and its ownership number, or `None` if the worker does not own that slot. A worker
+    /// that takes part in the hand-over must also have acquired it. Unlike a guard, the result does not delay a
+    /// release.
     #[must_use]
     pub fn find_ownership(&self, key: &[u8]) -> Option<(Slot, u64)> {
         let routes = self.view.routes_unless_released()?;

@@ -35,8 +35,8 @@ impl Worker {
     /// Returns the whole response to the controller's probe, which has `headers`. Pass the reason as `error` if a check
     /// of your own has failed, such as one of your database.
     ///
-    /// Do not use this for the platform's readiness or liveness probe. It fails on all workers while the controllers are
-    /// down, although they keep serving their slots.
+    /// Do not use this for the platform's readiness or liveness probe. It fails on all workers while the controllers
+    /// are down, although they keep serving their slots.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
