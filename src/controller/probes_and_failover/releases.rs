@@ -16,8 +16,10 @@ use tracing::warn;
 use crate::controller::{Caller, Cluster, Controller, Op};
 use crate::state::{ReleaseReport, ReleaseResult};
 
-/// How long a report waits for those of other workers. Each commit is an epoch that all clients must fetch.
-const GATHER_TIME: Duration = Duration::from_millis(50);
+/// Each commit is an epoch that all clients must fetch, which also slows the workers that have yet to report. Reports
+/// therefore wait for the others until none has come for the first of these times, and at most for the second.
+const GATHER_GAP: Duration = Duration::from_millis(50);
+const GATHER_TIME_MAX: Duration = Duration::from_millis(250);
 /// The pause between two probes of a worker doubles from the first of these to the second.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
@@ -53,6 +55,7 @@ impl ReleaseWatcher {
         let mut busy = BTreeSet::new();
         let mut reports = Vec::new();
         let mut commit_at = None;
+        let mut first_report_at = Instant::now();
         while let Ok(cluster) = self.controller.cluster(&self.cluster) {
             // The releases are in the order of their versions, so a worker is timed by its oldest.
             first_seen.retain(|version, _| cluster.releases.first().is_some_and(|oldest| oldest.since <= *version));
@@ -77,10 +80,14 @@ impl ReleaseWatcher {
             tokio::select! {
                 biased;
                 Some(first) = inquiries.join_next() => {
+                    let now = Instant::now();
+                    if reports.is_empty() {
+                        first_report_at = now;
+                    }
                     for ended in std::iter::once(first).chain(std::iter::from_fn(|| inquiries.try_join_next())) {
                         reports.push(ended.expect("asking a worker does not panic"));
                     }
-                    commit_at.get_or_insert_with(|| Instant::now() + GATHER_TIME);
+                    commit_at = Some((now + GATHER_GAP).min(first_report_at + GATHER_TIME_MAX));
                 }
                 () = sleep_until(commit_at.unwrap_or_else(Instant::now)), if commit_at.is_some() => {}
                 changed = applied.changed() => if changed.is_err() { return },
