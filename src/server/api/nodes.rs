@@ -21,7 +21,7 @@ use crate::server::error::ApiError;
 use crate::server::extract::body::{Json as Body, MaybeJson, NoBody};
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
-use crate::server::extract::write::{ConditionalWrite, WriteRequest};
+use crate::server::extract::write::ConditionalWrite;
 use crate::server::{App, Shared, views};
 
 impl App {
@@ -185,15 +185,19 @@ pub async fn drain_node(
 ///
 /// A worker that is stopping asks for this, so that it loses its slots without waiting for the next probe. Nothing
 /// changes unless the worker's reply says that it is stopping. Needs the driver `none` and an HTTP probe.
-#[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes/{node}/probe", tag = "nodes", params(NodePath),
-    responses((status = 204, description = "The worker was probed.")))]
+#[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes/{node}/probe", tag = "nodes",
+    params(NodePath, ConditionalHeaders), responses((status = 204, description = "The worker was probed.")))]
 pub async fn probe_node(
     State(app): State<Shared>,
     PathParams(path): PathParams<NodePath>,
-    _: WriteRequest<NoBody>,
+    input: ConditionalWrite<NoBody>,
 ) -> Result<StatusCode, ApiError> {
     app.controller.linearize().await?;
     let cluster = app.controller.cluster(&path.cluster)?;
-    app.controller.nodes().probe_for_stop(&cluster, &node_id(&cluster, &path.node)?).await?;
+    let id = node_id(&cluster, &path.node)?;
+    if let Some(precondition) = input.caller_for(Resource::Node(id.clone()), None).precondition {
+        precondition.check(&cluster)?;
+    }
+    app.controller.nodes().probe_for_stop(&cluster, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }

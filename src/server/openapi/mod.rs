@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 
 use axum::Router;
 use serde_json::{Value, json};
-use slotkeeper_core::domain::Permission;
 use slotkeeper_core::wire::Problem;
 use utoipa::openapi::path::{Operation, PathItem};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
@@ -126,8 +125,7 @@ fn add_common_responses(operation: &mut Operation, route: &ApiRoute) {
             ("422", "A value is invalid. `field` identifies it."),
         ]);
     }
-    let only_reads = route.method == "GET" || matches!(route.access, RouteAccess::Needs(Permission::ReadTopology));
-    if !only_reads && route.path.contains("{cluster}") {
+    if route.method != "GET" && route.path.contains("{cluster}") {
         problems.push(("412", "The resource's revision does not match `If-Match`."));
     }
     for (status, description) in problems {

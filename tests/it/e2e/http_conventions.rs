@@ -50,7 +50,8 @@ async fn every_write_to_a_cluster_checks_if_match() {
     let (audit, id) = (member.get("/v1/audit").await.expect(200), plan["id"].as_str().unwrap());
     let names = [("cluster", "default"), ("node", FIRST), ("shard", FIRST), ("plan", id), ("action", "a-1")];
     for route in ROUTES.iter().filter(|route| route.method != "GET" && route.path.contains("{cluster}")) {
-        let body = (route.method != "DELETE").then(|| match route.path.rsplit('/').next().unwrap() {
+        let has_body = route.method != "DELETE" && !route.path.ends_with("/probe");
+        let body = has_body.then(|| match route.path.rsplit('/').next().unwrap() {
             "adopt" => json!(fixture("01-3m3r.nodes.txt")),
             "nodes" | "{node}" => json!({"host": "h", "port": 1}),
             "approvals" => json!({"digest": plan["digest"]}),
