@@ -16,9 +16,6 @@ from workers_history import SLOTS
 
 LIST_INTERVAL_SECONDS = 1
 WATCH_INTERVAL_SECONDS = 0.05
-# A worker can die between the probe that it passes and the failover that gives it slots. That is a second outage, so a
-# worker counts as up for this long after its death, and each outage is longer by as much.
-NOTICE_SECONDS = 0.25
 ZONES = 3
 # A platform lists a dead instance until its readiness probe has failed several times, or its host has timed out.
 DEAD_LISTED_SECONDS = 7
@@ -68,15 +65,12 @@ class Orchestrator:
 
     def watch_slots(self, is_over):
         """Records the longest time for which one slot had no running owner, while a running worker was listed."""
-        unserved_since, seen_up_at = {}, {}
+        unserved_since = {}
         previous = None
         while not is_over.wait(WATCH_INTERVAL_SECONDS):
             now = time.monotonic()
             topology = self.service.cache.topology
-            for address, process in list(self.running.items()):
-                if process.child.poll() is None:
-                    seen_up_at[address] = now
-            up = {address for address, at in seen_up_at.items() if now - at < NOTICE_SECONDS}
+            up = {address for address, process in list(self.running.items()) if process.child.poll() is None}
             can_serve = not up.isdisjoint(list(self.service.workers))
             if previous == (topology.version, up, can_serve):
                 continue
@@ -86,7 +80,7 @@ class Orchestrator:
                 if str(topology.primaries[shard["id"]]) in up:
                     unserved.difference_update(*(range(first, last + 1) for first, last in shard["ranges"]))
             served_again = [since for slot, since in unserved_since.items() if slot not in unserved]
-            seconds = now - min(served_again) + NOTICE_SECONDS if served_again else 0
+            seconds = now - min(served_again, default=now)
             if seconds > self.unserved_seconds_max:
                 self.unserved_seconds_max = seconds
                 self.service.log("longest outage so far", f"{seconds:.1f} s")

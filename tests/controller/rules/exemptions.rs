@@ -75,8 +75,6 @@ pub enum Exemption {
     OverlapLasts,
     /// A person who has paused a rollout, or has not asked for a start, needs no message.
     PersonKnowsOfWait,
-    /// A stale plan that says that it waits for a maintenance can be refreshed only after that.
-    MaintenanceDelaysRefresh,
     /// The plan could not start anyway, and keeps its place.
     QueueIsHeld,
     /// The servers run, but another tool has opened or moved a slot, or one is full.

@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use slotkeeper_core::domain::SLOT_COUNT;
+
 use super::announcements::ANNOUNCEMENT_MAX_S;
 use super::{Breach, Deadlines, Exemption};
 use crate::api::Node;
@@ -57,10 +59,12 @@ pub fn judge(world: &World, deadlines: &mut Deadlines, late_workers: &mut BTreeS
     let is_stopping =
         |node: &Node| node.server().is_some_and(|server| world.servers.read().workers.is_stopping(server));
     let owners = records.shards.iter().filter(|shard| !shard.ranges.is_empty());
-    let has_heir = owners.clone().any(|shard| {
+    let heirs = owners.clone().filter(|shard| {
         let node = records.find_node(&shard.primary);
-        shard.weight > 0 && shard.max_slots.is_none() && node.state == "active" && !world.has_failed_lately(node)
+        shard.weight > 0 && node.state == "active" && !world.has_failed_lately(node)
     });
+    // An operator's `max_slots` also holds when a worker stops (`workers.md`).
+    let has_heir = heirs.map(|shard| shard.max_slots.unwrap_or(SLOT_COUNT)).sum::<usize>() >= SLOT_COUNT;
     for node in owners.map(|shard| records.find_node(&shard.primary)).filter(|node| has_heir && is_stopping(node)) {
         if deadlines.is_overdue(format!("{} stops {term:?}", node.id), SLACK_S) {
             world.report(Breach::StoppingWorkerKeepsSlots, "", &node.address);

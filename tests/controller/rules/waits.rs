@@ -104,11 +104,7 @@ impl Waits {
         let records = world.records();
         for record in records.list_unfinished() {
             let id = &record.plan.id;
-            if is_queued(record)
-                && !record.plan.freshness.fresh
-                && !world.exempts(Exemption::MaintenanceDelaysRefresh, record.outcome.wait_code() == "maintenance")
-                && deadlines.is_overdue(format!("{id} is stale"), 30)
-            {
+            if is_queued(record) && !record.plan.freshness.fresh && deadlines.is_overdue(format!("{id} is stale"), 30) {
                 self.stale.insert(id.clone());
             }
             if is_void(world, &records, record) && deadlines.is_overdue(format!("{id} is void"), WAIT_MAX_S) {
