@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::future::select_all;
 use slotkeeper_driver::health::{NetworkProber, Prober};
-use slotkeeper_driver::redis::{ConnectionPool, Redis};
+use slotkeeper_driver::redis::{ConnectionPool, Redis, RedisSettings};
 use slotkeeper_driver::{Driver, Manual, TableOnly};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -58,6 +58,7 @@ pub(super) async fn run_controller(
     let hangups = source.map(Hangups::listen).transpose()?;
     let own_addresses = std::iter::once(config.listen).chain(config.peer_listen).collect();
     let redis = config.redis.load(own_addresses).map_err(|error| OpenError::Config(error.to_string()))?;
+    let redis = RedisSettings { copy_directory: config.data_dir.clone(), ..redis };
     let observe_every = config.redis.observe_every().map_err(|error| OpenError::Config(error.to_string()))?;
     // The prober runs the health checks, and the pool has the driver's connections to Redis servers.
     let prober = Arc::new(NetworkProber::new(redis.clone()));

@@ -30,7 +30,7 @@ use slotkeeper_core::domain::{
     Address, ClusterScope, DriverKind, FindingCode, NodeId, Pace, Policy, PrincipalName, Role,
 };
 use slotkeeper_driver::Driver;
-use slotkeeper_driver::redis::{ConnectionPool, Redis, Servers};
+use slotkeeper_driver::redis::{ConnectionPool, Redis, RedisSettings, Servers};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -100,6 +100,10 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
     let pool = Arc::new(ConnectionPool::for_command(driver_settings(options)?, &describe_process()));
     let (seed, nodes) = runtimes.serving.block_on(find_cluster(&Servers::new(Arc::clone(&pool)), &options.seeds))?;
     let state_dir = StateDir::select(&options.state, &nodes)?;
+    pool.set_settings(RedisSettings {
+        copy_directory: state_dir.path().to_owned(),
+        ..RedisSettings::clone(&pool.settings())
+    });
     // `Kept` means that the state outlasts the command, which is so if the command changes the cluster. Only then are
     // log files written, because a preview must leave no trace.
     let log_dir = if matches!(options.state, LocalState::Kept(_)) { Some(state_dir.path()) } else { None };

@@ -106,7 +106,7 @@ pub struct LimitsPatch {
     #[serde(rename = "overlap", with = "crate::wire::duration::option")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
     pub overlap_ms: Option<u64>,
-    /// The size of the batches of a classic migration. A failover of a target can lose 200 keys, or 2,000 with `fast`.
+    /// The size of the batches of a classic migration. With `fast`, a failover of a target can lose keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(schema_with = super::schema::pace))]
     pub pace: Option<Pace>,

@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -173,6 +174,8 @@ pub struct RedisSettings {
     pub big_key_bytes: u64,
     /// The driver sizes its batches of commands so that each one blocks a server for about this long at most.
     pub max_block_time: Duration,
+    /// Where the keys of an atomic transfer are kept until the target's replicas have them.
+    pub copy_directory: PathBuf,
     /// The default size limit of a reply, in bytes.
     pub reply_bytes: u64,
     /// The timeout for connecting and authenticating.
@@ -197,6 +200,7 @@ impl Default for RedisSettings {
             migration_method: MethodSetting::Auto,
             big_key_bytes: 64 << 20,
             max_block_time: Duration::from_millis(2),
+            copy_directory: std::env::temp_dir(),
             reply_bytes: 32 << 20,
             connect_timeout: Duration::from_secs(2),
             call_timeout: Duration::from_secs(5),
@@ -217,6 +221,7 @@ impl RedisSettings {
             overrides: self.overrides.clone(),
             cluster_overrides: Vec::new(),
             networks: self.networks.clone(),
+            copy_directory: self.copy_directory.clone(),
             failpoints: self.failpoints.clone(),
             ..*self
         };

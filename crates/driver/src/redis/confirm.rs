@@ -200,16 +200,18 @@ impl Replicas<'_> {
     /// Waits until every replica that could be elected has the primary's current replication offset, and returns that
     /// position.
     pub(super) async fn confirm_writes(&self) -> Result<Checkpoint, NodeError> {
-        let mut checkpoint = self.primary.checkpoint.clone();
+        self.read_and_confirm(|_| {}).await
+    }
+
+    /// Like [`Self::confirm_writes`]. Passes the primary's position to `on_read` without waiting for any replica.
+    pub(super) async fn read_and_confirm(&self, on_read: impl FnOnce(&Checkpoint)) -> Result<Checkpoint, NodeError> {
         let asked_at = Instant::now();
-        let (info, positions) = futures::try_join!(self.read_replication(&self.primary.node), self.read_positions())?;
-        // The replication ID differs from that of the probe, so the offsets cannot be compared. The caller probes
-        // again.
-        let Some(offset) = parse_offset(&info, &checkpoint, "master_repl_offset") else {
-            let reason = format!("{} has begun a new replication stream", self.primary.node);
-            return Err(NodeError::Transient(reason.into()));
+        let reading = async {
+            let (info, checkpoint) = self.read_primary().await?;
+            on_read(&checkpoint);
+            Ok::<_, NodeError>((info, checkpoint))
         };
-        checkpoint.offset = offset;
+        let ((info, checkpoint), positions) = futures::try_join!(reading, self.read_positions())?;
         let info = info.as_str();
         let is_only_copy = self.needs_copy && self.nodes.len() == 1;
         let requirement = if is_only_copy { Requirement::Always } else { Requirement::IfElectable };
@@ -231,8 +233,20 @@ impl Replicas<'_> {
         Ok(checkpoint)
     }
 
+    /// Returns the primary's `INFO replication`, and its position.
+    async fn read_primary(&self) -> Result<(String, Checkpoint), NodeError> {
+        let NodeProbe { node, checkpoint, .. } = self.primary;
+        let info = self.read_replication(node).await?;
+        // The replication ID differs from that of the probe, so the offsets cannot be compared. The caller probes
+        // again.
+        let Some(offset) = parse_offset(&info, checkpoint, "master_repl_offset") else {
+            return Err(NodeError::Transient(format!("{node} has begun a new replication stream").into()));
+        };
+        Ok((info, Checkpoint { offset, ..checkpoint.clone() }))
+    }
+
     /// Asks all replicas for `INFO replication`.
-    async fn read_positions(&self) -> Result<Vec<Position>, ConnectionError> {
+    async fn read_positions(&self) -> Result<Vec<Position>, NodeError> {
         let head_start = self.pool.shared(&self.job.cluster, &self.primary.node).await?.rtt() / HEAD_START_DIVISOR;
         if head_start >= TIMER_RESOLUTION {
             delay(head_start).await;

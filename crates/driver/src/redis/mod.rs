@@ -150,7 +150,7 @@ impl Driver for Redis {
             if !matches!(result, Err(DriverError::Incomplete(_)))
                 && let Some(loss_check) = self.with_plan(job, |state| state.loss_checks.remove(&loss_check_key(job)))
             {
-                loss_check.transit.finish(job);
+                Box::pin(loss_check.transit.finish(&self.pool, job)).await;
             }
             // Add to the error's advice whether the rollout continues by itself after the fix, or must be resumed.
             result.map_err(|error| hints::add_continuation(job, error))
@@ -183,6 +183,8 @@ impl Driver for Redis {
     fn step_down(&self) {
         self.pool.step_down();
         self.migrations.clear();
+        // These hold copies of keys, which another leader's work would make stale.
+        self.plans.lock().values_mut().for_each(|state| state.loss_checks.clear());
     }
 
     fn nodes(&self) -> Option<&dyn NodeAdmin> {
@@ -507,6 +509,8 @@ impl Redis {
         if may_have_lost_keys(job, &recovery) {
             let message = format!("{node} restarted while it had the only copy of the slots");
             job.report_data_loss(Loss::Possible, &recovery.slots.iter().copied().collect(), &message);
+        } else {
+            self.loss_check(job).transit.forget_transfers(&recovery.former);
         }
         // Run the recovery as a rollback job, with a stop signal that never fires, so that an abort or a pause cannot
         // leave the slots on the former primary. `ending` would let the driver give up on a move that stalls.
@@ -524,8 +528,7 @@ impl Redis {
         let result = Box::pin(self.migrate(job, (&recovery.from, &recovery.to), &recovery.slots, &loss_check)).await;
         result.map_err(|error| incomplete(error.reason()))?;
         let verdict = self.complete(job, (None, &recovery.to), &recovery.slots, &loss_check).await;
-        // Report the sent keys that a failover may have lost, and that could not be looked up since.
-        loss_check.transit.finish(job);
+        Box::pin(loss_check.transit.finish(&self.pool, job)).await;
         verdict.and_then(CompletionResult::into_result).map_err(|error| incomplete(error.reason()))?;
         if let Err(error) = recovery.reattach(&self.pool, job).await {
             info!(cluster = %job.cluster, %node, reason = %error.reason(), "could not reattach the former primary");

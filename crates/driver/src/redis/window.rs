@@ -1,8 +1,8 @@
 //! Limits how many migrated keys a target has that its replicas may still lack.
 //!
-//! `MIGRATE` deletes keys on the source before the target has replicated them, so a failover of the target loses those.
-//! All moves to one target therefore share a sliding *window*. It holds 200 keys or 1 MiB, or ten times as much with
-//! `Pace::Fast`. A batch of keys goes through three stages:
+//! `MIGRATE` deletes keys on the source before the target has replicated them, so the driver must keep their copies in
+//! memory. All moves to one target therefore share a sliding *window* of `WINDOW_KEYS` or `WINDOW_BYTES`. A batch of keys
+//! goes through three stages:
 //!
 //! 1. Reserved: `Window::reserve` has found room for it, and its `MIGRATE` may be sent. `share` is the room that it
 //!    takes.
@@ -13,34 +13,29 @@
 //! A confirmation covers the batches that were answered before it began, so other batches can be in flight meanwhile.
 //! Its result is a checkpoint.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use slotkeeper_core::domain::{Checkpoint, Pace};
+use slotkeeper_core::domain::{Checkpoint, WINDOW_BYTES, WINDOW_KEYS};
 use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::confirm::{CONFIRM_TIMEOUT, Replicas};
 use super::probe::NodeError;
 
-/// Returns how much of the window a batch takes, from 0 to [`Pace::window_keys`]. A batch that is larger than the
+/// Returns how much of the window a batch takes, from 0 to [`WINDOW_KEYS`]. A batch that is larger than the
 /// window takes all of it, so that it can still be sent alone.
-pub(super) fn window_share(pace: Pace, keys: u64, bytes: u64) -> u64 {
-    count_as_keys(keys, bytes).min(pace.window_keys())
+pub(super) fn window_share(keys: u64, bytes: u64) -> u64 {
+    count_as_keys(keys, bytes).min(WINDOW_KEYS)
 }
 
 /// Returns `keys`, or the number of keys that take as much of a window as `bytes` do, whichever is larger. A window
 /// limits both keys and bytes, and this expresses both in one unit.
 pub(super) fn count_as_keys(keys: u64, bytes: u64) -> u64 {
-    keys.max(bytes.saturating_mul(Pace::Normal.window_keys()).div_ceil(Pace::Normal.window_bytes()))
+    keys.max(bytes.saturating_mul(WINDOW_KEYS).div_ceil(WINDOW_BYTES))
 }
 
-/// A position that the replicas have reached.
-#[derive(Debug)]
-pub(crate) struct Confirmed {
-    pub(crate) checkpoint: Checkpoint,
-    /// The checkpoint covers the batches that were answered before this time.
-    pub(super) began_at: Instant,
-}
+/// The first position of a target that was read after some keys had arrived there. It is empty until then.
+pub(crate) type EndMark = Arc<OnceLock<Checkpoint>>;
 
 /// Limits the unconfirmed keys of one target, across all actions.
 #[derive(Debug, Default)]
@@ -64,17 +59,21 @@ struct State {
     confirmed: u64,
     /// The newest successful confirmation. While there is none, the window counts as full, because a former Raft leader
     /// may have sent keys that are still unconfirmed.
-    latest: Option<Arc<Confirmed>>,
+    latest: Option<Checkpoint>,
+    /// The newest position that a confirmation has read on the target, whether or not the replicas have reached it.
+    latest_read: Option<Checkpoint>,
+    /// The marks of the answered batches that are still empty.
+    unmarked: Vec<EndMark>,
     running_confirmations: usize,
 }
 
 impl State {
     /// Returns the latest confirmation if it leaves room for `share`. A confirmation does not count if `primary` has
     /// restarted or been promoted since.
-    fn find_room(&self, primary: &Checkpoint, pace: Pace, share: u64) -> Option<Arc<Confirmed>> {
-        let has_room = self.reserved - self.confirmed + share <= pace.window_keys();
+    fn find_room(&self, primary: &Checkpoint, share: u64) -> Option<Checkpoint> {
+        let has_room = self.reserved - self.confirmed + share <= WINDOW_KEYS;
         let latest = self.latest.as_ref()?;
-        if has_room && primary.continues(&latest.checkpoint) { Some(Arc::clone(latest)) } else { None }
+        if has_room && primary.continues(latest) { Some(latest.clone()) } else { None }
     }
 
     /// Returns whether only a new confirmation can make room.
@@ -90,14 +89,20 @@ impl State {
 /// confirmation could free its share before the target has the keys.
 pub(crate) struct Reservation<'a> {
     /// The latest confirmation when the room was granted. The replicas have every batch that has left the window.
-    pub(crate) confirmed: Arc<Confirmed>,
+    pub(crate) confirmed: Checkpoint,
+    /// A position of the target before the batch.
+    pub(crate) start: Checkpoint,
+    pub(crate) end: EndMark,
     window: &'a Window,
     share: u64,
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.window.state.send_modify(|state| state.answered += self.share);
+        self.window.state.send_modify(|state| {
+            state.answered += self.share;
+            state.unmarked.push(Arc::clone(&self.end));
+        });
     }
 }
 
@@ -115,16 +120,11 @@ impl Window {
     ///
     /// # Errors
     /// Fails if the window is full and the replicas do not catch up. The window then stays full.
-    pub(super) async fn reserve(
-        &self,
-        replicas: &Replicas<'_>,
-        pace: Pace,
-        share: u64,
-    ) -> Result<Reservation<'_>, NodeError> {
+    pub(super) async fn reserve(&self, replicas: &Replicas<'_>, share: u64) -> Result<Reservation<'_>, NodeError> {
         // Held until this call returns, so that no other caller takes the room between the check and the reservation.
         let _queue_guard = self.queue.lock().await;
         let mut changes = self.state.subscribe();
-        let find_room = |state: &State| state.find_room(replicas.primary_checkpoint(), pace, share);
+        let find_room = |state: &State| state.find_room(replicas.primary_checkpoint(), share);
         loop {
             // Wait until there is room, or until no other task is going to make any. After the timeout, confirm in any
             // case, so that a lagging replica leads to an error instead of an endless wait.
@@ -133,7 +133,8 @@ impl Window {
             let room = find_room(&self.state.borrow());
             if let Some(confirmed) = room {
                 self.state.send_modify(|state| state.reserved += share);
-                return Ok(Reservation { confirmed, window: self, share });
+                let start = self.state.borrow().latest_read.clone().unwrap_or_else(|| confirmed.clone());
+                return Ok(Reservation { confirmed, start, end: EndMark::default(), window: self, share });
             }
             self.confirm(replicas).await?;
         }
@@ -155,19 +156,30 @@ impl Window {
     /// Fails if the replicas do not catch up.
     pub(crate) async fn confirm(&self, replicas: &Replicas<'_>) -> Result<Checkpoint, NodeError> {
         let mut covered = 0;
+        let mut marks = Vec::new();
         self.state.send_modify(|state| {
             covered = state.answered;
+            marks.clone_from(&state.unmarked);
             state.confirming = covered;
             state.running_confirmations += 1;
         });
         let _running = RunningConfirmation(self);
-        let began_at = Instant::now();
-        let checkpoint = replicas.confirm_writes().await?;
+        // After a failover, the marks show which batches the new primary has. They matter most if the replicas lag.
+        let set_marks = |position: &Checkpoint| {
+            for mark in marks {
+                mark.get_or_init(|| position.clone());
+            }
+            self.state.send_modify(|state| {
+                state.unmarked.retain(|mark| mark.get().is_none());
+                state.latest_read = Some(position.clone());
+            });
+        };
+        let checkpoint = replicas.read_and_confirm(set_marks).await?;
         self.state.send_modify(|state| {
             // Confirmations can overlap, and an older one may end last.
             if covered >= state.confirmed {
                 state.confirmed = covered;
-                state.latest = Some(Arc::new(Confirmed { checkpoint: checkpoint.clone(), began_at }));
+                state.latest = Some(checkpoint.clone());
             }
         });
         Ok(checkpoint)
@@ -180,9 +192,8 @@ mod tests {
 
     #[test]
     fn share_is_the_larger_of_keys_and_bytes() {
-        assert_eq!(window_share(Pace::Normal, 7, 700), 7);
-        assert_eq!(window_share(Pace::Normal, 2, 512 << 10), 100);
-        assert_eq!(window_share(Pace::Normal, 1, 64 << 20), 200);
-        assert_eq!(window_share(Pace::Fast, 1, 64 << 20), 2000);
+        assert_eq!(window_share(7, 700), 7);
+        assert_eq!(window_share(2, 512 << 10), 100);
+        assert_eq!(window_share(1, 64 << 20), 2000);
     }
 }

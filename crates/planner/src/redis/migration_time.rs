@@ -27,7 +27,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use slotkeeper_core::domain::{ActionKind, Finding, Limits, MigrationMethod, Pace, PlanBody, Shard, ShardId, Slot};
+use slotkeeper_core::domain::{
+    ActionKind, Finding, Limits, MigrationMethod, Pace, PlanBody, Shard, ShardId, Slot, WINDOW_BYTES, WINDOW_KEYS,
+};
 
 use crate::Facts;
 use crate::schedule::eta::EtaInput;
@@ -189,7 +191,7 @@ fn estimate_classic(action: &Move<'_>, pace: Pace, max_block_us: u64) -> Cost {
         let batches = split_into_batches(action, size, pace, max_block_us);
         batches_us = batches_us.saturating_add(batches.count.saturating_mul(batches.each_us));
         if action.target_has_replicas {
-            target_us = target_us.saturating_add(estimate_window_us(action, size, batches, pace));
+            target_us = target_us.saturating_add(estimate_window_us(action, size, batches));
         }
     }
     let hand_overs_us = turns * (HAND_OVER_ROUND_TRIPS * round_trip_us + HAND_OVER_US + views_us);
@@ -225,11 +227,11 @@ fn split_into_batches(action: &Move<'_>, size: SlotSize, pace: Pace, max_block_u
 }
 
 /// Returns how long one slot occupies the window of a target with replicas.
-fn estimate_window_us(action: &Move<'_>, size: SlotSize, batches: Batches, pace: Pace) -> u64 {
+fn estimate_window_us(action: &Move<'_>, size: SlotSize, batches: Batches) -> u64 {
     // Each cycle of sending and confirming lets one window through. The window limits both keys and bytes.
     let cycle_us = batches.each_us + action.round_trip_us * CONFIRMATION_ROUND_TRIP_PERCENT / 100;
-    let by_keys_us = cycle_us.saturating_mul(size.keys) / pace.window_keys();
-    let by_bytes_us = cycle_us.saturating_mul(size.bytes) / pace.window_bytes();
+    let by_keys_us = cycle_us.saturating_mul(size.keys) / WINDOW_KEYS;
+    let by_bytes_us = cycle_us.saturating_mul(size.bytes) / WINDOW_BYTES;
     // A key that is larger than the window still takes only one cycle.
     by_keys_us.max(by_bytes_us).min(cycle_us.saturating_mul(batches.count))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionKind, Finding, NodeFacts, Pace, Slot, SlotSet};
+use slotkeeper_core::domain::{ActionKind, Finding, MigrationMethod, NodeFacts, Slot, SlotSet};
 
 use super::{ReviewInput, if_any};
 
@@ -88,22 +88,23 @@ pub(super) fn find_replica_gaps(review: &ReviewInput<'_>) -> Option<Finding> {
     if_any(shards, Finding::AllReplicasReplaced)
 }
 
-/// Warns if the plan's pace (its speed setting) is above normal. The driver normally lets a target have 200 moved keys
-/// that its replicas have not confirmed, and a faster pace allows more. A failover of the target can lose those keys.
-pub(super) fn find_wide_window(review: &ReviewInput<'_>) -> Option<Finding> {
-    let pace = review.limits.pace;
-    if !review.driver.capabilities().counts_bytes || pace <= Pace::Normal {
+/// Warns if the driver keeps no copies of the moving keys at the plan's pace. A failover of a target can then lose those
+/// that its replicas have not confirmed.
+pub(super) fn find_uncopied_keys(review: &ReviewInput<'_>) -> Option<Finding> {
+    if !review.driver.capabilities().counts_bytes || review.limits.pace.keeps_copies() {
         return None;
     }
+    let mut methods = Vec::new();
     for action in &review.body.actions {
         let ActionKind::MoveSlots { from, to, .. } = &action.kind else { continue };
         let has_replicas = review.input.shards.iter().any(|shard| shard.id == *to && !shard.replicas.is_empty());
-        // The limit on unconfirmed keys belongs to classic migration. Without facts, assume that method.
-        if has_replicas && review.facts.is_none_or(|facts| facts.is_classic(&(from.clone(), to.clone()))) {
-            return Some(Finding::WideWindow(pace));
+        let is_classic = review.facts.is_none_or(|facts| facts.is_classic(&(from.clone(), to.clone())));
+        let method = if is_classic { MigrationMethod::Classic } else { MigrationMethod::Atomic };
+        if has_replicas && !methods.contains(&method) {
+            methods.push(method);
         }
     }
-    None
+    (!methods.is_empty()).then_some(Finding::NoKeyCopies(methods))
 }
 
 /// Lists the actions that a rollback cannot undo. This is no warning, because the request has asked for them.

@@ -123,7 +123,7 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
     findings.extend(check_open_slots(review));
     findings.extend(slots::count_repairs(review));
     findings.extend(data_loss::find_irreversible_actions(review));
-    findings.extend(data_loss::find_wide_window(review));
+    findings.extend(data_loss::find_uncopied_keys(review));
     findings.extend(check_distance(&eta));
     findings.extend(check_crowded_slots(&eta));
     if let Some(facts) = facts {

@@ -64,7 +64,7 @@ impl Finding {
             Self::UnsupportedAction { .. } => (Code::Driver, Fail),
             Self::UnenforcedLimits { .. } => (Code::UnenforcedLimit, Warn),
             Self::TimeWindows(_) => (Code::TimeWindows, Note),
-            Self::WideWindow(_) => (Code::KeysAtRisk, Warn),
+            Self::NoKeyCopies(_) => (Code::KeysAtRisk, Warn),
             Self::NoOpenSlots => (Code::OpenSlot, Note),
             Self::StillMigrating { .. } => (Code::OpenSlot, Warn),
             Self::SlotRepairs { .. } => (Code::Repair, Note),

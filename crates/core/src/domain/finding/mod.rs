@@ -25,8 +25,8 @@ pub use self::details::{Absence, MemoryUsage, MissedWrites, Name, Named, Outage,
 pub use self::drift::Drift;
 pub use self::risk::Risk;
 use crate::domain::{
-    ActionId, Address, Check, Diagnosis, DriverKind, Exposure, LargeKey, LoadMetric, MethodChoice, NodeId, Pace,
-    Principal, ServerVersion, ShardId, Slot, SlotRange, Window,
+    ActionId, Address, Check, Diagnosis, DriverKind, Exposure, LargeKey, LoadMetric, MethodChoice, MigrationMethod,
+    NodeId, Principal, ServerVersion, ShardId, Slot, SlotRange, Window,
 };
 
 /// One fact about a plan or a cluster that an operator should know.
@@ -143,9 +143,9 @@ pub enum Finding {
     },
     /// Actions start only within these weekly periods.
     TimeWindows(Vec<Window>),
-    /// At this pace, more moved keys than usual may await the confirmation of the target's replicas. A failover of the
-    /// target can lose those keys.
-    WideWindow(Pace),
+    /// At the plan's pace, the driver keeps no copy of the keys that move by these methods. A failover of a target can
+    /// lose those that its replicas have not confirmed.
+    NoKeyCopies(Vec<MigrationMethod>),
     /// No slot is being migrated.
     NoOpenSlots,
     /// An earlier rollout is still migrating slots.

@@ -9,8 +9,8 @@ use super::lists::{
 };
 use super::{Absence, Finding, MemoryUsage, MissedWrites, Name, Outage, Unready, WrongRole};
 use crate::domain::{
-    Diagnosis, Exposure, MIGRATE_BYTES_PER_MS, MigrationMethod, Pace, ServerVersion, ValueHandling, format_size,
-    inflect, plural,
+    Diagnosis, Exposure, MIGRATE_BYTES_PER_MS, MigrationMethod, ServerVersion, ValueHandling, WINDOW_BYTES,
+    WINDOW_KEYS, format_size, inflect, plural,
 };
 
 const MIB: u64 = 1 << 20;
@@ -101,14 +101,17 @@ impl Display for Finding {
                 write!(f, "driver {} does not enforce {}", driver.as_str(), limits.join(" or "))
             }
             Self::TimeWindows(windows) => write!(f, "actions start {} UTC only", join(windows, ", ")),
-            Self::WideWindow(pace) => write!(
-                f,
-                "if a target fails over at this pace, it can lose up to {} keys or {} MiB that its replicas have not \
-                 confirmed, instead of {} keys",
-                pace.window_keys(),
-                pace.window_bytes() / MIB,
-                Pace::Normal.window_keys()
-            ),
+            Self::NoKeyCopies(methods) => {
+                let amounts = methods.iter().map(|method| match method {
+                    MigrationMethod::Classic => format!("up to {WINDOW_KEYS} keys or {} MiB", WINDOW_BYTES / MIB),
+                    MigrationMethod::Atomic => "all keys of one atomic transfer, which can have 1024 slots".to_owned(),
+                });
+                write!(
+                    f,
+                    "at this pace, slotkeeper keeps no copy of the moving keys, so a target that fails over can lose {}",
+                    amounts.collect::<Vec<_>>().join(", or ")
+                )
+            }
             Self::NoOpenSlots => f.write_str("no slot is open"),
             Self::StillMigrating { ranges } => {
                 write!(f, "{} still being migrated", inflect(ranges, "range is", "ranges are"))

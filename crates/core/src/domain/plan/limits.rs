@@ -23,7 +23,7 @@ pub struct Limits {
     /// With the `cache` driver, how long a slot range stays listed as moving after its owner has changed. During this
     /// overlap, clients can fetch missing values from the previous owner.
     pub overlap_ms: u64,
-    /// The size of the batches and windows of a classic migration.
+    /// The size of the batches of a classic migration, and whether moved keys are copied.
     pub pace: Pace,
     /// Weekly UTC windows in which actions may start. Empty means any time. Rollbacks ignore the windows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -175,7 +175,7 @@ pub enum Pace {
     /// The default.
     #[default]
     Normal,
-    /// Batches may block a server five times as long, and a failover of a target can lose ten times as many keys.
+    /// Batches may block a server five times as long, and a failover of a target can lose keys, because no copy is kept.
     Fast,
 }
 
@@ -199,7 +199,7 @@ impl Pace {
         }
     }
 
-    /// Returns the factor for the number of keys in a window, a batch and a turn, relative to the normal pace.
+    /// Returns the factor for the number of keys in a batch and a turn, relative to the normal pace.
     #[must_use]
     pub const fn width(self) -> u64 {
         match self {
@@ -217,19 +217,19 @@ impl Pace {
         self.width().max(nodes as u64 / 10)
     }
 
-    /// Returns the size of the window: the most moved keys that the target's replicas may lack, and so the most that a
-    /// failover of the target can lose. The documentation promises these numbers to users.
+    /// Returns whether the driver keeps a copy of each moved key until the target's replicas have it.
     #[must_use]
-    pub const fn window_keys(self) -> u64 {
-        200 * self.width()
-    }
-
-    /// Like [`Self::window_keys`], in bytes. A single key may be larger.
-    #[must_use]
-    pub const fn window_bytes(self) -> u64 {
-        (1 << 20) * self.width()
+    pub const fn keeps_copies(self) -> bool {
+        !matches!(self, Self::Fast)
     }
 }
+
+/// The size of the window: the most keys of a classic migration that the target's replicas may lack. The documentation
+/// promises this number to users.
+pub const WINDOW_KEYS: u64 = 2_000;
+
+/// Like [`WINDOW_KEYS`], in bytes. A single key may be larger.
+pub const WINDOW_BYTES: u64 = 10 << 20;
 
 impl PlanBody {
     /// Whether the plan is exempt from rollout limits: its driver runs it at once, or it only assigns cache slots that

@@ -25,7 +25,7 @@ pub use certificate::{Band, Certificate};
 pub use check::{Ack, Check, CheckLevel};
 pub use effects::PairMove;
 pub use goal::{Goal, Intent, LoadMetric, Resize, Resizes, SlotMove, Tolerance};
-pub use limits::{Limits, Pace, RequestedLimits};
+pub use limits::{Limits, Pace, RequestedLimits, WINDOW_BYTES, WINDOW_KEYS};
 pub use metrics::{HotSlot, LoadReport, PlanMetrics, ShardLoad};
 pub use outcome::{SHORTFALLS_MAX, Shortfall, ShortfallCode, Wait, WaitKind};
 pub use rollback::Rollback;

@@ -219,6 +219,19 @@ impl Checkpoint {
         fork.replication_id == earlier.replication_id && fork.offset >= earlier.offset
     }
 
+    /// Returns whether the server provably has no write that follows `earlier`.
+    #[must_use]
+    pub fn has_forked_before(&self, earlier: &Self) -> bool {
+        let Some(fork) = &self.fork else { return false };
+        fork.replication_id == earlier.replication_id && fork.offset <= earlier.offset
+    }
+
+    /// Returns whether this replica has all writes of its primary up to `primary`.
+    #[must_use]
+    pub fn has_replicated(&self, primary: &Self) -> bool {
+        self.replication_id == primary.replication_id && self.offset >= primary.offset
+    }
+
     /// Returns whether the server has neither restarted nor been promoted since `earlier`.
     ///
     /// A restart changes `run_id`, and a promotion sets a new `fork`. A different replication ID would not show a

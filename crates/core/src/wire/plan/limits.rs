@@ -32,7 +32,7 @@ pub struct LimitsView {
     #[serde(rename = "overlap", with = "crate::wire::duration")]
     #[cfg_attr(feature = "openapi", schema(value_type = schema::DurationText))]
     pub overlap_ms: u64,
-    /// The size of the batches of a classic migration. A failover of a target can lose 200 keys, or 2,000 with `fast`.
+    /// The size of the batches of a classic migration. With `fast`, a failover of a target can lose keys.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::pace))]
     pub pace: Pace,

@@ -95,14 +95,18 @@ impl Completion<'_> {
         let Self { pool, job, owner, slots, loss_check, .. } = *self;
         let primary = probe_primary(pool, job.into(), owner, &owner.primary.id, slots).await?;
         // `transit` tracks the keys that were sent but not yet replicated. `follow` notices a restart or a failover
-        // since they were sent, and `find_doubtful` then looks them up by name and reports the missing ones.
+        // since they were sent, and `restore` then puts the missing ones back.
         loss_check.transit.follow(job, &primary, []);
         if let Some(slot) = slots.iter().find(|slot| !primary.owns(**slot)) {
             return Ok(CompletionResult::NotOwned(
                 format!("{} has lost slot {slot} after the hand-over", primary.node).into(),
             ));
         }
-        loss_check.transit.find_doubtful(pool, job, &[&primary]).await?;
+        if let Some(refusal) = loss_check.transit.restore(pool, job, &primary, None).await?
+            && !must_end
+        {
+            return Err(NodeError::Transient(refusal));
+        }
         let (stragglers, mut confirmation) =
             futures::join!(self.inform_former(&primary, started), self.confirm(&primary));
         // A straggler that is a primary with an equal or higher config epoch can win the slots back through gossip.

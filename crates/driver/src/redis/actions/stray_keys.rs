@@ -197,8 +197,9 @@ impl KeyCollection<'_> {
     /// Moves the keys of `slots` from the holder, `source`, to their owner, and waits until its replicas have them.
     async fn migrate(&self, source: &NodeProbe, target: &NodeProbe, slots: &[Slot]) -> Result<(), NodeError> {
         let Self { pool, job, transit, limiter, .. } = *self;
-        // If the owner has restarted or failed over since the last batch, report the keys that it may have lost.
+        // If the owner has restarted or failed over since the last batch, put back the keys that it has lost.
         transit.follow(job, target, []);
+        transit.restore(pool, job, target, Some(source)).await?;
         let migrator = KeyMigrator {
             pool,
             migrations: self.migrations,

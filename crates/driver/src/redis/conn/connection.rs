@@ -384,7 +384,7 @@ fn nanoseconds(time: Duration) -> u64 {
 }
 
 /// Separates an error reply from a value.
-fn reply(value: Value) -> Reply {
+pub(crate) fn reply(value: Value) -> Reply {
     match value {
         Value::ServerError(error) => Err(ErrorReply::from(&error)),
         value => Ok(value),

@@ -83,7 +83,7 @@ impl Changes {
             [b"SCRIPT", ..] => (2, Level::DEBUG),
             // Standalone Redis servers that serve as a cache have no slot migration, so the controller copies and
             // deletes their keys itself, with `SET ... NX` as a lock. These commands are too frequent for `info`.
-            [b"UNLINK" | b"RESTORE", ..] | [b"SET", _, _, b"NX", ..] => (1, Level::DEBUG),
+            [b"UNLINK" | b"RESTORE" | b"RESTORE-ASKING", ..] | [b"SET", _, _, b"NX", ..] => (1, Level::DEBUG),
             _ => (1, Level::INFO),
         };
         let mut text: Vec<Cow<'_, str>> =
@@ -142,7 +142,7 @@ fn is_read_only(words: &[&[u8]]) -> bool {
                 || matches!(*verb, b"NODES" | b"INFO" | b"MYID" | b"SLOTS" | b"LINKS" | b"SLOT-STATS" | b"HELP")
         }
         [b"INFO" | b"PING" | b"ROLE" | b"TIME" | b"DBSIZE" | b"DUMP" | b"PTTL" | b"COMMAND"
-        | b"ASKING" | b"GET" | b"TYPE" | b"SCAN" | b"SELECT" | b"MULTI" | b"EXEC", ..]
+        | b"ASKING" | b"READONLY" | b"GET" | b"TYPE" | b"SCAN" | b"SELECT" | b"MULTI" | b"EXEC", ..]
         | [b"ACL", b"DRYRUN" | b"USERS" | b"WHOAMI", ..]
         | [b"CLIENT", b"ID" | b"LIST" | b"SETNAME", ..]
         | [b"CONFIG", b"GET", ..]

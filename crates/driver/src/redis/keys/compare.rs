@@ -13,6 +13,7 @@ use std::time::Duration;
 use redis::Value;
 use tokio::time::Instant;
 
+use super::copies::dump_reply_limit;
 use super::listing::{BYTES_MAX, Key};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::Reply;
@@ -129,9 +130,7 @@ async fn query(conn: &Connection, keys: &[Key], queries: &[&[&str]]) -> Result<V
 
 /// Dumps each key that exists.
 async fn dump_keys(conn: &Connection, keys: &[Key]) -> Result<Vec<Option<KeyDump>>, NodeError> {
-    // Allow a reply far larger than the values, because each CRLF in a dump counts as extra bytes against the reply
-    // size limit.
-    conn.raise_reply_limit(10 * keys.iter().map(|key| key.bytes).sum::<u64>() + (32 << 20));
+    conn.raise_reply_limit(dump_reply_limit(keys.iter().map(|key| key.bytes).sum()));
     let requested_at = Instant::now();
     let mut replies = query(conn, keys, &QUERIES).await?.into_iter();
     let received_at = Instant::now();

@@ -20,18 +20,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redis::{Arg, Cmd};
+use redis::{Arg, Cmd, Value};
 use slotkeeper_cluster_nodes::Flag;
 use slotkeeper_core::domain::{ClusterName, NodeId, Slot, SlotSet};
 use tracing::info;
 
 use crate::Job;
-use crate::redis::conn::connection::Connection;
-use crate::redis::conn::error::{ConnectionError, ErrorReply};
+use crate::redis::conn::connection::{Connection, reply};
+use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{client_field, command, number, text};
 use crate::redis::deadline::{deadline_check, deadline_ms, pipeline_asking};
 use crate::redis::hints::format_slots;
+use crate::redis::keys::listing::KeyBatch;
 use crate::redis::keys::newer_copies::NewerCopies;
 use crate::redis::migration_state::{InDoubtSlot, InDoubtSlots};
 use crate::redis::probe::{NodeError, NodeProbe, member_ids, members};
@@ -48,7 +49,7 @@ const SLOWLOG_ARGS: usize = 31;
 const EVAL_ARGS: usize = 3;
 
 /// The number of values in `ARGV` before the padding.
-const SCRIPT_PARAMETERS: usize = 5;
+const SCRIPT_PARAMETERS: usize = 6;
 
 /// How many times to search the target's `CLIENT LIST` for `MIGRATE` connections. A new connection is recognizable only
 /// after the server has read from it, which has happened by the second scan.
@@ -63,8 +64,11 @@ const DELETES_MAX: usize = 200;
 /// target rejects its `AUTH` or `SELECT`. In both cases, the script sets the slot to `MIGRATING` to a third primary
 /// before any client command can run, and reports which keys the source still has.
 ///
-/// `ARGV` holds the slot, the ID of the third primary, the index of the first key, the index of the command and the
-/// deadline, followed by optional padding and the `MIGRATE` command.
+/// `ARGV` holds the slot, the ID of the third primary, the index of the first key, the index of the command, the
+/// deadline, and 1 if the keys are to be copied. Optional padding and the `MIGRATE` command follow. Without a third
+/// primary, the script only copies.
+///
+/// The copies are the replies to `PTTL` and `DUMP` for each key. They follow the reply to `MIGRATE` in one array.
 ///
 /// If `MIGRATE` fails with an I/O error or a rejected `AUTH` or `SELECT`, the script appends two fields to the error.
 /// `held=1` means that it has redirected the slot. `left=` has one digit per key, which is 1 if the source still has
@@ -72,16 +76,27 @@ const DELETES_MAX: usize = 200;
 const SCRIPT: &str = concat!(
     deadline_check!("5"),
     "\
-local sent = redis.pcall(unpack(ARGV, tonumber(ARGV[4])))
-if type(sent) ~= 'table' or not sent.err then return sent end
-local says = function(word) return string.find(sent.err, word, 1, true) end
-if not (says('IOERR') or says('password') or says('select')) then return sent end
-local held = redis.pcall('CLUSTER', 'SETSLOT', ARGV[1], 'MIGRATING', ARGV[2])
-local left = ''
-for at = tonumber(ARGV[3]), #ARGV do
-  left = left .. (type(redis.pcall('MEMORY', 'USAGE', ARGV[at], 'SAMPLES', '1')) == 'number' and '1' or '0')
+local function migrate()
+  local sent = redis.pcall(unpack(ARGV, tonumber(ARGV[4])))
+  if type(sent) ~= 'table' or not sent.err or ARGV[2] == '' then return sent end
+  local says = function(word) return string.find(sent.err, word, 1, true) end
+  if not (says('IOERR') or says('password') or says('select')) then return sent end
+  local held = redis.pcall('CLUSTER', 'SETSLOT', ARGV[1], 'MIGRATING', ARGV[2])
+  local left = ''
+  for at = tonumber(ARGV[3]), #ARGV do
+    left = left .. (type(redis.pcall('MEMORY', 'USAGE', ARGV[at], 'SAMPLES', '1')) == 'number' and '1' or '0')
+  end
+  return redis.error_reply(sent.err .. ' held=' .. (held.ok and '1' or '0') .. ' left=' .. left)
 end
-return redis.error_reply(sent.err .. ' held=' .. (held.ok and '1' or '0') .. ' left=' .. left)"
+if ARGV[6] ~= '1' then return migrate() end
+local replies, count, call = {false}, 1, redis.pcall
+for at = tonumber(ARGV[3]), #ARGV do
+  replies[count + 1] = call('PTTL', ARGV[at])
+  replies[count + 2] = call('DUMP', ARGV[at])
+  count = count + 2
+end
+replies[1] = migrate()
+return replies"
 );
 
 /// What the guard script, the Lua wrapper around `MIGRATE`, did when the command failed.
@@ -104,8 +119,10 @@ pub(crate) struct MigrateGuard<'a> {
     records: &'a InDoubtSlots,
     cluster: &'a ClusterName,
     source: &'a NodeProbe,
-    /// The primary to which the script redirects clients. `None` if `MIGRATE` must run without the script.
+    /// The primary to which the script redirects clients, if it can.
     third_primary: Option<&'a NodeId>,
+    /// Whether the script returns copies of the keys.
+    reads_copies: bool,
     /// The script returns `TRYAGAIN` without running `MIGRATE` if it starts after this time, in Unix milliseconds on
     /// the source's clock.
     deadline_ms: u64,
@@ -117,13 +134,14 @@ impl<'a> MigrateGuard<'a> {
     pub(crate) fn new(
         records: &'a InDoubtSlots,
         job: &'a Job,
-        source: &'a NodeProbe,
-        target: &'a NodeProbe,
+        (source, target): (&'a NodeProbe, &'a NodeProbe),
         returns_keys: bool,
+        keeps_copies: bool,
         newer_copies: &'a NewerCopies,
     ) -> Self {
         // No redirect can keep clients away from the slot's owner, and Valkey cannot run `SETSLOT` in a script.
-        let can_guard = !returns_keys && !source.is_valkey() && !records.without_scripts.lock().contains(&source.id);
+        let can_script = !returns_keys && !records.without_scripts.lock().contains(&source.id);
+        let can_guard = can_script && !source.is_valkey();
         let third = source
             .entries()
             .find(|node| node.is_primary() && node.is_reachable() && ![&source.id, &target.id].contains(&&node.id));
@@ -131,12 +149,20 @@ impl<'a> MigrateGuard<'a> {
         // Without a deadline, each queued `MIGRATE` to an unresponsive target would block the source again, until the
         // cluster marks the source as failed.
         let deadline_ms = deadline_ms(source);
-        Self { records, cluster: &job.cluster, source, third_primary, deadline_ms, newer_copies }
+        let reads_copies = can_script && keeps_copies;
+        Self { records, cluster: &job.cluster, source, third_primary, reads_copies, deadline_ms, newer_copies }
     }
 
-    /// Wraps a `MIGRATE` whose last `key_count` arguments are key names.
-    pub(in crate::redis) fn wrap(&self, migrate: Cmd, slot: Slot, key_count: usize) -> Cmd {
-        let Some(third_primary) = self.third_primary else { return migrate };
+    /// Returns whether the replies must pass [`split_copies`].
+    pub(super) const fn reads_copies(&self) -> bool {
+        self.reads_copies
+    }
+
+    /// Wraps the `MIGRATE` of `batch`, whose last arguments are the key names.
+    pub(in crate::redis) fn wrap(&self, migrate: Cmd, batch: &KeyBatch) -> Cmd {
+        if self.third_primary.is_none() && !self.reads_copies {
+            return migrate;
+        }
         let words: Vec<&[u8]> = migrate
             .args_iter()
             .filter_map(|word| if let Arg::Simple(word) = word { Some(word) } else { None })
@@ -145,9 +171,10 @@ impl<'a> MigrateGuard<'a> {
         let padding = if has_password { SLOWLOG_ARGS - EVAL_ARGS - SCRIPT_PARAMETERS } else { 0 };
         // Lua counts `ARGV` from 1.
         let command_index = 1 + SCRIPT_PARAMETERS + padding;
-        let first_key_index = command_index + words.len() - key_count;
+        let first_key_index = command_index + words.len() - batch.keys.len();
         let mut eval = command(&["EVAL", SCRIPT, "0"]);
-        eval.arg(slot.get()).arg(third_primary.as_str()).arg(first_key_index).arg(command_index).arg(self.deadline_ms);
+        eval.arg(batch.slot.get()).arg(self.third_primary.map_or("", NodeId::as_str));
+        eval.arg(first_key_index).arg(command_index).arg(self.deadline_ms).arg(u8::from(self.reads_copies));
         for _ in 0..padding {
             eval.arg("");
         }
@@ -163,11 +190,11 @@ impl<'a> MigrateGuard<'a> {
         keys: impl Iterator<Item = &'k [u8]>,
         error_reply: &ErrorReply,
     ) -> GuardOutcome {
-        let Some(third_primary) = self.third_primary else { return GuardOutcome::Other };
-        if error_reply.is_script_rejection() {
+        if (self.third_primary.is_some() || self.reads_copies) && error_reply.is_script_rejection() {
             self.records.without_scripts.lock().insert(self.source.id.clone());
             return GuardOutcome::ScriptRejected;
         }
+        let Some(third_primary) = self.third_primary else { return GuardOutcome::Other };
         let Some(remaining) = parse_remaining(error_reply.text()) else { return GuardOutcome::Other };
 
         let new_record = || InDoubtSlot {
@@ -196,6 +223,17 @@ impl<'a> MigrateGuard<'a> {
         } else {
             GuardOutcome::LoginRejected
         }
+    }
+}
+
+/// Splits the reply of a script that copies keys into the reply to `MIGRATE`, and those to `PTTL` and `DUMP`.
+pub(super) fn split_copies(script_reply: Reply) -> (Reply, Vec<Reply>) {
+    match script_reply {
+        Ok(Value::Array(parts)) if !parts.is_empty() => {
+            let mut replies: Vec<Reply> = parts.into_iter().map(reply).collect();
+            (replies.remove(0), replies)
+        }
+        other => (other, Vec::new()),
     }
 }
 

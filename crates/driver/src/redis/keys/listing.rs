@@ -116,7 +116,7 @@ pub(super) async fn list_first_keys(
 }
 
 /// Lists at most `per_slot` keys of each slot. Their sizes are `UNKNOWN_BYTES` until `measure` has run.
-async fn list_names(
+pub(super) async fn list_names(
     conn: &Connection,
     slots: &[Slot],
     per_slot: usize,

@@ -1,49 +1,48 @@
-//! Reports the keys that a slot move may have lost because the receiving primary has restarted or failed over.
+//! Keeps track of the keys that an action has sent to a primary, until its replicas have them. After a failover, puts
+//! back what the new primary lacks, and reports what cannot be put back.
 //!
-//! `MIGRATE` deletes keys on the source before the target's replicas have them. Suppose that the replicas have
-//! confirmed the target's replication offset 1000, 50 more keys are sent, and the target fails over:
+//! The source deletes keys before the target's replicas have them. Each batch or atomic transfer is therefore recorded
+//! as a *delivery*, with a copy of its keys and its place in the target's replication stream. Suppose that one delivery
+//! ends at offset 1000 and the next at 1500, and that the target fails over to a replica with offset 1200:
 //!
-//! - If the new primary has the stream up to offset 1000, only those 50 *unconfirmed* keys can be missing. They are now
-//!   *doubtful*, and are looked up by name. The sender limits the number of unconfirmed keys, so their names can be
-//!   kept.
-//! - If it does not, any moved key can be missing, and all slots that have received keys are reported.
+//! - The new primary has the first delivery. A key of it that is missing was deleted by a client, and stays deleted.
+//! - The second is now *doubtful*, and its missing keys are restored.
+//!
+//! Keys without a delivery are known only by their slots: those that were confirmed, and those that a former leader has
+//! sent. If the new primary cannot prove that it has them, their slots are reported.
 //!
 //! For two checkpoints, `new.continues(old)` means that the server has neither restarted nor been promoted in between.
 //! `new.contains(old)` means that it provably has every write up to `old`.
 //!
 //! An action makes these calls:
 //!
-//! 1. [`Transit::follow`] with each probe of the receiving primary, to detect a restart or a failover.
-//! 2. [`Transit::record`] before it sends a pipeline of `MIGRATE` commands, each with one batch of keys.
-//! 3. [`Transit::record_answer`] once that pipeline has returned, and [`Transit::record_reply`] for each `MIGRATE` in
-//!    it that has succeeded.
-//! 4. [`Transit::confirm`] when the replicas have everything.
-//! 5. [`Transit::find_doubtful`] to look for the doubtful keys, and [`Transit::finish`] at its end.
+//! 1. [`Transit::follow`] with each probe of the receiving primary, to detect a restart or a failover, and then
+//!    [`Transit::restore`].
+//! 2. [`Transit::record_batches`] and [`Transit::record_copies`] around each pipeline of `MIGRATE` commands, or
+//!    [`Transit::record_transfer`] before an atomic transfer.
+//! 3. [`Transit::confirm`] when the replicas have everything.
+//! 4. [`Transit::finish`] at its end.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use slotkeeper_core::domain::{Checkpoint, ShardId, Slot, SlotSet};
+use slotkeeper_core::domain::{Checkpoint, ShardId, Slot, SlotSet, TopologyShard};
 
+use super::copies::KeyCopy;
+use super::copies::file::CopyFile;
+use super::delivery::{Delivery, Keys, Restorer, report_unrestored};
 use super::listing::KeyBatch;
-use crate::redis::conn::last_keys::look_up;
+use crate::redis::conn::error::ConnectionError;
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{format_key, number};
-use crate::redis::probe::{NodeError, NodeProbe, members};
-use crate::redis::window::Confirmed;
-use crate::{Job, Loss};
+use crate::redis::probe::{NodeError, NodeProbe, members, probe_primary};
+use crate::redis::window::{EndMark, Reservation};
+use crate::{Job, Loss, Reason};
 
-/// A key that was passed to `MIGRATE`, whatever the outcome.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct SentKey {
-    slot: Slot,
-    name: Vec<u8>,
-    /// From this time on, the key may be absent without a loss. `None` if it has no TTL or the TTL is unknown.
-    expires: Option<Instant>,
-    /// When its `MIGRATE` ended, if it has.
-    answered_at: Option<tokio::time::Instant>,
-}
+/// A new primary can refuse writes for a moment, for example until it sees the cluster as up. The move waits this long
+/// for it, and then opens the slots again, so that clients can at least read the keys that it has.
+const REFUSAL_WAIT: Duration = Duration::from_secs(5);
 
 /// What one action has sent to each shard. A rollback sends keys to the source too.
 #[derive(Debug, Default)]
@@ -52,17 +51,19 @@ pub(crate) struct Transit(Mutex<BTreeMap<ShardId, Sent>>);
 /// What one action has sent to one shard.
 #[derive(Debug)]
 struct Sent {
-    /// The slots in which the shard may have received keys.
+    /// The slots in which the shard may have received keys that belong to no delivery below.
     slots: SlotSet,
-    /// How many of those keys the shard has acknowledged since its last restart or failover.
-    arrived: u64,
-    /// A position after all of those keys, except `unconfirmed`.
+    /// A position after all of those keys.
     checkpoint: Checkpoint,
-    unconfirmed: Vec<SentKey>,
-    /// The keys that were unconfirmed at a failover and have not been looked up yet.
-    doubtful: Vec<SentKey>,
-    /// Describes that failover, for the report.
+    /// How many keys the shard has acknowledged since its last restart or failover.
+    arrived: u64,
+    unconfirmed: Vec<Delivery>,
+    /// The deliveries that the primary may lack since a failover, in their order.
+    doubtful: Vec<Delivery>,
+    /// Describes that failover, for the reports.
     failover: String,
+    /// Since when the primary has refused to restore keys.
+    refused_since: Option<Instant>,
 }
 
 impl Transit {
@@ -85,30 +86,36 @@ impl Transit {
             && let Ok(former) = NodeProbe::fetch(&conn, node, &[]).await
             && primary.checkpoint.has_all_writes_of(earlier, &former.checkpoint)
         {
-            self.update(job, primary, &primary.checkpoint, |_| {});
+            self.update(job, primary, |_| {});
         }
     }
 
     /// Takes note of a probe of the receiving primary, and reports the slots whose keys a restart or a failover may
-    /// have lost. `received` lists slots that may have arrived without [`Self::record`]: in an atomic transfer, or
-    /// under a former leader.
+    /// have lost for good. `received` lists slots that may have arrived in an atomic transfer, or under a former leader.
     pub(crate) fn follow(&self, job: &Job, primary: &NodeProbe, received: impl IntoIterator<Item = Slot>) {
         let current = &primary.checkpoint;
-        let start = self.inherited_checkpoint(job).unwrap_or(current);
-        self.update(job, primary, start, |sent| {
+        if let (Some(start), Some(shard)) = (self.inherited_checkpoint(job), find_shard(job, primary)) {
+            self.0.lock().insert(shard.clone(), Sent::new(start));
+        }
+        self.update(job, primary, |sent| {
             // The keys of these slots arrived at an unknown offset up to `current`.
-            let new_slots: SlotSet = received.into_iter().filter(|slot| !sent.slots.contains(*slot)).collect();
-            for slot in new_slots.iter() {
-                sent.slots.insert(slot);
+            let mut new_slots: SlotSet = received.into_iter().collect();
+            new_slots.remove_all(&sent.slots);
+            for delivery in sent.unconfirmed.iter().chain(&sent.doubtful) {
+                new_slots.remove_all(&delivery.slots);
             }
+            sent.slots.insert_all(&new_slots);
             if !current.continues(&sent.checkpoint) {
                 sent.handle_restart_or_failover(job, primary, new_slots);
                 return;
             }
-            // Only the current position is known to cover new slots. If nothing was sent, any position will do.
+            for transfer in sent.unconfirmed.iter().filter(|sent| sent.is_transfer() && sent.belongs_on(primary)) {
+                transfer.end.get_or_init(|| current.clone());
+            }
+            // Only the current position is known to cover new slots. If there are no slots, any position will do.
             // Otherwise keep the older one, which a new primary is more likely to have.
             if !new_slots.is_empty() || sent.slots.is_empty() {
-                sent.advance(current);
+                sent.checkpoint.clone_from(current);
             }
         });
     }
@@ -118,182 +125,254 @@ impl Transit {
         job.checkpoint.as_ref().filter(|_| job.resumed && self.is_new())
     }
 
-    /// Records batches that are about to be sent to `primary`. `confirmed` is the latest checkpoint that its replicas
-    /// have confirmed, with the time at which that check began. It is `None` if no replica could take over.
-    pub(crate) fn record(&self, job: &Job, primary: &NodeProbe, confirmed: Option<&Confirmed>, batches: &[KeyBatch]) {
-        self.update(job, primary, &primary.checkpoint, |sent| {
-            for batch in batches {
-                sent.slots.insert(batch.slot);
-            }
-            match confirmed {
-                Some(confirmed) => sent.apply_confirmation(confirmed),
-                None => sent.mark_unconfirmable(),
-            }
-            for batch in batches {
-                let keys = batch.names().map(|name| SentKey {
-                    slot: batch.slot,
-                    name: name.to_vec(),
-                    expires: None,
-                    answered_at: None,
-                });
-                sent.unconfirmed.extend(keys);
-            }
+    /// Records the names in batches that are about to be sent to `primary`. `reservation` is `None` if no replica could
+    /// take over.
+    pub(crate) fn record_batches(
+        &self,
+        job: &Job,
+        primary: &NodeProbe,
+        reservation: Option<&Reservation<'_>>,
+        batches: &[KeyBatch],
+    ) {
+        self.update(job, primary, |sent| {
+            let Some(reservation) = reservation else {
+                sent.slots.insert_all(&batches.iter().map(|batch| batch.slot).collect());
+                // No server reaches this offset. A restart is therefore reported, unless the server proves in another
+                // way that it has kept its data, for example by having the keys that were sent last (`last_keys`).
+                sent.checkpoint.offset = u64::MAX;
+                return;
+            };
+            sent.release(&reservation.confirmed, |delivery| delivery.is_contained_in(&reservation.confirmed));
+            sent.unconfirmed.extend(batches.iter().map(|batch| Delivery {
+                slots: SlotSet::from_iter([batch.slot]),
+                keys: Keys::Batch {
+                    copies: batch.names().map(KeyCopy::named).collect(),
+                    start: reservation.start.clone(),
+                },
+                end: Arc::clone(&reservation.end),
+                is_restored: false,
+            }));
         });
     }
 
-    /// Records that the pipeline which was just sent to `primary` is answered, with or without errors. `keys` has the
-    /// expiry times of those keys that have one.
-    pub(super) fn record_answer(&self, job: &Job, primary: &NodeProbe, keys: &[(&[u8], Instant)]) {
-        let now = tokio::time::Instant::now();
-        self.update(job, primary, &primary.checkpoint, |sent| {
-            for key in &mut sent.unconfirmed {
-                key.answered_at.get_or_insert(now);
-            }
-            // A key that was sent twice has two entries. Only the newest gets the time: if the earlier attempt moved
-            // the key, the source now reports it as gone, although it has not expired.
-            let mut deadlines: BTreeMap<&[u8], Instant> = keys.iter().copied().collect();
-            for key in sent.unconfirmed.iter_mut().rev() {
-                key.expires = deadlines.remove(key.name.as_slice()).or(key.expires);
+    /// Completes the last call of [`Self::record_batches`]. `copies` has, for each batch, the keys that have left the
+    /// source.
+    pub(super) fn record_copies(&self, job: &Job, primary: &NodeProbe, copies: Vec<Vec<KeyCopy>>) {
+        self.update(job, primary, |sent| {
+            for (delivery, keys) in sent.unconfirmed.iter_mut().rev().zip(copies.into_iter().rev()) {
+                if let Keys::Batch { copies, .. } = &mut delivery.keys {
+                    *copies = keys;
+                }
             }
         });
     }
 
     /// Records that `primary` has acknowledged `batch`.
     pub(crate) fn record_reply(&self, job: &Job, primary: &NodeProbe, batch: &KeyBatch) {
-        self.update(job, primary, &primary.checkpoint, |sent| sent.arrived += batch.keys.len() as u64);
+        self.update(job, primary, |sent| sent.arrived += batch.keys.len() as u64);
     }
 
-    /// Records that the replicas have everything sent so far, up to `confirmed`. A checkpoint from after a restart or a
-    /// failover is ignored, because it would hide that event from [`Self::follow`].
+    /// Records that `slots` are about to be transferred to `primary`. `file` has their keys, and may have others.
+    pub(crate) fn record_transfer(&self, job: &Job, primary: &NodeProbe, slots: SlotSet, file: Arc<CopyFile>) {
+        let keys = Keys::Transfer { file, next_chunk: 0 };
+        let transfer = Delivery { slots, keys, end: EndMark::default(), is_restored: false };
+        self.update(job, primary, |sent| sent.unconfirmed.push(transfer));
+    }
+
+    /// Drops the copies of the transfers whose keys are safe on `holder`, which owns their slots. That is the source
+    /// after a transfer without a hand-over. The copies would only grow stale.
+    pub(crate) fn forget_transfers(&self, holder: &NodeProbe) {
+        let is_needed = |delivery: &Delivery| !(delivery.is_transfer() && delivery.belongs_on(holder));
+        for sent in self.0.lock().values_mut() {
+            sent.unconfirmed.retain(is_needed);
+            sent.doubtful.retain(is_needed);
+        }
+    }
+
+    /// Records that the replicas have everything up to `confirmed`, which was read after the last batch. A checkpoint
+    /// from after a restart or a failover is ignored, because it would hide that event from [`Self::follow`].
     pub(crate) fn confirm(&self, job: &Job, primary: &NodeProbe, confirmed: &Checkpoint) {
-        self.update(job, primary, confirmed, |sent| {
+        self.update(job, primary, |sent| {
             if confirmed.continues(&sent.checkpoint) {
-                sent.advance(confirmed);
+                sent.checkpoint.clone_from(confirmed);
+                sent.release(confirmed, |delivery| !delivery.is_transfer() || delivery.is_contained_in(confirmed));
             }
         });
     }
 
-    /// Looks for the keys that were unconfirmed at a failover on `nodes`, and reports those that none of them has,
-    /// unless they have expired.
-    ///
-    /// `nodes` are the primaries that can have the keys. The source still has a key whose `MIGRATE` failed.
+    /// Returns whether keys of any of `slots` wait for [`Self::restore`].
+    pub(crate) fn has_doubtful(&self, slots: &[Slot]) -> bool {
+        let shards = self.0.lock();
+        shards.values().flat_map(|sent| &sent.doubtful).any(|sent| slots.iter().any(|slot| sent.slots.contains(*slot)))
+    }
+
+    /// Puts back the doubtful keys in the slots that `primary` owns or imports, except those that `sender` still has.
+    /// Returns why it cannot, if the primary has refused for too long to wait for it.
     ///
     /// # Errors
-    /// Fails if a node cannot be queried. The keys then stay doubtful.
-    pub(crate) async fn find_doubtful(
+    /// Fails if a node cannot be queried, and after keys were put back, because the caller's probe is then outdated.
+    pub(crate) async fn restore(
         &self,
         pool: &ConnectionPool,
         job: &Job,
-        nodes: &[&NodeProbe],
-    ) -> Result<(), NodeError> {
-        let mut not_found: Vec<SentKey> = self.0.lock().values().flat_map(|sent| sent.doubtful.clone()).collect();
-        let mut unanswered = SlotSet::new();
-        for node in nodes {
-            if not_found.is_empty() {
-                break;
+        primary: &NodeProbe,
+        sender: Option<&NodeProbe>,
+    ) -> Result<Option<Reason>, NodeError> {
+        let Some(shard) = find_shard(job, primary) else { return Ok(None) };
+        let error = match self.restore_shard(shard, &Restorer { pool, job, primary, sender }).await {
+            Ok(0) => return Ok(None),
+            Ok(_) => return Err(NodeError::Transient(format!("keys were put back on {}", primary.node).into())),
+            Err(error) => error,
+        };
+        let is_refusal = matches!(error, ConnectionError::Server { .. } | ConnectionError::Denied { .. });
+        let reason = NodeError::from(error).reason().context("cannot put back the keys that a failover has lost");
+        let mut is_lasting = false;
+        self.update(job, primary, |sent| {
+            is_lasting = is_refusal && sent.refused_since.get_or_insert_with(Instant::now).elapsed() >= REFUSAL_WAIT;
+        });
+        if is_lasting { Ok(Some(reason)) } else { Err(NodeError::Transient(reason)) }
+    }
+
+    /// Restores the doubtful deliveries to `shard` that belong on the restorer's primary. Returns the number of keys.
+    async fn restore_shard(&self, shard: &ShardId, restorer: &Restorer<'_>) -> Result<u64, ConnectionError> {
+        let Restorer { pool, job, primary, .. } = *restorer;
+        let due = self.0.lock().get_mut(shard).map(|sent| sent.take_doubtful(primary));
+        let Some((mut due, event)) = due.filter(|(due, _)| !due.is_empty()) else { return Ok(0) };
+        let result = Box::pin(restorer.run(&mut due, &event)).await;
+        let (restored, rest): (Vec<_>, Vec<_>) = due.into_iter().partition(|delivery| delivery.is_restored);
+        if let Some(sent) = self.0.lock().get_mut(shard) {
+            sent.doubtful.splice(..0, rest);
+        }
+        // The new primary can fail too, so the copies stay until its own replicas have the keys.
+        let mut end = None;
+        if let Ok(conn) = pool.shared(&job.cluster, &primary.node).await {
+            end = NodeProbe::fetch(&conn, &primary.node, &[]).await.ok().map(|probe| probe.checkpoint);
+        }
+        let renewed = restored.into_iter().map(|delivery| delivery.renew(end.as_ref()));
+        self.update(job, primary, |sent| sent.unconfirmed.extend(renewed));
+        result
+    }
+
+    /// Ends the action's deliveries. Some are left if it ends early, as in an abort while the target is down. Their keys
+    /// go to whichever primary serves their slots now, and those that remain are reported.
+    pub(crate) async fn finish(&self, pool: &ConnectionPool, job: &Job) {
+        for shard in &job.topology.shards {
+            if self.0.lock().get(&shard.id).is_some_and(Sent::has_deliveries) {
+                self.finish_shard(pool, job, shard).await;
             }
-            let conn = pool.shared(&job.cluster, &node.node).await?;
-            let names: Vec<&[u8]> = not_found.iter().map(|key| key.name.as_slice()).collect();
-            let mut replies = look_up(&conn, &names).await?.into_iter();
-            not_found.retain(|key| match replies.next() {
-                // `look_up` sends `MEMORY USAGE`, so a number means that the node has the key.
-                Some(Ok(value)) => number(&value).is_none(),
-                // A node answers only for a slot that it owns or imports, and only while the cluster is up. `ASK` is an
-                // answer: the owner of a `MIGRATING` slot does not have the key.
-                Some(Err(error)) if error.code() != "ASK" => {
-                    unanswered.insert(key.slot);
-                    true
-                }
-                _ => true,
-            });
         }
-        for sent in self.0.lock().values_mut() {
-            // Drop the keys that were found, and report the missing ones. Those in unanswered slots stay doubtful.
-            sent.doubtful.retain(|key| not_found.contains(key));
-            let missing: Vec<_> = sent.doubtful.extract_if(.., |key| !unanswered.contains(key.slot)).collect();
-            report_missing(job, &sent.failover, &missing, "were not found; they are lost unless clients deleted them");
-        }
-        Ok(())
-    }
-
-    /// Reports the keys that are still doubtful when the action ends.
-    pub(crate) fn finish(&self, job: &Job) {
-        for sent in self.0.lock().values() {
-            report_missing(job, &sent.failover, &sent.doubtful, "could not be looked up");
+        let shards = std::mem::take(&mut *self.0.lock());
+        for sent in shards.into_values() {
+            report_unrestored(sent.doubtful, job, &sent.failover);
         }
     }
 
-    /// Applies `change` to the record of the shard of `primary`. A new record begins at `start`. Does nothing if the
-    /// job's topology does not have that node.
-    fn update(&self, job: &Job, primary: &NodeProbe, start: &Checkpoint, change: impl FnOnce(&mut Sent)) {
-        let shard = job.topology.shards.iter().find(|shard| members(shard).any(|node| node.id == primary.id));
-        if let Some(shard) = shard {
-            change(self.0.lock().entry(shard.id.clone()).or_insert_with(|| Sent::new(start)));
+    async fn finish_shard(&self, pool: &ConnectionPool, job: &Job, shard: &TopologyShard) {
+        let probe = async |shard: &TopologyShard| probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await;
+        let is_other = |other: &&TopologyShard| {
+            other.id != shard.id && [job.action.kind.source(), job.action.kind.target()].contains(&Some(&other.id))
+        };
+        let sender = match job.topology.shards.iter().find(is_other) {
+            Some(other) => probe(other).await.ok(),
+            None => None,
+        };
+        // A restore that fails leaves its deliveries doubtful, so they are reported.
+        if let Ok(primary) = probe(shard).await {
+            self.follow(job, &primary, []);
+            let restorer = Restorer { pool, job, primary: &primary, sender: sender.as_ref() };
+            drop(self.restore_shard(&shard.id, &restorer).await);
+        } else if let Some(sent) = self.0.lock().get_mut(&shard.id) {
+            sent.failover = format!("{} became unreachable", shard.primary);
+            sent.doubtful.append(&mut sent.unconfirmed);
+        }
+        if let Some(primary) = &sender {
+            self.forget_transfers(primary);
+            drop(self.restore_shard(&shard.id, &Restorer { pool, job, primary, sender: None }).await);
         }
     }
+
+    /// Applies `change` to the record of the shard of `primary`. Does nothing if the job's topology does not have that
+    /// node.
+    fn update(&self, job: &Job, primary: &NodeProbe, change: impl FnOnce(&mut Sent)) {
+        if let Some(shard) = find_shard(job, primary) {
+            change(self.0.lock().entry(shard.clone()).or_insert_with(|| Sent::new(&primary.checkpoint)));
+        }
+    }
+}
+
+fn find_shard<'j>(job: &'j Job, primary: &NodeProbe) -> Option<&'j ShardId> {
+    job.topology.shards.iter().find(|shard| members(shard).any(|node| node.id == primary.id)).map(|shard| &shard.id)
 }
 
 impl Sent {
     fn new(checkpoint: &Checkpoint) -> Self {
         Self {
             slots: SlotSet::new(),
-            arrived: 0,
             checkpoint: checkpoint.clone(),
+            arrived: 0,
             unconfirmed: Vec::new(),
             doubtful: Vec::new(),
             failover: String::new(),
+            refused_since: None,
         }
     }
 
-    /// Records that every key sent so far precedes `checkpoint`.
-    fn advance(&mut self, checkpoint: &Checkpoint) {
-        self.checkpoint.clone_from(checkpoint);
-        self.unconfirmed.clear();
+    /// Drops the copies of the deliveries that the replicas have, now that they have reached `confirmed`.
+    fn release(&mut self, confirmed: &Checkpoint, is_covered: impl Fn(&Delivery) -> bool) {
+        if confirmed.continues(&self.checkpoint) && confirmed.offset >= self.checkpoint.offset {
+            self.checkpoint.clone_from(confirmed);
+        }
+        for delivery in self.unconfirmed.extract_if(.., |delivery| is_covered(delivery)) {
+            self.slots.insert_all(&delivery.slots);
+        }
     }
 
     /// Reports the slots whose keys `primary` may have lost since `checkpoint`, and continues from its position. The
-    /// names of the keys in `new_slots` are unknown.
+    /// keys in `new_slots` arrived at an unknown time.
     fn handle_restart_or_failover(&mut self, job: &Job, primary: &NodeProbe, new_slots: SlotSet) {
         let current = &primary.checkpoint;
-        let event = primary.describe_change(&job.topology, &self.checkpoint);
-        let lost = if current.has_reloaded(&self.checkpoint) {
-            // The server has restarted with `appendfsync always`, so its files had every key. Its settings do not say
-            // whether those files were still there, so count the keys. `present` is `None` if a slot was not probed.
-            let present: Option<u64> = self.slots.iter().map(|slot| primary.key_count(slot)).sum();
-            let has_lost_files = present.is_some_and(|present| is_mostly_lost(present, self.arrived));
-            if has_lost_files { self.slots.clone() } else { SlotSet::new() }
-        } else if current.contains(&self.checkpoint) {
-            // The new primary has every write up to the checkpoint. Later keys are looked up, if their names are known.
-            self.doubtful.append(&mut self.unconfirmed);
-            self.failover.clone_from(&event);
-            new_slots
-        } else {
-            // Nothing shows that the primary has even the confirmed keys.
+        self.failover = primary.describe_change(&job.topology, &self.checkpoint);
+        // The server has restarted with `appendfsync always`, so its files had every key. Its settings do not say
+        // whether those files were still there, so count the keys. `present` is `None` if a slot was not probed.
+        let has_reloaded = current.has_reloaded(&self.checkpoint);
+        let mut all_slots = self.slots.clone();
+        self.unconfirmed.iter().for_each(|delivery| all_slots.insert_all(&delivery.slots));
+        let present: Option<u64> = all_slots.iter().map(|slot| primary.key_count(slot)).sum();
+        let has_lost_files = has_reloaded && present.is_some_and(|present| is_mostly_lost(present, self.arrived));
+        let lost = if has_lost_files || !current.contains(&self.checkpoint) {
             self.slots.clone()
+        } else if has_reloaded {
+            SlotSet::new()
+        } else {
+            new_slots
         };
         if !lost.is_empty() {
+            let event = &self.failover;
             let message = format!("{event} while it received the slots, and cannot prove that it has their keys");
             job.report_data_loss(Loss::Possible, &lost, &message);
         }
-        self.arrived = 0;
-        self.advance(current);
-    }
-
-    /// Forgets the keys that were answered before the confirmation began, if it is a newer one from the same primary.
-    fn apply_confirmation(&mut self, confirmed: &Confirmed) {
-        let Confirmed { checkpoint, began_at } = confirmed;
-        if checkpoint.continues(&self.checkpoint) && checkpoint.offset > self.checkpoint.offset {
-            self.checkpoint.clone_from(checkpoint);
-            self.unconfirmed.retain(|key| key.answered_at.is_none_or(|at| at >= *began_at));
+        for delivery in std::mem::take(&mut self.unconfirmed) {
+            let has_arrived = has_reloaded || delivery.is_contained_in(current);
+            if has_arrived && !has_lost_files {
+                // The replicas of this primary may still lack the keys. A transfer ends only with its hand-over.
+                let has_ended = !delivery.is_transfer() || delivery.belongs_on(primary);
+                self.unconfirmed.push(delivery.renew(has_ended.then_some(current)));
+            } else {
+                self.doubtful.push(delivery);
+            }
         }
+        self.arrived = 0;
+        self.refused_since = None;
+        self.checkpoint.clone_from(current);
     }
 
-    /// Records that no replica can confirm the keys, so that a restart is reported unless the server proves in another
-    /// way that it has kept its data, for example by having the keys that were sent last (`conn::last_keys`).
-    fn mark_unconfirmable(&mut self) {
-        // No server reaches this offset, so `Checkpoint::contains` fails.
-        self.checkpoint.offset = u64::MAX;
-        self.unconfirmed.clear();
+    const fn has_deliveries(&self) -> bool {
+        !self.unconfirmed.is_empty() || !self.doubtful.is_empty()
+    }
+
+    /// Removes and returns the doubtful deliveries that belong on `primary`, with the description of the failover.
+    fn take_doubtful(&mut self, primary: &NodeProbe) -> (Vec<Delivery>, String) {
+        (self.doubtful.extract_if(.., |delivery| delivery.belongs_on(primary)).collect(), self.failover.clone())
     }
 }
 
@@ -301,17 +380,4 @@ impl Sent {
 /// keys, but hardly the loss of most.
 pub(crate) const fn is_mostly_lost(present: u64, expected: u64) -> bool {
     present < expected.div_ceil(2)
-}
-
-/// Reports a possible loss of those `keys` that have not expired. `state` is the end of the message.
-fn report_missing(job: &Job, failover: &str, keys: &[SentKey], state: &str) {
-    let now = Instant::now();
-    let keys: Vec<&SentKey> = keys.iter().filter(|key| key.expires.is_none_or(|expires| expires > now)).collect();
-    if !keys.is_empty() {
-        let message = format!("{failover}, and {} keys that no replica had confirmed {state}", keys.len());
-        let slots = keys.iter().map(|key| key.slot).collect();
-        let mut report = Loss::Possible.to_report(job.action.id, &slots, &message);
-        report.keys = keys.iter().map(|key| format_key(&key.name)).collect();
-        job.progress.queue_loss(job.direction, report);
-    }
 }

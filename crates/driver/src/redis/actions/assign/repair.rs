@@ -139,8 +139,9 @@ impl SlotAssignment<'_> {
             }
         }
         self.loss_check.record(self.pool, self.job, &involved, &[slot]).await?;
-        // Report a possible loss if the target has restarted or failed over since this repair sent it keys.
+        // The target may have restarted or failed over since this repair sent it keys.
         self.loss_check.transit.follow(self.job, &survey.target, []);
+        self.loss_check.transit.restore(self.pool, self.job, &survey.target, survey.key_holder()).await?;
         Ok(())
     }
 

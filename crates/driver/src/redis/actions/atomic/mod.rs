@@ -15,6 +15,7 @@
 
 mod cancel;
 pub(crate) mod capability;
+mod copy;
 pub(crate) mod fallback;
 mod observe;
 pub(in crate::redis) mod start;
@@ -27,6 +28,7 @@ use slotkeeper_core::domain::{Node, NodeId, Slot, SlotSet, TopologyShard};
 use tokio::time::Instant;
 
 use self::cancel::cancel_task;
+use self::copy::PreparedCopy;
 use self::fallback::FailedRoutes;
 use self::observe::Observation;
 use self::start::{BusyShards, ShardPermit};
@@ -60,7 +62,7 @@ pub(crate) struct AtomicMigration<'a> {
     pub(crate) failed_routes: Arc<FailedRoutes>,
     /// What is known about the action's keys, to detect their loss.
     pub(crate) loss_check: &'a LossCheck,
-    /// When this attempt first started a task.
+    /// When this attempt first started a task, less the time that it took to copy the task's keys.
     pub(crate) started_at: OnceLock<Instant>,
 }
 
@@ -250,6 +252,8 @@ struct PollState {
     /// Whether the target is known to hold no keys that an import would delete.
     target_is_empty: bool,
     rate: RateCharge,
+    /// The keys of the next task, if the target has replicas.
+    copy: Option<PreparedCopy>,
     /// Keeps other actions from starting a task on the locked shards.
     permit: Option<ShardPermit>,
     /// Checks that the slots fit into the target's memory.
@@ -342,6 +346,7 @@ impl PollState {
             claim_missed_since: None,
             target_is_empty: false,
             rate: RateCharge::default(),
+            copy: None,
             permit: None,
             sizer: TransferSizer::default(),
             target_obstacle: None,

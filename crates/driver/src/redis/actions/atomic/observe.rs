@@ -96,6 +96,8 @@ impl AtomicMigration<'_> {
         // since. The check comes first, because the new record can drop the lost slots.
         claims::check(pool, job, source, target).await?;
         claims::record(job, self.to, target, &claimed).await?;
+        // Clients already miss the keys that a new primary lacks. If it refuses them, the completion tries again.
+        loss_check.transit.restore(pool, job, target, None).await?;
         Ok(())
     }
 

@@ -12,6 +12,7 @@ use slotkeeper_core::domain::{ClusterName, MigrationMethod, Remedy, ShardId, Slo
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+use super::copy::PreparedCopy;
 use super::observe::Observation;
 use super::{AtomicMigration, AtomicOutcome, Interrupt, NextPoll, PollState, abandon, is_about_open_slots};
 use crate::redis::confirm::Replicas;
@@ -38,6 +39,9 @@ impl AtomicMigration<'_> {
         slots: &SlotSet,
         state: &mut PollState,
     ) -> Result<NextPoll, Interrupt> {
+        if observed.pending.unconfirmed.is_empty() {
+            self.loss_check.transit.forget_transfers(&observed.source);
+        }
         let must_stop = self.job.stop.is_requested();
         if must_stop {
             // A Valkey target keeps the keys of a cancelled task until it notices the cancellation. The next attempt
@@ -61,8 +65,11 @@ impl AtomicMigration<'_> {
             // delete the keys that it has already received.
             return Err(Interrupt::Finished(AtomicOutcome::Classic));
         }
-        // Release the shards during the waits below, so that other actions can use them.
-        state.permit = None;
+        // Release the shards during the waits below, so that other actions can use them. An action that has waited until
+        // its copy was stale keeps them, or that could happen again and again.
+        if !state.copy.as_ref().is_some_and(PreparedCopy::is_renewed) {
+            state.permit = None;
+        }
         // An atomic import could delete keys that the target already has in these slots. One check per attempt is
         // enough.
         if !state.target_is_empty && self.target_has_keys(observed).await? {
@@ -92,6 +99,10 @@ impl AtomicMigration<'_> {
     ) -> Result<NextPoll, Interrupt> {
         if !self.wait_for_rate_limit(observed, state).await? {
             return Ok(NextPoll::Now);
+        }
+        // The first copy overlaps with the transfer of another action.
+        if state.copy.is_none() && self.needs_copy(observed) {
+            return self.copy_keys(observed, slots, state).await;
         }
         if !self.acquire_shards(observed, state).await {
             return Ok(NextPoll::Now);
@@ -124,6 +135,9 @@ impl AtomicMigration<'_> {
             } else {
                 DriverError::Incomplete(reason)
             }));
+        }
+        if state.copy.as_ref().is_some_and(PreparedCopy::is_stale) {
+            return self.copy_keys(observed, slots, state).await;
         }
         if self.job.stop.is_requested() {
             // The request has arrived during one of the waits above.
@@ -158,7 +172,9 @@ impl AtomicMigration<'_> {
     /// A Redis server runs one task at a time, so both shards are locked. Valkey can run several. Only a target with
     /// replicas is locked there, so that its failover cannot lose more than one transfer.
     async fn acquire_shards(&self, observed: &Observation, state: &mut PollState) -> bool {
-        if self.dialect == Dialect::Valkey && Replicas::of(self.pool, self.job, &observed.target).is_empty() {
+        let needs_lock =
+            self.dialect == Dialect::Redis || !Replicas::of(self.pool, self.job, &observed.target).is_empty();
+        if !needs_lock || state.permit.is_some() {
             return true;
         }
         // Register for the signal before trying, so that a release in between is not missed.
@@ -233,15 +249,21 @@ impl AtomicMigration<'_> {
         let remaining = &observed.pending.remaining;
         // The same keys can take more memory on the target. If its memory is tight, `sizer` chooses only a few slots
         // for the first transfer, to measure that.
-        let transfer = state.sizer.next_slots(remaining);
+        let mut transfer = state.sizer.next_slots(remaining);
+        // Redis turns the source into a replica if an empty target takes all its slots at once. Move one slot first, so
+        // that the target is no longer empty when it takes the last ones.
+        if self.dialect == Dialect::Redis && observed.would_demote_source() {
+            transfer = transfer.iter().take(1).collect();
+        }
         let later_slots = remaining.len() - transfer.len();
-        match self.send_start(observed, transfer).await? {
+        let copy_time = self.record_copy(observed, &transfer, state);
+        match self.send_start(observed, &transfer).await? {
             Ok(()) => {
                 // The rate limiter was charged for all remaining slots. Refund the bytes of those that are not in this
                 // transfer, because their own transfer is charged again.
                 let later_bytes = state.rate.reserved_bytes / remaining.len() as u64 * later_slots as u64;
                 self.limiter.refund(later_bytes, self.job.limits.bytes_per_second);
-                self.started_at.get_or_init(|| sent);
+                self.started_at.get_or_init(|| sent.checked_sub(copy_time).unwrap_or(sent));
                 state.rejected_starts = 0;
                 state.start_obstacle = String::new();
                 state.rate.start_at = None;
@@ -270,17 +292,12 @@ impl AtomicMigration<'_> {
     }
 
     /// Sends the start command. The inner error is the server's rejection.
-    async fn send_start(&self, observed: &Observation, mut slots: SlotSet) -> Result<Result<(), String>, NodeError> {
+    async fn send_start(&self, observed: &Observation, slots: &SlotSet) -> Result<Result<(), String>, NodeError> {
         let (server, mut start) = match self.dialect {
             Dialect::Valkey => (&observed.source, command(&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE"])),
             Dialect::Redis => (&observed.target, command(&["CLUSTER", "MIGRATION", "IMPORT"])),
         };
-        // Redis turns the source into a replica if an empty target takes all its slots at once. Move one slot first, so
-        // that the target is no longer empty when it takes the last ones.
-        if self.dialect == Dialect::Redis && observed.would_demote_source() {
-            slots = slots.iter().take(1).collect();
-        }
-        for (first, last) in atomic::pairs(&slots) {
+        for (first, last) in atomic::pairs(slots) {
             start.arg(first).arg(last);
         }
         if self.dialect == Dialect::Valkey {

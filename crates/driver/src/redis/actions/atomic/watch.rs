@@ -71,7 +71,10 @@ impl AtomicMigration<'_> {
     /// Records whether the target's replicas keep up with it.
     pub(super) async fn check_replicas(&self, observed: &Observation, state: &mut PollState) {
         let replicas = Replicas::of(self.pool, self.job, &observed.target);
-        let result = if replicas.is_empty() { Ok(()) } else { replicas.confirm_writes().await.map(drop) };
+        let result = if replicas.is_empty() { Ok(None) } else { replicas.confirm_writes().await.map(Some) };
+        if let Ok(Some(confirmed)) = &result {
+            self.loss_check.transit.confirm(self.job, &observed.target, confirmed);
+        }
         state.target_obstacle = result.err().map(|error| error.reason().clone());
         state.replicas_checked_at = Instant::now();
         if state.target_obstacle.is_some() {

@@ -393,8 +393,8 @@ impl<'a> KeyMover<'a> {
         failpoints.reach("before-drain").await;
         let route = [source.id.clone(), target.id.clone()];
         let mut sizer = migrations.batch_sizes.get(&route, BatchLimits::of(pool, job).block_time);
-        // The window limits how many keys the target may have that its replicas lack. `transit` remembers their names,
-        // so that they can be looked up after a failover.
+        // The window limits how many keys the target may have that its replicas lack. `transit` keeps their copies,
+        // so that they can be put back after a failover.
         let window = migrations.window(&target.id);
         let migrator = KeyMigrator {
             pool,

@@ -135,9 +135,11 @@ impl<'a> Importer<'a> {
             imported.retain(|slot| !untouched.contains(slot));
         }
 
-        // If the target has failed over, the keys that its replicas had not confirmed may be lost. The new primary can
-        // be asked for them now that it imports their slots. Report those that neither node has.
-        loss_check.transit.find_doubtful(pool, job, &[target, source]).await?;
+        // The target has failed over, and can take the keys that it lacks now that it imports their slots. The next probe
+        // puts them back, before the source sends clients there.
+        if loss_check.transit.has_doubtful(&imported) {
+            return Err(NodeError::Transient(format!("{} may lack keys that have moved", target.node).into()));
+        }
         Ok(imported)
     }
 

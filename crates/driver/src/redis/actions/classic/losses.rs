@@ -23,7 +23,7 @@ pub(super) async fn report(
     let Context { pool, job, .. } = context;
     // Report the slots that the target has taken and lost again, because a node deletes its keys in such a slot.
     claims::check(pool, job, source, target).await?;
-    report_failover_losses(context, slots, destination, source, target).await;
+    handle_failovers(context, slots, destination, source, target).await?;
     match destination {
         Destination::Target => {
             warn_of_hidden_keys(job, slots, source, target);
@@ -35,14 +35,14 @@ pub(super) async fn report(
     Ok(())
 }
 
-/// Reports the keys that a restart or a failover of the receiving node may have lost.
-async fn report_failover_losses(
+/// Puts back the keys that a restart or a failover of the receiving node has lost, or else reports them.
+async fn handle_failovers(
     context: Context<'_>,
     slots: &[Slot],
     destination: Destination,
     source: &NodeProbe,
     target: &NodeProbe,
-) {
+) -> Result<(), NodeError> {
     let Context { pool, job, loss_check, .. } = context;
     // `transit` records which keys were sent to a node, and up to which replication offset its replicas have them.
     // Its `follow` compares a probe with that record, and reports the slots whose keys a new primary may lack.
@@ -53,10 +53,17 @@ async fn report_failover_losses(
     // `follow` would report any such failover.
     transit.skip_lossless_failover(pool, job, target).await;
     let inherited = slots.iter().copied().filter(|slot| is_inherited && !source.slot_state(*slot).is_stable_owner());
+    // An atomic transfer may have failed before this migration took over.
+    if !slots.iter().any(|slot| target.owns(*slot)) {
+        transit.forget_transfers(source);
+    }
     transit.follow(job, target, inherited);
+    transit.restore(pool, job, target, Some(source)).await?;
     if destination == Destination::Source {
         transit.follow(job, source, []);
+        transit.restore(pool, job, source, Some(target)).await?;
     }
+    Ok(())
 }
 
 /// Warns about partly migrated slots that the source no longer redirects. Redis does not replicate the `MIGRATING`

@@ -40,7 +40,7 @@ pub(super) fn next_group(
         group_weight += weight;
         let bytes: u64 = batch.keys[..count].iter().map(|key| key.bytes).sum();
         group_bytes += bytes;
-        group_window_keys += window_share(limits.pace, count as u64, bytes);
+        group_window_keys += window_share(count as u64, bytes);
         let is_full =
             group_weight > sizer.weight_max(commands) || group_window_keys > window_keys_max || group_bytes > bytes_max;
         if is_full && !group.is_empty() {

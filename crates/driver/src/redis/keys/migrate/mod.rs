@@ -68,7 +68,7 @@ pub(crate) struct KeyMigrator<'a> {
     pub(crate) migrations: &'a MigrationState,
     /// Limits the keys that the target has received and its replicas have not.
     pub(crate) window: &'a Window,
-    /// Remembers those keys, so that they can be looked up after a failover of the target.
+    /// Keeps copies of those keys, so that they can be put back after a failover of the target.
     pub(crate) transit: &'a Transit,
     pub(crate) job: &'a Job,
     pub(crate) source: &'a NodeProbe,

@@ -10,16 +10,16 @@ use super::{KeyMigrator, MIGRATE_TIMEOUT_MS};
 use crate::Direction;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, Reply};
-use crate::redis::conn::reply::{command, number, text};
+use crate::redis::conn::reply::{command, text};
+use crate::redis::keys::copies::restore::find_absent;
+use crate::redis::keys::copies::{KeyCopy, dump_reply_limit, query_dump, query_ttl};
 use crate::redis::keys::destination::Destination;
-use crate::redis::keys::in_doubt::{self, MigrateGuard};
+use crate::redis::keys::in_doubt::{self, MigrateGuard, split_copies};
 use crate::redis::keys::listing::{BYTES_MAX, KeyBatch};
 use crate::redis::probe::NodeError;
 use crate::redis::throttle::{BatchSample, BatchSizer};
 use crate::redis::window::{Reservation, window_share};
 
-/// The reply of `PTTL` for a key that does not exist.
-const PTTL_MISSING: i64 = -2;
 /// The timeout of `MIGRATE` applies to each of its network steps, so the command can take this many times as long.
 const TIMEOUTS_PER_MIGRATE: u64 = 4;
 
@@ -80,10 +80,9 @@ impl KeyMigrator<'_> {
         // This returns only while no other leader can have been elected, so it comes after all other waits.
         self.job.lease.held().await;
 
-        let commands = group.iter().map(|batch| self.build_migrate(path, batch, option)).collect();
         let started = Instant::now();
         let rtt = path.conn.rtt();
-        let replies = self.transfer(path, group, commands).await;
+        let replies = self.transfer(path, group, option).await;
         // These hold other senders back until now. Before the replies, the target's memory usage and replication offset
         // may not include the keys.
         drop((memory, window, exclusive));
@@ -98,12 +97,9 @@ impl KeyMigrator<'_> {
     /// A target without replicas needs no window.
     async fn reserve_window(&self, batches: &[KeyBatch]) -> Result<Option<Reservation<'_>>, NodeError> {
         let replicas = self.replicas();
-        let pace = self.job.limits.pace;
-        let room = batches.iter().map(|batch| window_share(pace, batch.keys.len() as u64, batch.bytes())).sum();
-        let reservation =
-            if replicas.is_empty() { None } else { Some(self.window.reserve(&replicas, pace, room).await?) };
-        let confirmed = reservation.as_ref().map(|reservation| &*reservation.confirmed);
-        self.transit.record(self.job, self.target, confirmed, batches);
+        let room = batches.iter().map(|batch| window_share(batch.keys.len() as u64, batch.bytes())).sum();
+        let reservation = if replicas.is_empty() { None } else { Some(self.window.reserve(&replicas, room).await?) };
+        self.transit.record_batches(self.job, self.target, reservation.as_ref(), batches);
         Ok(reservation)
     }
 
@@ -116,61 +112,82 @@ impl KeyMigrator<'_> {
         Some(self.migrations.repair_batch_lock(&self.job.cluster).lock_owned().await)
     }
 
-    /// Builds the `MIGRATE` for `batch`, inside the guard if that is available.
-    fn build_migrate(&self, path: Path<'_>, batch: &KeyBatch, option: Option<&str>) -> Cmd {
-        let timeout_ms = migrate_timeout_ms(batch.bytes(), path.node_timeout_ms);
-        let migrate = path.destination.migrate(timeout_ms, option, batch.names());
-        self.guard().wrap(migrate, batch.slot, batch.keys.len())
-    }
-
     /// Returns the Lua wrapper that keeps clients away from the copies that a failed `MIGRATE` leaves on the target.
     pub(super) fn guard(&self) -> MigrateGuard<'_> {
         MigrateGuard::new(
             &self.migrations.in_doubt,
             self.job,
-            self.source,
-            self.target,
+            (self.source, self.target),
             self.returns_keys,
+            self.keeps_copies(),
             self.newer_copies,
         )
     }
 
-    /// Sends `commands`, which migrate `batches`, and returns their replies.
+    fn keeps_copies(&self) -> bool {
+        self.job.limits.pace.keeps_copies() && !self.replicas().is_empty()
+    }
+
+    /// Migrates `batches`, and returns the reply to each `MIGRATE`.
     ///
-    /// If the target can fail over, the same pipeline first reads each key's TTL. A key that has expired by the time of
-    /// a failover would otherwise count as lost.
+    /// If the target can fail over, this also reads the keys and passes their copies to `transit`. The guard does that
+    /// atomically with the `MIGRATE`. Without the guard, the queries precede it in the same pipeline.
     async fn transfer(
         &self,
         path: Path<'_>,
         batches: &[KeyBatch],
-        commands: Vec<Cmd>,
+        option: Option<&str>,
     ) -> Result<Vec<Reply>, ConnectionError> {
-        let Path { conn, node_timeout_ms, .. } = path;
-        let timeouts_ms: u64 = batches.iter().map(|batch| migrate_timeout_ms(batch.bytes(), node_timeout_ms)).sum();
-        let time_limit = conn.timeout() + Duration::from_millis(TIMEOUTS_PER_MIGRATE * timeouts_ms);
-        if self.replicas().is_empty() {
-            return conn.pipeline(commands, time_limit).await;
-        }
-        let names: Vec<&[u8]> = batches.iter().flat_map(KeyBatch::names).collect();
+        let Path { conn, destination, node_timeout_ms } = path;
+        let guard = self.guard();
+        let has_replicas = !self.replicas().is_empty();
+        let queries: &[fn(&[u8]) -> Cmd] = match (has_replicas && !guard.reads_copies(), self.keeps_copies()) {
+            (false, _) => &[],
+            (true, true) => &[query_ttl, query_dump],
+            // Without its TTL, a key that has expired by the time of a failover would count as lost.
+            (true, false) => &[query_ttl],
+        };
         let mut pipeline = Vec::new();
-        for name in &names {
-            if self.returns_keys {
-                pipeline.push(command(&["ASKING"]));
+        let mut time_limit = conn.timeout();
+        for batch in batches {
+            for query in batch.names().flat_map(|name| queries.iter().map(|query| query(name))) {
+                pipeline.extend(self.returns_keys.then(|| command(&["ASKING"])));
+                pipeline.push(query);
             }
-            let mut ttl = command(&["PTTL"]);
-            ttl.arg(name);
-            pipeline.push(ttl);
+            let timeout_ms = migrate_timeout_ms(batch.bytes(), node_timeout_ms);
+            time_limit += Duration::from_millis(TIMEOUTS_PER_MIGRATE * timeout_ms);
+            pipeline.push(guard.wrap(destination.migrate(timeout_ms, option, batch.names()), batch));
         }
-        let query_count = pipeline.len();
-        pipeline.extend(commands);
+        if self.keeps_copies() {
+            let bytes = batches.iter().map(KeyBatch::bytes).sum();
+            conn.raise_reply_limit(dump_reply_limit(bytes));
+            // A slow link gets a second for each megabyte of the copies.
+            time_limit += Duration::from_micros(bytes);
+        }
         let sent_at = Instant::now();
-        let mut ttls = conn.pipeline(pipeline, time_limit).await?;
-        let replies = ttls.split_off(query_count);
-        // With `ASKING`, only every second reply is a TTL.
-        let step = if self.returns_keys { 2 } else { 1 };
-        let ttls = ttls.iter().skip(step - 1).step_by(step).map(parse_ttl);
-        let expiring = names.into_iter().zip(ttls).filter_map(|(name, ttl)| Some((name, sent_at.checked_add(ttl?)?)));
-        self.transit.record_answer(self.job, self.target, &expiring.collect::<Vec<_>>());
+        let mut all_replies = conn.pipeline(pipeline, time_limit).await?.into_iter();
+        if !has_replicas {
+            return Ok(all_replies.collect());
+        }
+
+        let mut replies = Vec::new();
+        let mut copies = Vec::new();
+        for batch in batches {
+            // With `ASKING`, only every second reply belongs to a query.
+            let step = if self.returns_keys { 2 } else { 1 };
+            let answers = all_replies.by_ref().take(batch.keys.len() * queries.len() * step);
+            let answers: Vec<Reply> = answers.skip(step - 1).step_by(step).collect();
+            let reply = all_replies.next().ok_or_else(|| conn.unexpected("reply to MIGRATE"))?;
+            let (reply, answers) = if guard.reads_copies() { split_copies(reply) } else { (reply, answers) };
+            let mut keys = parse_copies(batch, answers, self.keeps_copies(), sent_at);
+            if reply.is_err() {
+                // Clients still change and delete the keys that have stayed, so their copies must not be restored.
+                keys = find_absent(conn, keys.clone()).await.unwrap_or(keys);
+            }
+            copies.push(keys);
+            replies.push(reply);
+        }
+        self.transit.record_copies(self.job, self.target, copies);
         Ok(replies)
     }
 
@@ -199,13 +216,14 @@ fn migrate_timeout_ms(bytes: u64, node_timeout_ms: u64) -> u64 {
     (MIGRATE_TIMEOUT_MS + bytes.saturating_sub(BYTES_MAX) / MIGRATE_BYTES_PER_MS).min(node_timeout_ms / 2).max(1)
 }
 
-/// Parses the reply to `PTTL`. A key that is already gone has no time left. Returns `None` if the key has no TTL or the
-/// server did not tell.
-fn parse_ttl(reply: &Reply) -> Option<Duration> {
-    match reply {
-        Ok(Value::Int(PTTL_MISSING)) => Some(Duration::ZERO),
-        Ok(value) => number(value).map(Duration::from_millis),
-        // The owner of a `MIGRATING` slot redirects a query for a missing key.
-        Err(error_reply) => (error_reply.code() == "ASK").then_some(Duration::ZERO),
-    }
+/// Builds the copies from the replies to `PTTL`, each followed by that to `DUMP` if `has_dumps`. Leaves out the keys that
+/// were gone, and all keys if there are no replies because the guard has not run.
+fn parse_copies(batch: &KeyBatch, answers: Vec<Reply>, has_dumps: bool, asked_at: Instant) -> Vec<KeyCopy> {
+    let mut answers = answers.into_iter();
+    let parse = |name: &[u8]| {
+        let ttl = answers.next()?;
+        let dump = if has_dumps { answers.next() } else { None };
+        KeyCopy::parse(name.to_vec(), &ttl, dump, asked_at)
+    };
+    batch.names().filter_map(parse).collect()
 }
