@@ -17,13 +17,13 @@ const SPREAD_RECORDS: usize = 2048;
 const CROWDED_SLOTS: usize = 16;
 /// This is coprime with [`CROWDED_SLOTS`], so that successive large values jump between the shards.
 const CROWDED_SLOT_STRIDE: usize = 5;
-/// These have more than the 200 keys that may be unconfirmed, so the slot stays half-moved for several round trips.
+/// These need more than one batch, so the slot stays half-moved for several round trips.
 pub const RECORDS_PER_CROWDED_SLOT: usize = 200;
 const SMALL_KINDS: [Kind; 5] = [Kind::Counter, Kind::Hash, Kind::Document, Kind::Counter, Kind::Pair];
 /// About how many keys the cluster has. A pair has two.
 pub const KEYS: usize =
     (SPREAD_RECORDS + CROWDED_SLOTS * RECORDS_PER_CROWDED_SLOT) * (SMALL_KINDS.len() + 1) / SMALL_KINDS.len();
-/// This exceeds the 1 MiB that may be unconfirmed, and nearly fills a size class of the servers' allocator.
+/// This exceeds the 1 MiB of a batch, and nearly fills a size class of the servers' allocator.
 pub const LARGE_VALUE_BYTES: usize = 1_300_000;
 
 const INITIAL_VALUE: i64 = 1000;

@@ -27,8 +27,9 @@ type Hook = Arc<dyn Fn(&'static str) -> BoxFuture<'static, ()> + Send + Sync>;
 /// Just before `own`, the driver names the new owner to some other primaries, so that they would not elect a replica of
 /// the source that still claims the slots. The point `before-veto` precedes that.
 ///
-/// In an atomic migration, the servers move whole slots in a background task. `before-ask` and `after-ask` surround the
-/// command that starts the task, `in-task` comes at each poll of its state, and `after-task` after its success.
+/// In an atomic migration, the servers move whole slots in a background task. `after-copy` follows the copy of their
+/// keys, `before-ask` and `after-ask` surround the command that starts the task, `in-task` comes at each poll of its
+/// state, and `after-task` after its success.
 ///
 /// Commands that change the membership have one point each, such as `before-meet`, `before-forget` and `before-reset`.
 #[derive(Clone, Default)]

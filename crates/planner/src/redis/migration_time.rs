@@ -43,11 +43,8 @@ const CLASSIC_KEY_US: u64 = 10;
 /// The rate at which `MIGRATE` sends and restores the data of its keys.
 const CLASSIC_BYTES_PER_US: u64 = 150;
 
-/// The time to list and measure a key, and to read its TTL.
+/// The time to list and measure a key, and to copy it.
 const LISTING_KEY_US: u64 = 20;
-
-/// At the normal pace, a `MIGRATE` has at most this many keys, all of one slot.
-const BATCH_KEYS_MAX: u64 = 100;
 
 /// A `MIGRATE` may block the source for this many round trips to the target, even if `max_block_time` is shorter.
 const BATCH_PEER_ROUND_TRIPS: u64 = 2;
@@ -77,6 +74,12 @@ const VIEW_LINE_US: u64 = 12;
 /// The rate at which a target loads atomic transfers.
 const ATOMIC_BYTES_PER_US: u64 = 130;
 
+/// The time to copy a key before its transfer, whatever its size.
+const COPY_KEY_US: u64 = 8;
+
+/// The rate at which the data of a transfer is copied.
+const COPY_BYTES_PER_US: u64 = 150;
+
 /// The servers' time to start and finish a transfer, without the fork.
 const TRANSFER_US: u64 = 100_000;
 
@@ -98,7 +101,7 @@ pub(crate) const REGION_ROUND_TRIP_US: u64 = 1_000;
 
 /// The default of the setting `max_block_time`: how long one `MIGRATE` may block a server, which limits the size of a
 /// batch. It is assumed if the plan is made without the driver's settings.
-pub(crate) const ASSUMED_BLOCK_US: u64 = 2_000;
+pub(crate) const ASSUMED_BLOCK_US: u64 = 3_000;
 
 /// A plan reports a slot whose keys take this long to move.
 const CROWDED_SECONDS_MIN: u64 = 2;
@@ -152,7 +155,7 @@ pub(crate) fn estimate_us(moves: &[Move<'_>], limits: &Limits, max_block_us: u64
         let is_first = routes.insert((action.source, action.target));
         let cost = match action.method {
             MigrationMethod::Classic => estimate_classic(action, limits.pace, max_block_us),
-            MigrationMethod::Atomic => estimate_atomic(action, is_first),
+            MigrationMethod::Atomic => estimate_atomic(action, limits.pace, is_first),
         };
         let source = sources.entry(action.source).or_default();
         let (target, target_us) = targets.entry(action.target).or_default();
@@ -218,7 +221,7 @@ fn split_into_batches(action: &Move<'_>, size: SlotSize, pace: Pace, max_block_u
     // One peer round trip of that time is spent waiting.
     let batch_work_us = block_us.saturating_sub(peer_round_trip_us);
     let slot_work_us = size.keys * CLASSIC_KEY_US + size.bytes / CLASSIC_BYTES_PER_US;
-    let keys_max = BATCH_KEYS_MAX * pace.width();
+    let keys_max = pace.batch_keys();
     let batch_keys = (batch_work_us.saturating_mul(size.keys) / slot_work_us.max(1)).clamp(1, keys_max);
     let count = size.keys.div_ceil(batch_keys);
     // The controller sends the `MIGRATE`, the source contacts the target, and both process the batch's keys.
@@ -257,8 +260,9 @@ fn count_turns(slots: &[SlotSize], width: u64) -> u64 {
     turns
 }
 
-/// Adds the time to load the data and the move's part of the fixed cost of a transfer, which merged moves share.
-fn estimate_atomic(action: &Move<'_>, is_first: bool) -> Cost {
+/// Adds the time to copy and to load the data, and the move's part of the fixed cost of a transfer, which merged moves
+/// share.
+fn estimate_atomic(action: &Move<'_>, pace: Pace, is_first: bool) -> Cost {
     let data_us = action.slots.iter().map(|slot| slot.bytes.min(SIZE_MAX)).sum::<u64>() / ATOMIC_BYTES_PER_US;
     let fork_us = action.source_memory_bytes.min(SIZE_MAX) / FORK_BYTES_PER_US;
     let transfer_us = TRANSFER_US + fork_us + ACTION_ROUND_TRIPS * action.round_trip_us;
@@ -266,7 +270,11 @@ fn estimate_atomic(action: &Move<'_>, is_first: bool) -> Cost {
     let fit_by_slots = TRANSFER_SLOTS_MAX / (action.slots.len() as u64).max(1);
     let fit_by_time = TRANSFER_DURATION_US / data_us.max(1);
     let moves_per_transfer = if is_first { 1 } else { fit_by_slots.min(fit_by_time).max(1) };
-    Cost { alone_us: data_us + transfer_us / moves_per_transfer, target_us: data_us }
+    let copy_us =
+        |slot: &SlotSize| slot.keys.min(SIZE_MAX) * COPY_KEY_US + slot.bytes.min(SIZE_MAX) / COPY_BYTES_PER_US;
+    let is_copied = action.target_has_replicas && pace.keeps_copies();
+    let copy_us: u64 = if is_copied { action.slots.iter().map(copy_us).sum() } else { 0 };
+    Cost { alone_us: copy_us + data_us + transfer_us / moves_per_transfer, target_us: data_us }
 }
 
 /// Where the controller runs.
@@ -389,6 +397,10 @@ mod tests {
 
     /// Estimates one move of 64 slots with 1,000 small keys for each route, such as `"ab"` from shard a to shard b.
     fn estimate(routes: &[&str], change: impl Fn(&mut Move<'_>)) -> u64 {
+        estimate_at(Pace::Normal, routes, change)
+    }
+
+    fn estimate_at(pace: Pace, routes: &[&str], change: impl Fn(&mut Move<'_>)) -> u64 {
         let ids: Vec<[ShardId; 2]> =
             routes.iter().map(|route| [&route[..1], &route[1..]].map(|id| id.parse().unwrap())).collect();
         let moves = ids.iter().map(|[source, target]| Move {
@@ -404,14 +416,14 @@ mod tests {
         });
         let mut moves: Vec<_> = moves.collect();
         moves.iter_mut().for_each(change);
-        estimate_us(&moves, &Limits { moves_per_target: 2, ..DriverKind::Redis.default_limits() }, 2_000)
+        estimate_us(&moves, &Limits { moves_per_target: 2, pace, ..DriverKind::Redis.default_limits() }, 2_000)
     }
 
     #[test]
     fn classic_move_pays_for_each_batch_and_hand_over() {
-        // A slot takes ten batches of 20 + 0.2 + 3 + 0.1 ms and a hand-over of 192 ms. The action adds 400 ms.
+        // A slot takes seven batches of 20.2 + 31 / 7 ms and a hand-over of 192 ms. The action adds 400 ms.
         // All hand-overs but the first and the last overlap with 100 ms of batches.
-        assert_eq!(estimate(&["ab"], |_| {}), 64 * (233_000 + 192_000) + 400_000 - 62 * 100_000);
+        assert_eq!(estimate(&["ab"], |_| {}), 64 * (7 * 24_628 + 192_000) + 400_000 - 62 * 100_000);
         assert_eq!(estimate(&["ab"], |action| action.slots.fill(SlotSize { keys: 0, bytes: 0 })), 592_000);
     }
 
@@ -429,8 +441,8 @@ mod tests {
             action.slots = vec![SlotSize { keys: 100_000, bytes: 15_000_000 }];
             action.target_has_replicas = true;
         };
-        // 1,000 windows of 200 keys, each with a batch of 23.3 ms and a confirmation of 25 ms.
-        assert_eq!(estimate(&["ac", "bc"], replicated), 48_300_000);
+        // 100 windows of 2,000 keys, each with a batch of 20.2 + 3,100 / 113 ms and a confirmation of 25 ms.
+        assert_eq!(estimate_at(Pace::Fast, &["ac", "bc"], replicated), 100 * (47_633 + 25_000));
     }
 
     #[test]
@@ -449,6 +461,13 @@ mod tests {
         };
         // Each slot takes 1 ms. There are two transfers, each with 100 ms, a fork of 300 ms and 400 ms of round trips.
         assert_eq!(estimate(&["ab"; 17], atomic), 17 * 64_000 + 2 * 800_000);
+        let replicated = |action: &mut Move<'_>| {
+            atomic(action);
+            action.target_has_replicas = true;
+        };
+        // The copy of a slot takes 8 ms for its keys and 0.866 ms for their data.
+        let [normal, fast] = [Pace::Normal, Pace::Fast].map(|pace| estimate_at(pace, &["ab"], replicated));
+        assert_eq!(normal - fast, 64 * 8_866);
     }
 
     #[test]

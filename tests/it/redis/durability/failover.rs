@@ -2,8 +2,7 @@
 //!
 //! Two rollouts fill a new shard and two drain it. Each suffers one fault on a source or target primary, shortly after
 //! a disturbance that makes the fault worse. Keys that were replicated beforehand and never written again must survive,
-//! except that a target whose replica was held back can lose the window or one transfer. The rollout must name those
-//! slots, and must need an operator only for decisions about data. The concurrent writes are not checked, because
+//! and the rollout must need an operator only for decisions about data. The concurrent writes are not checked, because
 //! asynchronous replication can lose them in any failover.
 //!
 //! `SLOTKEEPER_FAILOVER_SEED` selects the fault schedule. Node ids and process timing still vary between runs.
@@ -33,8 +32,6 @@ use crate::support::harness::eventually;
 const KEYS: u32 = 30_000;
 const SLOTS_PER_ROLLOUT: usize = 720;
 const SLOTS_PER_SECOND: usize = 128;
-/// The documented limit on unconfirmed keys.
-const WINDOW_KEYS: usize = 200;
 const DISTURBANCE_TIME: Duration = Duration::from_millis(1500);
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(120);
 const NEW_SHARD: &str = "new";
@@ -320,21 +317,12 @@ impl Scenario {
         replies.into_iter().filter(|(key, reply)| *reply != Reply::Bulk(value_of(key))).map(|(key, _)| key).collect()
     }
 
-    /// Checks what `fault` has cost against the guarantees, and writes the lost keys again.
-    fn assert_bounded_loss(&self, flavor: Flavor, fault: Fault, rollout: &Value) {
+    /// Checks what `fault` has cost against the guarantees.
+    fn assert_no_loss(&self, fault: Fault, rollout: &Value) {
         let lost = self.find_lost_keys();
-        let slots: BTreeSet<u64> = lost.iter().map(|key| slot_of(key).into()).collect();
+        let slots: BTreeSet<u16> = lost.iter().map(|key| slot_of(key)).collect();
+        assert!(lost.is_empty(), "{} keys are lost in slots {slots:?}: {rollout:#}", lost.len());
         let reports = rollout["data_loss"].as_array().cloned().unwrap_or_default();
-        let ranges = reports.iter().flat_map(|report| report["slots"].as_array().unwrap());
-        let named: BTreeSet<u64> =
-            ranges.flat_map(|range| range[0].as_u64().unwrap()..=range[1].as_u64().unwrap()).collect();
-        self.log(&format!("{} keys are lost in {} slots; {} slots are named", lost.len(), slots.len(), named.len()));
-        assert!(slots.is_subset(&named), "keys are lost in slots {slots:?}: {rollout:#}");
-        // A merged transfer has at most the slots of one second.
-        let fits = if flavor == Flavor::Redis7 { lost.len() <= WINDOW_KEYS } else { slots.len() <= SLOTS_PER_SECOND };
-        assert!(fits, "{} keys are lost in slots {slots:?}", lost.len());
-        let was_held_back = matches!(fault.disturbance, Disturbance::CutReplication | Disturbance::FreezeReplica);
-        assert!(lost.is_empty() || was_held_back && !fault.on_source, "keys are lost in slots {slots:?}");
         if reports.is_empty() || fault.on_source {
             assert!(has_succeeded(rollout), "{rollout:#}");
         } else if reports.iter().any(|report| report["evidence"]["code"] == "data-loss") {
@@ -342,7 +330,6 @@ impl Scenario {
         } else {
             assert_eq!(state_of(rollout), "possible-data-loss", "{rollout:#}");
         }
-        write_keys(&self.fixture.cluster, lost);
     }
 }
 
@@ -393,7 +380,7 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
         failovers += u32::from(scenario.inject(&path, fault).await);
         let rollout = scenario.finish_rollout(&path).await;
         scenario.repair().await;
-        scenario.assert_bounded_loss(flavor, fault, &rollout);
+        scenario.assert_no_loss(fault, &rollout);
         assert!(writes.load(Ordering::Relaxed) > writes_before, "no write was acknowledged during the rollout");
         scenario.wait_for_replicas();
         let primaries = scenario.fixture.cluster.primaries();

@@ -189,7 +189,7 @@ impl Pace {
         self.into()
     }
 
-    /// Returns how long a batch may block a server, in percent of the driver's `max_block_time` (2 ms by default).
+    /// Returns how long a batch may block a server, in percent of the driver's `max_block_time` (3 ms by default).
     #[must_use]
     pub const fn block_percent(self) -> u32 {
         match self {
@@ -199,7 +199,17 @@ impl Pace {
         }
     }
 
-    /// Returns the factor for the number of keys in a batch and a turn, relative to the normal pace.
+    /// Returns the most keys in one batch. Two batches fit into the window, so that one can move while the other is
+    /// replicated.
+    #[must_use]
+    pub const fn batch_keys(self) -> u64 {
+        match self {
+            Self::Gentle | Self::Normal => 250,
+            Self::Fast => WINDOW_KEYS / 2,
+        }
+    }
+
+    /// Returns the factor for the number of keys in a listing and a turn, relative to the normal pace.
     #[must_use]
     pub const fn width(self) -> u64 {
         match self {

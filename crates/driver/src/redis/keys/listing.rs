@@ -37,8 +37,6 @@ const LIST_COST_PER_KEY: Duration = Duration::from_nanos(300);
 const MEASURE_COST: Duration = Duration::from_micros(5);
 /// The assumed size of a key that cannot be measured.
 const UNKNOWN_BYTES: u64 = 512;
-/// The maximum number of keys in one `MIGRATE` at the normal pace.
-pub(crate) const KEYS_MAX: usize = 100;
 /// The maximum number of bytes in one `MIGRATE` at any pace. A larger key is sent alone.
 pub(crate) const BYTES_MAX: u64 = 1 << 20;
 
@@ -330,7 +328,7 @@ mod tests {
         let mut batch = KeyBatch { slot: Slot::at(1), keys, tries: 0 };
         let mut sizes = Vec::new();
         while !batch.keys.is_empty() {
-            let (count, batch_weight) = batch.next_size(weight_max, KEYS_MAX, u64::MAX);
+            let (count, batch_weight) = batch.next_size(weight_max, 100, u64::MAX);
             let front = batch.take(count);
             assert_eq!((front.keys.len(), front.weight()), (count, batch_weight));
             sizes.push(count);

@@ -13,13 +13,13 @@ use super::fixture::{Cluster, Server, driver, execute_with_retries, key_in};
 use crate::redis::{Failpoints, MethodSetting, RedisSettings};
 use crate::{Driver as _, DriverError, Job, ProgressReporter, ShardQuery, ShardReport};
 
-const SOURCE: usize = 0;
-const TARGET: usize = 1;
-const REPLICA: usize = 4;
+pub(super) const SOURCE: usize = 0;
+pub(super) const TARGET: usize = 1;
+pub(super) const REPLICA: usize = 4;
 const SLOT: u16 = 100;
 const KEYS: i64 = 3000;
 /// The documented limit.
-const WINDOW_KEYS: i64 = 200;
+const WINDOW_KEYS: i64 = 2000;
 
 /// Starts three shards with one replica each, and fills `SLOT` and the slot after it.
 fn start(flavor: Flavor) -> (Arc<Cluster>, Job) {
@@ -48,9 +48,9 @@ fn expire(server: &Server, step: usize, ttl: Duration) {
 }
 
 /// Cuts the replication link of the target. The replica stays in the cluster and can be promoted.
-fn stop_replication(cluster: &Cluster) {
+pub(super) fn stop_replication(cluster: &Cluster) {
     cluster.servers[REPLICA].call(&["CONFIG", "SET", "masteruser", "none", "masterauth", "wrong"]);
-    cluster.servers[TARGET].call(&["CLIENT", "KILL", "TYPE", "replica"]);
+    cluster.servers[REPLICA].call(&["CLIENT", "KILL", "TYPE", "master"]);
 }
 
 fn resume_replication(cluster: &Cluster) {
@@ -145,11 +145,12 @@ async fn replica_outside_the_topology_must_confirm() {
     assert_eq!(cluster.servers[REPLICA].number(&["DBSIZE"]), KEYS);
 }
 
-async fn failover_loses_at_most_the_window_and_names_it(flavor: Flavor) {
-    let (cluster, job) = start(flavor);
+async fn fast_pace_loses_at_most_the_window_and_names_it(flavor: Flavor) {
+    let (cluster, mut job) = start(flavor);
+    job.limits.pace = Pace::Fast;
     // A key with a TTL counts as lost until that has run out.
     expire(&cluster.servers[SOURCE], 2, Duration::from_secs(3600));
-    let driver = driver(once_at(&cluster, MethodSetting::Classic, "in-drain", stop_replication));
+    let driver = driver(once_at(&cluster, MethodSetting::Classic, "before-drain", stop_replication));
     let fail_over = async {
         wait_reason(&job).await;
         promote_replica(&cluster, &["TAKEOVER"]);
@@ -162,7 +163,7 @@ async fn failover_loses_at_most_the_window_and_names_it(flavor: Flavor) {
     assert_eq!(report.slots.to_string(), SLOT.to_string());
     assert!(report.evidence.message.contains(&format!("and {lost} keys")), "{}", report.evidence);
 }
-test_on!(failover_loses_at_most_the_window_and_names_it: redis7; matrix: redis8, valkey);
+test_on!(fast_pace_loses_at_most_the_window_and_names_it: redis7; matrix: redis8, valkey);
 
 async fn lossless_failover_causes_no_report(flavor: Flavor) {
     let (cluster, job) = start(flavor);

@@ -29,6 +29,7 @@ mod node_outage;
 mod nodes_in_transition;
 mod repairs;
 mod replies;
+mod restore;
 mod roles;
 mod rollback;
 mod stock_servers;

@@ -5,7 +5,7 @@
 //! puts it back after a failover of the target.
 
 pub(crate) mod file;
-pub(super) mod restore;
+pub(crate) mod restore;
 
 use std::time::{Duration, Instant};
 

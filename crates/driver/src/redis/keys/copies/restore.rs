@@ -17,7 +17,7 @@ use crate::redis::conn::reply::{bytes, command, format_key, number};
 use crate::redis::keys::transit::is_mostly_lost;
 use crate::{Job, Loss};
 
-const COPY_PREFIX: &str = "slotkeeper:copy:";
+pub(crate) const COPY_PREFIX: &str = "slotkeeper:copy:";
 /// The first byte of the dump of a string.
 const STRING_TYPE: u8 = 0;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use slotkeeper_core::domain::Slot;
 
 use super::SlotOutcome;
-use crate::redis::keys::listing::{KEYS_MAX, KeyBatch};
+use crate::redis::keys::listing::KeyBatch;
 use crate::redis::throttle::{BatchLimits, BatchSizer};
 use crate::redis::window::window_share;
 
@@ -24,6 +24,7 @@ pub(super) fn next_group(
     window_keys_max: u64,
     bytes_max: u64,
 ) -> Vec<KeyBatch> {
+    let keys_max = usize::try_from(limits.pace.batch_keys()).unwrap_or(usize::MAX);
     let mut group = Vec::new();
     let mut commands = 0;
     let mut group_weight = 0;
@@ -35,7 +36,7 @@ pub(super) fn next_group(
             batches.pop_front();
             continue;
         }
-        let (count, weight) = batch.next_size(sizer.weight_max(1), limits.widen(KEYS_MAX), bytes_max);
+        let (count, weight) = batch.next_size(sizer.weight_max(1), keys_max, bytes_max);
         commands += 1;
         group_weight += weight;
         let bytes: u64 = batch.keys[..count].iter().map(|key| key.bytes).sum();

@@ -581,5 +581,6 @@ fn is_complete(state: &State, ending: bool) -> bool {
 mod confirmation;
 mod election;
 mod fencing;
+mod restore;
 mod servers;
 mod tests;
