@@ -62,8 +62,8 @@ struct State {
     latest: Option<Checkpoint>,
     /// The newest position that a confirmation has read on the target, whether or not the replicas have reached it.
     latest_read: Option<Checkpoint>,
-    /// The marks of the answered batches that are still empty.
-    unmarked: Vec<EndMark>,
+    /// The marks of the answered batches that are still empty, each with a position from before its batch.
+    unmarked: Vec<(Checkpoint, EndMark)>,
     running_confirmations: usize,
 }
 
@@ -74,6 +74,16 @@ impl State {
         let has_room = self.reserved - self.confirmed + share <= WINDOW_KEYS;
         let latest = self.latest.as_ref()?;
         if has_room && primary.continues(latest) { Some(latest.clone()) } else { None }
+    }
+
+    /// Records a `position` of the target that was read after the batches of `marks` were answered. It says nothing
+    /// about a batch from before a restart or a promotion, whose mark stays empty for good.
+    fn mark(&mut self, marks: &[(Checkpoint, EndMark)], position: &Checkpoint) {
+        for (_, mark) in marks.iter().filter(|(before, _)| position.continues(before)) {
+            mark.get_or_init(|| position.clone());
+        }
+        self.unmarked.retain(|(before, mark)| mark.get().is_none() && position.continues(before));
+        self.latest_read = Some(position.clone());
     }
 
     /// Returns whether only a new confirmation can make room.
@@ -101,7 +111,7 @@ impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.window.state.send_modify(|state| {
             state.answered += self.share;
-            state.unmarked.push(Arc::clone(&self.end));
+            state.unmarked.push((self.confirmed.clone(), Arc::clone(&self.end)));
         });
     }
 }
@@ -165,15 +175,7 @@ impl Window {
         });
         let _running = RunningConfirmation(self);
         // After a failover, the marks show which batches the new primary has. They matter most if the replicas lag.
-        let set_marks = |position: &Checkpoint| {
-            for mark in marks {
-                mark.get_or_init(|| position.clone());
-            }
-            self.state.send_modify(|state| {
-                state.unmarked.retain(|mark| mark.get().is_none());
-                state.latest_read = Some(position.clone());
-            });
-        };
+        let set_marks = |position: &Checkpoint| self.state.send_modify(|state| state.mark(&marks, position));
         let checkpoint = replicas.read_and_confirm(set_marks).await?;
         self.state.send_modify(|state| {
             // Confirmations can overlap, and an older one may end last.
@@ -188,7 +190,28 @@ impl Window {
 
 #[cfg(test)]
 mod tests {
+    use slotkeeper_core::domain::Durability;
+
     use super::*;
+
+    #[test]
+    fn position_after_a_restart_marks_no_earlier_batch() {
+        let position = |run_id: &str| Checkpoint {
+            node: "a".parse().unwrap(),
+            run_id: run_id.to_owned(),
+            replication_id: run_id.to_owned(),
+            offset: 1,
+            fork: None,
+            durability: Durability::None,
+            uptime_ms: 0,
+            evicted_keys: None,
+        };
+        let marks = ["old", "new"].map(|run_id| (position(run_id), EndMark::default()));
+        let mut state = State { unmarked: marks.to_vec(), ..State::default() };
+        state.mark(&marks, &position("new"));
+        assert_eq!(marks.map(|(_, mark)| mark.get().cloned()), [None, Some(position("new"))]);
+        assert!(state.unmarked.is_empty());
+    }
 
     #[test]
     fn share_is_the_larger_of_keys_and_bytes() {

@@ -239,7 +239,7 @@ impl Transit {
         let due = self.0.lock().get_mut(shard).map(|sent| sent.take_doubtful(primary));
         let Some((mut due, event)) = due.filter(|(due, _)| !due.is_empty()) else { return Ok(0) };
         let result = Box::pin(restorer.run(&mut due, &event)).await;
-        let (restored, rest): (Vec<_>, Vec<_>) = due.into_iter().partition(|delivery| delivery.is_restored);
+        let (done, rest): (Vec<_>, Vec<_>) = due.into_iter().partition(|delivery| delivery.is_restored);
         if let Some(sent) = self.0.lock().get_mut(shard) {
             sent.doubtful.splice(..0, rest);
         }
@@ -248,7 +248,7 @@ impl Transit {
         if let Ok(conn) = pool.shared(&job.cluster, &primary.node).await {
             end = NodeProbe::fetch(&conn, &primary.node, &[]).await.ok().map(|probe| probe.checkpoint);
         }
-        let renewed = restored.into_iter().map(|delivery| delivery.renew(end.as_ref()));
+        let renewed = done.into_iter().map(|delivery| delivery.renew(end.as_ref()));
         self.update(job, primary, |sent| sent.unconfirmed.extend(renewed));
         result
     }

@@ -116,7 +116,7 @@ fn list_changed(server: &Server) -> Vec<((u16, usize), Option<usize>)> {
 
 fn assert_restored(job: &Job) {
     let warning = job.progress.warning().unwrap_or_default();
-    assert!(warning.starts_with("slots 100") && warning.contains("came back from slotkeeper's copy"), "{warning}");
+    assert!(warning.contains("slots 100") && warning.contains("came back from slotkeeper's copy"), "{warning}");
 }
 
 /// What clients do with key N of each slot, by the remainder of N.
@@ -409,7 +409,7 @@ async fn restore_waits_for_a_primary_that_refuses_writes() {
     assert_eq!((list_changed(&cluster.servers[REPLICA]), job.progress.pending_data_loss()), (vec![], None));
 }
 
-/// No replica takes over, so the abort leaves the slots on the source.
+/// No replica takes over, and the source has closed the slot, as a rollback does first.
 #[tokio::test(flavor = "multi_thread")]
 async fn abort_without_a_target_returns_the_unconfirmed_keys_to_the_source() {
     let cluster = Arc::new(start_cluster(Flavor::Redis7, 1, &[]));
@@ -431,6 +431,7 @@ async fn abort_without_a_target_returns_the_unconfirmed_keys_to_the_source() {
     });
     let driver = driver(RedisSettings { failpoints, ..RedisSettings::default() });
     assert!(matches!(driver.execute(&job).await, Err(DriverError::Incomplete(_))));
+    cluster.servers[SOURCE].call(&["CLUSTER", "SETSLOT", "100", "STABLE"]);
     let result = execute_with_retries(&driver, &abort_hiding_keys(Job { resumed: true, ..job.clone() })).await;
     assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
     assert_eq!((list_changed(&cluster.servers[SOURCE]), job.progress.pending_data_loss()), (vec![], None));

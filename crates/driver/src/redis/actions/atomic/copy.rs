@@ -20,19 +20,21 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// A copy of all remaining slots that waits for the next task.
 pub(super) struct PreparedCopy {
     file: Arc<CopyFile>,
+    slots: SlotSet,
     ended_at: Instant,
     duration: Duration,
     is_renewed: bool,
 }
 
 impl PreparedCopy {
-    pub(super) fn is_stale(&self) -> bool {
-        self.ended_at.elapsed() > WAIT_MAX
+    /// Returns whether the copy is too old, or lacks slots that a failover has returned to the source.
+    pub(super) fn is_stale(&self, observed: &Observation) -> bool {
+        self.ended_at.elapsed() > WAIT_MAX || !observed.pending.remaining.is_subset(&self.slots)
     }
 
     /// Returns whether this copy has just replaced a stale one.
-    pub(super) fn is_renewed(&self) -> bool {
-        self.is_renewed && !self.is_stale()
+    pub(super) fn is_renewed(&self, observed: &Observation) -> bool {
+        self.is_renewed && !self.is_stale(observed)
     }
 }
 
@@ -65,7 +67,9 @@ impl AtomicMigration<'_> {
                 return self.give_up(observed, slots, state, reason).await;
             }
         };
-        state.copy = Some(PreparedCopy { file, ended_at: Instant::now(), duration: began_at.elapsed(), is_renewed });
+        let slots = observed.pending.remaining.clone();
+        state.copy =
+            Some(PreparedCopy { file, slots, ended_at: Instant::now(), duration: began_at.elapsed(), is_renewed });
         state.last_progress = Instant::now();
         self.job.progress.set_waiting(self.job.action.id, None);
         self.reach("after-copy").await;

@@ -12,7 +12,6 @@ use slotkeeper_core::domain::{ClusterName, MigrationMethod, Remedy, ShardId, Slo
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use super::copy::PreparedCopy;
 use super::observe::Observation;
 use super::{AtomicMigration, AtomicOutcome, Interrupt, NextPoll, PollState, abandon, is_about_open_slots};
 use crate::redis::confirm::Replicas;
@@ -67,7 +66,7 @@ impl AtomicMigration<'_> {
         }
         // Release the shards during the waits below, so that other actions can use them. An action that has waited until
         // its copy was stale keeps them, or that could happen again and again.
-        if !state.copy.as_ref().is_some_and(PreparedCopy::is_renewed) {
+        if !state.copy.as_ref().is_some_and(|copy| copy.is_renewed(observed)) {
             state.permit = None;
         }
         // An atomic import could delete keys that the target already has in these slots. One check per attempt is
@@ -136,7 +135,7 @@ impl AtomicMigration<'_> {
                 DriverError::Incomplete(reason)
             }));
         }
-        if state.copy.as_ref().is_some_and(PreparedCopy::is_stale) {
+        if state.copy.as_ref().is_some_and(|copy| copy.is_stale(observed)) {
             return self.copy_keys(observed, slots, state).await;
         }
         if self.job.stop.is_requested() {
