@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use secrecy::SecretString;
 use slotkeeper_client::Client;
-use slotkeeper_core::domain::{Address, NodeId, Pace, Weight, Zone};
+use slotkeeper_core::domain::{Address, NodeId, Pace, SlotSet, Weight, Zone};
 
 /// The functions that the binary provides.
 #[derive(Clone, Copy, Debug)]
@@ -77,6 +77,9 @@ pub trait LocalController {
 
     /// Describes the temporary changes of a rollout that are in place on the servers, such as open slots.
     fn list_temporary_changes(&self) -> Vec<String>;
+
+    /// Returns the slots with moved keys that no replica has confirmed. Their copies end with this controller.
+    fn list_copied_slots(&self) -> SlotSet;
 
     /// Restores the server settings that this or an earlier run has changed.
     fn restore_settings(&self);

@@ -27,7 +27,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use slotkeeper_cli::local::{LocalController, LocalError, LocalHooks, LocalOptions, LocalState, Seed};
 use slotkeeper_client::Client;
 use slotkeeper_core::domain::{
-    Address, ClusterScope, DriverKind, FindingCode, NodeId, Pace, Policy, PrincipalName, Role,
+    Address, ClusterScope, DriverKind, FindingCode, NodeId, Pace, Policy, PrincipalName, Role, SlotSet,
 };
 use slotkeeper_driver::Driver;
 use slotkeeper_driver::redis::{ConnectionPool, Redis, RedisSettings, Servers};
@@ -270,6 +270,10 @@ impl LocalController for Local {
         topologies
             .flat_map(|topology| self.runtimes.serving.block_on(self.servers.list_temporary_changes(&topology)))
             .collect()
+    }
+
+    fn list_copied_slots(&self) -> SlotSet {
+        self.redis.list_copied_slots()
     }
 
     fn restore_settings(&self) {

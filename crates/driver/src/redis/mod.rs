@@ -261,6 +261,16 @@ impl Redis {
         }
     }
 
+    /// Returns the slots whose keys a failover could lose if this process ended now, and its copies with it.
+    #[must_use]
+    pub fn list_copied_slots(&self) -> SlotSet {
+        let mut slots = SlotSet::new();
+        for loss_check in self.plans.lock().values().flat_map(|state| state.loss_checks.values()) {
+            slots.insert_all(&loss_check.transit.list_copied_slots());
+        }
+        slots
+    }
+
     /// Restores the settings that this or an earlier process has changed on the nodes that reply.
     pub async fn restore_settings(&self, topology: &Topology) {
         self.suspensions.restore(&self.pool, &topology.cluster_id, topology.nodes().collect()).await;

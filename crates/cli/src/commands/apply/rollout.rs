@@ -34,6 +34,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// How long to wait for the moves in flight of a rollout that is stalled and makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long an exit waits for the confirmation of moved keys. A failover takes far less, but a replica can lag for good.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// How long to wait for the first health checks. Afterwards the command goes on without them.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -168,6 +171,7 @@ impl Apply<'_> {
             let Ok(watched) = self.watch(handle, signals, settings) else {
                 self.pause(handle);
                 let rollout = api.wait(wait_until_idle(handle, settings))?;
+                let rollout = self.wait_for_confirmation(local, handle, rollout, settings)?;
                 warn_about_new_data_loss(&rollout, 0, settings);
                 return Ok(rollout);
             };
@@ -177,13 +181,57 @@ impl Apply<'_> {
             if can_unblock_itself(&rollout) {
                 rollout = self.wait_while_blocked(local, handle, rollout, settings)?;
             }
+            if !is_moving(&rollout) {
+                rollout = self.wait_for_confirmation(local, handle, rollout, settings)?;
+            }
             // The moves that were in flight can have reported more than the watch has shown.
             warn_about_new_data_loss(&rollout, watched.data_loss.len(), settings);
             // A blocked rollout runs again by itself once an outage is over. In that case, the watch resumes.
-            if rollout.state.without_interruption(rollout.direction) != PlanState::Running(Activity::Moving) {
+            if !is_moving(&rollout) {
                 return Ok(rollout);
             }
         }
+    }
+
+    /// Waits while moved keys are unconfirmed, because their copies end with this process. If the target fails over
+    /// meanwhile, the executor puts them back. Only a second Ctrl-C ends the wait early.
+    fn wait_for_confirmation(
+        &self,
+        local: &dyn LocalController,
+        handle: &PlanHandle,
+        mut rollout: RolloutView,
+        settings: &Settings,
+    ) -> Result<RolloutView, CliError> {
+        let is_retried = |rollout: &RolloutView| {
+            !rollout.has_ended() && (!rollout.state.is_blocked() || can_unblock_itself(rollout))
+        };
+        let started_at = Instant::now();
+        let mut shown_at: Option<Instant> = None;
+        loop {
+            let slots = local.list_copied_slots();
+            if slots.is_empty() || is_moving(&rollout) {
+                break;
+            }
+            let risk = format!("No replica has confirmed the keys of slots {slots}");
+            if !is_retried(&rollout) || started_at.elapsed() >= CONFIRMATION_TIMEOUT {
+                warn_line(&format!("{risk}. Their copy ends with this command, so a failover can now lose them."));
+                return Ok(rollout);
+            }
+            if shown_at.is_none_or(|at| at.elapsed() >= REMINDER_INTERVAL) {
+                let minutes = CONFIRMATION_TIMEOUT.saturating_sub(started_at.elapsed()).as_secs().div_ceil(60);
+                warn_line(&format!(
+                    "{risk}, so the command keeps their copy for up to {minutes} min. A second Ctrl-C discards it."
+                ));
+                shown_at = Some(Instant::now());
+            }
+            std::thread::sleep(BLOCKED_POLL_INTERVAL);
+            rollout = self.api.call(handle.rollout())?;
+        }
+        if shown_at.is_none() || is_moving(&rollout) {
+            return Ok(rollout);
+        }
+        // The moves need a moment more to end. Their cause may still be shown, so the wait ends after `STALL_TIMEOUT`.
+        Ok(self.api.wait(wait_until_idle(handle, settings))?)
     }
 
     /// Pauses the rollout. An abort or a rollback cannot pause, and runs to its end.
@@ -250,6 +298,10 @@ async fn wait_until_idle(handle: &PlanHandle, settings: &Settings) -> Result<Rol
             progressed_at = Instant::now();
         }
     }
+}
+
+fn is_moving(rollout: &RolloutView) -> bool {
+    rollout.state.without_interruption(rollout.direction) == PlanState::Running(Activity::Moving)
 }
 
 /// Returns whether a blocked rollout can get further by itself, so that the command should keep the executor running.

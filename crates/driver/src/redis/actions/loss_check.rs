@@ -16,6 +16,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 
 use futures::future::join_all;
 use redis::Value;
@@ -45,6 +46,8 @@ pub(crate) struct LossCheck {
     /// How much memory the keys of a first, small transfer took on the target, relative to the source. It predicts
     /// whether the rest fits.
     pub(crate) growth: OnceLock<Growth>,
+    /// Whether the keys of the atomic transfers have been added to the rollout's progress.
+    pub(crate) is_counted: AtomicBool,
 }
 
 /// Key counts and server statistics from before an action.

@@ -44,6 +44,14 @@ impl Delivery {
         matches!(self.keys, Keys::Transfer { .. })
     }
 
+    /// Returns whether the delivery has values that could be put back.
+    pub(super) fn has_values(&self) -> bool {
+        match &self.keys {
+            Keys::Batch { copies, .. } => copies.iter().any(|key| key.dump.is_some()),
+            Keys::Transfer { file, .. } => file.chunk_count() > 0,
+        }
+    }
+
     /// Returns whether a server at `position` provably has all keys.
     pub(super) fn is_contained_in(&self, position: &Checkpoint) -> bool {
         self.end.get().is_some_and(|end| position.contains(end))

@@ -200,6 +200,13 @@ impl Transit {
         });
     }
 
+    /// Returns the slots in which keys have a copy, because no replica has confirmed them.
+    pub(crate) fn list_copied_slots(&self) -> SlotSet {
+        let shards = self.0.lock();
+        let deliveries = shards.values().flat_map(|sent| sent.unconfirmed.iter().chain(&sent.doubtful));
+        deliveries.filter(|delivery| delivery.has_values()).flat_map(|delivery| delivery.slots.iter()).collect()
+    }
+
     /// Returns whether keys of any of `slots` wait for [`Self::restore`].
     pub(crate) fn has_doubtful(&self, slots: &[Slot]) -> bool {
         let shards = self.0.lock();

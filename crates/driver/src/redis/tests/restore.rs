@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use redis::{cmd, pipe};
+use redis::{Pipeline, cmd, pipe};
 use slotkeeper_test_support::redis::client::{Client, Outcome};
 use slotkeeper_test_support::redis::resp::{Access, Reply};
 use slotkeeper_test_support::{Flavor, eventually, test_on};
@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 
 use super::confirmation::{REPLICA, SOURCE, TARGET, fill, stop_replication};
 use super::fixture::{Cluster, Server, abort_hiding_keys, driver, execute_with_retries, key_in};
-use crate::redis::keys::copies::restore::COPY_PREFIX;
+use crate::redis::keys::copies::compare::COPY_PREFIX;
 use crate::redis::{Credentials, Failpoints, MethodSetting, RedisSettings, Secret};
 use crate::{Driver as _, DriverError, Job};
 
@@ -307,13 +307,47 @@ async fn counter_that_restarted_on_the_new_primary_is_reported(flavor: Flavor) {
 }
 test_on!(counter_that_restarted_on_the_new_primary_is_reported: valkey; matrix: redis8);
 
-/// The servers send a large collection as many commands. The test stands in for a stream that ends between two of them.
-async fn collection_that_arrived_in_part_is_reported(flavor: Flavor) {
+/// Returns the commands with which a transfer sends the first `length` elements of a key of this `kind`.
+fn build_key(kind: &str, key: &[u8], length: usize) -> Pipeline {
+    let mut writes = pipe();
+    for number in 1..=length {
+        let element = format!("element-{number}");
+        match kind {
+            "string" => writes.cmd("SET").arg(key).arg("value"),
+            "list" => writes.cmd("RPUSH").arg(key).arg(element),
+            "set" => writes.cmd("SADD").arg(key).arg(element),
+            "hash" => writes.cmd("HSET").arg(key).arg(element).arg(number),
+            "zset" => writes.cmd("ZADD").arg(key).arg(number).arg(element),
+            _ => writes.cmd("XADD").arg(key).arg(number).arg("field").arg(element),
+        };
+    }
+    writes
+}
+
+/// The servers send a key as several commands. The test stands in for streams that end between two of them.
+async fn key_that_arrived_in_part_is_completed_unless_a_client_has_changed_it(flavor: Flavor) {
+    const FULL: usize = 700;
+    // The type, its command for the length, the length on the new primary, a client's command there, and the result.
+    let cases: [(&str, &str, usize, &[&str], usize); 12] = [
+        ("string", "STRLEN", 1, &[], 5),
+        ("list", "LLEN", 128, &[], FULL),
+        ("set", "SCARD", 64, &[], FULL),
+        ("hash", "HLEN", 640, &[], FULL),
+        ("zset", "ZCARD", 192, &[], FULL),
+        ("stream", "XLEN", 99, &[], FULL),
+        ("hash", "HLEN", FULL, &[], FULL),
+        ("string", "STRLEN", 1, &["SET", "new"], 3),
+        ("list", "LLEN", FULL, &["RPUSH", "new"], FULL + 1),
+        ("hash", "HLEN", 640, &["HSET", "element-9", "new"], 640),
+        ("list", "LLEN", 128, &["RPUSH", "new"], 129),
+        ("list", "LLEN", FULL, &["RPOP"], FULL - 1),
+    ];
+    let keys: Vec<Vec<u8>> = (0..cases.len()).map(|index| key_in(SLOTS[1], KEYS + index)).collect();
     let cluster = start_cluster(flavor, 1, &[]);
-    let [cut, whole] = [KEYS, KEYS + 1].map(|number| key_in(SLOTS[1], number));
-    let elements: Vec<usize> = (0..2000).collect();
     let mut source = cluster.servers[SOURCE].connect().unwrap();
-    pipe().rpush(&cut, &elements).sadd(&whole, &elements).exec(&mut source).unwrap();
+    for ((kind, ..), key) in cases.iter().zip(&keys) {
+        build_key(kind, key, FULL).expire(key, 3600).exec(&mut source).unwrap();
+    }
     let mut moving = Move::start(cluster, settings(MethodSetting::Atomic));
     let held = moving.outrun_replica(MethodSetting::Atomic).await;
     moving.fail_over(REPLICA);
@@ -323,15 +357,28 @@ async fn collection_that_arrived_in_part_is_reported(flavor: Flavor) {
         fill(heir, *slot, i64::try_from(KEYS).unwrap());
     }
     let mut heir = heir.connect().unwrap();
-    pipe().rpush(&cut, &elements[..640]).sadd(&whole, &elements).exec(&mut heir).unwrap();
+    for ((kind, _, length, client, _), key) in cases.iter().zip(&keys) {
+        build_key(kind, key, *length).exec(&mut heir).unwrap();
+        if let [name, arguments @ ..] = client {
+            cmd(name).arg(key).arg(arguments).exec(&mut heir).unwrap();
+        }
+    }
     drop(held);
     let (cluster, job) = moving.finish().await;
+
     assert_eq!(list_changed(&cluster.servers[REPLICA]), []);
-    assert_eq!(job.progress.pending_data_loss().unwrap().keys, [format!("\"{}\"", cut.escape_ascii())]);
-    let [copy] = &list_stored_copies(&cluster.servers[REPLICA])[..] else { panic!("one copy is stored") };
-    assert_eq!(pipe().llen(&cut).llen(copy).query(&mut heir), Ok((640, 2000)));
+    for (case @ (_, count, _, client, expected), key) in cases.iter().zip(&keys) {
+        let (length, ttl_s): (usize, i64) = pipe().cmd(count).arg(key).ttl(key).query(&mut heir).unwrap();
+        assert_eq!((length, ttl_s > 3400), (*expected, client.is_empty()), "{case:?}");
+    }
+    let mut reported = job.progress.pending_data_loss().unwrap().keys;
+    reported.sort();
+    assert_eq!(reported, Vec::from_iter(keys[9..].iter().map(|key| format!("\"{}\"", key.escape_ascii()))));
+    let stored = list_stored_copies(&cluster.servers[REPLICA]);
+    let hash = stored.iter().find(|name| name.ends_with(&keys[9])).unwrap();
+    assert_eq!((stored.len(), cmd("HLEN").arg(hash).query(&mut heir)), (3, Ok(FULL)));
 }
-test_on!(collection_that_arrived_in_part_is_reported: redis8; matrix: valkey);
+test_on!(key_that_arrived_in_part_is_completed_unless_a_client_has_changed_it: redis8, valkey);
 
 /// The user has the commands of the guide for 0.3.0 that a move needs, without scripts and `READONLY`.
 async fn restore_needs_no_script(flavor: Flavor) {

@@ -309,3 +309,29 @@ fn urgent_request_runs_beside_an_unfinished_rollout_which_it_offers_to_continue(
     assert_eq!(user.layout(0), [(4096, 0), (4096, 0), (4096, 1), (4096, 1)]);
     user.assert_intact();
 }
+
+async fn signal_does_not_discard_the_copy_of_unconfirmed_keys(flavor: Flavor) {
+    let (target, heir) = (1, 4);
+    let mut user = User::with_cluster(3, 1, &options(flavor));
+    user.cluster.wait_for_replication(0);
+    user.cluster.wait_for_replication(target);
+    let held = user.home.path().join("held");
+    let failpoint = if flavor == Flavor::Redis7 { "before-drain" } else { "before-ask" };
+    let line = format!("apply --seed {} --move-slots 0-63 --to {} --yes", user.address(0), user.address(target));
+    let run =
+        user.spawn(user.command(&line).env("SLOTKEEPER_FAILPOINT", format!("{failpoint}:hold={}", held.display())));
+    until("the move is about to send keys", || held.exists());
+    let replica = &user.cluster.servers[heir];
+    replica.query(&["CONFIG", "SET", "masteruser", "none", "masterauth", "wrong"]);
+    replica.query(&["CLIENT", "KILL", "TYPE", "master"]);
+    std::fs::remove_file(held).unwrap();
+    run.wait_for("has not confirmed the writes");
+    run.signal("TERM");
+    run.wait_for("the command keeps their copy");
+    user.cluster.servers[target].kill_9();
+    assert!(!run.finish(130).contains("data loss"));
+    user.cluster.servers[target].restart();
+    user.cluster.wait_for_agreement();
+    user.assert_intact();
+}
+test_on!(signal_does_not_discard_the_copy_of_unconfirmed_keys: redis7, redis8);

@@ -1,6 +1,7 @@
 //! Looks after the running task of an atomic migration. Cancels it if the move must stop, if the target's replicas fall
 //! behind, or if it has stalled. Tells the executor why the migration waits, and at the end how much it has moved.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{Node, Remedy, SlotSet};
@@ -241,6 +242,10 @@ impl AtomicMigration<'_> {
     /// Reports the size and duration of a finished migration. The servers do not report the size of a task, so the
     /// bytes are extrapolated from a sample.
     pub(crate) async fn record_migrated(&self) {
+        // Each attempt finds the slots moved again while the action waits for a replica.
+        if self.loss_check.is_counted.swap(true, Ordering::Relaxed) {
+            return;
+        }
         let duration = self.started_at.get().map(Instant::elapsed);
         let keys = self.loss_check.key_counts().map(|(_, keys)| keys).fold(0, u64::saturating_add);
         let bytes = if keys == 0 { 0 } else { self.arrived_bytes().await.unwrap_or(0) };

@@ -2,8 +2,9 @@
 //!
 //! A classic migration reads each batch together with its `MIGRATE`, and keeps it in memory. An atomic migration reads
 //! a whole transfer before it starts, into a `file`. `transit` decides when a copy is no longer needed, and `restore`
-//! puts it back after a failover of the target.
+//! puts it back after a failover of the target. `compare` handles the keys that the new primary has already.
 
+pub(crate) mod compare;
 pub(crate) mod file;
 pub(crate) mod restore;
 
@@ -61,6 +62,11 @@ impl KeyCopy {
 
     pub(super) fn slot(&self) -> Slot {
         Slot::of_key(&self.name)
+    }
+
+    /// Returns the remaining TTL as `RESTORE` takes it: in milliseconds, or 0 if the key does not expire.
+    fn ttl_argument(&self, now: Instant) -> String {
+        self.expires.map_or(0, |expires| (expires - now).as_millis().max(1)).to_string()
     }
 
     pub(super) fn has_expired(&self, now: Instant) -> bool {

@@ -1,25 +1,18 @@
-//! Puts copies of keys back on a primary that may lack them, and overwrites nothing.
-//!
-//! A key that exists there can still have lost its old value. A client may have written it while it was missing, or an
-//! atomic transfer may have been cut off in the middle of a large collection. The copy of such a key is stored beside
-//! it, under [`COPY_PREFIX`], and the key is reported.
+//! Puts copies of keys back on a primary that may lack them. Existing keys are left to `compare`.
 
 use std::time::Instant;
 
 use redis::Cmd;
 use slotkeeper_core::domain::{Slot, SlotSet, plural};
 
-use super::{KeyCopy, dump_reply_limit, query_dump};
+use super::compare::{COPY_PREFIX, Existing, examine};
+use super::{KeyCopy, dump_reply_limit};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::last_keys::look_up;
-use crate::redis::conn::reply::{bytes, command, format_key, number};
+use crate::redis::conn::reply::{command, format_key, number};
 use crate::redis::keys::transit::is_mostly_lost;
 use crate::{Job, Loss};
-
-pub(crate) const COPY_PREFIX: &str = "slotkeeper:copy:";
-/// The first byte of the dump of a string.
-const STRING_TYPE: u8 = 0;
 
 /// What it means if the primary has a key already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,8 +21,16 @@ pub(crate) enum Expectation {
     NoKeys,
     /// It may have received the first keys, each of them whole.
     FirstKeys,
-    /// It may have received any keys, and a collection only in part.
+    /// It may have received any keys of a transfer, and one of them only in part.
     AnyParts,
+    /// Like `AnyParts`, but it lacks most of the keys, so a client has probably written one that differs.
+    FewParts,
+}
+
+impl Expectation {
+    pub(super) const fn is_transfer(self) -> bool {
+        matches!(self, Self::AnyParts | Self::FewParts)
+    }
 }
 
 /// What a restore has done and found so far.
@@ -44,6 +45,11 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
+    pub(super) fn add_restored(&mut self, slot: Slot) {
+        self.restored_keys += 1;
+        self.restored_slots.insert(slot);
+    }
+
     /// Reports the keys that could not be put back. `event` describes the failover.
     pub(crate) fn report_losses(&self, job: &Job, event: &str) {
         let count = |keys: &[Vec<u8>]| plural(keys.len() as u64, "key");
@@ -54,8 +60,8 @@ impl Findings {
         );
         report_keys(job, &self.missing, &message);
         let message = format!(
-            "{event}, and {} arrived incomplete or had been written by clients before the old values were back; those \
-             values are now in the keys {COPY_PREFIX}{{N}}:KEY",
+            "{event}, and the old values of {} may be lost, because clients have changed what arrived or have written \
+             first; each old value is now in a key whose name starts with {COPY_PREFIX}",
             count(&self.conflicting)
         );
         report_keys(job, &self.conflicting, &message);
@@ -92,8 +98,7 @@ pub(crate) async fn put_back(
 ) -> Result<(), ConnectionError> {
     let now = Instant::now();
     keys.retain(|key| !key.has_expired(now));
-    let commands = keys.iter().flat_map(|key| [command(&["ASKING"]), restore_or_find(key, &key.name, now)]);
-    let replies = send(conn, commands.collect(), &keys).await?;
+    let replies = send(conn, keys.iter().map(|key| restore_or_find(key, &key.name, now)).collect(), &keys).await?;
 
     let mut refusal = None;
     let mut missing = Vec::new();
@@ -101,8 +106,7 @@ pub(crate) async fn put_back(
     for (key, reply) in keys.iter().zip(replies) {
         let was_absent = match classify(key, reply) {
             Outcome::Restored => {
-                findings.restored_keys += 1;
-                findings.restored_slots.insert(key.slot());
+                findings.add_restored(key.slot());
                 true
             }
             Outcome::Missing => {
@@ -110,7 +114,7 @@ pub(crate) async fn put_back(
                 true
             }
             Outcome::Exists => {
-                existing.push((key, *expectation));
+                existing.push(Existing { copy: key, expectation: *expectation });
                 false
             }
             Outcome::Refused(error) => {
@@ -126,49 +130,48 @@ pub(crate) async fn put_back(
         return Err(conn.reply_error(error));
     }
     // A transfer arrives slot by slot. If most of these keys were absent, it was cut off before the others too.
-    let was_cut_off = *expectation == Expectation::AnyParts && is_mostly_lost(existing.len() as u64, keys.len() as u64);
-    let mut suspects = Vec::new();
-    for (key, expectation) in existing {
-        let expectation = if was_cut_off { Expectation::NoKeys } else { expectation };
-        suspects.extend(may_conflict(key, expectation).then(|| (key.clone(), expectation)));
+    if expectation.is_transfer() && is_mostly_lost(existing.len() as u64, keys.len() as u64) {
+        existing.iter_mut().for_each(|key| key.expectation = Expectation::FewParts);
     }
-    let conflicting = store_conflicting(conn, suspects).await?;
-    findings.conflicting.extend(conflicting);
+    examine(conn, existing, findings).await?;
     findings.missing.extend(missing);
     Ok(())
 }
 
 /// Builds the command that restores `key` as `name` unless that exists. Without a dump, it only looks for the key.
-fn restore_or_find(key: &KeyCopy, name: &[u8], now: Instant) -> Cmd {
+pub(super) fn restore_or_find(key: &KeyCopy, name: &[u8], now: Instant) -> Cmd {
     let Some(dump) = &key.dump else {
         let mut find = command(&["MEMORY", "USAGE"]);
         find.arg(name).arg("SAMPLES").arg(1);
         return find;
     };
-    // A TTL of 0 means that the key does not expire.
-    let ttl_ms = key.expires.map_or(0, |expires| (expires - now).as_millis().max(1));
     let mut restore = command(&["RESTORE-ASKING"]);
-    restore.arg(name).arg(ttl_ms.to_string()).arg(dump.as_slice());
+    restore.arg(name).arg(key.ttl_argument(now)).arg(dump.as_slice());
     restore
 }
 
-/// Sends one command for each of `keys`, each after `ASKING`, and returns the replies to those commands.
-async fn send(conn: &Connection, commands: Vec<Cmd>, keys: &[KeyCopy]) -> Result<Vec<Reply>, ConnectionError> {
-    let bytes: u64 = keys.iter().filter_map(|key| key.dump.as_ref()).map(|dump| dump.len() as u64).sum();
+/// Sends each command after `ASKING`, and returns the replies to the commands. They carry or read the values of `keys`.
+pub(super) async fn send<'a>(
+    conn: &Connection,
+    commands: Vec<Cmd>,
+    keys: impl IntoIterator<Item = &'a KeyCopy>,
+) -> Result<Vec<Reply>, ConnectionError> {
+    let bytes: u64 = keys.into_iter().filter_map(|key| key.dump.as_ref()).map(|dump| dump.len() as u64).sum();
+    let commands = commands.into_iter().flat_map(|inner| [command(&["ASKING"]), inner]).collect();
     conn.raise_reply_limit(dump_reply_limit(bytes));
     // A slow link gets a second for each further megabyte.
     let time_limit = conn.timeout() + std::time::Duration::from_micros(bytes);
     Ok(conn.pipeline(commands, time_limit).await?.into_iter().skip(1).step_by(2).collect())
 }
 
-enum Outcome {
+pub(super) enum Outcome {
     Restored,
     Exists,
     Missing,
     Refused(ErrorReply),
 }
 
-fn classify(key: &KeyCopy, reply: Reply) -> Outcome {
+pub(super) fn classify(key: &KeyCopy, reply: Reply) -> Outcome {
     match reply {
         Ok(_) if key.dump.is_some() => Outcome::Restored,
         Ok(size) if number(&size).is_some() => Outcome::Exists,
@@ -177,55 +180,4 @@ fn classify(key: &KeyCopy, reply: Reply) -> Outcome {
         Err(error) if error.code() != "ERR" => Outcome::Refused(error),
         _ => Outcome::Missing,
     }
-}
-
-/// Returns whether an existing key must be compared with its copy.
-fn may_conflict(key: &KeyCopy, expectation: Expectation) -> bool {
-    let Some(dump) = &key.dump else { return false };
-    match expectation {
-        Expectation::NoKeys => true,
-        Expectation::FirstKeys => false,
-        Expectation::AnyParts => dump.first() != Some(&STRING_TYPE),
-    }
-}
-
-/// Compares existing keys with their copies, stores the copies of those in conflict, and returns their names.
-async fn store_conflicting(
-    conn: &Connection,
-    suspects: Vec<(KeyCopy, Expectation)>,
-) -> Result<Vec<Vec<u8>>, ConnectionError> {
-    let (keys, expectations): (Vec<KeyCopy>, Vec<Expectation>) = suspects.into_iter().unzip();
-    let queries = keys.iter().flat_map(|key| [command(&["ASKING"]), query_dump(&key.name)]);
-    let replies = send(conn, queries.collect(), &keys).await?;
-    let mut conflicting = Vec::new();
-    for ((key, expectation), reply) in keys.into_iter().zip(expectations).zip(replies) {
-        let reply = reply.map_err(|error| conn.reply_error(error))?;
-        let (Some(present), Some(copy)) = (bytes(&reply), &key.dump) else { continue };
-        // A key that has arrived may have had later writes, so only a smaller value shows that a part is missing.
-        let is_conflict = if expectation == Expectation::NoKeys { present != copy } else { present.len() < copy.len() };
-        if is_conflict {
-            conflicting.push(key);
-        }
-    }
-    let now = Instant::now();
-    let mut commands = Vec::new();
-    for keys in conflicting.chunk_by(|one, other| one.slot() == other.slot()) {
-        let prefix = copy_prefix(keys[0].slot());
-        for key in keys {
-            commands
-                .extend([command(&["ASKING"]), restore_or_find(key, &[prefix.as_bytes(), &key.name].concat(), now)]);
-        }
-    }
-    for (key, reply) in conflicting.iter().zip(send(conn, commands, &conflicting).await?) {
-        if let Outcome::Refused(error) = classify(key, reply) {
-            return Err(conn.reply_error(error));
-        }
-    }
-    Ok(conflicting.into_iter().map(|key| key.name).collect())
-}
-
-/// Returns a prefix that puts any name into `slot`, so that the operator can `RENAME` a copy to its key.
-fn copy_prefix(slot: Slot) -> String {
-    let tag = (0..u32::MAX).find(|tag| Slot::of_key(tag.to_string().as_bytes()) == slot);
-    format!("{COPY_PREFIX}{{{}}}:", tag.expect("the numbers below 120,000 cover all slots"))
 }
