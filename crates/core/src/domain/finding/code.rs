@@ -106,7 +106,7 @@ finding_codes! {
         /// All replicas of a shard are on the host of its primary, and the cluster has other hosts. A Redis plan that
         /// causes this needs an acknowledgement.
         HostSingle = "host-single",
-        /// Warns that a failover of a target can lose more keys at the `fast` pace.
+        /// Warns that a failover of a target can lose keys at the `fast` pace, and says how many.
         KeysAtRisk = "keys-at-risk",
         /// States the fewest moves for the goal, and warns if the plan has more.
         Minimal = "minimal",
