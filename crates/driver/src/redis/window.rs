@@ -1,8 +1,8 @@
 //! Limits how many migrated keys a target has that its replicas may still lack.
 //!
 //! `MIGRATE` deletes keys on the source before the target has replicated them, so the driver must keep their copies in
-//! memory. All moves to one target therefore share a sliding *window* of `WINDOW_KEYS` or `WINDOW_BYTES`. A batch of keys
-//! goes through three stages:
+//! memory. All moves to one target therefore share a sliding *window* of `WINDOW_KEYS` or `WINDOW_BYTES`. A batch of
+//! keys goes through three stages:
 //!
 //! 1. Reserved: `Window::reserve` has found room for it, and its `MIGRATE` may be sent. `share` is the room that it
 //!    takes.

@@ -88,8 +88,8 @@ pub(super) fn find_replica_gaps(review: &ReviewInput<'_>) -> Option<Finding> {
     if_any(shards, Finding::AllReplicasReplaced)
 }
 
-/// Warns if the driver keeps no copies of the moving keys at the plan's pace. A failover of a target can then lose those
-/// that its replicas have not confirmed.
+/// Warns if the driver keeps no copies of the moving keys at the plan's pace. A failover of a target can then lose
+/// those that its replicas have not confirmed.
 pub(super) fn find_uncopied_keys(review: &ReviewInput<'_>) -> Option<Finding> {
     if !review.driver.capabilities().counts_bytes || review.limits.pace.keeps_copies() {
         return None;

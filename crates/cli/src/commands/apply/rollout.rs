@@ -34,7 +34,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// How long to wait for the moves in flight of a rollout that is stalled and makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an exit waits for the confirmation of moved keys. A failover takes far less, but a replica can lag for good.
+/// How long an exit waits for the confirmation of moved keys. A failover takes far less, but a replica can lag for
+/// good.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long to wait for the first health checks. Afterwards the command goes on without them.

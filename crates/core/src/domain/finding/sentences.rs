@@ -108,7 +108,7 @@ impl Display for Finding {
                 });
                 write!(
                     f,
-                    "at this pace, slotkeeper keeps no copy of the moving keys, so a target that fails over can lose {}",
+                    "at this pace, slotkeeper keeps no copy of the moving keys, so a target's failover can lose {}",
                     amounts.collect::<Vec<_>>().join(", or ")
                 )
             }

@@ -175,7 +175,8 @@ pub enum Pace {
     /// The default.
     #[default]
     Normal,
-    /// Batches may block a server five times as long, and a failover of a target can lose keys, because no copy is kept.
+    /// Batches may block a server five times as long, and a failover of a target can lose keys, because no copy is
+    /// kept.
     Fast,
 }
 

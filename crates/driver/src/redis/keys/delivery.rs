@@ -113,8 +113,8 @@ impl Restorer<'_> {
             });
             let since = copied_at.min().map(|time| humantime::format_rfc3339_seconds(time).to_string());
             self.job.warn(&format!(
-                "slots {restored_slots}: {event}, and {} that no replica had confirmed came back from slotkeeper's copy; \
-                 writes and deletes in these slots since {} may be lost",
+                "slots {restored_slots}: {event}, and {} that no replica had confirmed came back from slotkeeper's \
+                 copy; writes and deletes in these slots since {} may be lost",
                 plural(restored_keys, "key"),
                 since.as_deref().unwrap_or("the move of those keys")
             ));

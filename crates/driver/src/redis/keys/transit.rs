@@ -91,7 +91,8 @@ impl Transit {
     }
 
     /// Takes note of a probe of the receiving primary, and reports the slots whose keys a restart or a failover may
-    /// have lost for good. `received` lists slots that may have arrived in an atomic transfer, or under a former leader.
+    /// have lost for good. `received` lists slots that may have arrived in an atomic transfer, or under a former
+    /// leader.
     pub(crate) fn follow(&self, job: &Job, primary: &NodeProbe, received: impl IntoIterator<Item = Slot>) {
         let current = &primary.checkpoint;
         if let (Some(start), Some(shard)) = (self.inherited_checkpoint(job), find_shard(job, primary)) {
@@ -260,8 +261,8 @@ impl Transit {
         result
     }
 
-    /// Ends the action's deliveries. Some are left if it ends early, as in an abort while the target is down. Their keys
-    /// go to whichever primary serves their slots now, and those that remain are reported.
+    /// Ends the action's deliveries. Some are left if it ends early, as in an abort while the target is down. Their
+    /// keys go to whichever primary serves their slots now, and those that remain are reported.
     pub(crate) async fn finish(&self, pool: &ConnectionPool, job: &Job) {
         for shard in &job.topology.shards {
             if self.0.lock().get(&shard.id).is_some_and(Sent::has_deliveries) {

@@ -76,7 +76,8 @@ impl AtomicMigration<'_> {
         Ok(NextPoll::Now)
     }
 
-    /// Passes the copy to `transit`, because the task of `transfer` is about to start. Returns how long it took to make.
+    /// Passes the copy to `transit`, because the task of `transfer` is about to start. Returns how long it took to
+    /// make.
     pub(super) fn record_copy(&self, observed: &Observation, transfer: &SlotSet, state: &mut PollState) -> Duration {
         let Some(copy) = &mut state.copy else { return Duration::ZERO };
         // The copy stays for a further task: the repetition of one that fails, or the rest of the slots.

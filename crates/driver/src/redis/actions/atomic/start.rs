@@ -64,8 +64,8 @@ impl AtomicMigration<'_> {
             // delete the keys that it has already received.
             return Err(Interrupt::Finished(AtomicOutcome::Classic));
         }
-        // Release the shards during the waits below, so that other actions can use them. An action that has waited until
-        // its copy was stale keeps them, or that could happen again and again.
+        // Release the shards during the waits below, so that other actions can use them. An action that has waited
+        // until its copy was stale keeps them, or that could happen again and again.
         if !state.copy.as_ref().is_some_and(|copy| copy.is_renewed(observed)) {
             state.permit = None;
         }

@@ -135,8 +135,8 @@ impl<'a> Importer<'a> {
             imported.retain(|slot| !untouched.contains(slot));
         }
 
-        // The target has failed over, and can take the keys that it lacks now that it imports their slots. The next probe
-        // puts them back, before the source sends clients there.
+        // The target has failed over, and can take the keys that it lacks now that it imports their slots. The next
+        // probe puts them back, before the source sends clients there.
         if loss_check.transit.has_doubtful(&imported) {
             return Err(NodeError::Transient(format!("{} may lack keys that have moved", target.node).into()));
         }

@@ -3,8 +3,8 @@
 //! Such a key can still have lost its old value in two ways:
 //!
 //! - A client has written it while it was missing.
-//! - The servers replicate an atomic transfer as ordinary commands, and the stream has ended between two commands of one
-//!   key. The key then lacks its TTL or its last elements.
+//! - The servers replicate an atomic transfer as ordinary commands, and the stream has ended between two commands of
+//!   one key. The key then lacks its TTL or its last elements.
 //!
 //! A key that is merely the beginning of its copy is completed. For any other, the copy is stored beside the key, under
 //! [`COPY_PREFIX`].
@@ -35,8 +35,8 @@ const PTTL_NONE: i64 = -1;
 /// - `other`: it has other elements, but not fewer.
 ///
 /// A transfer has 64 elements in each command, except for a stream, whose consumer groups follow its entries
-/// (`AOF_REWRITE_ITEMS_PER_CMD` and `rewriteStreamObject` in Redis 8.8 and Valkey 9.1). A key of another length has been
-/// shortened by a client.
+/// (`AOF_REWRITE_ITEMS_PER_CMD` and `rewriteStreamObject` in Redis 8.8 and Valkey 9.1). A key of another length has
+/// been shortened by a client.
 const SCRIPT: &str = "\
 local key, copy = ARGV[1], ARGV[2]
 local read = redis.call

@@ -54,8 +54,8 @@ impl Findings {
     pub(crate) fn report_losses(&self, job: &Job, event: &str) {
         let count = |keys: &[Vec<u8>]| plural(keys.len() as u64, "key");
         let message = format!(
-            "{event}, and {} that no replica had confirmed could not be put back; that is a loss unless clients deleted \
-             them",
+            "{event}, and {} that no replica had confirmed could not be put back; that is a loss unless clients \
+             deleted them",
             count(&self.missing)
         );
         report_keys(job, &self.missing, &message);

@@ -218,8 +218,8 @@ fn migrate_timeout_ms(bytes: u64, node_timeout_ms: u64) -> u64 {
     (MIGRATE_TIMEOUT_MS + bytes.saturating_sub(BYTES_MAX) / MIGRATE_BYTES_PER_MS).min(node_timeout_ms / 2).max(1)
 }
 
-/// Builds the copies from the replies to `PTTL`, each followed by that to `DUMP` if `has_dumps`. Leaves out the keys that
-/// were gone, and all keys if there are no replies because the guard has not run.
+/// Builds the copies from the replies to `PTTL`, each followed by that to `DUMP` if `has_dumps`. Leaves out the keys
+/// that were gone, and all keys if there are no replies because the guard has not run.
 fn parse_copies(batch: &KeyBatch, answers: Vec<Reply>, has_dumps: bool, asked_at: Instant) -> Vec<KeyCopy> {
     let mut answers = answers.into_iter();
     let parse = |name: &[u8]| {

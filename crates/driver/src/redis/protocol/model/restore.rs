@@ -1,8 +1,8 @@
 //! Checks that the leader's copies bring back every old key after a failover of the target, and undo no client's work
 //! that has survived it.
 //!
-//! The model has three keys, a target whose replica can lag by any number of writes, and one failover. Clients change or
-//! delete keys on the target before the failover, and on the new primary as soon as it serves them.
+//! The model has three keys, a target whose replica can lag by any number of writes, and one failover. Clients change
+//! or delete keys on the target before the failover, and on the new primary as soon as it serves them.
 //!
 //! This is test code for the model checker `stateright`, which tries every order of the events.
 
