@@ -199,7 +199,7 @@ impl Default for RedisSettings {
             networks: Networks::default(),
             migration_method: MethodSetting::Auto,
             big_key_bytes: 64 << 20,
-            max_block_time: Duration::from_millis(3),
+            max_block_time: Duration::from_millis(2),
             copy_directory: std::env::temp_dir(),
             reply_bytes: 32 << 20,
             connect_timeout: Duration::from_secs(2),

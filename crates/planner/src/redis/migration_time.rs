@@ -101,7 +101,7 @@ pub(crate) const REGION_ROUND_TRIP_US: u64 = 1_000;
 
 /// The default of the setting `max_block_time`: how long one `MIGRATE` may block a server, which limits the size of a
 /// batch. It is assumed if the plan is made without the driver's settings.
-pub(crate) const ASSUMED_BLOCK_US: u64 = 3_000;
+pub(crate) const ASSUMED_BLOCK_US: u64 = 2_000;
 
 /// A plan reports a slot whose keys take this long to move.
 const CROWDED_SECONDS_MIN: u64 = 2;

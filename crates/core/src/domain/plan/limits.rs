@@ -190,7 +190,7 @@ impl Pace {
         self.into()
     }
 
-    /// Returns how long a batch may block a server, in percent of the driver's `max_block_time` (3 ms by default).
+    /// Returns how long a batch may block a server, in percent of the driver's `max_block_time` (2 ms by default).
     #[must_use]
     pub const fn block_percent(self) -> u32 {
         match self {

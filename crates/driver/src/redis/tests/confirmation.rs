@@ -127,14 +127,14 @@ async fn fast_pace_leaves_at_most_2000_keys_unconfirmed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn target_without_slots_has_one_unconfirmed_batch() {
+async fn target_without_slots_has_two_unconfirmed_batches() {
     let cluster = Arc::new(Cluster::start(1, 2, 1, &[]));
     fill(&cluster.servers[SOURCE], SLOT, KEYS);
     let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
     let driver = driver(once_at(&cluster, MethodSetting::Classic, "in-drain", stop_replication));
     let observe = async {
         wait_reason(&job).await;
-        assert!((1..=250).contains(&count_unconfirmed(&cluster)), "{}", count_unconfirmed(&cluster));
+        assert!((1..=500).contains(&count_unconfirmed(&cluster)), "{}", count_unconfirmed(&cluster));
         resume_replication(&cluster);
     };
     tokio::join!(driver.execute(&job), observe).0.unwrap();
