@@ -421,9 +421,9 @@ mod tests {
 
     #[test]
     fn classic_move_pays_for_each_batch_and_hand_over() {
-        // A slot takes seven batches of 20.2 + 31 / 7 ms and a hand-over of 192 ms. The action adds 400 ms.
+        // A slot takes ten batches of 20 + 0.2 + 3 + 0.1 ms and a hand-over of 192 ms. The action adds 400 ms.
         // All hand-overs but the first and the last overlap with 100 ms of batches.
-        assert_eq!(estimate(&["ab"], |_| {}), 64 * (7 * 24_628 + 192_000) + 400_000 - 62 * 100_000);
+        assert_eq!(estimate(&["ab"], |_| {}), 64 * (233_000 + 192_000) + 400_000 - 62 * 100_000);
         assert_eq!(estimate(&["ab"], |action| action.slots.fill(SlotSize { keys: 0, bytes: 0 })), 592_000);
     }
 

@@ -195,7 +195,7 @@ mod tests {
     fn drain_takes_longer_with_each_longer_round_trip() {
         let [zone, region, remote] = [200, 1_000, 20_000].map(|us| review_drain([us; 2], None).0);
         assert!(zone.0 < region.0 && region.1 < remote.0, "{zone:?} {region:?} {remote:?}");
-        assert!(remote.0 > 700, "35,000 batches take 20 ms each");
+        assert!(remote.0 > 1000, "50,000 batches take 20 ms each");
     }
 
     #[test]

@@ -200,17 +200,14 @@ impl Pace {
         }
     }
 
-    /// Returns the most keys in one batch. Two batches fit into the window, so that one can move while the other is
-    /// replicated.
+    /// Returns the most keys in one batch. Several sources share a target, so larger batches make their clients wait
+    /// longer and move the keys no faster.
     #[must_use]
     pub const fn batch_keys(self) -> u64 {
-        match self {
-            Self::Gentle | Self::Normal => 250,
-            Self::Fast => WINDOW_KEYS / 2,
-        }
+        100 * self.width()
     }
 
-    /// Returns the factor for the number of keys in a listing and a turn, relative to the normal pace.
+    /// Returns the factor for the number of keys in a batch and a turn, relative to the normal pace.
     #[must_use]
     pub const fn width(self) -> u64 {
         match self {

@@ -134,7 +134,7 @@ async fn target_without_slots_has_two_unconfirmed_batches() {
     let driver = driver(once_at(&cluster, MethodSetting::Classic, "in-drain", stop_replication));
     let observe = async {
         wait_reason(&job).await;
-        assert!((1..=500).contains(&count_unconfirmed(&cluster)), "{}", count_unconfirmed(&cluster));
+        assert!((1..=200).contains(&count_unconfirmed(&cluster)), "{}", count_unconfirmed(&cluster));
         resume_replication(&cluster);
     };
     tokio::join!(driver.execute(&job), observe).0.unwrap();

@@ -102,7 +102,7 @@ fn migrate_violations(side: char, command: &Command, args: &[String], history: &
     if args[5].parse::<u64>().unwrap() > 500 {
         found.push(format!("a timeout of {} ms", args[5]));
     }
-    if command.len() - keys > 250 {
+    if command.len() - keys > 100 {
         found.push(format!("{} keys at once", command.len() - keys));
     }
     let slots: BTreeSet<u16> = command[keys..].iter().map(|key| Slot::of_key(key).get()).collect();
