@@ -131,7 +131,9 @@ pub(crate) async fn put_back(
     }
     // A transfer arrives slot by slot. If most of these keys were absent, it was cut off before the others too.
     if expectation.is_transfer() && is_mostly_lost(existing.len() as u64, keys.len() as u64) {
-        existing.iter_mut().for_each(|key| key.expectation = Expectation::FewParts);
+        for key in &mut existing {
+            key.expectation = Expectation::FewParts;
+        }
     }
     examine(conn, existing, findings).await?;
     findings.missing.extend(missing);
