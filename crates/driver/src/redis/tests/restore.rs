@@ -373,7 +373,8 @@ async fn key_that_arrived_in_part_is_completed_unless_a_client_has_changed_it(fl
     }
     let mut reported = job.progress.pending_data_loss().unwrap().keys;
     reported.sort();
-    assert_eq!(reported, Vec::from_iter(keys[9..].iter().map(|key| format!("\"{}\"", key.escape_ascii()))));
+    let changed: Vec<String> = keys[9..].iter().map(|key| format!("\"{}\"", key.escape_ascii())).collect();
+    assert_eq!(reported, changed);
     let stored = list_stored_copies(&cluster.servers[REPLICA]);
     let hash = stored.iter().find(|name| name.ends_with(&keys[9])).unwrap();
     assert_eq!((stored.len(), cmd("HLEN").arg(hash).query(&mut heir)), (3, Ok(FULL)));
