@@ -49,7 +49,14 @@ impl KeyMigrator<'_> {
         let limits = BatchLimits::of(self.pool, self.job);
         // The window limits the keys that the target's replicas lack. A group takes at most half of it, so that it can
         // be sent while the previous one is being replicated.
-        let window_keys_max = if self.replicas().is_empty() { u64::MAX } else { WINDOW_KEYS / 2 };
+        let window_keys_max = if self.replicas().is_empty() {
+            u64::MAX
+        } else if self.target.has_slots() {
+            WINDOW_KEYS / 2
+        } else {
+            // No copy can be restored on such a target; see `reserve_window`.
+            limits.pace.batch_keys()
+        };
         while !queue.is_empty() {
             let bytes_max = self.migrations.headroom(&self.target.id).batch_bytes_max(self.job, self.target);
             let group = next_group(&mut queue, outcomes, sizer, limits, window_keys_max, bytes_max);
