@@ -53,15 +53,15 @@ def start_thread(function, *arguments):
 class Link:
     """A TCP proxy for each of `targets`, at `addresses`. While the link is cut, data waits as in a partition."""
 
-    def __init__(self, targets):
+    def __init__(self, targets, host="127.0.0.1"):
         self.is_open = threading.Event()
         self.is_open.set()
         self.listeners = []
         self.addresses = []
         for target in targets:
-            listener = socket.create_server(("127.0.0.1", 0))
+            listener = socket.create_server((host, 0))
             self.listeners.append(listener)
-            self.addresses.append(f"127.0.0.1:{listener.getsockname()[1]}")
+            self.addresses.append(f"{host}:{listener.getsockname()[1]}")
             start_thread(self.accept, listener, target)
 
     @contextmanager
@@ -128,9 +128,9 @@ class Deployment(Processes):
         self.peer_links = {}
         self.counts = Counter()
 
-    def start_cluster(self, driver, controllers=3, **policy):
+    def start_cluster(self, driver, controllers=3, options=(), **policy):
         """Starts the controllers, and creates a cluster without nodes whose plans need no approval."""
-        self.controllers = self.spawn_group(BINARY, controllers, proxy=self.link_member)
+        self.controllers = self.spawn_group(BINARY, controllers, *options, proxy=self.link_member)
         self.endpoints = list(self.controllers.values())
         self.env["SLOTKEEPER_ENDPOINT"] = format_urls(self.endpoints)
         eventually(lambda: self.call("GET", "/v1/clusters"), "the controllers", [RefusedError])
