@@ -48,12 +48,11 @@ def test_slot_that_returns_is_released_and_acquired_again(rig):
     """The first worker learns of both moves in one topology, in which only the ownership numbers have changed."""
     rig.start_for_workers(release_timeout="1s", interval="30s")
     first, second = rig.start_workers(2)
-    name = rig.find_names(first.address)[0]
+    name, other = rig.find_names(first.address)[:2]
     assert first.count(name, "a") == 1
-    with first.process.stopped():
+    with first.tap.cut():
         # The long poll that is open gets this change, and the next one all later changes.
-        rig.change(move_slots={"ranges": [[find_slot(rig.find_names(second.address)[0])] * 2], "to": first.address})
-        time.sleep(1)
+        rig.change(move_slots={"ranges": [[find_slot(other)] * 2], "to": second.address})
         rig.move_all(second.address)
         rig.move_all(first.address)
     rig.settle(first, second)
