@@ -203,7 +203,7 @@ class WorkersTest(unittest.TestCase):
         path = f"/counters/{service.find_name(releasing)}/1"
         eventually(lambda: send(releasing, "PUT", path) == (200, b"1\n"))
         with service.processes[1].stopped():
-            eventually(lambda: send(releasing, "PUT", path)[0] == 421)
+            eventually(lambda: send(releasing, "PUT", path)[0] == 503)
             eventually(lambda: "released slots" in service.workers[releasing].log.read_text())
             eventually(lambda: send(keeping, "GET", "/")[0] == 503)
             service.increment(service.find_name(keeping))

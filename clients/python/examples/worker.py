@@ -7,9 +7,10 @@ import sqlite3
 import sys
 import threading
 
-from flask import Flask
+from flask import Flask, request
+from werkzeug.serving import make_server
 
-from slotkeeper import NotOwnerError, TopologyCache, Worker
+from slotkeeper import TopologyCache, Worker
 
 app, lock, stopping = Flask(__name__), threading.Lock(), threading.Event()
 database = sqlite3.connect("counts.db", check_same_thread=False)
@@ -31,7 +32,8 @@ def release(slots: dict[int, int]) -> None:
 
 @app.post("/<key>")
 def count(key: str) -> str:
-    with worker.guard(key) as (slot, _), lock:
+    slot, _ = request.environ["slotkeeper.ownership"]
+    with lock:
         counts[slot][key] = counts[slot].get(key, 0) + 1
         return f"{counts[slot][key]}\n"
 
@@ -40,8 +42,8 @@ host, port = "127.0.0.1", int(sys.argv[2])
 cache = TopologyCache(sys.argv[1], token=os.environ.get("SLOTKEEPER_TOKEN"))
 worker = Worker(cache, (host, port), acquire=acquire, release=release)
 app.add_url_rule("/", "probe", lambda: worker.wsgi_probe)
-app.register_error_handler(NotOwnerError, lambda error: (f"{error}\n", 421))
+service = worker.wsgi_middleware(app, key=lambda request: request.path[1:] or None)
 signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-threading.Thread(target=app.run, args=(host, port), daemon=True).start()
+threading.Thread(target=make_server(host, port, service, threaded=True).serve_forever, daemon=True).start()
 stopping.wait()
 worker.stop(timeout=20)

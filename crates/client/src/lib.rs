@@ -60,5 +60,6 @@ pub use slotkeeper_core::{domain, wire};
 pub use stored_key::ServerKind;
 pub use topology_file::{read_topology_file, write_topology_file};
 pub use worker::{
-    CallbackError, NotOwner, SlotCallbacks, SlotChange, SlotChanges, SlotGuard, Unhealthy, Worker, WorkerRange,
+    CallbackError, ForwardTls, NotOwner, Routed, RoutedBody, SlotCallbacks, SlotChange, SlotChanges, SlotGuard,
+    Unhealthy, Worker, WorkerRange,
 };

@@ -1,7 +1,6 @@
 //! A worker that serves the counters of its slots, and runs their jobs. See `docs/how-to/workers.md`.
 
 mod counters;
-mod forward;
 mod jobs;
 
 use std::sync::Arc;
@@ -9,18 +8,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use axum::body::Body;
-use axum::extract::{Path, State};
-use axum::http::{HeaderMap, Response, StatusCode};
-use axum::middleware::from_fn_with_state;
+use axum::extract::{Path, Request, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, put};
 use axum::{Extension, Router};
 use clap::Parser;
 use deadpool_postgres::tokio_postgres::NoTls;
 use deadpool_postgres::{Manager, Pool};
-use hyper_util::client::legacy::{Client as HttpClient, connect::HttpConnector};
-use hyper_util::rt::TokioExecutor;
+use serde::Deserialize;
 use slotkeeper_client::domain::{Address, ClusterName};
-use slotkeeper_client::{CacheOptions, Client, SlotGuard, TopologyCache, Worker};
+use slotkeeper_client::{CacheOptions, Client, Routed, SlotGuard, TopologyCache, Worker};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::OnceCell;
@@ -56,9 +55,13 @@ struct Options {
 struct App {
     worker: Worker,
     counters: Arc<Counters>,
-    peers: HttpClient<HttpConnector, Body>,
     database: Pool,
     database_check: OnceCell<()>,
+}
+
+#[derive(Deserialize)]
+struct Key {
+    name: String,
 }
 
 #[tokio::main]
@@ -78,8 +81,7 @@ async fn main() -> Result<()> {
     let database = Pool::builder(Manager::new(options.database.parse()?, NoTls)).build()?;
     let counters = Arc::new(Counters::new(database.clone()));
     let worker = worker.with_callbacks(Arc::clone(&counters));
-    let peers = HttpClient::builder(TokioExecutor::new()).build_http();
-    let app = Arc::new(App { worker: worker.clone(), counters, peers, database, database_check: OnceCell::new() });
+    let app = Arc::new(App { worker: worker.clone(), counters, database, database_check: OnceCell::new() });
 
     let stopped = async move {
         terminate.recv().await;
@@ -91,12 +93,23 @@ async fn main() -> Result<()> {
     let router = Router::new()
         .route("/counters/{name}/{request}", put(increment))
         .route("/jobs/{name}", put(run_job))
-        .route_layer(from_fn_with_state(Arc::clone(&app), forward::guard_or_forward))
+        .route_layer(from_fn_with_state(Arc::clone(&app), guard_or_forward))
         .route("/", get(answer_probe))
         // The platform's readiness probe must not depend on the controllers, as `answer_probe` does.
         .route("/ready", get("ok\n"));
     axum::serve(listener, router.with_state(app)).with_graceful_shutdown(stopped).await?;
     Ok(())
+}
+
+/// Runs each request on the owner of its key, where the handler gets the guard as an `Extension`.
+async fn guard_or_forward(State(app): State<Arc<App>>, Path(key): Path<Key>, request: Request, next: Next) -> Response {
+    match app.worker.guard_or_forward(key.name.as_bytes(), request).await {
+        Routed::Local(guard, mut request) => {
+            request.extensions_mut().insert(Arc::new(guard));
+            next.run(request.map(Body::new)).await
+        }
+        Routed::Reply(response) => response.into_response(),
+    }
 }
 
 async fn increment(

@@ -8,6 +8,7 @@ from ._cache import AsyncTopologyCache, TopologyCache
 from ._errors import InvalidTopologyError, NoRouteError, NotOwnerError, SlotkeeperError
 from ._file import read_topology_file
 from ._probe import ProbeReply
+from ._relay import Request
 from ._topology import Location, Node, Placement, ServerKind, Topology, Version, slot_of_key
 from ._worker import SlotChange, Worker
 
@@ -21,6 +22,7 @@ __all__ = [
     "NotOwnerError",
     "Placement",
     "ProbeReply",
+    "Request",
     "ServerKind",
     "SlotChange",
     "SlotkeeperError",

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import Context
 from typing import Any, TypeVar
 
+from ._asgi import AsgiApp, AsgiMiddleware, list_fields, start_response
 from ._base_worker import GUARD_TIMEOUT_SECONDS, PROBE_DELAY_SECONDS, QUIT_SECONDS, BaseGuard, BaseWorker, Callback
 from ._cache import AsyncTopologyCache, TopologyCache
 from ._errors import SlotkeeperError
 from ._hand_over import Batch
 from ._probe import Headers, ProbeReply, parse_probe
+from ._relay import FindKey
 from ._topology import Key, Version
 
 _T = TypeVar("_T")
@@ -62,6 +65,13 @@ class AsyncWorker(BaseWorker):
         A task that is created inside a guard counts as being inside it, until that guard ends.
         """
         return _AsyncGuard(self, key, version, timeout)
+
+    def asgi_middleware(self, app: AsgiApp, key: FindKey, *, ssl_context: ssl.SSLContext | None = None) -> AsgiApp:
+        """Like `Worker.wsgi_middleware`, for ASGI. `app` finds the slot in `scope["slotkeeper.ownership"]`.
+
+        Other scopes than `http`, such as WebSockets, reach `app` without a guard.
+        """
+        return AsgiMiddleware(self, app, key, ssl_context)
 
     async def answer_probe(self, headers: Headers, error: str | None = None) -> ProbeReply:
         """Like `Worker.answer_probe`."""
@@ -159,8 +169,6 @@ class _AsgiProbe:
     ) -> None:
         if scope["type"] != "http":
             raise ValueError(f"the probe cannot handle the ASGI scope {scope['type']!r}: expected 'http'")
-        headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
-        status, content_type, body = await self._worker.answer_probe(headers)
-        fields = [(b"content-type", content_type.encode()), (b"content-length", b"%d" % len(body))]
-        await send({"type": "http.response.start", "status": status, "headers": fields})
+        status, content_type, body = await self._worker.answer_probe(dict(list_fields(scope)))
+        await start_response(send, status, [("content-type", content_type), ("content-length", str(len(body)))])
         await send({"type": "http.response.body", "body": body})

@@ -34,6 +34,8 @@ STALE_POLL_WAIT = 2.0
 RECONNECT_SPREAD = 1.0
 # The average time after which a client picks a member again, so that a new or restarted member gets its share.
 RESHUFFLE_INTERVAL = 600.0
+# How long the first response waits for those of the other members.
+SURVEY_TIMEOUT = 1.0
 
 
 class _BaseCache:
@@ -67,7 +69,7 @@ class _BaseCache:
         self._topology: Topology | None = None
         self._polled_at: float | None = None
         self._reported: set[object] = set()
-        self._closed = False
+        self._closed = self._has_surveyed = False
         self._start()
         reset_after_fork(self)
 
@@ -88,7 +90,7 @@ class _BaseCache:
 
     def route(self, key: Key) -> Node:
         """Returns the primary for a key. Raises `NoRouteError` if there is none."""
-        return self.topology.route(key)
+        return (self._topology or self.topology).route(key)
 
     def _newer_than(self, after: Version | None) -> Topology | None:
         topology = self._topology
@@ -122,6 +124,7 @@ class _BaseCache:
 
     def _start(self) -> None:
         self._lock = threading.RLock()
+        self._survey_lock = threading.Lock()
         self._watchers: set[Callable[[], None]] = set()
         self._controller_found = threading.Event()
         self._confirming: set[str] = set()
@@ -209,7 +212,7 @@ class _BaseCache:
 
         def read(endpoint: Endpoint) -> None:
             if body := endpoint.get(f"{self._path}?consistency=linearizable", self._wait + self._timeout):
-                self._store_unless_overtaken(Topology(body), None, time.monotonic())
+                self._receive(endpoint, Topology(body), None, time.monotonic())
 
         self._ask_any_member(read)
 
@@ -275,17 +278,60 @@ class _BaseCache:
         body = endpoint.get(f"{self._path}?{urlencode(query)}", wait + self._timeout)
         polled_at = time.monotonic() if require_fresh else self._polled_at
         if body is None:
-            self._polled_at = polled_at
-            return False
-        if base and delta and body.get("kind") == "delta":
+            topology = None
+        elif base and delta and body.get("kind") == "delta":
             try:
                 topology = base.apply(body)
             except InvalidTopologyError:
                 return self._poll(endpoint, require_fresh, wait, delta=False)
         else:
             topology = Topology(body)
-        self._store_unless_overtaken(topology, base, polled_at)
-        return True
+        return self._receive(endpoint, topology, base, polled_at)
+
+    def _receive(
+        self, source: Endpoint, topology: Topology | None, base: Topology | None, polled_at: float | None
+    ) -> bool:
+        """Takes a successful response, in which `topology` may be missing. Returns whether there was one.
+
+        After a `force-new-group`, the abandoned members can still serve their old table. The first response is
+        therefore compared with those of the other members, and further ones wait for that.
+        """
+        with self._survey_lock:
+            # A topology that is cached before the survey comes from the file.
+            if not self._has_surveyed and (known := topology or base):
+                topology = self._survey(source, known) or topology
+            if topology:
+                self._store_unless_overtaken(topology, base, polled_at)
+            else:
+                self._polled_at = polled_at
+            self._has_surveyed = self._topology is not None
+        return topology is not None
+
+    def _survey(self, source: Endpoint, known: Topology) -> Topology | None:
+        """Returns the newest topology after `known` that another member sends in time."""
+        others = [endpoint.url for endpoint in self._endpoints if endpoint.url != source.url]
+        newer: list[Topology] = []
+        ended = threading.Semaphore(0)
+
+        def ask(url: str) -> None:
+            endpoint = Endpoint(url, self._token, self._ssl_context)
+            try:
+                if body := endpoint.get(f"{self._path}?after={known.version}&wait=0ms", SURVEY_TIMEOUT):
+                    topology = Topology(body)
+                    if topology.cluster_id == known.cluster_id and topology.version > known.version:
+                        newer.append(topology)
+            except Exception as error:  # The polling thread reports the errors of the endpoints.
+                log.debug("a request to %s has failed: %s", url, error)
+            finally:
+                endpoint.disconnect()
+                ended.release()
+
+        deadline = time.monotonic() + SURVEY_TIMEOUT
+        for url in others:
+            _thread.start_new_thread(ask, (url,))
+        for _ in others:
+            ended.acquire(timeout=max(deadline - time.monotonic(), 0))
+        return max(newer, key=lambda topology: topology.version, default=None)
 
     def _store_unless_overtaken(self, topology: Topology, base: Topology | None, polled_at: float | None) -> None:
         """Several threads can fetch the same version. `base` is the topology that the request has named."""

@@ -18,6 +18,7 @@ MEMCACHED_KEY_MAX_BYTES = 250
 TREE_ARITY = 4
 TREE_POSITIONS_MIN = 21
 Key = str | bytes
+_TAG_START = ord("{")
 # Ownership numbers start at a Unix time, so they have ten digits. With plain keys, locks and hot copies use 0.
 _STORED_KEY_PREFIX = re.compile(rb"(lock:|hot:\d+:)?\d{10}[:#]|(lock:|hot:\d+:)0[:#]")
 
@@ -26,7 +27,8 @@ def slot_of_key(key: Key, hash_tags: bool = True) -> int:
     """Returns the Redis Cluster hash slot of a key. A `str` is encoded as UTF-8."""
     if isinstance(key, str):
         key = key.encode()
-    if hash_tags and (start := key.find(b"{") + 1) and (end := key.find(b"}", start)) > start:
+    # Most keys have no tag, and the search for an integer is much faster than `find`.
+    if _TAG_START in key and hash_tags and (end := key.find(b"}", start := key.find(b"{") + 1)) > start:
         key = key[start:end]
     return crc_hqx(key, 0) % SLOTS
 
@@ -122,6 +124,7 @@ class Topology:
             self.primaries = {shard: copies[0].node for shard, copies in self._copies.items()}
             self.nodes = frozenset(copy.node for copies in self._copies.values() for copy in copies)
             self._owners = _owners(document)
+            self._nodes = list(map(self.primaries.get, self._owners))  # type: ignore[arg-type]
             self._ownership = _ownership(document.get("ownership", []))
             self._previous = self._previous_owners(document["moving"])
             self.releasing = tuple(map(_pending_release, document.get("releasing", [])))
@@ -174,12 +177,12 @@ class Topology:
 
     def route(self, key: Key) -> Node:
         """Returns the primary for a key. Raises `NoRouteError` if its slot is unassigned."""
-        return self.primaries[self._shard(self.slot_of(key))]
+        slot = slot_of_key(key, self._hash_tags)
+        return self._nodes[slot] or self.primaries[self._shard(slot)]
 
     def node(self, slot: int) -> Node | None:
         """Returns the primary for a slot, or `None` if the slot is unassigned."""
-        shard = self._owners[slot]
-        return None if shard is None else self.primaries[shard]
+        return self._nodes[slot]
 
     def ownership(self, slot: int) -> int:
         """Returns the ownership number of a slot, or 0 if the cluster has no such numbers."""

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import inspect
+import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from http import HTTPStatus
 from typing import Any, NamedTuple, TypeVar
 
 from ._base_worker import (
@@ -22,7 +22,9 @@ from ._base_worker import (
 from ._cache import TopologyCache
 from ._hand_over import Batch
 from ._probe import Headers, ProbeReply, parse_probe
+from ._relay import FindKey
 from ._topology import Key, Topology, Version
+from ._wsgi import WsgiApp, WsgiMiddleware, format_status, list_fields
 
 _T = TypeVar("_T")
 
@@ -101,6 +103,20 @@ class Worker(BaseWorker):
         """
         return _Guard(self, key, version, timeout)
 
+    def wsgi_middleware(self, app: WsgiApp, key: FindKey, *, ssl_context: ssl.SSLContext | None = None) -> WsgiApp:
+        """Returns a WSGI application that runs `app` under the guard of each request, or forwards it to the owner.
+
+        It holds and repeats a request for up to 40 s, and then replies with 503. A request that may have run is only
+        repeated if its method is idempotent, and otherwise gets 502. A body above 16 MiB is not forwarded, but gets
+        413. The server needs a free thread for each request that waits, and for the probe.
+
+        Args:
+            app: It finds the slot and its ownership number in `environ["slotkeeper.ownership"]`.
+            key: Returns the key of a `Request`, or `None` to run `app` without a guard, as for the probe.
+            ssl_context: Forward over HTTPS, with these settings. The default is plain HTTP.
+        """
+        return WsgiMiddleware(self, app, key, ssl_context)
+
     def answer_probe(self, headers: Headers, error: str | None = None) -> ProbeReply:
         """Returns the reply to the controller's probe. This can take 50 ms.
 
@@ -118,10 +134,8 @@ class Worker(BaseWorker):
         self, environ: dict[str, Any], start_response: Callable[[str, list[tuple[str, str]]], object]
     ) -> list[bytes]:
         """A WSGI application that replies to every request with `answer_probe`."""
-        headers = {name[5:].replace("_", "-"): value for name, value in environ.items() if name.startswith("HTTP_")}
-        status, content_type, body = self.answer_probe(headers)
-        status_line = f"{status} {HTTPStatus(status).phrase}"
-        start_response(status_line, [("Content-Type", content_type), ("Content-Length", str(len(body)))])
+        status, content_type, body = self.answer_probe(dict(list_fields(environ)))
+        start_response(format_status(status), [("Content-Type", content_type), ("Content-Length", str(len(body)))])
         return [body]
 
     def watch(self) -> Iterator[SlotChange]:

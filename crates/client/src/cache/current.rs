@@ -70,7 +70,7 @@ impl CurrentTopology {
             // This also applies to an accepted cluster ID. A version begins with the time at which the cluster was
             // created or last restored, so a recreated cluster has a higher version than the one it replaces.
             if topology.version <= cached.version() {
-                return Ok(OfferOutcome::Ignored(cached.version()));
+                return Ok(OfferOutcome::Ignored { cached: cached.version(), offered: topology.version });
             }
         }
         // The saved topology exists only until the first one is stored. If the first controller to reply lags behind
@@ -78,7 +78,8 @@ impl CurrentTopology {
         let newer_saved = self
             .take_saved()
             .filter(|saved| saved.cluster_id == topology.cluster_id && saved.version > topology.version);
-        Ok(OfferOutcome::Stored(self.store(newer_saved.unwrap_or(topology))))
+        self.store(newer_saved.unwrap_or(topology));
+        Ok(OfferOutcome::Stored)
     }
 
     /// Starts routing with the topology that was loaded from disk, unless a controller has already supplied one.
@@ -96,11 +97,10 @@ impl CurrentTopology {
     }
 
     /// Replaces the cached topology and notifies the watchers. The caller must hold the lock of `accepted`.
-    fn store(&self, topology: Topology) -> Version {
+    fn store(&self, topology: Topology) {
         let version = topology.version;
         self.routes.store(Some(Arc::new(Routes::new(topology))));
         self.versions.send_replace(Some(version));
-        version
     }
 }
 
@@ -108,9 +108,9 @@ impl CurrentTopology {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OfferOutcome {
     /// The topology was stored.
-    Stored(Version),
-    /// The offered topology was not newer than the cached one. Contains the cached version.
-    Ignored(Version),
+    Stored,
+    /// The offered topology was not newer than the cached one.
+    Ignored { cached: Version, offered: Version },
 }
 
 /// An error from updating the topology cache.
@@ -144,13 +144,4 @@ pub enum CacheError {
         /// Version in the response.
         offered: Version,
     },
-}
-
-impl OfferOutcome {
-    /// Returns the version that the cache now holds, whether or not it stored the offered topology.
-    pub(super) const fn cached(self) -> Version {
-        match self {
-            Self::Stored(version) | Self::Ignored(version) => version,
-        }
-    }
 }

@@ -2,25 +2,27 @@
 //! background.
 //!
 //! Lookups never block, and they keep using the cached topology while the controllers are unreachable. The cached
-//! version never decreases. `poller` fetches the changes, `current` holds the newest topology, and `disk` saves it.
+//! version never decreases. `poller` fetches the changes, `survey` compares the first response with the other
+//! members, `current` holds the newest topology, and `disk` saves it.
 
 mod poller;
 mod rotation;
 mod current;
 mod disk;
+mod survey;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use current::CacheError;
-use current::{CurrentTopology, OfferOutcome};
+use current::CurrentTopology;
 use slotkeeper_core::domain::{Address, ClusterId, ClusterName, Node, Version};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::{Client, ClientError, ClusterClient, Routes};
+use super::{Client, ClientError, ClusterClient, PollResponse, Routes};
 
 /// Minimum interval between refresh requests.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,6 +49,7 @@ impl TopologyCache {
             wait: options.wait,
             fresh_confirmed_at: parking_lot::Mutex::default(),
             refresh: Mutex::default(),
+            has_surveyed: Mutex::new(false),
             confirmation_wanted: Notify::new(),
             controller_found: Notify::new(),
         });
@@ -82,7 +85,8 @@ impl TopologyCache {
         self.shared.current.watch()
     }
 
-    /// Waits up to `limit` for the first topology, then falls back to [`CacheOptions::file`].
+    /// Waits up to `limit` for the first topology, then falls back to [`CacheOptions::file`]. A member that hangs delays
+    /// the first topology by 1 s, because the cache asks all members whether they have a newer one.
     ///
     /// # Errors
     /// Returns the last poll error, or a timeout if there was none.
@@ -124,7 +128,8 @@ impl TopologyCache {
 
     /// Fetches a topology that has every committed change.
     pub(crate) async fn catch_up(&self) -> Result<(), CacheError> {
-        self.shared.current.offer(self.shared.cluster.topology_linearizable().await?).map(drop)
+        let (source, topology) = self.shared.cluster.fetch_linearizable().await?;
+        self.shared.receive(&source, PollResponse::Newer(Box::new(topology))).await.map(drop)
     }
 
     /// Asks a controller to probe `worker` now.
@@ -165,11 +170,10 @@ impl TopologyCache {
     /// Asks a controller for a newer topology. Returns the version that the cache holds afterwards.
     async fn fetch_and_store(&self) -> Result<Version, CacheError> {
         let cached = self.routes();
-        match self.shared.cluster.fetch_newer(cached.as_deref().map(Routes::topology)).await? {
-            Some(topology) => self.shared.current.offer(topology).map(OfferOutcome::cached),
-            // The controller has nothing newer. That is only reported if a topology is cached, so there is a version.
-            None => Ok(self.version().unwrap_or_default()),
-        }
+        let (source, response) = self.shared.cluster.fetch_newer(cached.as_deref().map(Routes::topology)).await?;
+        self.shared.receive(&source, response).await?;
+        // A controller reports that it has nothing newer only if a topology is cached, so there is a version.
+        Ok(self.version().unwrap_or_default())
     }
 
     /// Allows switching to the cluster ID reported by [`CacheError::OtherCluster`], then refreshes.
@@ -249,6 +253,8 @@ struct Shared {
     /// The most recent request made by `TopologyCache::refresh`. The lock is held during a request, so that concurrent
     /// callers wait for it.
     refresh: Mutex<Option<LastRefresh>>,
+    /// Whether the other members have been asked about the first response.
+    has_surveyed: Mutex<bool>,
     /// Wakes `poller::confirm_on_request`.
     confirmation_wanted: Notify,
     /// Ends the poller's backoff, because a controller has replied to another request.

@@ -78,7 +78,7 @@ async fn confirm(shared: &Shared, endpoint: usize) -> Result<Update, CacheError>
     let request = LongPoll { endpoint, wait: Duration::ZERO, requires_fresh: true };
     let cached = shared.current.routes();
     let response = shared.cluster.poll_delta(request, cached.as_deref().map(Routes::topology)).await;
-    apply_response(shared, endpoint, cached.map(|routes| routes.version()), response)
+    apply_response(shared, endpoint, cached.map(|routes| routes.version()), response).await
 }
 
 /// Sends one long poll to the current endpoint, and records its outcome.
@@ -93,7 +93,7 @@ async fn poll(
     let cached = shared.current.routes();
     let response = shared.cluster.poll_delta(request, cached.as_deref().map(Routes::topology)).await;
     let retry_after = response.as_ref().err().map_or(Duration::ZERO, Failure::retry_after);
-    let outcome = apply_response(shared, request.endpoint, cached.map(|routes| routes.version()), response);
+    let outcome = apply_response(shared, request.endpoint, cached.map(|routes| routes.version()), response).await;
     if outcome.is_ok() && request.requires_fresh {
         shared.record_fresh_confirmation();
     }
@@ -144,7 +144,7 @@ async fn read_stream_until_reshuffle(shared: &Shared, rotation: &mut EndpointRot
         let item = item?;
         let cached = cached()?;
         let response = item.into_poll_response(cached.topology())?;
-        let update = apply_response(shared, endpoint, Some(cached.version()), Ok(response));
+        let update = apply_response(shared, endpoint, Some(cached.version()), Ok(response)).await;
         let update = update.map_err(|_| StreamEnd::Unusable)?;
         shared.record_poll(&shared.endpoints[endpoint], Ok(()));
         shared.record_fresh_confirmation();
@@ -159,22 +159,22 @@ async fn read_stream_until_reshuffle(shared: &Shared, rotation: &mut EndpointRot
 }
 
 /// Offers the topology in `response` to the cache. `after` is the version that it had when the request was made.
-fn apply_response(
+async fn apply_response(
     shared: &Shared,
     endpoint: usize,
     after: Option<Version>,
     response: Result<PollResponse, Failure>,
 ) -> Result<Update, CacheError> {
-    let PollResponse::Newer(topology) = response.map_err(Failure::into_error)? else { return Ok(Update::Unchanged) };
-    let offered = topology.version;
-    match shared.current.offer(*topology)? {
-        OfferOutcome::Stored(_) => Ok(Update::Newer),
+    let response = response.map_err(Failure::into_error)?;
+    let endpoint = &shared.endpoints[endpoint];
+    match shared.receive(endpoint, response).await? {
+        None => Ok(Update::Unchanged),
+        Some(OfferOutcome::Stored) => Ok(Update::Newer),
         // A concurrent refresh already stored this version.
-        OfferOutcome::Ignored(cached) if Some(cached) != after => Ok(Update::Newer),
+        Some(OfferOutcome::Ignored { cached, .. }) if Some(cached) != after => Ok(Update::Newer),
         // The controller has sent a topology although it had no newer one. Count that as its failure.
-        OfferOutcome::Ignored(cached) => {
-            let endpoint = shared.endpoints[endpoint].clone();
-            Err(CacheError::NotNewer { endpoint, cached, offered })
+        Some(OfferOutcome::Ignored { cached, offered }) => {
+            Err(CacheError::NotNewer { endpoint: endpoint.clone(), cached, offered })
         }
     }
 }

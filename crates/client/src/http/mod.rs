@@ -10,7 +10,7 @@ mod plans;
 mod request;
 mod snapshot;
 mod stream;
-mod tls;
+pub(crate) mod tls;
 mod topology;
 
 use std::fmt;
@@ -36,8 +36,8 @@ pub use topology::PollResponse;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Default timeout for requests that make the controller query the cluster's nodes, such as Redis servers.
 const NODES_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time after which the client drops a connection to a controller that no longer acknowledges TCP packets.
-const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after which the client drops a connection to a peer that no longer acknowledges TCP packets.
+pub(crate) const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Answers requests in place of a network connection.
 #[doc(hidden)]
@@ -197,7 +197,7 @@ fn config_error(setting: &'static str, reason: impl fmt::Display) -> ClientError
 }
 
 /// Returns the message of the innermost source. The outer errors of reqwest and hyper are generic.
-fn root_cause(error: &dyn std::error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 

@@ -1,5 +1,5 @@
-//! The TLS configuration with which the client connects to the controllers. An error names the invalid setting of
-//! `ClientBuilder`. It names "TLS" instead if the crypto provider or the system's certificate store is at fault.
+//! The TLS configuration with which the SDK connects to controllers and workers. An error names the invalid
+//! setting. It names "TLS" instead if the crypto provider or the system's certificate store is at fault.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ const IDENTITY: &str = "client certificate";
 ///
 /// Uses the application's crypto provider if it has installed one, and ring otherwise. This crate installs none itself,
 /// because the application's own installation would then fail.
-pub(super) fn build_config(
+pub(crate) fn build_config(
     authorities: &[Vec<u8>],
     identity: Option<&[u8]>,
     uses_https: bool,

@@ -54,22 +54,30 @@ impl ClusterClient {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn topology_linearizable(&self) -> Result<Topology, ClientError> {
-        let request = ApiRequest::get(self.path("/topology")).query("consistency", "linearizable");
-        read_topology(&self.client.send(request).await?)
+        Ok(self.fetch_linearizable().await?.1)
     }
 
-    /// Fetches the topology if it is newer than `cached`.
-    pub(crate) async fn fetch_newer(&self, cached: Option<&Topology>) -> Result<Option<Topology>, ClientError> {
-        let Some(cached) = cached else { return self.topology().await.map(Some) };
+    /// Like [`Self::topology_linearizable`], but also returns the endpoint that has responded.
+    pub(crate) async fn fetch_linearizable(&self) -> Result<(String, Topology), ClientError> {
+        let request = ApiRequest::get(self.path("/topology")).query("consistency", "linearizable");
+        let received = self.client.send(request).await?;
+        read_topology(&received).map(|topology| (received.endpoint, topology))
+    }
+
+    /// Fetches the topology if it is newer than `cached`. Also returns the endpoint that has responded.
+    pub(crate) async fn fetch_newer(&self, cached: Option<&Topology>) -> Result<(String, PollResponse), ClientError> {
+        let read_full = |received: RawResponse| {
+            read_topology(&received).map(|topology| (received.endpoint, PollResponse::Newer(Box::new(topology))))
+        };
         let full = ApiRequest::get(self.path("/topology"));
         let deadline = self.deadline();
+        let Some(cached) = cached else { return read_full(self.send_prefer_fresh(&full, deadline).await?) };
         let delta = since(full.clone(), cached.version).query("delta", "true");
         let received = self.send_prefer_fresh(&delta, deadline).await?;
         match read_update(&received, cached)? {
-            Some(PollResponse::Newer(topology)) => Ok(Some(*topology)),
-            Some(PollResponse::Unchanged(_)) => Ok(None),
+            Some(response) => Ok((received.endpoint, response)),
             // The delta does not fit the cached topology, so fetch the whole one.
-            None => read_topology(&self.client.send_with_deadline(&full, deadline).await?).map(Some),
+            None => read_full(self.client.send_with_deadline(&full, deadline).await?),
         }
     }
 
@@ -110,7 +118,7 @@ impl ClusterClient {
     }
 
     /// Long-polls for the full topology. Returns immediately if `after` is `None`.
-    async fn poll_full(&self, poll: LongPoll, after: Option<Version>) -> Result<PollResponse, Failure> {
+    pub(crate) async fn poll_full(&self, poll: LongPoll, after: Option<Version>) -> Result<PollResponse, Failure> {
         let received = self.send_poll(poll, self.poll_request(after, poll.wait)).await?;
         read_poll_response(&received).map_err(Failure::Permanent)
     }

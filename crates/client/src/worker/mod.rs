@@ -8,7 +8,9 @@
 //! seconds.
 
 mod changes;
+mod forward;
 mod hand_over;
+mod peers;
 mod probe;
 mod slots;
 
@@ -20,8 +22,11 @@ use slotkeeper_core::domain::{Address, Node, Slot, SlotNumbers, SlotRange, Versi
 use tokio::time::timeout;
 
 pub use self::changes::{SlotChange, SlotChanges};
+pub use self::forward::{Routed, RoutedBody};
 use self::hand_over::HandOver;
 pub use self::hand_over::{CallbackError, NotOwner, SlotCallbacks, SlotGuard};
+pub use self::peers::ForwardTls;
+use self::peers::Peers;
 pub use self::probe::Unhealthy;
 use crate::cache::AbortOnDrop;
 use crate::{ClientError, Routes, TopologyCache};
@@ -47,7 +52,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// # use slotkeeper_client::{SlotCallbacks, TopologyCache, Worker};
 /// # async fn example(cache: TopologyCache, rooms: impl SlotCallbacks) -> Result<(), Box<dyn std::error::Error>> {
 /// let worker = Worker::new(cache, "10.0.0.1:9000".parse()?).with_callbacks(rooms);
-/// // In the handler of each request. That of the probe calls `answer_probe`.
+/// // Around each piece of work. For an HTTP request, call `guard_or_forward`, and for the probe `answer_probe`.
 /// let guard = worker.guard(b"room:7").await?;
 /// println!("working on slot {} under the number {}", guard.slot, guard.ownership);
 /// # Ok(())
@@ -59,6 +64,7 @@ pub struct Worker {
     is_stopping: Arc<AtomicBool>,
     /// Unset while the application uses only the methods that read the topology.
     hand_over: Arc<OnceLock<(Arc<HandOver>, AbortOnDrop)>>,
+    peers: Peers,
 }
 
 /// Finds the slots that the topology gives to one address.
@@ -75,7 +81,16 @@ impl Worker {
     #[must_use]
     pub fn new(cache: TopologyCache, address: Address) -> Self {
         let view = View { cache, address, release_after: None };
-        Self { view, is_stopping: Arc::default(), hand_over: Arc::default() }
+        Self { view, is_stopping: Arc::default(), hand_over: Arc::default(), peers: Peers::http() }
+    }
+
+    /// Makes [`Self::guard_or_forward`] use HTTPS. The certificate of a worker must name its host in the topology.
+    ///
+    /// # Errors
+    /// Returns [`ClientError::Config`] if a setting is invalid.
+    pub fn forward_with_tls(mut self, tls: ForwardTls<'_>) -> Result<Self, ClientError> {
+        self.peers = Peers::https(tls)?;
+        Ok(self)
     }
 
     /// Makes the worker let go of its slots once it has had no current topology for `limit`, until it has one again. By
@@ -120,8 +135,8 @@ impl Worker {
         self.hand_over().guard(key).await
     }
 
-    /// Waits until the worker has `version` or a later one. Call it, with a timeout, before the guard of a request that
-    /// another worker has forwarded.
+    /// Waits until the worker has `version` or a later one. If you forward work without [`Self::guard_or_forward`],
+    /// its receiver calls this, with a timeout, before the guard.
     pub async fn wait_for_version(&self, version: Version) {
         _ = self.view.cache.watch().wait_for(|cached| *cached >= Some(version)).await;
     }
