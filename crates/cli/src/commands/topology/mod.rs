@@ -1,7 +1,10 @@
 //! `slotkeeper topology`: shows the topology that clients fetch.
 //!
 //! `topology watch` prints each new version. It can also keep a file up to date and run a command after each write, for
-//! programs that cannot use the SDK.
+//! programs that cannot use the SDK, and keep the file of a proxy up to date.
+
+mod names;
+mod proxy_file;
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
@@ -48,6 +51,8 @@ pub struct WatchArgs {
                 SLOTKEEPER_TOPOLOGY_FILE and SLOTKEEPER_TOPOLOGY_VERSION"
     )]
     exec: Option<String>,
+    #[arg(long, value_name = "FILE", help = "Keep this file up to date with the routes for HAProxy or nginx")]
+    proxy_file: Option<PathBuf>,
 }
 
 pub fn run(command: &TopologyCommand, settings: &Settings) -> Result<(), CliError> {
@@ -69,42 +74,58 @@ pub fn run(command: &TopologyCommand, settings: &Settings) -> Result<(), CliErro
 /// Runs `topology watch`. Reads through the SDK's `TopologyCache`, which never returns an older version after a newer
 /// one, even if the leader changes or a controller restarts.
 fn watch(api: &Api, args: &WatchArgs, settings: &Settings) -> Result<(), CliError> {
+    if args.proxy_file.is_some() && args.proxy_file == args.output_file {
+        return Err(CliError::invalid(
+            "--proxy-file and --output-file need different files, because their formats differ",
+        ));
+    }
     api.wait(async {
         let cache = TopologyCache::start(&api.client, api.cluster.name(), CacheOptions::default());
-        let mut versions = cache.watch();
         cache.ready(settings.timeout).await.map_err(cache_error)?;
-        let mut reported = HashSet::new();
+        let Some(path) = &args.proxy_file else { return follow(&cache, args, settings).await };
+        // A slow `--exec` command must not delay the proxy.
+        tokio::select! {
+            biased;
+            result = proxy_file::maintain(path, &cache) => result,
+            result = follow(&cache, args, settings) => result,
+        }
+    })
+}
+
+/// Prints each version, writes it to the output file and runs the command. Returns only if that fails.
+async fn follow(cache: &TopologyCache, args: &WatchArgs, settings: &Settings) -> Result<(), CliError> {
+    let mut versions = cache.watch();
+    let mut reported = HashSet::new();
+    loop {
+        // Mark the current version as seen before reading the routes, so that a version that arrives in between
+        // still wakes the loop below.
+        versions.mark_unchanged();
+        let routes = cache.routes().ok_or_else(|| CliError::error("the topology cache is empty"))?;
+        let topology = routes.topology();
+        let mut has_command_failed = false;
+        if args.has_newer_file(topology) {
+            settings.output.note(&format!("skipping version {}: the output file is newer", topology.version));
+        } else {
+            args.write_file(topology)?;
+            print(topology, settings)?;
+            has_command_failed = !args.run_command(topology).await;
+        }
+        // Wait for the next version. Meanwhile, report errors of the cache, and retry a command that has failed.
         loop {
-            // Mark the current version as seen before reading the routes, so that a version that arrives in between
-            // still wakes the loop below.
-            versions.mark_unchanged();
-            let routes = cache.routes().ok_or_else(|| CliError::error("the topology cache is empty"))?;
-            let topology = routes.topology();
-            let mut has_command_failed = false;
-            if args.has_newer_file(topology) {
-                settings.output.note(&format!("skipping version {}: the output file is newer", topology.version));
-            } else {
-                args.write_file(topology)?;
-                print(topology, settings)?;
-                has_command_failed = !args.run_command(topology).await;
-            }
-            // Wait for the next version. Meanwhile, report errors of the cache, and retry a command that has failed.
-            loop {
-                tokio::select! {
-                    changed = versions.changed() => {
-                        changed.map_err(|_| CliError::error("the topology cache stopped"))?;
-                        break;
-                    }
-                    () = tokio::time::sleep(RETRY_INTERVAL) => {
-                        report_new_error(cache.status().error, &mut reported, settings);
-                        if has_command_failed {
-                            has_command_failed = !args.run_command(topology).await;
-                        }
+            tokio::select! {
+                changed = versions.changed() => {
+                    changed.map_err(|_| CliError::error("the topology cache stopped"))?;
+                    break;
+                }
+                () = tokio::time::sleep(RETRY_INTERVAL) => {
+                    report_new_error(cache.status().error, &mut reported, settings);
+                    if has_command_failed {
+                        has_command_failed = !args.run_command(topology).await;
                     }
                 }
             }
         }
-    })
+    }
 }
 
 impl WatchArgs {
