@@ -8,9 +8,9 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 
-from deployment import CLUSTER, NETWORK_ERRORS, RefusedError, eventually, free_port, send
+from deployment import CLUSTER, RefusedError, eventually, free_port, send
 from workers import build_list_request
 from workers_history import SLOTS
 
@@ -21,12 +21,6 @@ ZONES = 3
 DEAD_LISTED_SECONDS = 7
 # The surge and the unavailability of a rolling deploy, as shares of the workers. The first pair is Kubernetes' default.
 DEPLOY_STRATEGIES = (0.25, 0.25), (1, 0), (0, 0.5), (0.5, 0.5)
-
-
-def is_ready(address):
-    with suppress(*NETWORK_ERRORS):
-        return send(address, "GET", "/ready")[0] == 200
-    return False
 
 
 class Orchestrator:
@@ -95,7 +89,7 @@ class Orchestrator:
         return address, self.service.spawn_worker(address, self.service.endpoints)
 
     def list_when_ready(self, address, process):
-        eventually(lambda: is_ready(address), f"the worker {address}")
+        eventually(lambda: send(address, "GET", self.service.READY_PATH)[0] == 200, f"the worker {address}")
         self.running[address] = self.service.workers[address] = process
 
     def terminate(self, addresses):

@@ -56,6 +56,10 @@ class Workers(Deployment):
     `faults` has the spans in which a worker may lose state. Everything else counts as a planned change.
     """
 
+    READY_PATH = "/ready"
+    # The address to which the clients send, if they do not route themselves.
+    proxy = None
+
     def start(self, count, controllers=3, health=FAST_PROBES, is_fenced=True):
         self.workers = {}
         self.links = {}
@@ -190,6 +194,9 @@ class Workers(Deployment):
         """Returns a counter of the worker at `address`."""
         return next(name for name in NAMES if str(self.cache.route(name)) == address)
 
+    def route(self, name):
+        return self.proxy or str(self.cache.route(name))
+
     def send_increment(self, address, name, request, timeout):
         """Returns the status and the body of the reply."""
         start = time.time()
@@ -201,7 +208,7 @@ class Workers(Deployment):
     def increment(self, name, first_address=None):
         """Sends one request, which must succeed."""
         request = secrets.token_hex(8)
-        address = first_address or str(self.cache.route(name))
+        address = first_address or self.route(name)
         try:
             reply = self.send_increment(address, name, request, PLANNED_TIMEOUT_SECONDS)
         except ConnectionError:
@@ -211,7 +218,7 @@ class Workers(Deployment):
                 raise
             self.note("connections to an exited worker after a leader kill", address)
             eventually(lambda: str(self.cache.route(name)) not in self.stopping, "a newer topology")
-            reply = self.send_increment(str(self.cache.route(name)), name, request, PLANNED_TIMEOUT_SECONDS)
+            reply = self.send_increment(self.route(name), name, request, PLANNED_TIMEOUT_SECONDS)
         assert reply[0] == 200, (address, name, reply)
 
     def increment_with_retries(self, name, first_address=None):
@@ -221,12 +228,12 @@ class Workers(Deployment):
         def attempt(address):
             with suppress(*NETWORK_ERRORS):
                 status, body = self.send_increment(address, name, request, REQUEST_TIMEOUT_SECONDS)
-                assert status in (200, 421, 503), body
+                assert status in (200, 421, 503) or (status == 502 and address == self.proxy), body
                 return status == 200
             return False
 
         if not (first_address and attempt(first_address)):
-            eventually(lambda: attempt(str(self.cache.route(name))), f"a reply for {name}")
+            eventually(lambda: attempt(self.route(name)), f"a reply for {name}")
 
     @contextmanager
     def under_load(self, seed=0, stray_share=0, retries=False):

@@ -219,9 +219,9 @@ def run_platform(service, rng, seed):
     service.counts["ms of the slowest request"] = round(max(request_seconds) * 1000)
 
 
-def run(directory, seed, is_fenced):
+def run(directory, seed, is_fenced, create_service=Workers):
     rng = random.Random(seed)
-    with Workers(directory) as service:
+    with create_service(directory) as service:
         service.start(WORKERS, health=DEFAULT_PROBES, is_fenced=is_fenced)
         service.log("part", "planned changes")
         PlannedChanges(service, rng).run(seed)
