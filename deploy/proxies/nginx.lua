@@ -28,7 +28,7 @@ function proxy.follow(path)
     current = routes.read_change(path, warn) or current
   end
   refresh()
-  assert(ngx.timer.every(routes.POLL_SECONDS, refresh))
+  assert(ngx.timer.every(routes.POLL_MILLISECONDS / 1000, refresh))
 end
 
 -- Decodes a part of a path. `ngx.unescape_uri` alone would turn a plus sign into a space.

@@ -1,7 +1,7 @@
 -- Reads the file of `slotkeeper topology watch --proxy-file`, and finds the owner of a key. This module runs on the
 -- Lua 5.3 of HAProxy and on the LuaJIT of nginx.
 
-local routes = { POLL_SECONDS = 0.02 }
+local routes = { POLL_MILLISECONDS = 20 }
 
 local SLOTS = 16384
 local ADLER_MODULUS = 65521
