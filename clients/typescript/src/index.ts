@@ -1,0 +1,10 @@
+export { Address } from "./address.js";
+export { TopologyCache, type TopologyCacheOptions } from "./cache.js";
+export { HoldTimeoutError, NoRouteError, NotOwnerError, SlotkeeperError } from "./errors.js";
+export { type GuardOrForwardOptions, guardOrForward } from "./guard-or-forward.js";
+export type { Claim } from "./hand-over.js";
+export { type Key, SLOTS } from "./key-slot.js";
+export type { Logger } from "./logger.js";
+export { Topology } from "./topology.js";
+export { Version } from "./version.js";
+export { type GuardOptions, type Slots, Worker, type WorkerOptions } from "./worker.js";
