@@ -51,7 +51,7 @@ export class TopologyCache {
     return this.follower.error;
   }
 
-  /** The time since an up-to-date member last confirmed the topology, or `Infinity`. It is normally about 3 s or less. */
+  /** The time since an up-to-date member last confirmed the topology, or `Infinity`. It is normally up to 3 s. */
   get pollAgeMs(): number {
     return this.follower.pollAgeMs;
   }
