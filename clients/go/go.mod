@@ -1,0 +1,3 @@
+module slotkeeper
+
+go 1.22
