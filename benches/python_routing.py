@@ -1,33 +1,72 @@
-"""Compares the time to route a key in the Python client and in pymemcache. Run it with `make bench-python`."""
+"""Times the route of a key among 100 nodes, against the consistent-hashing packages of PyPI. Run `make bench-python`.
+
+The contenders take turns, and the fastest round of each counts, so that other load on the machine matters less.
+"""
 
 import time
-import timeit
+from collections.abc import Callable
+from hashlib import sha256
+from uuid import UUID
 
+import jump
 from pymemcache.client.rendezvous import RendezvousHash
+from uhashring import HashRing
+from xxhash import xxh3_64_intdigest
 
 from slotkeeper import Topology
 
-KEYS = [f"user:{number}:profile" for number in range(1000)]
+NODES = 100
+KEYS = 500
+MEASURE_SECONDS = 3
+HOSTS = [f"10.0.0.{index + 1}" for index in range(NODES)]
+ADDRESSES = [f"{host}:9000" for host in HOSTS]
+WORKLOADS: dict[str, Callable[[str], str]] = {
+    "short": lambda digits: f"user:{digits[:5]}",
+    "uuid": lambda digits: str(UUID(digits[:32])),
+    "long": lambda digits: f"https://example.org/assets/{digits}?signature={digits}{digits[:32]}",
+}
 
 
-def build_topology(hosts):
+def build_topology() -> Topology:
     shards = []
-    for index, host in enumerate(hosts):
-        slots = [index * 16384 // len(hosts), (index + 1) * 16384 // len(hosts) - 1]
-        shards.append({"id": host, "primary": {"host": host, "port": 11211}, "replicas": [], "ranges": [slots]})
+    for index, host in enumerate(HOSTS):
+        slots = [index * 16384 // NODES, (index + 1) * 16384 // NODES - 1]
+        shards.append({"id": host, "primary": {"host": host, "port": 9000}, "replicas": [], "ranges": [slots]})
     header = {"kind": "full", "cluster_id": "c", "generation": 1, "epoch": 1}
     hashing = {"slots": 16384, "key_hash": "crc16-xmodem", "hash_tag": "{}"}
     return Topology(header | hashing | {"shards": shards, "unassigned": [], "moving": []})
 
 
-def microseconds_per_key(route):
-    runs = timeit.repeat(lambda: list(map(route, KEYS)), timer=time.process_time, number=1, repeat=5)
-    return min(runs) / len(KEYS) * 1e6
+def route_with_jump(key: str) -> str:
+    """The package takes only integers, so this adds one of the fastest hash functions. Both are written in C."""
+    index: int = jump.hash(xxh3_64_intdigest(key.encode()), NODES)
+    return ADDRESSES[index]
 
 
-print("nodes  slotkeeper, µs  pymemcache, µs")
-for count in 3, 10, 100:
-    hosts = [f"10.0.0.{index + 1}" for index in range(count)]
-    slots = microseconds_per_key(build_topology(hosts).route)
-    rendezvous = microseconds_per_key(RendezvousHash([f"{host}:11211" for host in hosts]).get_node)
-    print(f"{count:5}  {slots:14.2f}  {rendezvous:14.2f}")
+def measure(contenders: dict[str, Callable[[str], object]], keys: list[str]) -> dict[str, float]:
+    """Returns the nanoseconds per route of each contender."""
+    rounds: dict[str, list[float]] = {name: [] for name in contenders}
+    while due := [name for name, seconds in rounds.items() if sum(seconds) < MEASURE_SECONDS / len(rounds)]:
+        for name in due:
+            started = time.process_time()
+            list(map(contenders[name], keys))
+            rounds[name].append(time.process_time() - started)
+    return {name: min(seconds) / len(keys) * 1e9 for name, seconds in rounds.items()}
+
+
+def main() -> None:
+    contenders = {
+        "slotkeeper": build_topology().route,
+        "jump-consistent-hash with xxhash": route_with_jump,
+        "uhashring": HashRing(ADDRESSES).get_node,
+        "pymemcache": RendezvousHash(ADDRESSES).get_node,
+    }
+    for workload, build_key in WORKLOADS.items():
+        keys = [build_key(sha256(b"%d" % number).hexdigest()) for number in range(KEYS)]
+        results = measure(contenders, keys)
+        print(f"{workload} keys of {len(keys[0])} bytes: ns per route, and that time relative to slotkeeper's")
+        for name, nanoseconds in results.items():
+            print(f"  {name:34}{nanoseconds:10.0f}{nanoseconds / results['slotkeeper']:9.2f}", flush=True)
+
+
+main()
