@@ -42,7 +42,7 @@ host, port = "127.0.0.1", int(sys.argv[2])
 cache = TopologyCache(sys.argv[1], token=os.environ.get("SLOTKEEPER_TOKEN"))
 worker = Worker(cache, (host, port), acquire=acquire, release=release)
 app.add_url_rule("/", "probe", lambda: worker.wsgi_probe)
-service = worker.wsgi_middleware(app, key=lambda request: request.path[1:] or None)
+service = worker.wsgi_middleware(app, key=lambda request: request.path[1:] or None)  # "/" has no key.
 signal.signal(signal.SIGTERM, lambda *_: stopping.set())
 threading.Thread(target=make_server(host, port, service, threaded=True).serve_forever, daemon=True).start()
 stopping.wait()

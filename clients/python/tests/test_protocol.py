@@ -23,6 +23,7 @@ from slotkeeper import (
     ServerKind,
     Topology,
     TopologyCache,
+    Worker,
     read_topology_file,
     slot_of_key,
 )
@@ -64,14 +65,18 @@ class Controller(ThreadingHTTPServer):
         return self.queries.get(timeout=TIMEOUT)
 
 
+def start_controller(cleanup):
+    server = cleanup.enter_context(Controller(cleanup))
+    threading.Thread(target=server.serve_forever, args=[0.02]).start()
+    cleanup.callback(server.shutdown)
+    cleanup.callback(server.responses.put, (204, None))
+    return server
+
+
 @pytest.fixture
 def controller():
     with ExitStack() as cleanup:
-        server = cleanup.enter_context(Controller(cleanup))
-        threading.Thread(target=server.serve_forever, args=[0.02]).start()
-        cleanup.callback(server.shutdown)
-        cleanup.callback(server.responses.put, (204, None))
-        yield server
+        yield start_controller(cleanup)
 
 
 def test_key_slots_match_redis():
@@ -135,6 +140,37 @@ def test_first_response_wins_unless_the_file_is_newer(controller, tmp_path, chan
     cache = controller.cache(file=tmp_path / "file")
     controller.reply(BASE | change)
     assert cache.topology.version.epoch == epoch
+
+
+def test_first_topology_is_the_newest_that_a_member_sends_in_time(controller):
+    current, foreign, hung = others = [start_controller(controller.cleanup) for _ in range(3)]
+    current.responses.put((200, BASE | {"generation": 8}))
+    foreign.responses.put((200, BASE | {"generation": 9, "cluster_id": "foreign"}))
+    urls = [member.url for member in (controller, *others)]
+    cache = controller.cleanup.enter_context(TopologyCache(urls, timeout=TIMEOUT, spread=False))
+    controller.queries.get(timeout=TIMEOUT)
+    # Whichever of the poll and the worker's read is second must wait for the other members too.
+    Worker(cache, ("127.0.0.1", 1), acquire=print)
+    assert controller.queries.get(timeout=TIMEOUT) == {"consistency": "linearizable"}
+    for _ in range(2):
+        controller.responses.put((200, BASE))
+    assert cache.ready(TIMEOUT).version == (8, BASE["epoch"])
+    for member in current, foreign, hung:
+        assert member.queries.get(timeout=TIMEOUT) == {"after": VECTORS["base"]["expect"]["version"], "wait": "0ms"}
+    assert controller.queries.get(timeout=TIMEOUT)["after"] == f"8.{BASE['epoch']}"
+    assert current.queries.empty()
+
+
+def test_member_that_confirms_the_file_is_compared_with_the_others(controller, tmp_path):
+    (tmp_path / "file").write_text(VECTORS["files"][0]["text"])
+    current = start_controller(controller.cleanup)
+    for response in (503, None), (200, BASE | {"generation": 8}):
+        current.responses.put(response)
+    cache = TopologyCache([controller.url, current.url], file=tmp_path / "file", timeout=TIMEOUT, spread=False)
+    controller.cleanup.enter_context(cache)
+    controller.queries.get(timeout=TIMEOUT)
+    assert controller.reply(None, 503)["after"] == VECTORS["files"][0]["version"]
+    assert controller.reply(None, 204)["after"] == f"8.{BASE['epoch']}"
 
 
 def test_ready_uses_the_file_if_the_controller_hangs(controller, tmp_path):

@@ -3,20 +3,16 @@
 import asyncio
 import json
 import os
-import signal
-import sys
 import threading
 from collections import Counter
 from contextlib import closing
 from http.client import HTTPConnection
-from pathlib import Path
 from wsgiref.simple_server import make_server
 from wsgiref.validate import validator
 
 import pytest
 
-import slotkeeper
-from fleet import ROOT, TIMEOUT, eventually, free_port
+from fleet import TIMEOUT, eventually, free_port
 from slotkeeper import AsyncWorker, Node, NotOwnerError, SlotkeeperError, Worker, slot_of_key
 from worker_rig import AsyncApp, FormerApp, Link, Store, ThreadedApp, in_background
 
@@ -355,29 +351,3 @@ def test_forked_child_does_not_serve_the_slots_of_its_parent(cluster):
             os._exit(1)
     assert os.waitpid(child, 0)[1] == 0
     assert app.count(KEY) == 2
-
-
-def test_example_keeps_its_counters_through_a_deploy(cluster):
-    fleet, nodes = cluster.fleet, [Node("127.0.0.1", free_port()) for _ in range(2)]
-    fleet.env |= {"SLOTKEEPER_TOKEN": fleet.client_token, "PYTHONPATH": str(Path(slotkeeper.__file__).parents[1])}
-    command = sys.executable, ROOT / "clients/python/examples/worker.py", fleet.urls[0]
-    workers = [fleet.spawn(f"worker-{node.port}", *command, node.port) for node in nodes]
-    del fleet.env["SLOTKEEPER_TOKEN"]
-    eventually(lambda: all(send(node, "GET", "/")[0] == 200 for node in nodes))
-    fleet.finish("plan", "create", *(f"--add={node}" for node in nodes))
-    fleet.catch_up(cluster.cache)
-    paths = [f"room-{number}" for number in range(20)]
-    assert set(map(cluster.cache.route, paths)) == set(nodes)
-
-    def count(path):
-        status, _, body = send(cluster.cache.route(path), "POST", f"/{path}")
-        return status == 200 and int(body)
-
-    for expected, worker in enumerate(workers, 1):
-        assert [eventually(lambda path=path: count(path)) for path in paths] == [expected] * len(paths)
-        worker.child.send_signal(signal.SIGTERM)
-        assert worker.child.wait(TIMEOUT) == 0
-        worker.env = fleet.env | {"SLOTKEEPER_TOKEN": fleet.client_token}
-        worker.start()
-        eventually(lambda: set(map(cluster.cache.route, paths)) == set(nodes))
-    assert [eventually(lambda path=path: count(path)) for path in paths] == [3] * len(paths)

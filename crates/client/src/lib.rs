@@ -34,6 +34,7 @@
 //! | Store values in a cache cluster, also while slots move | [`Routes::locate`] | `read_through` |
 //! | Spread the reads of a hot key | [`Routes::locate_hot_copies`] | `read_through` |
 //! | Serve the slots of this process, and hand them over | [`Worker`] | |
+//! | Run an HTTP request on the owner of its key | [`Worker::guard_or_forward`] | |
 //! | Add nodes, approve plans, control rollouts | [`ClusterClient`], [`PlanHandle`] | |
 
 mod backoff;

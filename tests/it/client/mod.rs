@@ -1,6 +1,7 @@
 //! Client-side tests: HTTP retries, TLS, key hashing and the topology cache.
 
 mod conformance;
+mod forward;
 mod http;
 mod keyslot;
 mod tls;

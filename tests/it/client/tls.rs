@@ -15,12 +15,12 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
 use crate::support::harness::Member;
 
-fn fixture(name: &str) -> PathBuf {
+pub(super) fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tls").join(name)
 }
 
 /// Starts a TLS server that always returns 404, and returns its port. `mutual` requires a client certificate.
-async fn serve(mutual: bool) -> u16 {
+pub(super) async fn serve(mutual: bool) -> u16 {
     let certificates = CertificateDer::pem_file_iter(fixture("server.pem")).unwrap().collect::<Result<_, _>>().unwrap();
     let key = PrivateKeyDer::from_pem_file(fixture("server.key")).unwrap();
     let config = if mutual {

@@ -27,6 +27,13 @@ async fn ready_cache() -> (TopologyCache, MockServer) {
     (cache, server)
 }
 
+/// Expects the request with which a cache asks another member about its first response.
+async fn await_survey(server: &mut MockServer, after: &str) -> PendingRequest {
+    let request = server.next_request().await;
+    assert_eq!(request.target, format!("/v1/clusters/default/topology?after={after}&wait=0ms"));
+    request
+}
+
 fn version(text: &str) -> Version {
     text.parse().unwrap()
 }
@@ -186,6 +193,7 @@ async fn fails_over_to_the_next_endpoint() {
     let cache = cache([&unused_address().await, &second.address, &third.address]);
     second.next_request().await.reply_problem(503, "unavailable");
     third.next_request().await.reply(200, &topology("c", 7, 5, 1));
+    await_survey(&mut second, "7.5").await.reply_problem(503, "unavailable");
     cache.ready(DEADLINE).await.unwrap();
     third.next_request().await.reply_problem(503, "unavailable");
     let poll = second.next_request().await;
@@ -269,6 +277,7 @@ async fn refresh_fetches_a_delta_from_the_polled_endpoint() {
     let cache = cache([&first.address, &second.address]);
     first.next_request().await.reply_problem(503, "unavailable");
     second.next_request().await.reply(200, &topology("c", 7, 5, 1));
+    await_survey(&mut first, "7.5").await.reply_problem(503, "unavailable");
     cache.ready(DEADLINE).await.unwrap();
     let _poll = second.next_request().await;
     let (refreshed, ()) = tokio::join!(cache.refresh(), async { second.next_request().await.reply_unchanged() });
@@ -342,6 +351,7 @@ async fn fails_over_from_a_stale_member() {
     let (mut isolated, mut other) = (MockServer::start().await, MockServer::start().await);
     let cache = cache([&isolated.address, &other.address]);
     isolated.next_request().await.reply(200, &topology("c", 7, 5, 1));
+    await_survey(&mut other, "7.5").await.reply_unchanged();
     cache.ready(DEADLINE).await.unwrap();
     let poll = isolated.next_request().await;
     assert!(poll.target.ends_with(&format!("after=7.5&wait=3000ms&delta=true{STALE}")), "{}", poll.target);
@@ -386,6 +396,33 @@ async fn initial_load_prefers_a_fresh_member() {
     first.reply_problem(503, "stale-member");
     other.next_request().await.reply(200, &topology("c", 7, 6, 2));
     assert_eq!(cache.ready(DEADLINE).await.unwrap().version(), version("7.6"));
+}
+
+#[tokio::test]
+async fn first_topology_is_the_newest_that_a_member_sends_in_time() {
+    use_idle_clock();
+    let (mut abandoned, mut current) = (MockServer::start().await, MockServer::start().await);
+    let (mut foreign, mut hung) = (MockServer::start().await, MockServer::start().await);
+    let cache = cache([&abandoned.address, &current.address, &foreign.address, &hung.address]);
+    let mut versions = cache.watch();
+    let poll = abandoned.next_request().await;
+    // The first response is that of a refresh. The one of the poll must wait for the other members too.
+    let respond = async {
+        abandoned.next_request().await.reply(200, &topology("c", 7, 5, 1));
+        await_survey(&mut current, "7.5").await.reply(200, &topology("c", 8, 1, 2));
+        await_survey(&mut foreign, "7.5").await.reply(200, &topology("d", 9, 1, 3));
+        let unanswered = await_survey(&mut hung, "7.5").await;
+        poll.reply(200, &topology("c", 7, 5, 1));
+        let started = Instant::now();
+        within(versions.changed()).await.unwrap();
+        assert_eq!(*versions.borrow(), Some(version("8.1")));
+        assert!((500..1400).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+        unanswered.wait_for_cancel().await;
+    };
+    let (refreshed, ()) = tokio::join!(cache.refresh(), respond);
+    assert_eq!((refreshed, port(&cache)), (Ok(version("8.1")), 2));
+    assert!(abandoned.next_request().await.target.contains("after=8.1"));
+    assert!(!current.has_request(), "the cache asks only once");
 }
 
 #[tokio::test]
@@ -477,6 +514,7 @@ async fn silent_stream_sends_the_cache_to_the_next_member() {
     let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);
     let cache = cache([&first.address, &second.address]);
     first.next_request().await.reply(200, &topology("c", 7, 5, 1));
+    await_survey(&mut second, "7.5").await.reply_unchanged();
     let stream = await_stream(&mut first).await.reply_stream();
     let opened = Instant::now();
     tokio::time::sleep(Duration::from_secs(2)).await;

@@ -38,6 +38,25 @@ async fn first_response_wins_unless_the_file_is_newer() {
 }
 
 #[tokio::test]
+async fn member_that_confirms_the_file_is_compared_with_the_others() {
+    let file = saved_file();
+    let (mut abandoned, mut current) = (MockServer::start().await, MockServer::start().await);
+    let client = Client::new([&abandoned.address, &current.address]).unwrap();
+    let options = CacheOptions { file: Some(file.to_path_buf()), spread: false, ..CacheOptions::default() };
+    let cache = TopologyCache::start(&client, &ClusterName::new("default").unwrap(), options);
+    abandoned.next_request().await.reply_problem(503, "unavailable");
+    current.next_request().await.reply_problem(503, "unavailable");
+    let poll = abandoned.next_request().await;
+    assert!(poll.target.contains("after=7.5"), "{}", poll.target);
+    poll.reply_unchanged();
+    let survey = current.next_request().await;
+    assert!(survey.target.ends_with("?after=7.5&wait=0ms"), "{}", survey.target);
+    survey.reply(200, &topology("c", 8, 1, 2));
+    assert!(abandoned.next_request().await.target.contains("after=8.1"));
+    assert_eq!(cache.route(b"any").unwrap().port, 2);
+}
+
+#[tokio::test]
 async fn ready_uses_the_file_if_the_controller_hangs() {
     let file = saved_file();
     let (cache, _server) = start(&file).await;

@@ -76,6 +76,10 @@ impl PendingRequest {
         let _ = self.reply.send(Response::builder().status(status).body(Body::from(body)).unwrap());
     }
 
+    pub fn reply_with_header(self, status: u16, name: &str, value: &str) {
+        let _ = self.reply.send(Response::builder().status(status).header(name, value).body(Body::empty()).unwrap());
+    }
+
     /// Responds like a long poll that timed out without a change.
     pub fn reply_unchanged(self) {
         let _ = self.reply.send(Response::builder().status(204).body(Body::empty()).unwrap());

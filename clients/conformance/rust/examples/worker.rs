@@ -1,5 +1,5 @@
 //! The worker of `crates/client/README.md`. It counts requests in memory, and saves the counts only on release.
-//! Usage: `worker CONTROLLER_URL HOST:PORT`
+//! Usage: `worker CONTROLLER_URL HOST:PORT`, with a `client` token in `SLOTKEEPER_TOKEN`
 
 use std::collections::BTreeMap;
 use std::{env, fs, time::Duration};
