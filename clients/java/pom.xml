@@ -76,6 +76,7 @@
         <version>${surefire.version}</version>
         <configuration>
           <failIfNoTests>true</failIfNoTests>
+          <redirectTestOutputToFile>true</redirectTestOutputToFile>
           <trimStackTrace>false</trimStackTrace>
         </configuration>
       </plugin>

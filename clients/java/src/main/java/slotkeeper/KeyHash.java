@@ -9,10 +9,10 @@ import java.nio.ByteOrder;
 /** Maps a key to its slot with CRC16/XMODEM. */
 final class KeyHash {
 
-    private static final VarHandle WORD = MethodHandles.byteArrayViewVarHandle(int[].class, ByteOrder.BIG_ENDIAN);
-    private static final int STRIDE = 16;
+    private static final VarHandle WORD = MethodHandles.byteArrayViewVarHandle(long[].class, ByteOrder.BIG_ENDIAN);
+    private static final int FOLD_MIN_BYTES = 48;
     /** Entry {@code 256 * n + b} is the checksum of the byte b followed by n zero bytes. */
-    private static final char[] TABLE = new char[256 * STRIDE];
+    private static final char[] TABLE = new char[256 * Long.BYTES];
 
     static {
         for (int entry = 0; entry < TABLE.length; entry++) {
@@ -51,30 +51,55 @@ final class KeyHash {
         return at;
     }
 
-    /** Takes several bytes in each step, so that their table lookups do not wait for each other. */
     private static int checksum(byte[] key, int start, int end) {
         int crc = 0;
         int at = start;
-        for (; end - at >= STRIDE; at += STRIDE) {
-            int rest = lookUp(word(key, at + 4), 8) ^ lookUp(word(key, at + 8), 4) ^ lookUp(word(key, at + 12), 0);
-            crc = rest ^ lookUp(word(key, at) ^ (crc << 16), 12);
+        if (end - start >= FOLD_MIN_BYTES) {
+            at = end - ((end - start) % Long.BYTES);
+            crc = fold(key, start, at);
         }
-        for (; end - at >= 4; at += 4) {
-            crc = lookUp(word(key, at) ^ (crc << 16), 0);
+        for (; at <= end - Long.BYTES; at += Long.BYTES) {
+            crc = append(crc, word(key, at));
         }
         for (; at < end; at++) {
-            crc = (char) (crc << 8) ^ TABLE[((crc >>> 8) ^ key[at]) & 0xff];
+            crc = (char) (crc << 8) ^ lookUp(0, (crc >>> 8) ^ key[at]);
         }
         return crc;
     }
 
-    private static int word(byte[] key, int at) {
-        return (int) WORD.get(key, at);
+    /**
+     * Returns the checksum of four or more whole words.
+     *
+     * <p>The 16th power of the polynomial is x^256 + x^192 + x^80 + 1. The remainder by that has the same checksum as
+     * the key, fits in four words, and takes only shifts, which are much faster than table lookups.
+     */
+    private static int fold(byte[] key, int start, int end) {
+        long a = word(key, start);
+        long b = word(key, start + 8);
+        long c = word(key, start + 16);
+        long d = word(key, start + 24);
+        for (int at = start + 32; at < end; at += Long.BYTES) {
+            long carry = a;
+            a = b ^ carry;
+            b = c ^ (carry >>> 48);
+            c = d ^ (carry << 16);
+            d = word(key, at) ^ carry;
+        }
+        return append(append(append(append(0, a), b), c), d);
     }
 
-    /** Returns the checksum of four bytes followed by some zero bytes. */
-    private static int lookUp(int word, int zeros) {
-        int low = TABLE[256 * zeros + (word & 0xff)] ^ TABLE[256 * (zeros + 1) + ((word >>> 8) & 0xff)];
-        return low ^ TABLE[256 * (zeros + 2) + ((word >>> 16) & 0xff)] ^ TABLE[256 * (zeros + 3) + (word >>> 24)];
+    private static long word(byte[] key, int at) {
+        return (long) WORD.get(key, at);
+    }
+
+    /** Only the last two lookups wait for the checksum so far. */
+    private static int append(int crc, long word) {
+        int low = lookUp(0, word) ^ lookUp(1, word >>> 8) ^ lookUp(2, word >>> 16);
+        int middle = lookUp(3, word >>> 24) ^ lookUp(4, word >>> 32) ^ lookUp(5, word >>> 40);
+        return low ^ middle ^ lookUp(6, (word >>> 48) ^ crc) ^ lookUp(7, (word >>> 56) ^ (crc >>> 8));
+    }
+
+    private static int lookUp(int zeros, long lowByte) {
+        return TABLE[256 * zeros + ((int) lowByte & 0xff)];
     }
 }

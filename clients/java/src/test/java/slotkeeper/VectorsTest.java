@@ -10,6 +10,7 @@ import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
 import com.google.gson.JsonParser;
 import java.io.IOException;
+import java.nio.ByteBuffer;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.HexFormat;
@@ -73,9 +74,12 @@ class VectorsTest {
     @Test
     void keysOfEveryLengthHaveTheChecksumOfTheDefinition() {
         var random = new Random(1);
-        for (int length = 0; length < 1200; length++) {
+        for (int length = 1; length < 1200; length++) {
             var key = new byte[length];
-            random.nextBytes(key);
+            for (int at = 0; at < length; at++) {
+                // Any byte but the closing brace.
+                key[at] = (byte) ('}' + 1 + random.nextInt(255));
+            }
             int crc = 0;
             for (byte next : key) {
                 for (int bit = 7; bit >= 0; bit--) {
@@ -83,6 +87,12 @@ class VectorsTest {
                 }
             }
             assertEquals(crc & 16383, KeyHash.slotOf(key, false));
+            byte[] tagged = ByteBuffer.allocate(length + 4)
+                .put("a{".getBytes(UTF_8))
+                .put(key)
+                .put((byte) '}')
+                .array();
+            assertEquals(crc & 16383, KeyHash.slotOf(tagged, true));
         }
     }
 
