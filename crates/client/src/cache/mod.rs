@@ -85,8 +85,8 @@ impl TopologyCache {
         self.shared.current.watch()
     }
 
-    /// Waits up to `limit` for the first topology, then falls back to [`CacheOptions::file`]. A member that hangs delays
-    /// the first topology by 1 s, because the cache asks all members whether they have a newer one.
+    /// Waits up to `limit` for the first topology, then falls back to [`CacheOptions::file`]. A member that hangs
+    /// delays the first topology by 1 s, because the cache asks all members whether they have a newer one.
     ///
     /// # Errors
     /// Returns the last poll error, or a timeout if there was none.

@@ -41,7 +41,7 @@ impl Worker {
     /// Returns the guard for a request whose key is `key`, or the response of the worker that owns its slot.
     ///
     /// It holds and repeats the request for up to 40 s, and then replies with 503. A request that may have run is only
-    /// repeated if its method is idempotent, and otherwise gets 502. A body above 16 MiB is not forwarded, but gets 413.
+    /// repeated if its method is idempotent, and otherwise gets 502. A body to forward gets 413 above 16 MiB.
     ///
     /// `request` must have the target that the client has sent, so call this before a router removes a prefix.
     /// Forwarding uses plain HTTP, unless you call [`Self::forward_with_tls`].
