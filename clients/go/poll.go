@@ -20,6 +20,7 @@ const (
 	responseTimeout = 1500 * time.Millisecond
 	connectTimeout  = 2 * time.Second
 	othersTimeout   = time.Second
+	maxOthersPause  = 16 * time.Second
 	minBackoff      = 100 * time.Millisecond
 	maxBackoff      = 10 * time.Second
 	// shuffleInterval is the average time after which a client picks a member again, so that a new one gets its share.
@@ -174,6 +175,13 @@ func (c *Cache) findNewest(endpoint string, first *Topology) *Topology {
 		}
 	}
 	requests.Wait()
+	c.mu.Lock()
+	for i, other := range c.endpoints {
+		if other != endpoint && others[i] == nil {
+			c.spawnLocked(func() { c.askAgain(other) })
+		}
+	}
+	c.mu.Unlock()
 
 	newest := first
 	for _, t := range append(others, c.readFile()) {
@@ -182,6 +190,16 @@ func (c *Cache) findNewest(endpoint string, first *Topology) *Topology {
 		}
 	}
 	return newest
+}
+
+// askAgain polls a member that has not answered findNewest, because it may be the only one of a new group.
+func (c *Cache) askAgain(endpoint string) {
+	for pause := othersTimeout; pause <= maxOthersPause; pause *= 2 {
+		sleep(c.ctx, pause, nil)
+		if c.ctx.Err() != nil || c.poll(endpoint, poll{allowStale: true}) == nil {
+			return
+		}
+	}
 }
 
 // confirm records that a member with a leader has t. That says nothing if the member belongs to an abandoned group.

@@ -195,7 +195,8 @@ def test_first_topology_is_the_newer_of_the_file_and_the_response(rig):
         client.assert_routes(expected)
 
 
-def test_new_client_does_not_take_the_table_of_an_abandoned_group(rig):
+def abandon_two_members(rig):
+    """Makes member 3 a new group, and starts the others again. Returns the topologies of the old and the new group."""
     rig.start(3)
     old = rig.add_node()
     headers = {"Authorization": f"Bearer {rig.token['secret']}"}
@@ -208,11 +209,16 @@ def test_new_client_does_not_take_the_table_of_an_abandoned_group(rig):
     rig.kill_controllers()
     rig.cli("force-new-group", "--data-dir=member-3", "--reason=test", "--confirm-data-loss")
     rig.processes[3].start()
-    with rig.without(rig.controllers[1]), rig.without(rig.controllers[2]):
-        new = rig.add_node()
+    rig.endpoints = [rig.controllers[3]]
+    new = rig.add_node()
     for member in 1, 2:
         rig.processes[member].start()
     eventually(lambda: serves(rig.controllers[1], "consistency=linearizable"), "a leader of the abandoned group")
+    return old, new
+
+
+def test_new_client_does_not_take_the_table_of_an_abandoned_group(rig):
+    _, new = abandon_two_members(rig)
     # A client picks a member at random, so repeat the abandoned ones. A worker makes a request of its own at its start.
     endpoints = format_urls([rig.controllers[1], rig.controllers[2]] * 2 + [rig.controllers[3]])
     for variables in [{}, {"STORE_URL": rig.store.url, "STOP_TIMEOUT_MS": 1000}] * 2:
@@ -220,3 +226,14 @@ def test_new_client_does_not_take_the_table_of_an_abandoned_group(rig):
         assert client.wait_for("version") == new["version"]
         client.assert_routes(new)
         client.process.kill()
+
+
+def test_client_leaves_an_abandoned_group_when_the_new_member_responds_late(rig):
+    old, new = abandon_two_members(rig)
+    with rig.processes[3].stopped():
+        client = rig.start_client(SLOTKEEPER_ENDPOINT=format_urls(rig.controllers.values()))
+        client.follows(old)
+        # That is long enough for a client to open a stream.
+        time.sleep(5)
+    client.follows(new)
+    client.follows(rig.add_node())

@@ -15,6 +15,7 @@ const STALE_WAIT_MS = 1000;
 /** What a request gets beyond its wait. */
 const GRACE_MS = 1500;
 const SURVEY_MS = 1000;
+const SURVEY_PAUSE_MAX_MS = 16_000;
 /** A proxy, or a member that shuts down, may end each long poll at once. */
 const POLL_INTERVAL_MIN_MS = 100;
 const BACKOFF_MAX_MS = 10_000;
@@ -212,9 +213,13 @@ export class Follower {
     const query = { after: `${first.version}`, wait: "0ms" };
     const found: Topology[] = [];
     const pending = new Set(this.#endpoints.filter((endpoint) => endpoint !== responder));
+    const unanswered = new Set(pending);
     for (const endpoint of pending) {
       this.#get(endpoint, query, SURVEY_MS)
-        .then((json) => json !== undefined && found.push(new Topology(json)))
+        .then((json) => {
+          if (json !== undefined) found.push(new Topology(json));
+          unanswered.delete(endpoint);
+        })
         .catch(() => {}) // The long polls report the errors of the endpoints.
         .finally(() => {
           pending.delete(endpoint);
@@ -222,7 +227,20 @@ export class Follower {
         });
     }
     await this.changed.until(() => pending.size === 0, { timeoutMs: SURVEY_MS });
+    for (const endpoint of unanswered) void this.#askAgain(endpoint);
     return chooseNewest(first, [await this.#loadFile(), ...found]);
+  }
+
+  /** A member that has not answered may be the only one of a new group. */
+  async #askAgain(endpoint: Endpoint): Promise<void> {
+    for (let timeoutMs = SURVEY_MS; timeoutMs <= SURVEY_PAUSE_MAX_MS; timeoutMs *= 2) {
+      if (await this.changed.until(() => this.isClosed, { timeoutMs })) return;
+      try {
+        return await this.#poll(endpoint, { waitMs: 0, isFresh: false });
+      } catch {
+        // The long polls report the errors of the endpoints.
+      }
+    }
   }
 
   #loadFile(): Promise<Topology | undefined> | undefined {

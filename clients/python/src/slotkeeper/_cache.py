@@ -36,6 +36,7 @@ RECONNECT_SPREAD = 1.0
 RESHUFFLE_INTERVAL = 600.0
 # How long the first response waits for those of the other members.
 SURVEY_TIMEOUT = 1.0
+SURVEY_RETRY_PAUSES = 1, 2, 4, 8, 16
 
 
 class _BaseCache:
@@ -196,16 +197,22 @@ class _BaseCache:
             _thread.start_new_thread(self._confirm, (url,))
 
     def _confirm(self, url: str) -> None:
+        if self._poll_once(url):
+            self._controller_found.set()
+        with self._confirming_lock:
+            self._confirming.discard(url)
+
+    def _poll_once(self, url: str) -> bool:
+        """Polls a member without waiting for a change. Returns whether that has succeeded."""
         endpoint = Endpoint(url.strip(), self._token, self._ssl_context)
         try:
             self._poll(endpoint, require_fresh=True, wait=0)
-            self._controller_found.set()
         except Exception as error:  # The polling thread reports the errors of the endpoints.
             log.debug("%s has not confirmed the topology: %s", endpoint.url, error)
+            return False
         finally:
             endpoint.disconnect()
-            with self._confirming_lock:
-                self._confirming.discard(url)
+        return True
 
     def _catch_up(self) -> None:
         """Gets every change that was committed before this call, unless no member can confirm that."""
@@ -237,7 +244,8 @@ class _BaseCache:
 
         Raises `TimeoutError` if the member hangs. If the stream ends in any other way, the next poll finds the reason.
         """
-        query = {"after": str(self.topology.version), "max_stale": "10s", "heartbeat": f"{round(self._wait * 1000)}ms"}
+        after = self.topology.version
+        query = {"after": str(after), "max_stale": "10s", "heartbeat": f"{round(self._wait * 1000)}ms"}
         # A proxy may refuse or buffer the stream. Polls then continue until the next shuffle.
         self._may_stream = is_open = False
         try:
@@ -247,9 +255,10 @@ class _BaseCache:
                 next(events)
                 is_open = True
                 for body in events:
-                    if not is_active():
-                        break
                     self._may_stream, now = True, time.monotonic()
+                    # Another member may have sent the new generation. Only a poll shows whether this one has it too.
+                    if not is_active() or self.topology.version.generation != after.generation:
+                        break
                     if body is None:
                         self._polled_at = now
                     else:
@@ -311,6 +320,7 @@ class _BaseCache:
         """Returns the newest topology after `known` that another member sends in time."""
         others = [endpoint.url for endpoint in self._endpoints if endpoint.url != source.url]
         newer: list[Topology] = []
+        answered: set[str] = set()
         ended = threading.Semaphore(0)
 
         def ask(url: str) -> None:
@@ -320,6 +330,7 @@ class _BaseCache:
                     topology = Topology(body)
                     if topology.cluster_id == known.cluster_id and topology.version > known.version:
                         newer.append(topology)
+                answered.add(url)
             except Exception as error:  # The polling thread reports the errors of the endpoints.
                 log.debug("a request to %s has failed: %s", url, error)
             finally:
@@ -331,7 +342,16 @@ class _BaseCache:
             _thread.start_new_thread(ask, (url,))
         for _ in others:
             ended.acquire(timeout=max(deadline - time.monotonic(), 0))
+        for url in set(others) - answered:
+            _thread.start_new_thread(self._ask_again, (url,))
         return max(newer, key=lambda topology: topology.version, default=None)
+
+    def _ask_again(self, url: str) -> None:
+        """A member that has not answered the survey may be the only one of a new group."""
+        for seconds in SURVEY_RETRY_PAUSES:
+            time.sleep(seconds)
+            if self._closed or self._poll_once(url):
+                return
 
     def _store_unless_overtaken(self, topology: Topology, base: Topology | None, polled_at: float | None) -> None:
         """Several threads can fetch the same version. `base` is the topology that the request has named."""

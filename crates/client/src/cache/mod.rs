@@ -50,12 +50,15 @@ impl TopologyCache {
             fresh_confirmed_at: parking_lot::Mutex::default(),
             refresh: Mutex::default(),
             has_surveyed: Mutex::new(false),
+            unanswered: watch::Sender::default(),
             confirmation_wanted: Notify::new(),
             controller_found: Notify::new(),
         });
         let save = disk::save_updates(Arc::clone(&shared), options.file.clone());
         let confirm = poller::confirm_on_request(Arc::clone(&shared));
-        let task = tokio::spawn(futures::future::join3(poller::run(Arc::clone(&shared), options), confirm, save));
+        let ask_again = survey::ask_again(Arc::clone(&shared));
+        let poll = poller::run(Arc::clone(&shared), options);
+        let task = tokio::spawn(futures::future::join4(poll, confirm, ask_again, save));
         Self { shared, _task: Arc::new(AbortOnDrop(task.abort_handle())) }
     }
 
@@ -255,6 +258,8 @@ struct Shared {
     refresh: Mutex<Option<LastRefresh>>,
     /// Whether the other members have been asked about the first response.
     has_surveyed: Mutex<bool>,
+    /// The endpoints that have not answered the survey.
+    unanswered: watch::Sender<Vec<usize>>,
     /// Wakes `poller::confirm_on_request`.
     confirmation_wanted: Notify,
     /// Ends the poller's backoff, because a controller has replied to another request.

@@ -74,7 +74,7 @@ pub(super) async fn confirm_on_request(shared: Arc<Shared>) {
 }
 
 /// Brings the cache up to date without waiting for a change. The endpoint must be in contact with its leader.
-async fn confirm(shared: &Shared, endpoint: usize) -> Result<Update, CacheError> {
+pub(super) async fn confirm(shared: &Shared, endpoint: usize) -> Result<Update, CacheError> {
     let request = LongPoll { endpoint, wait: Duration::ZERO, requires_fresh: true };
     let cached = shared.current.routes();
     let response = shared.cluster.poll_delta(request, cached.as_deref().map(Routes::topology)).await;
@@ -143,6 +143,10 @@ async fn read_stream_until_reshuffle(shared: &Shared, rotation: &mut EndpointRot
         }
         let item = item?;
         let cached = cached()?;
+        // Another member may have sent the new generation. Only a poll shows whether this one has it too.
+        if cached.version().generation != after.generation {
+            return Ok(());
+        }
         let response = item.into_poll_response(cached.topology())?;
         let update = apply_response(shared, endpoint, Some(cached.version()), Ok(response)).await;
         let update = update.map_err(|_| StreamEnd::Unusable)?;

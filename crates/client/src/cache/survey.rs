@@ -3,18 +3,35 @@
 //! After a `force-new-group`, the abandoned members can still form a group and serve its old table. Once the cache has
 //! the new generation, they refuse its polls. See "Ask the other members first" in `docs/reference/client-protocol.md`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use slotkeeper_core::domain::Topology;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use super::Shared;
 use super::current::{CacheError, OfferOutcome};
+use super::{Shared, poller};
 use crate::http::LongPoll;
 use crate::{PollResponse, Routes};
 
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_SECONDS: [u64; 5] = [1, 2, 4, 8, 16];
+
+/// Polls the members that have not answered the survey, because one of them may be the only one of a new group.
+pub(super) async fn ask_again(shared: Arc<Shared>) {
+    let unanswered = shared.unanswered.subscribe().wait_for(|list| !list.is_empty()).await.map(|list| list.clone());
+    let shared = &shared;
+    let ask = |endpoint| async move {
+        for seconds in RETRY_PAUSE_SECONDS {
+            sleep(Duration::from_secs(seconds)).await;
+            if poller::confirm(shared, endpoint).await.is_ok() {
+                break;
+            }
+        }
+    };
+    join_all(unanswered.into_iter().flatten().map(ask)).await;
+}
 
 impl Shared {
     /// Offers a successful response of the endpoint `source` to the cache. Every response must take this way. Returns
@@ -42,14 +59,22 @@ impl Shared {
         let cached = self.current.routes();
         let known = received.as_ref().or(cached.as_deref().map(Routes::topology))?;
         let others = (0..self.endpoints.len()).filter(|index| self.endpoints[*index] != source);
-        let newer = join_all(others.map(|index| self.ask_for_newer(index, known))).await;
-        newer.into_iter().flatten().max_by_key(|topology| topology.version).or(received)
+        let responses = join_all(others.map(|index| async move { (index, self.ask(index, known).await) })).await;
+        let (mut newer, mut unanswered) = (Vec::new(), Vec::new());
+        for (index, response) in responses {
+            match response {
+                Some(PollResponse::Newer(topology)) => newer.push(*topology),
+                Some(PollResponse::Unchanged(_)) => {}
+                None => unanswered.push(index),
+            }
+        }
+        self.unanswered.send_replace(unanswered);
+        newer.retain(|topology| topology.cluster_id == known.cluster_id && topology.version > known.version);
+        newer.into_iter().max_by_key(|topology| topology.version).or(received)
     }
 
-    async fn ask_for_newer(&self, endpoint: usize, known: &Topology) -> Option<Topology> {
+    async fn ask(&self, endpoint: usize, known: &Topology) -> Option<PollResponse> {
         let poll = LongPoll { endpoint, wait: Duration::ZERO, requires_fresh: false };
-        let response = timeout(SURVEY_TIMEOUT, self.cluster.poll_full(poll, Some(known.version))).await;
-        let Ok(Ok(PollResponse::Newer(topology))) = response else { return None };
-        (topology.cluster_id == known.cluster_id && topology.version > known.version).then_some(*topology)
+        timeout(SURVEY_TIMEOUT, self.cluster.poll_full(poll, Some(known.version))).await.ok()?.ok()
     }
 }

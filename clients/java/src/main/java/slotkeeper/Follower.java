@@ -25,6 +25,7 @@ final class Follower {
     /** How long a member may take beyond the wait of a poll. */
     private static final Duration GRACE = Duration.ofMillis(1500);
     private static final Duration OTHERS_TIMEOUT = Duration.ofSeconds(1);
+    private static final Duration OTHERS_PAUSE_MAX = Duration.ofSeconds(16);
     private static final long DELAY_MIN_MILLIS = 100;
     private static final long BACKOFF_MAX_MILLIS = 10_000;
     private static final long RETRY_AFTER_MAX_MILLIS = 60_000;
@@ -201,15 +202,33 @@ final class Follower {
             .stream()
             .filter(endpoint -> !endpoint.equals(asked))
             .toList();
-        attemptAll(others, endpoint ->
+        Set<String> answered = ConcurrentHashMap.newKeySet();
+        attemptAll(others, endpoint -> {
             controllers
                 .getTopology(endpoint, after(first, Duration.ZERO), OTHERS_TIMEOUT)
                 .map(first::next)
-                .ifPresent(found -> newest.updateAndGet(known -> found.supersedes(known) ? found : known))
-        )
+                .ifPresent(found -> newest.updateAndGet(known -> found.supersedes(known) ? found : known));
+            answered.add(endpoint);
+        })
             .completeOnTimeout(null, OTHERS_TIMEOUT.toMillis(), TimeUnit.MILLISECONDS)
             .join();
+        for (String member : others) {
+            if (!answered.contains(member)) {
+                askAgain(member, OTHERS_TIMEOUT);
+            }
+        }
         return newest.get();
+    }
+
+    /** A member that has not answered may be the only one of a new group. */
+    private void askAgain(String member, Duration pause) {
+        Background.schedule(pause, () -> {
+            boolean isDone =
+                store.isClosed() || attempt(member, endpoint -> poll(endpoint, false, Duration.ZERO, true)).join();
+            if (!isDone && pause.compareTo(OTHERS_PAUSE_MAX) < 0) {
+                askAgain(member, pause.multipliedBy(2));
+            }
+        });
     }
 
     private CompletableFuture<Void> attemptAll(List<String> endpoints, Request request) {
