@@ -1,5 +1,6 @@
 //! Slots, sets of slots, the slot table and per-slot statistics.
 
+mod checksum;
 mod numbers;
 mod owner_list;
 mod range;

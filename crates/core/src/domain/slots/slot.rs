@@ -7,6 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::checksum;
 use crate::domain::Invalid;
 
 /// The number of slots in every cluster: 16384, as in Redis Cluster.
@@ -66,6 +67,7 @@ impl Slot {
     /// The slot of a key: CRC16/XMODEM of its hash tag, or of the whole key, modulo 16384.
     ///
     /// Source: the Redis Cluster specification, "Key distribution model" and "Hash tags".
+    #[inline]
     #[must_use]
     pub fn of_key(key: &[u8]) -> Self {
         Self::of_whole_key(hash_tag(key))
@@ -75,17 +77,23 @@ impl Slot {
     ///
     /// Redis Cluster always honors hash tags, but a cluster of caches can turn them off with `Policy::hash_tags`. Its
     /// keys are then hashed with this function instead of [`Self::of_key`].
+    #[inline]
     #[must_use]
     pub fn of_whole_key(key: &[u8]) -> Self {
         // The mask takes the checksum modulo 16384.
-        Self(crc16::State::<crc16::XMODEM>::calculate(key) & 0x3fff)
+        Self(checksum::compute(key) & 0x3fff)
     }
 }
 
 /// Returns the part of `key` that is hashed: the bytes between the first `{` and the next `}`, or the entire key if
 /// that part is empty or missing.
+#[inline]
 #[must_use]
 pub fn hash_tag(key: &[u8]) -> &[u8] {
+    // Most keys have no tag, and `contains` reads a word at a time.
+    if !key.contains(&b'{') {
+        return key;
+    }
     let Some(open) = key.iter().position(|&b| b == b'{') else { return key };
     let rest = &key[open + 1..];
     match rest.iter().position(|&b| b == b'}') {
