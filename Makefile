@@ -8,7 +8,7 @@ SHELL := bash
 CARGO_FLAGS := --locked
 # Every debug build selects the whole workspace, so that all of them use the same features and share their crates.
 WORKSPACE := $(CARGO_FLAGS) --workspace
-# `--examples` makes Cargo add the features of the tests. Only the SDK has examples, so none is built.
+# `--examples` makes Cargo add the features of the tests. The SDK's own examples are left out.
 BUILD_FLAGS := $(WORKSPACE) --examples --exclude slotkeeper-client
 # The compiler's allocator is faster with huge pages. Redis reads the same variable, so it is not exported.
 COMPILE := $(if $(wildcard /sys/kernel/mm/transparent_hugepage),MALLOC_CONF=thp:always) cargo
@@ -18,6 +18,9 @@ TOOLS := target/tools
 export PATH := $(CURDIR)/$(TOOLS)/bin:$(PATH)
 DENY := $(TOOLS)/cargo-deny/bin/cargo-deny
 PYTHON_CLIENT := $(TOOLS)/python-client/bin
+# These SDKs have a Makefile of their own, which installs their toolchain.
+SDKS := go java typescript
+in_each_sdk = for sdk in $(SDKS); do $(MAKE) -C clients/$$sdk $(1); done
 
 # A target is described by the text after its `##`. Add each described target to one of these groups.
 .PHONY: help
@@ -25,13 +28,13 @@ help:
 	@scripts/list-targets 'Start here' demo test build lint dist
 	@scripts/list-targets 'More demos' demo-cache demo-service
 	@scripts/list-targets 'Test suites' test-fast test-full verify audit
-	@scripts/list-targets 'Tests of one area' test-redis test-matrix test-cache test-python test-service \
-	  test-lists test-console test-monitoring test-fuzz test-generated-clients test-interface test-upgrade \
-	  test-releases test-deploy
+	@scripts/list-targets 'Tests of one area' test-redis test-matrix test-cache test-python test-sdks test-clients \
+	  test-proxies test-service test-fleet test-lists test-console test-monitoring test-fuzz test-generated-clients \
+	  test-interface test-upgrade test-releases test-deploy
 	@scripts/list-targets 'Long tests with random changes and faults' simulate test-field test-repair proof soak \
 	  soak-members soak-simulation
 	@scripts/list-targets 'Benchmarks' bench bench-migration bench-cache bench-fanout bench-maintenance bench-large \
-	  bench-polling bench-console bench-python bench-hung-node bench-lost-shard
+	  bench-polling bench-console bench-routing bench-proxies bench-hung-node bench-lost-shard
 	@scripts/list-targets 'Regenerate files' bless recording screenshots
 
 .PHONY: build
@@ -48,7 +51,7 @@ build-field:
 
 .PHONY: build-service
 build-service:
-	$(COMPILE) build $(BUILD_FLAGS) --bin slotkeeper --bin counter
+	$(COMPILE) build $(BUILD_FLAGS) --bin slotkeeper --bin counter --bin conformance
 
 .PHONY: demo-service
 demo-service: python-client postgres build-service ## Add, stop and kill workers that keep their state in memory, under load
@@ -119,14 +122,15 @@ test-monitoring: servers build ## Check the metrics, alert rules and dashboard w
 	promtool test rules deploy/monitoring/alerts_test.yml
 	tests/monitoring.py
 
-.PHONY: test-field test-repair test-service
+.PHONY: test-field test-repair test-service test-fleet
 test-field test-repair: SEEDS ?= $(if $(UNATTENDED),12,20)
 test-service: SEEDS ?= 30
-test-field test-repair test-service: FIRST ?= 1
+test-fleet: SEEDS ?= 3
+test-field test-repair test-service test-fleet: FIRST ?= 1
 test-field test-repair: JOBS ?= $(if $(UNATTENDED),12,5)
 # The workers example limits each outage to 5 s, which it cannot meet if further seeds take the CPU of two cores.
 test-service: JOBS ?= 1
-test-field test-repair test-service: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
+test-field test-repair test-service test-fleet: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
 test-field: servers build-field $(if $(BINARY),,build) ## Random changes on stock servers (SEEDS=N, FIRST=N, JOBS=N, ONLY='3 7', INTERRUPT=1, UNATTENDED=1)
 	@scripts/provide curl
 	@scripts/install-deps network venv npm
@@ -163,6 +167,36 @@ test-service: python-client postgres build-service ## Test both examples under r
 	printf '%s\n' tables workers | xargs -P 2 -I EXAMPLE \
 	  $(PYTHON_CLIENT)/python tests/service/seeds.py EXAMPLE --jobs $(JOBS) $(ONLY)
 
+test-fleet: FLEETS ?= fleet fleet-haproxy
+test-fleet: postgres sdk-programs ## The workers' seeds with all five SDKs at once, directly and behind HAProxy (SEEDS=N, FIRST=N)
+	@scripts/provide haproxy
+	for fleet in $(FLEETS); do $(PYTHON_CLIENT)/python tests/service/seeds.py $$fleet --jobs 1 $(ONLY); done
+
+# The programs of clients/conformance/README.md.
+.PHONY: sdk-programs
+sdk-programs: python-client build-service
+	mkdir -p target/clients
+	ln -sf "$(abspath $(DEBUG_DIR))/conformance" target/clients/rust
+	printf '#!/bin/sh\nexec "%s" "%s"\n' "$(abspath $(PYTHON_CLIENT))/python" \
+	  "$(CURDIR)/clients/python/tests/conformance_program.py" >target/clients/python
+	chmod +x target/clients/python
+	$(call in_each_sdk,conformance)
+
+.PHONY: test-clients
+test-clients: JOBS ?= 5
+test-clients: sdk-programs ## Run the conformance test on all five SDKs (JOBS=N)
+	$(PYTHON_CLIENT)/python tests/clients/conformance.py --jobs $(JOBS) $(addprefix target/clients/,rust python $(SDKS))
+
+.PHONY: test-sdks
+test-sdks: build ## Run the unit tests of the Go, Java and TypeScript SDKs, and their READMEs with the installed packages
+	@scripts/provide curl
+	$(call in_each_sdk,test test-dist)
+
+.PHONY: test-proxies
+test-proxies: python-client build ## Test routing through HAProxy and nginx
+	@scripts/provide haproxy nginx curl
+	$(PYTHON_CLIENT)/python tests/proxies/test_proxies.py
+
 .PHONY: test-lists
 test-lists: build-service ## Test the lists of workers from DNS and from a real Kubernetes control plane
 	@scripts/provide curl jq
@@ -174,7 +208,7 @@ test-lists: build-service ## Test the lists of workers from DNS and from a real 
 .PHONY: test-full
 test-full: export SLOTKEEPER_TEST_FULL := 1
 test-full: test test-redis test-matrix test-python test-generated-clients test-console test-monitoring test-fuzz
-test-full: test-lists
+test-full: test-lists test-sdks test-clients test-proxies test-fleet
 test-full: test-field test-interruptions test-unattended test-repair test-service test-cache test-upgrade test-releases
 test-full: ## The entire suite, with 300 simulation seeds and all property cases
 
@@ -203,9 +237,19 @@ test-python: python-client memcached servers build ## Test the Python client on 
 	@scripts/provide nutcracker
 	$(PYTHON_CLIENT)/pytest -q clients/python
 
-.PHONY: bench-python
-bench-python: python-client ## Compare key routing in the Python client with pymemcache's hasher
+.PHONY: bench-routing
+bench-routing: python-client ## Compare key routing in each SDK with the consistent-hashing libraries of its language
+	cargo run $(CARGO_FLAGS) --release --manifest-path benches/routing/rust/Cargo.toml --target-dir target/routing
+	@scripts/install-tools $(TOOLS) hashers
 	$(PYTHON_CLIENT)/python benches/python_routing.py
+	$(call in_each_sdk,bench)
+
+.PHONY: bench-proxies
+bench-proxies: python-client ## Measure how soon HAProxy and nginx follow a change, and their throughput
+	@scripts/provide haproxy nginx wrk
+	$(if $(BINARY),,cargo build $(CARGO_FLAGS) --release)
+	SLOTKEEPER="$(abspath $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/slotkeeper))" \
+	  $(PYTHON_CLIENT)/python benches/proxy_delay.py
 
 .PHONY: bench-hung-node
 bench-hung-node: python-client memcached build ## Compare the reads that the Python client and pymemcache serve with a hung node
@@ -329,17 +373,22 @@ bench-maintenance: redis-server ## Compare the write pauses of `maintenance roll
 verify: lint test-full ## Run everything that CI runs, with more simulation seeds and all servers
 
 .PHONY: lint
-lint: fmt-check next-patch workflows deny lint-scripts clippy doc sdk ## Run the static checks, the quickest first
+lint: fmt-check next-patch workflows deny lint-scripts lint-sdks clippy doc sdk ## Run the static checks, the quickest first
 
 .PHONY: fmt-check
 fmt-check:
 	cargo fmt --all --check
+	cargo fmt --check --manifest-path benches/routing/rust/Cargo.toml
 
 .PHONY: lint-scripts
 lint-scripts: python-client
 	@# ShellCheck comes with actionlint.
 	@scripts/install-tools $(TOOLS) actionlint
 	PATH="$(abspath $(PYTHON_CLIENT)):$(abspath $(TOOLS))/actionlint/bin:$$PATH" scripts/lint-scripts
+
+.PHONY: lint-sdks
+lint-sdks:
+	$(call in_each_sdk,lint)
 
 .PHONY: clippy
 clippy:

@@ -1,4 +1,4 @@
-"""Times the route of a key among 100 nodes, against the consistent-hashing packages of PyPI. Run `make bench-python`.
+"""Times the route of a key among 100 nodes, against the consistent-hashing packages of PyPI. Run `make bench-routing`.
 
 The contenders take turns, and the fastest round of each counts, so that other load on the machine matters less.
 """

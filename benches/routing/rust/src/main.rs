@@ -1,6 +1,6 @@
 //! Times the route of a key among 100 nodes, against the consistent-hashing crates of crates.io.
 //!
-//! `cargo run --release --manifest-path benches/routing/rust/Cargo.toml --target-dir target/routing`
+//! Run `make bench-routing`.
 //!
 //! The contenders take turns, and the fastest round of each counts, so that other load on the machine matters less.
 
