@@ -31,8 +31,8 @@ async fn main() -> Result<()> {
     let mut stop = None;
     if let Ok(store_url) = env::var("STORE_URL") {
         let limit = env::var("STOP_TIMEOUT_MS").map_or(Ok(25_000), |text| text.parse());
-        let (worker, routes) = worker::start(cache, listen.parse()?, store_url);
-        router = router.merge(routes);
+        let (worker, handlers) = worker::start(cache, listen.parse()?, store_url);
+        router = router.merge(handlers);
         stop = Some((worker, Duration::from_millis(limit.context("invalid STOP_TIMEOUT_MS")?)));
     }
     let stopped = async move {

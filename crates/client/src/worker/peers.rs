@@ -137,8 +137,8 @@ fn build_request(
 
 fn remove_connection_headers(headers: &mut HeaderMap) {
     let lists = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
-    let named = lists.flat_map(|list| list.split(',')).chain(CONNECTION_HEADERS);
-    let names: Vec<HeaderName> = named.filter_map(|name| name.trim().parse().ok()).collect();
+    let listed = lists.flat_map(|list| list.split(',')).chain(CONNECTION_HEADERS);
+    let names: Vec<HeaderName> = listed.filter_map(|name| name.trim().parse().ok()).collect();
     // A transfer encoding overrides the length.
     if headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
