@@ -49,7 +49,7 @@ type failure struct {
 
 // dispatch returns a job if the request is to run here, and nothing if it has passed the owner's response on.
 func (w *Worker) dispatch(rw http.ResponseWriter, r *http.Request, key string) (*job, *failure) {
-	hold, cancel := context.WithTimeout(r.Context(), holdTimeout)
+	hold, cancel := context.WithTimeout(r.Context(), w.hold)
 	defer cancel()
 
 	var version Version
@@ -88,6 +88,9 @@ func (w *Worker) dispatch(rw http.ResponseWriter, r *http.Request, key string) (
 		err = fmt.Errorf("slotkeeper: cannot forward the request to %s: %w", refusal.Owner, result.err)
 		if !result.canRepeat {
 			return nil, &failure{http.StatusBadGateway, err}
+		}
+		if result.version == refusal.Version {
+			err = fmt.Errorf("%w in the same version %s; the workers may derive different keys from the request", err, result.version)
 		}
 		if result.version.Compare(refusal.Version) > 0 {
 			version = result.version

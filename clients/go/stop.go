@@ -4,17 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
-	"net/http"
 	"time"
 )
 
-const (
-	// quitTimeout is how long a worker whose time to stop is over still waits for its jobs and releases.
-	quitTimeout = 15 * time.Second
-	// lingerTime lets clients and proxies learn that a stopped worker has no slots.
-	lingerTime = 250 * time.Millisecond
-)
+// quitTimeout is how long a worker whose time to stop is over still waits for its jobs and releases.
+const quitTimeout = 15 * time.Second
 
 // Stop hands all slots over. Keep serving requests and probes until it returns, as [Worker.ListenAndServe] does.
 //
@@ -48,35 +42,7 @@ func (w *Worker) handAllOver() error {
 		return fmt.Errorf("slotkeeper: stopped without releasing the slots %v: %w", working, err)
 	}
 	if unsaved := w.state.unsaved - unsavedBefore; unsaved > 0 {
-		return fmt.Errorf("slotkeeper: stopped without saving %d slots, because Release kept failing", unsaved)
+		return fmt.Errorf("slotkeeper: stopped without saving %d slots, because Release kept failing: %w", unsaved, w.releaseErr)
 	}
 	return nil
-}
-
-// ListenAndServe runs server until ctx ends, with TLS if server.TLSConfig is set. It then stops the worker, shuts the
-// server down, and closes the worker. It returns nil if the state of all slots was saved and all requests have ended.
-func (w *Worker) ListenAndServe(ctx context.Context, server *http.Server) error {
-	defer w.Close()
-	failed := make(chan error, 1)
-	go func() {
-		if server.TLSConfig != nil {
-			failed <- server.ListenAndServeTLS("", "")
-		} else {
-			failed <- server.ListenAndServe()
-		}
-	}()
-	var err error
-	select {
-	case err = <-failed:
-		// If the address is in use, another process has these slots, and a release would overwrite its state.
-		if listen := new(net.OpError); errors.As(err, &listen) && listen.Op == "listen" {
-			return err
-		}
-	case <-ctx.Done():
-	}
-	err = errors.Join(err, w.Stop())
-	time.Sleep(lingerTime)
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), quitTimeout)
-	defer cancel()
-	return errors.Join(err, server.Shutdown(ctx))
 }

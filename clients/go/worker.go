@@ -49,12 +49,14 @@ type Worker struct {
 	cache  *Cache
 	start  time.Time
 	stop   func() error
+	hold   time.Duration // how long Forward holds and repeats a request
 
 	mu         sync.Mutex
 	state      *handOver
 	changed    broadcast
 	timer      *time.Timer // fires at state.due
 	isStopping bool
+	releaseErr error // of the last call of Release that has failed
 }
 
 // NewWorker returns a worker that follows the topology with a cache of its own, and acquires its slots in the
@@ -76,7 +78,7 @@ func NewWorker(cluster Config, config WorkerConfig) (*Worker, error) {
 	if err != nil {
 		return nil, err
 	}
-	w := &Worker{config: config, cache: cache, start: time.Now(), state: newHandOver(config.Address)}
+	w := &Worker{config: config, cache: cache, start: time.Now(), hold: holdTimeout, state: newHandOver(config.Address)}
 	w.stop = sync.OnceValue(w.handAllOver)
 	w.timer = time.AfterFunc(never, func() { w.update(starting) })
 	go w.followCache()
@@ -157,6 +159,9 @@ func (w *Worker) run(b batch) {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	if err != nil && b.phase == releasing {
+		w.releaseErr = err
+	}
 	w.proceedLocked(w.state.finish(b, err == nil, w.now()))
 }
 

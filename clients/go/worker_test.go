@@ -196,3 +196,29 @@ func TestBodyThatCannotBeForwardedIsRefused(t *testing.T) {
 		equal(t, recorder.Code, want)
 	}
 }
+
+func TestOwnerThatRefusesInTheSameVersionPointsToTheKeys(t *testing.T) {
+	for version, want := range map[string]bool{"1.1": true, "1.2": false} {
+		owner := serve(t, func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Slotkeeper-Version", version)
+			w.WriteHeader(http.StatusMisdirectedRequest)
+		})
+		worker, _ := startWorker(t, build(1, owner.Listener.Addr().String(), 7), WorkerConfig{})
+		eventually(t, func() bool { return errors.As(worker.Guard(testContext(t), "", doNothing), new(*NotOwnerError)) })
+		worker.hold = 50 * time.Millisecond
+		recorder := httptest.NewRecorder()
+		worker.Forward(func(*http.Request) string { return "" }, nil).ServeHTTP(recorder, httptest.NewRequest("POST", "/", nil))
+		equal(t, recorder.Code, http.StatusServiceUnavailable)
+		equal(t, strings.Contains(recorder.Body.String(), "the workers may derive different keys from the request"), want)
+	}
+}
+
+func TestStopThatLosesStateNamesTheCause(t *testing.T) {
+	t.Parallel()
+	worker, _ := startWorker(t, build(1, self, 7), WorkerConfig{
+		StopTimeout: time.Millisecond,
+		Release:     func(context.Context, map[int]uint64) error { return errors.New("disk full") },
+	})
+	must(0, worker.Guard(testContext(t), keyInFirstSlots, doNothing))
+	equal(t, fmt.Sprint(worker.Stop()), "slotkeeper: stopped without saving 2 slots, because Release kept failing: disk full")
+}

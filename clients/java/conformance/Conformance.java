@@ -5,7 +5,6 @@ import com.google.gson.JsonObject;
 import com.google.gson.reflect.TypeToken;
 import com.sun.net.httpserver.Headers;
 import com.sun.net.httpserver.HttpExchange;
-import com.sun.net.httpserver.HttpHandler;
 import com.sun.net.httpserver.HttpServer;
 import java.io.IOException;
 import java.io.InterruptedIOException;
@@ -21,10 +20,8 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
-import java.util.concurrent.CompletionException;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executors;
-import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Collectors;
 import slotkeeper.Forwarder;
 import slotkeeper.Guard;
@@ -34,6 +31,7 @@ import slotkeeper.Node;
 import slotkeeper.Topology;
 import slotkeeper.TopologyCache;
 import slotkeeper.Worker;
+import slotkeeper.WorkerServer;
 
 /** The program that clients/conformance/README.md specifies. It is outside the package, so it has only the API. */
 final class Conformance {
@@ -47,7 +45,6 @@ final class Conformance {
     private final HttpServer server = HttpServer.create(new InetSocketAddress(address.host(), address.port()), 1024);
     private final HttpClient store = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
     private final Map<Integer, Map<String, List<String>>> states = new ConcurrentHashMap<>();
-    private final AtomicInteger requestsInProgress = new AtomicInteger();
 
     private Conformance() throws IOException {}
 
@@ -71,46 +68,33 @@ final class Conformance {
 
     private void start() {
         server.setExecutor(Executors.newCachedThreadPool());
-        serve("/status", this::status);
-        serve("/routes", this::routes);
+        server.createContext("/status", this::status);
+        server.createContext("/routes", this::routes);
         if (env("STORE_URL").isPresent()) {
             Worker worker = Worker.builder(cache, address).onAcquire(this::acquire).onRelease(this::release).start();
             var forwarder = new Forwarder(worker);
-            serve("/", HttpServerAdapter.probe(worker));
-            serve("/counters/", HttpServerAdapter.routed(forwarder, exchange -> segment(exchange, 2), this::count));
-            serve("/echo/", HttpServerAdapter.routed(forwarder, exchange -> segment(exchange, 2), this::echo));
-            Runtime.getRuntime().addShutdownHook(new Thread(() -> stop(worker)));
+            server.createContext("/", HttpServerAdapter.probe(worker));
+            server.createContext(
+                "/counters/",
+                HttpServerAdapter.routed(forwarder, exchange -> segment(exchange, 2), this::count)
+            );
+            server.createContext(
+                "/echo/",
+                HttpServerAdapter.routed(forwarder, exchange -> segment(exchange, 2), this::echo)
+            );
+            var running = WorkerServer.start(server, worker);
+            Runtime.getRuntime().addShutdownHook(new Thread(() -> stop(worker, running)));
+        } else {
+            server.start();
         }
-        server.start();
     }
 
-    private void serve(String path, HttpHandler handler) {
-        server.createContext(path, exchange -> {
-            requestsInProgress.incrementAndGet();
-            try {
-                handler.handle(exchange);
-            } finally {
-                requestsInProgress.decrementAndGet();
-            }
-        });
-    }
-
-    private void stop(Worker worker) {
+    private void stop(Worker worker, WorkerServer running) {
+        worker.stop(Duration.ofMillis(env("STOP_TIMEOUT_MS").map(Long::parseLong).orElse(20_000L)));
         try {
-            worker.stop(Duration.ofMillis(env("STOP_TIMEOUT_MS").map(Long::parseLong).orElse(20_000L))).join();
-        } catch (CompletionException error) {
-            System.err.println(error.getCause().getMessage());
-        }
-        try {
-            Thread.sleep(250);
-            // This closes the listener at once, but in Java 17 it waits out its delay if there is no request.
-            var closing = new Thread(() -> server.stop(60));
-            closing.start();
-            do {
-                closing.join(10);
-            } while (closing.isAlive() && requestsInProgress.get() > 0);
-        } catch (InterruptedException error) {
-            Thread.currentThread().interrupt();
+            running.close();
+        } catch (RuntimeException error) {
+            System.err.println(error.getMessage());
         }
         cache.close();
         // After SIGTERM, the JVM would exit with 143.

@@ -117,7 +117,9 @@ const server = createServer((request, response) => {
 
 process.once("SIGTERM", async () => {
   if (worker) {
-    await worker.stop({ timeoutMs: env.STOP_TIMEOUT_MS ? Number(env.STOP_TIMEOUT_MS) : undefined });
+    await worker
+      .stop({ timeoutMs: env.STOP_TIMEOUT_MS ? Number(env.STOP_TIMEOUT_MS) : undefined })
+      .catch(console.error);
     await sleep(250);
   }
   // `close` ends only the connections that are idle at that moment.

@@ -12,7 +12,7 @@ const RETRY_MS = 20;
 const IDEMPOTENT_METHODS = new Set<string | undefined>(["GET", "HEAD", "OPTIONS", "PUT", "DELETE"]);
 
 export interface GuardOrForwardOptions<Request extends IncomingMessage, K extends Key> extends TransportOptions {
-  /** Returns the key of a request, from its target or its headers. */
+  /** Returns the key of a request, from its target or its headers. A `URIError` gives status 400. */
   key: (request: Request) => K;
 }
 
@@ -38,7 +38,13 @@ export function guardOrForward<
     if (request.readableDidRead && hasBody(request)) {
       throw new SlotkeeperError("cannot forward a request whose body was read; parse it in guardOrForward's handler");
     }
-    const key = options.key(request);
+    let key: K;
+    try {
+      key = options.key(request);
+    } catch (error) {
+      if (error instanceof URIError) return reply(response, 400, `the request has no valid key: ${error.message}\n`);
+      throw error;
+    }
     const work = (claim: Claim) => handler(request, response, { ...claim, key });
     await new Exchange(worker, request, response, key, work).serve(transport);
   };
@@ -111,6 +117,7 @@ class Exchange {
         attempt.response.resume();
         needed = theirs;
         reason = `it refuses the slot in version ${theirs}`;
+        if (!theirs.isNewerThan(version)) reason += "; the workers may derive different keys from the request";
       } else {
         reason = describe(attempt.error);
         if (attempt.kind === "cut-off" && !IDEMPOTENT_METHODS.has(request.method)) {

@@ -79,6 +79,7 @@ export class HandOver {
   #retries: { dueAt: number; batch: Batch }[] = [];
   #unblocksAt = Number.POSITIVE_INFINITY;
   #runningReleases = 0;
+  #abandonedReleases = 0;
 
   constructor(address: Address) {
     this.#address = address;
@@ -95,6 +96,11 @@ export class HandOver {
 
   get isReleasing(): boolean {
     return this.#runningReleases > 0;
+  }
+
+  /** How often a slot has become idle without a successful release. */
+  get abandonedReleases(): number {
+    return this.#abandonedReleases;
   }
 
   get isIdle(): boolean {
@@ -206,6 +212,7 @@ export class HandOver {
       if (this.#isWorthRetry(batch, slot)) claims.push(claim);
       else slot.phase = "idle";
     }
+    if (batch.action === "release") this.#abandonedReleases += batch.claims.length - claims.length;
     return claims.length > 0 ? { ...batch, claims } : undefined;
   }
 

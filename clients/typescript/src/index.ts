@@ -5,6 +5,7 @@ export { type GuardOrForwardOptions, guardOrForward } from "./guard-or-forward.j
 export type { Claim } from "./hand-over.js";
 export { type Key, SLOTS } from "./key-slot.js";
 export type { Logger } from "./logger.js";
+export { pathKey } from "./path-key.js";
 export { Topology } from "./topology.js";
 export { Version } from "./version.js";
 export { type GuardOptions, type Slots, Worker, type WorkerOptions } from "./worker.js";

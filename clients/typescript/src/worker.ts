@@ -2,7 +2,7 @@ import type { IncomingHttpHeaders, IncomingMessage, ServerResponse } from "node:
 import { Address } from "./address.js";
 import type { TopologyCache } from "./cache.js";
 import { Condition, TIMER_MAX_MS } from "./condition.js";
-import { describe, HoldTimeoutError, NotOwnerError } from "./errors.js";
+import { describe, HoldTimeoutError, NotOwnerError, SlotkeeperError } from "./errors.js";
 import type { Follower } from "./follower.js";
 import { type Batch, type Claim, HandOver, type HoldReason, type Stage } from "./hand-over.js";
 import type { Key } from "./key-slot.js";
@@ -64,6 +64,7 @@ export class Worker {
   #stage: Stage = "starting";
   #timer: NodeJS.Timeout | undefined;
   #stopped: Promise<boolean> | undefined;
+  #releaseError: unknown;
 
   /** Starts to acquire slots in the background. Throws a `TypeError` if the address is invalid. */
   constructor(cache: TopologyCache, options: WorkerOptions) {
@@ -123,10 +124,12 @@ export class Worker {
   };
 
   /**
-   * Hands all slots over. Call it on SIGTERM, outside any guard, and keep serving until it resolves.
+   * Hands all slots over. Call it on SIGINT and SIGTERM, outside any guard, and keep serving until it settles.
    *
    * Resolves to whether other workers have taken the slots within the timeout, by default 20 s. If not, it releases
    * them all the same, and gives that and the work in progress up to 15 s more.
+   *
+   * Rejects with a `SlotkeeperError` if the state of any slot was not saved.
    */
   stop({ timeoutMs = SUCCESSOR_WAIT_MS }: { timeoutMs?: number | undefined } = {}): Promise<boolean> {
     this.#stopped ??= this.#stop(timeoutMs);
@@ -134,6 +137,7 @@ export class Worker {
   }
 
   async #stop(timeoutMs: number): Promise<boolean> {
+    const abandonedBefore = this.#slots.abandonedReleases;
     // Even a worker without slots waits for this. A plan may just have given it some.
     let isAnnounced = false;
     void this.#follower.requestProbe(this.address).then(async () => {
@@ -146,8 +150,17 @@ export class Worker {
     const hasHandedOver = isRelieved();
     this.#stage = "quitting";
     this.#update();
-    if (!(await this.#changed.until(() => this.#slots.isIdle, { timeoutMs: QUIT_MS }))) {
-      this.log.warn(`stopping with slots that are not released: ${JSON.stringify(this.#slots.working)}`);
+    await this.#changed.until(() => this.#slots.isIdle, { timeoutMs: QUIT_MS });
+    const abandoned = this.#slots.abandonedReleases - abandonedBefore;
+    const unsaved = this.#slots.working.reduce((sum, [first, last]) => sum + last - first + 1, abandoned);
+    if (unsaved > 0) {
+      const cause = this.#releaseError;
+      const reason =
+        cause === undefined
+          ? `work or a callback has not ended within ${QUIT_MS / 1000} s`
+          : `the last error of release was: ${describe(cause)}`;
+      const message = `the worker ${this.address} has stopped without saving ${unsaved} slots: ${reason}`;
+      throw new SlotkeeperError(message, { cause });
     }
     return hasHandedOver;
   }
@@ -173,6 +186,7 @@ export class Worker {
       await this.#options[action]?.(new Map(claims.map(({ slot, ownership }) => [slot, ownership])));
     } catch (error) {
       hasSucceeded = false;
+      if (action === "release") this.#releaseError = error ?? describe(error);
       const slots = `${claims.length} slots from slot ${claims[0]?.slot} on`;
       this.log.error(`the callback ${action} has failed for ${slots}, in attempt ${failures + 1}`, error);
     }

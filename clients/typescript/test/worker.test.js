@@ -6,7 +6,7 @@ import https from "node:https";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import express from "express";
-import { guardOrForward, HoldTimeoutError, Version, Worker } from "slotkeeper";
+import { guardOrForward, HoldTimeoutError, pathKey, Version, Worker } from "slotkeeper";
 import { HIGH, LOW, listen, makeDocument, openCache, startMember, until } from "./support.js";
 
 const key = ({ url }) => url.slice(1);
@@ -181,4 +181,44 @@ test("the probe reports the application's health check, and a stop before it", a
   assert.equal(await worker.stop({ timeoutMs: 10 }), false);
   const stopped = { status: 503, working: [], stopping: true, error: "the worker is stopping" };
   assert.deepEqual(await probe(), { ...healthy, ...stopped });
+});
+
+test("a stop that loses state rejects with the number of slots and the last cause", async (t) => {
+  let calls = 0;
+  const release = () => Promise.reject(new Error(`disk full ${++calls}`));
+  const { worker } = await startWorker(t, 1, echoing(), { release });
+  const message = /has stopped without saving 8192 slots: .*disk full 10$/;
+  await assert.rejects(worker.stop({ timeoutMs: 1 }), { name: "SlotkeeperError", message });
+});
+
+test("a stop rejects if work keeps a slot from being saved", async (t) => {
+  const { worker } = await startWorker(t, 1, echoing());
+  await new Promise((begun) => worker.guard(LOW.key, () => new Promise(() => begun())));
+  await assert.rejects(worker.stop({ timeoutMs: 1 }), /without saving 1 slots: work or a callback has not ended/);
+});
+
+for (const [version, isSame] of [
+  ["7.1", true],
+  ["7.2", false],
+]) {
+  test(`the 503 after refusals in version ${version} ${isSame ? "points" : "does not point"} to the keys`, async (t) => {
+    const now = performance.now.bind(performance);
+    const other = await listen(t, (_, response) => {
+      t.mock.method(performance, "now", () => now() + 40_000);
+      response.writeHead(421, { "Slotkeeper-Version": version }).end();
+    });
+    const { port } = await startWorker(t, other, echoing());
+    const response = await send(port, `/${HIGH.key}`);
+    assert.equal(response.statusCode, 503);
+    assert.equal((await text(response)).includes("the workers may derive different keys from the request"), isSame);
+  });
+}
+
+test("the key of a path is its percent-decoded second segment", async (t) => {
+  const keys = { "/c/a%2Fb+%C3%A9/x?y": "a/b+é", "/c/k?a/b": "k", "/c/%2E": ".", "http://host/c/k": "k" };
+  for (const [url, expected] of Object.entries(keys)) assert.equal(pathKey({ url }), expected);
+  const { port } = await startWorker(t, 1, echoing({ key: pathKey }));
+  for (const path of ["/c", "/c/", "/c?a/b", "/c/%zz", "/c/%FF"]) {
+    assert.equal((await send(port, path)).resume().statusCode, 400, path);
+  }
 });

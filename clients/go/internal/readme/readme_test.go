@@ -51,6 +51,14 @@ func freePorts() *strings.Replacer {
 	return strings.NewReplacer(pairs...)
 }
 
+// checks follows the trial. The link still has the first save only if the second one has replaced the file as a whole.
+const checks = `go vet ./client ./worker
+ln slot-* first-save
+kill %2 && wait %2
+grep -qx '{"visits":2}' first-save
+grep -qx '{"visits":3}' slot-*
+`
+
 func TestReadme(t *testing.T) {
 	name := filepath.Base(*archive)
 	page := string(must(exec.Command("tar", "-xzOf", *archive, strings.TrimSuffix(name, ".tar.gz")+"/README.md").Output()))
@@ -78,7 +86,7 @@ func TestReadme(t *testing.T) {
 	ports := freePorts()
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	defer cancel()
-	shell := exec.CommandContext(ctx, "bash", "-e", "-c", install+ports.Replace(trial)+"go vet ./client ./worker")
+	shell := exec.CommandContext(ctx, "bash", "-e", "-c", install+ports.Replace(trial)+checks)
 	shell.Dir = dir
 	shell.Env = append(os.Environ(), "PATH="+filepath.Dir(*binary)+":"+os.Getenv("PATH"))
 	// The servers outlive the shell. With pipes in place of files, Wait would wait for them.

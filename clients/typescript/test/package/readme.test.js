@@ -3,12 +3,13 @@
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
-import { copyFileSync, mkdirSync, readdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
+import { copyFileSync, mkdirSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { delimiter, dirname, join } from "node:path";
+import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import { fileURLToPath, pathToFileURL } from "node:url";
-import { HIGH, listen, makeDirectory, makeDocument, startMember } from "../support.js";
+import { HIGH, listen, makeDirectory, makeDocument, startMember, until } from "../support.js";
 
 const source = fileURLToPath(new URL("../..", import.meta.url));
 const { version } = JSON.parse(readFileSync(join(source, "package.json")));
@@ -45,7 +46,7 @@ test("the worker has under 40 lines", () => {
   assert.ok(worker.split("\n").filter((line) => line && !line.startsWith("import ")).length < 40);
 });
 
-test("the README's code works with the installed package", { timeout: 120_000 }, async (t) => {
+test("the README's code works with the installed package", { timeout: 180_000 }, async (t) => {
   const cwd = install(t);
   const files = readdirSync(join(cwd, "node_modules/slotkeeper")).sort();
   assert.deepEqual(files, ["LICENSE", "README.md", "dist", "package.json"]);
@@ -70,6 +71,42 @@ test("the README's code works with the installed package", { timeout: 120_000 },
     assert.equal(status, 0, output.stdout + output.stderr);
     assert.deepEqual(output.stdout.split("\n").slice(-5), ["1", "2", `likes belongs to 127.0.0.1:${second}`, "3", ""]);
     assert.doesNotMatch(output.stderr, /^slotkeeper: /m);
+  });
+
+  /** Counts once, sends the signal twice as `npm start` does, and takes the slots away. */
+  const stopWorker = async (t, signal, beforeStop = () => {}) => {
+    rmSync(join(cwd, "counts.jsonl"), { force: true });
+    const [port] = await findFreePorts(1);
+    const member = await startMember(t, makeDocument(1, [[0, 16383, port, 1]]));
+    const child = spawn(process.execPath, ["worker.mjs", member.url, `127.0.0.1:${port}`], { cwd });
+    t.after(() => child.kill("SIGKILL"));
+    const [closed, stderr] = [once(child, "close"), text(child.stderr)];
+    const get = (path) =>
+      fetch(`http://127.0.0.1:${port}${path}`).then(
+        (response) => response.text(),
+        () => "",
+      );
+    await until(async () => (await get("/counters/a%20b?query")) === "1\n");
+    beforeStop();
+    child.kill(signal);
+    await until(async () => child.signalCode || (await get("/")).includes('"stopping":true'));
+    child.kill(signal);
+    member.document = makeDocument(2, [[0, 16383, 1, 2]]);
+    return { status: (await closed)[0], stderr: await stderr };
+  };
+
+  await t.test("Ctrl-C saves the state", async (t) => {
+    assert.deepEqual(await stopWorker(t, "SIGINT"), { status: 0, stderr: "" });
+    assert.match(readFileSync(join(cwd, "counts.jsonl"), "utf8"), /\["a b",1\]/);
+  });
+
+  await t.test("a stop that loses state says so, and exits with 1", async (t) => {
+    const { status, stderr } = await stopWorker(t, "SIGTERM", () => {
+      rmSync(join(cwd, "counts.jsonl"));
+      mkdirSync(join(cwd, "counts.jsonl"));
+    });
+    assert.equal(status, 1);
+    assert.match(stderr, /has stopped without saving 16384 slots: .*EISDIR.*\n$/);
   });
 
   await t.test("the Express application serves a request", async (t) => {

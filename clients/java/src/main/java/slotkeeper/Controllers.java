@@ -24,6 +24,7 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 import java.util.zip.GZIPInputStream;
 import javax.net.ssl.SSLContext;
+import javax.net.ssl.SSLException;
 
 /** Sends one cluster's requests to the members. It ignores proxies and redirects, so the token goes nowhere else. */
 final class Controllers {
@@ -97,9 +98,19 @@ final class Controllers {
 
     /** Words a failure for a log or an error. It can quote the response, which can quote the token. */
     String describe(String endpoint, Exception error) {
-        String reason = SlotkeeperException.describe(error);
+        String reason = isPlainText(error)
+            ? "the server does not use TLS; to send the token unencrypted, write " +
+              endpoint.replaceFirst("https", "http")
+            : SlotkeeperException.describe(error);
         String safe = token == null ? reason : reason.replace(token, "[token]");
         return endpoint + ": " + safe.substring(0, Math.min(safe.length(), ERROR_MAX_CHARACTERS));
+    }
+
+    /** The JDK has no exception type for this. */
+    private static boolean isPlainText(Exception error) {
+        return SlotkeeperException.causes(error).anyMatch(
+            cause -> cause instanceof SSLException && cause.toString().contains("nrecognized SSL message")
+        );
     }
 
     private HttpRequest.Builder newRequest(String endpoint, String path) {

@@ -60,6 +60,7 @@ public final class Forwarder {
     private final Worker worker;
     private final String scheme;
     private final HttpClient http;
+    private final Duration holdLimit;
 
     /** Forwards over plain HTTP. */
     public Forwarder(Worker worker) {
@@ -73,6 +74,10 @@ public final class Forwarder {
      * @param http must not follow redirects, and should have a connect timeout
      */
     public Forwarder(Worker worker, String scheme, HttpClient http) {
+        this(worker, scheme, http, Worker.HOLD_LIMIT);
+    }
+
+    Forwarder(Worker worker, String scheme, HttpClient http, Duration holdLimit) {
         if (!Set.of("http", "https").contains(scheme)) {
             throw new IllegalArgumentException("invalid scheme '" + scheme + "': expected http or https");
         }
@@ -82,6 +87,7 @@ public final class Forwarder {
         this.worker = Objects.requireNonNull(worker, "worker");
         this.scheme = scheme;
         this.http = http;
+        this.holdLimit = holdLimit;
     }
 
     /** Runs the work, or replies with the owner's response or an error. It blocks until then. */
@@ -107,7 +113,7 @@ public final class Forwarder {
         private final String key;
         private final Exchange exchange;
         private final Map<String, List<String>> headers;
-        private final long deadline = System.nanoTime() + Worker.HOLD_LIMIT.toNanos();
+        private final long deadline = System.nanoTime() + holdLimit.toNanos();
         /** It is read only for forwarding, and kept for a repetition. */
         private byte[] body;
 
@@ -147,7 +153,11 @@ public final class Forwarder {
                 if (!isUnsent(error) && !REPEATABLE_METHODS.contains(exchange.method())) {
                     throw new Refusal(502, "the connection to " + owner + " has ended, so the request may have run");
                 }
-                pause(owner + " has not responded: " + error.getClass().getSimpleName());
+                pause(
+                    owner +
+                        " has not responded: " +
+                        (isUnsent(error) ? SlotkeeperException.describe(error) : "the connection has ended")
+                );
                 return false;
             }
             Optional<Version> theirs = response.headers().firstValue(VERSION).flatMap(Version::parse);
@@ -159,7 +169,7 @@ public final class Forwarder {
             }
             String reason = owner + " does not own the slot in version " + theirs.get();
             if (!theirs.get().isAfter(version)) {
-                pause(reason);
+                pause(reason + "; the workers may derive different keys from the request");
             } else if (!worker.awaitVersion(theirs.get(), remaining()).join() || remaining().isNegative()) {
                 throw giveUp(reason);
             }
@@ -238,10 +248,7 @@ public final class Forwarder {
         }
 
         private Refusal giveUp(String reason) {
-            return new Refusal(
-                503,
-                "cannot forward the request within " + Worker.HOLD_LIMIT.toSeconds() + " s: " + reason
-            );
+            return new Refusal(503, "cannot forward the request within " + holdLimit.toSeconds() + " s: " + reason);
         }
 
         private Duration remaining() {

@@ -1,5 +1,6 @@
 package slotkeeper;
 
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static slotkeeper.Background.LOG;
 
@@ -12,11 +13,14 @@ import java.io.InterruptedIOException;
 import java.io.OutputStream;
 import java.lang.System.Logger.Level;
 import java.net.URI;
+import java.net.URLDecoder;
+import java.nio.ByteBuffer;
+import java.nio.charset.CharacterCodingException;
 import java.util.List;
 import java.util.Map;
 import java.util.function.Function;
 
-/** Handlers for the JDK's {@link com.sun.net.httpserver.HttpServer}, which needs an executor with many threads. */
+/** Handlers for the JDK's {@link com.sun.net.httpserver.HttpServer}, which a {@link WorkerServer} can run. */
 public final class HttpServerAdapter {
 
     private static final int DISCARD_MAX_BYTES = 64 << 20;
@@ -45,11 +49,41 @@ public final class HttpServerAdapter {
         });
     }
 
-    /** Returns a handler that runs each request on the owner of its key. */
+    /**
+     * Returns the percent-decoded second segment of the path, as in {@code /counters/KEY}. The proxies do the same.
+     *
+     * @throws IllegalArgumentException if the segment is missing or not UTF-8
+     */
+    public static String pathKey(HttpExchange exchange) {
+        String[] segments = exchange.getRequestURI().getRawPath().split("/");
+        if (segments.length < 3 || segments[2].isEmpty()) {
+            throw new IllegalArgumentException("the path has no second segment");
+        }
+        // The server reads the target as ISO 8859-1, and URLDecoder would take a plus sign for a space.
+        byte[] bytes = URLDecoder.decode(segments[2].replace("+", "%2B"), ISO_8859_1).getBytes(ISO_8859_1);
+        try {
+            return UTF_8.newDecoder().decode(ByteBuffer.wrap(bytes)).toString();
+        } catch (CharacterCodingException error) {
+            throw new IllegalArgumentException("the second segment of the path is not UTF-8", error);
+        }
+    }
+
+    /**
+     * Returns a handler that runs each request on the owner of its key.
+     *
+     * @param key can throw {@link IllegalArgumentException}, which gives status 400 with its message
+     */
     public static HttpHandler routed(Forwarder forwarder, Function<HttpExchange, String> key, GuardedHandler handler) {
         return checked(exchange -> {
+            String found;
             try {
-                forwarder.serve(key.apply(exchange), new Adapted(exchange), (guard, body) -> {
+                found = key.apply(exchange);
+            } catch (IllegalArgumentException error) {
+                new Refusal(400, "the request has no valid key: " + error.getMessage()).send(new Adapted(exchange));
+                return;
+            }
+            try {
+                forwarder.serve(found, new Adapted(exchange), (guard, body) -> {
                     exchange.setStreams(body, null);
                     handler.handle(exchange, guard);
                 });

@@ -65,6 +65,7 @@ public final class Worker implements AutoCloseable {
     private Intent intent = Intent.START;
     private Future<?> timer;
     private CompletableFuture<Boolean> stopped;
+    private Exception releaseError;
 
     private Worker(Builder builder) {
         cache = builder.cache;
@@ -226,7 +227,8 @@ public final class Worker implements AutoCloseable {
                             address +
                             " has stopped without releasing " +
                             lost +
-                            " slots, because a callback has failed or work has not ended"
+                            " slots, because a callback has failed or work has not ended" +
+                            (releaseError == null ? "" : "; the last error of a release was " + releaseError)
                     );
                 }
             }
@@ -258,6 +260,11 @@ public final class Worker implements AutoCloseable {
             callbacks.get(batch.action()).call(batch.slots());
             hasSucceeded = true;
         } catch (Exception error) {
+            if (batch.action() == Action.RELEASE) {
+                synchronized (lock) {
+                    releaseError = error;
+                }
+            }
             String message = "cannot %s %d slots from slot %d on, in attempt %d";
             String action = batch.action() == Action.ACQUIRE ? "acquire" : "release";
             LOG.log(

@@ -8,6 +8,10 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.sun.net.httpserver.HttpHandler;
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.nio.charset.StandardCharsets;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
@@ -34,8 +38,12 @@ class TopologyCacheTest {
     }
 
     private String firstError(HttpHandler controller) throws Exception {
+        return firstError(fixtures.serve(controller).toString());
+    }
+
+    private static String firstError(String endpoint) throws Exception {
         try (
-            var cache = TopologyCache.builder(fixtures.serve(controller).toString())
+            var cache = TopologyCache.builder(endpoint)
                 .token(TOKEN + "\n")
                 .start()
         ) {
@@ -114,5 +122,41 @@ class TopologyCacheTest {
             assertFalse(change.isDone());
         }
         assertInstanceOf(SlotkeeperException.class, assertThrows(ExecutionException.class, change::get).getCause());
+    }
+
+    @Test
+    void aWrongPortIsExplained() throws Exception {
+        Node closed = fixtures.serve(exchange -> {});
+        fixtures.close();
+        String error = firstError(closed.toString());
+        assertTrue(
+            error.contains(closed + ": cannot connect: ") && error.endsWith("check the host and the port"),
+            error
+        );
+    }
+
+    @Test
+    void httpsOnAPlainPortIsExplained() throws Exception {
+        // Unlike the controller, the JDK's server would wait for the end of a request line.
+        try (var server = new ServerSocket(0, 0, InetAddress.getByName("127.0.0.1"))) {
+            Background.POOL.execute(() -> {
+                while (!server.isClosed()) {
+                    try (var socket = server.accept()) {
+                        socket
+                            .getOutputStream()
+                            .write("HTTP/1.1 400 Bad Request\r\n\r\n".getBytes(StandardCharsets.UTF_8));
+                        socket.getInputStream().readAllBytes();
+                    } catch (IOException closed) {
+                        // The client resets the connection, and the test closes the server.
+                    }
+                }
+            });
+            String address = "127.0.0.1:" + server.getLocalPort();
+            String error = firstError("https://" + address);
+            assertTrue(
+                error.endsWith("the server does not use TLS; to send the token unencrypted, write http://" + address),
+                error
+            );
+        }
     }
 }

@@ -6,9 +6,11 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import com.sun.net.httpserver.HttpServer;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.io.InputStream;
+import java.net.InetSocketAddress;
 import java.net.Socket;
 import java.net.URI;
 import java.net.http.HttpClient;
@@ -17,6 +19,7 @@ import java.net.http.HttpRequest.BodyPublishers;
 import java.net.http.HttpResponse;
 import java.net.http.HttpResponse.BodyHandlers;
 import java.time.Duration;
+import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
@@ -61,7 +64,14 @@ class WorkerTest {
     }
 
     private static HttpResponse<String> get(Node worker) throws IOException, InterruptedException {
-        return HTTP.send(HttpRequest.newBuilder(URI.create("http://" + worker)).build(), BodyHandlers.ofString());
+        return get(worker, "/");
+    }
+
+    private static HttpResponse<String> get(Node worker, String target) throws IOException, InterruptedException {
+        return HTTP.send(
+            HttpRequest.newBuilder(URI.create("http://" + worker + target)).build(),
+            BodyHandlers.ofString()
+        );
     }
 
     @Test
@@ -95,6 +105,7 @@ class WorkerTest {
         worker.guard("key").close();
         var error = assertThrows(ExecutionException.class, () -> worker.stop(Duration.ZERO).get());
         assertTrue(error.getCause().getMessage().contains("without releasing 16384 slots"));
+        assertTrue(error.getCause().getMessage().endsWith("IOException: expected by the test"));
     }
 
     @Test
@@ -165,5 +176,78 @@ class WorkerTest {
             String response = new String(socket.getInputStream().readAllBytes(), UTF_8);
             assertTrue(response.startsWith("HTTP/1.1 400") && response.contains("header Name"), response);
         }
+    }
+
+    @Test
+    void anOwnerThatRefusesInTheSameVersionPointsToTheKeys() throws Exception {
+        for (String version : List.of("1.1", "1.2")) {
+            Node owner = fixtures.serve(exchange -> {
+                exchange.getResponseHeaders().set("Slotkeeper-Version", version);
+                Fixtures.reply(exchange, 421, "");
+            });
+            Worker worker = worker(owner).start();
+            assertThrows(NotOwnerException.class, () -> worker.guard("key"));
+            var forwarder = new Forwarder(worker, "http", HTTP, Duration.ofMillis(100));
+            var response = get(
+                fixtures.serve(HttpServerAdapter.routed(forwarder, exchange -> "key", (exchange, guard) -> {}))
+            );
+            assertEquals(503, response.statusCode());
+            assertEquals(
+                version.equals("1.1"),
+                response.body().contains("the workers may derive different keys from the request"),
+                response.body()
+            );
+            cache.close();
+        }
+    }
+
+    @Test
+    void theKeyOfAPathIsItsPercentDecodedSecondSegment() throws Exception {
+        Node front = fixtures.serve(
+            HttpServerAdapter.routed(
+                new Forwarder(worker(SELF).start()),
+                HttpServerAdapter::pathKey,
+                (exchange, guard) -> Fixtures.reply(exchange, 200, HttpServerAdapter.pathKey(exchange))
+            )
+        );
+        assertEquals("a/b+é", get(front, "/c/a%2Fb+%C3%A9/x?y").body());
+        for (String target : List.of("/c", "/c/", "/c//k", "/c?a/b", "/c/%FF")) {
+            assertEquals(400, get(front, target).statusCode(), target);
+        }
+    }
+
+    @Test
+    void aStopFinishesTheRequestsThatItForwards() throws Exception {
+        Node owner = fixtures.serve(exchange ->
+            Fixtures.reply(exchange, 200, new String(exchange.getRequestBody().readAllBytes(), UTF_8))
+        );
+        Worker worker = worker(owner).start();
+        var server = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0);
+        server.createContext(
+            "/",
+            HttpServerAdapter.routed(new Forwarder(worker), exchange -> "key", (exchange, guard) -> {})
+        );
+        var running = WorkerServer.start(server, worker);
+        try (var socket = new Socket("127.0.0.1", server.getAddress().getPort())) {
+            socket.getOutputStream().write("POST / HTTP/1.0\r\nContent-Length: 4\r\n\r\nsl".getBytes(UTF_8));
+            var closed = CompletableFuture.runAsync(running::close, Background.POOL);
+            Thread.sleep(2500);
+            assertFalse(closed.isDone());
+            socket.getOutputStream().write("ow".getBytes(UTF_8));
+            String response = new String(socket.getInputStream().readAllBytes(), UTF_8);
+            assertTrue(response.startsWith("HTTP/1.1 200") && response.endsWith("slow"), response);
+            closed.get();
+        }
+    }
+
+    @Test
+    @Timeout(20)
+    void anIdleStopLingersButDoesNotWaitOutItsLimit() throws Exception {
+        Worker worker = worker(new Node("other", 1)).start();
+        var running = WorkerServer.start(HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0), worker);
+        worker.close();
+        long start = System.nanoTime();
+        running.close();
+        assertTrue(System.nanoTime() - start >= Duration.ofMillis(250).toNanos());
     }
 }
