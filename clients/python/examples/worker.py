@@ -1,8 +1,7 @@
-"""Counts requests in memory, and saves the counts only on release. Usage: worker.py CONTROLLER_URL PORT"""
+"""Counts requests in memory, and saves the counts only on release. Usage: worker.py CONTROLLER_URL HOST:PORT"""
 
 import json
 import os
-import signal
 import sqlite3
 import sys
 import threading
@@ -12,7 +11,7 @@ from werkzeug.serving import make_server
 
 from slotkeeper import TopologyCache, Worker
 
-app, lock, stopping = Flask(__name__), threading.Lock(), threading.Event()
+app, lock = Flask(__name__), threading.Lock()
 database = sqlite3.connect("counts.db", check_same_thread=False)
 database.execute("CREATE TABLE IF NOT EXISTS saved (slot, number, counts)")
 counts: dict[int, dict[str, int]] = {}
@@ -30,7 +29,7 @@ def release(slots: dict[int, int]) -> None:
         database.executemany("INSERT INTO saved VALUES (?, ?, ?)", rows)
 
 
-@app.post("/<key>")
+@app.post("/counters/<key>")
 def count(key: str) -> str:
     slot, _ = request.environ["slotkeeper.ownership"]
     with lock:
@@ -38,12 +37,10 @@ def count(key: str) -> str:
         return f"{counts[slot][key]}\n"
 
 
-host, port = "127.0.0.1", int(sys.argv[2])
+host, port = sys.argv[2].rsplit(":", 1)
 cache = TopologyCache(sys.argv[1], token=os.environ.get("SLOTKEEPER_TOKEN"))
-worker = Worker(cache, (host, port), acquire=acquire, release=release)
+worker = Worker(cache, (host, int(port)), acquire=acquire, release=release)
 app.add_url_rule("/", "probe", lambda: worker.wsgi_probe)
-service = worker.wsgi_middleware(app, key=lambda request: request.path[1:] or None)  # "/" has no key.
-signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-threading.Thread(target=make_server(host, port, service, threaded=True).serve_forever, daemon=True).start()
-stopping.wait()
-worker.stop(timeout=20)
+app.add_url_rule("/ready", "ready", lambda: "ok\n")
+service = worker.wsgi_middleware(app, key=lambda r: r.path.split("/")[2] if r.path.startswith("/counters/") else None)
+worker.serve(make_server(host, int(port), service, threaded=True))  # Hands the slots over on SIGINT or SIGTERM.

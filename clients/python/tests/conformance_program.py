@@ -14,7 +14,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-from werkzeug.serving import ThreadedWSGIServer
+from werkzeug.serving import make_server
 from werkzeug.wsgi import get_input_stream
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
@@ -22,7 +22,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 from slotkeeper import NoRouteError, TopologyCache, Worker
 
 LISTEN = os.environ["LISTEN"]
-LINGER_SECONDS = 0.25
 
 
 class Counters:
@@ -115,15 +114,8 @@ def find_key(request):
     return None
 
 
-class Server(ThreadedWSGIServer):
-    # Closing the server then waits for the requests.
-    daemon_threads = False
-
-
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
 logging.getLogger("werkzeug").setLevel(logging.WARNING)
-# The threads inherit this mask, so only `sigwait` gets the signal.
-signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 cache = TopologyCache(
     os.environ["SLOTKEEPER_ENDPOINT"],
     os.environ["SLOTKEEPER_CLUSTER"],
@@ -137,12 +129,9 @@ if "STORE_URL" in os.environ:
     counters = Counters(os.environ["STORE_URL"])
     worker = Worker(cache, address, acquire=counters.acquire, release=counters.release)
     app = worker.wsgi_middleware(serve, find_key)
-server = Server(*address, app)
-serving = threading.Thread(target=server.serve_forever, args=(0.05,))
-serving.start()
-signal.sigwait({signal.SIGTERM})
+server = make_server(*address, app, threaded=True)
 if worker:
-    worker.stop(int(os.environ.get("STOP_TIMEOUT_MS", 25_000)) / 1000)
-    time.sleep(LINGER_SECONDS)
-server.shutdown()
-serving.join()
+    worker.serve(server, stop_timeout=int(os.environ.get("STOP_TIMEOUT_MS", 25_000)) / 1000)
+else:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    server.serve_forever(0.05)

@@ -2,23 +2,27 @@
 
 import asyncio
 import re
+import signal
 import socket
+import sqlite3
 import ssl
 import sys
 import threading
+import time
 from contextlib import closing
-from http.client import HTTPConnection, IncompleteRead
+from http.client import HTTPConnection, HTTPResponse, IncompleteRead
 from pathlib import Path
 from urllib.parse import quote, unquote
 
 import pytest
 from test_worker_hand_over import KEY, SLOT, Cluster, send
+from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.serving import make_server
 
 import slotkeeper
 from fleet import BINARY, ROOT, TIMEOUT, eventually, free_port
 from slotkeeper import Node, Version, slot_of_key
-from slotkeeper._relay import Enter, Head, NoResponse, Relay, Reply
+from slotkeeper._relay import Enter, Head, NoResponse, Relay, Reply, Response
 from worker_rig import AsyncApp, ThreadedApp, in_background
 
 TLS = ROOT / "tests/fixtures/tls"
@@ -220,6 +224,62 @@ def test_request_is_repeated_for_40_seconds():
     assert isinstance(reply, Reply) and reply.status == 503 and b"10.0.0.1:9000: refused" in reply.body
 
 
+@pytest.mark.parametrize("refusing, has_hint", [("1.2", True), ("1.3", False)])
+def test_refusals_at_the_same_version_point_to_different_keys(refusing, has_hint):
+    relay = Relay(Head("POST", "/", []), now=100)
+    relay.after_guard(slotkeeper.NotOwnerError(SLOT, Node("10.0.0.1", 9000), Version(1, 2)), b"")
+    reply = relay.after_send(Response(421, [("slotkeeper-version", refusing)]), now=140)
+    assert (reply.status, b"may derive different keys from the request" in reply.body) == (503, has_hint)
+
+
+def send_raw(node, target):
+    """`http.client` refuses a target without percent-encoding."""
+    with socket.create_connection(node, TIMEOUT) as connection:
+        connection.sendall(f"POST {target} HTTP/1.1\r\nHost: service\r\nContent-Length: 0\r\n\r\n".encode())
+        with HTTPResponse(connection) as response:
+            response.begin()
+            return response.status, response.read()
+
+
+@pytest.mark.parametrize("mount", ["", "/mount"])
+@pytest.mark.parametrize(
+    "sent, name", [("éw", "éw"), ("é%C3%A9%2541", "éé%41"), ("日本", "日本"), ("%C3%83%C2%A9", "Ã©")]
+)
+def test_raw_utf8_target_has_the_same_key_on_werkzeug(cluster, mount, sent, name):
+    seen = []
+
+    def serve(environ, start_response):
+        start_response("200 OK", [])
+        return [environ["PATH_INFO"].encode("latin-1")]
+
+    middleware = cluster.start(ThreadedApp).worker.wsgi_middleware(serve, seen.append)
+    with make_server("127.0.0.1", 0, DispatcherMiddleware(middleware, {"/mount": middleware})) as server:
+        in_background(server.handle_request)
+        assert send_raw(server.server_address, f"{mount}/carts/{sent}?q={sent}") == (200, f"/carts/{name}".encode())
+    assert [(request.path, unquote(request.query)) for request in seen] == [(f"{mount}/carts/{name}", f"q={name}")]
+
+
+def test_raw_utf8_target_has_the_same_key_with_asgi(cluster):
+    app, seen = cluster.start(AsyncApp), []
+    scope = {"type": "http", "method": "GET", "headers": [], "path": "/éw"}
+    scope |= {"raw_path": "/éw".encode(), "query_string": "q=éw".encode()}
+    app.run(app.worker.asgi_middleware(lambda *_: asyncio.sleep(0), seen.append)(scope, None, None))
+    assert [(request.path, request.query) for request in seen] == [("/éw", "q=%C3%A9w")]
+
+
+def test_stopped_worker_goes_on_forwarding(cluster, service):
+    owner = Owner(cluster, service.app)
+    reply = in_background(service.call, "POST", f"/{KEY}")
+    connection, _ = owner.receive()
+    assert service.app.stop(TIMEOUT)
+    with connection:
+        connection.sendall(OK)
+    assert reply.result(TIMEOUT) == (200, b"ok")
+    reply = in_background(service.call, "POST", f"/{KEY}")
+    owner.answer(OK)
+    assert reply.result(TIMEOUT) == (200, b"ok")
+
+
 PYTHON_WORKER, RUST_WORKER = "clients/python/examples/worker.py", "clients/conformance/rust/examples/worker.rs"
 
 
@@ -241,7 +301,7 @@ def test_page_shows_the_whole_worker_in_under_40_lines(page, program):
 def test_example_keeps_its_counters_through_a_deploy(cluster, language):
     fleet, nodes = cluster.fleet, [Node("127.0.0.1", free_port()) for _ in range(2)]
     commands = {
-        "python": lambda node: (sys.executable, ROOT / PYTHON_WORKER, fleet.urls[0], node.port),
+        "python": lambda node: (sys.executable, ROOT / PYTHON_WORKER, fleet.urls[0], node),
         "rust": lambda node: (Path(BINARY).parent / "examples/worker", fleet.urls[0], node),
     }
     fleet.env |= {"SLOTKEEPER_TOKEN": fleet.client_token, "PYTHONPATH": str(Path(slotkeeper.__file__).parents[1])}
@@ -254,7 +314,7 @@ def test_example_keeps_its_counters_through_a_deploy(cluster, language):
     assert set(map(cluster.cache.route, paths)) == set(nodes)
 
     def count_all(entry):
-        return [int(send(entry, "POST", f"/{path}")[2]) for path in paths]
+        return [int(send(entry, "POST", f"/counters/{path}")[2]) for path in paths]
 
     for expected, (node, worker) in enumerate(zip(nodes, workers, strict=True), 1):
         assert count_all(node) == [expected] * len(paths)
@@ -264,3 +324,56 @@ def test_example_keeps_its_counters_through_a_deploy(cluster, language):
         worker.start()
         eventually(lambda: set(map(cluster.cache.route, paths)) == set(nodes))
     assert count_all(nodes[0]) == [3] * len(paths)
+
+
+def start_example(fleet):
+    node = Node("127.0.0.1", free_port())
+    fleet.env |= {"SLOTKEEPER_TOKEN": fleet.client_token, "PYTHONPATH": str(Path(slotkeeper.__file__).parents[1])}
+    process = fleet.spawn(f"worker-{node.port}", sys.executable, ROOT / PYTHON_WORKER, fleet.urls[0], node)
+    del fleet.env["SLOTKEEPER_TOKEN"]
+    eventually(lambda: send(node, "GET", "/ready")[0] == send(node, "GET", "/")[0] == 200)
+    return node, process
+
+
+def test_example_saves_on_ctrl_c(cluster):
+    (first, process), (second, _) = start_example(cluster.fleet), start_example(cluster.fleet)
+    cluster.fleet.assign(first, second)
+    cluster.fleet.catch_up(cluster.cache)
+    key = next(key for key in (f"é{number}" for number in range(99)) if cluster.cache.route(key) == first)
+    eventually(lambda: send_raw(first, f"/counters/{key}") == (200, b"1\n"))
+    process.child.send_signal(signal.SIGINT)
+    assert process.child.wait(TIMEOUT) == 0
+    assert send_raw(second, f"/counters/{quote(key)}") == (200, b"2\n")
+
+
+def test_example_exits_with_an_error_if_it_cannot_save(cluster):
+    (node, process), successor = start_example(cluster.fleet), cluster.start(ThreadedApp)
+    cluster.fleet.assign(node, successor.address)
+    cluster.fleet.configure("--release-timeout=2s")
+    eventually(lambda: send_raw(node, f"/counters/{KEY}") == (200, b"1\n"))
+    with closing(sqlite3.connect(cluster.fleet.directory / "counts.db")) as database:
+        database.execute("DROP TABLE saved")
+    process.child.terminate()
+    assert process.child.wait(TIMEOUT) == 1
+    assert re.search("without saving 8192 slots: .*no such table", process.log.read_text().splitlines()[-1])
+
+
+def test_example_finishes_the_requests_that_it_forwards(cluster):
+    node, process = start_example(cluster.fleet)
+    owner = Owner(cluster, cluster.start(ThreadedApp))
+    eventually(lambda: str(owner.version).encode() in send(node, "GET", "/")[2])
+    reply = in_background(send_raw, node, f"/counters/{KEY}")
+    connection, _ = owner.receive()
+    signalled_at = time.monotonic()
+    process.child.terminate()
+
+    def is_closed():
+        with socket.socket() as client:
+            return client.connect_ex(node) != 0
+
+    eventually(is_closed)
+    assert time.monotonic() - signalled_at >= 0.25
+    time.sleep(0.5)
+    with connection:
+        connection.sendall(OK)
+    assert (reply.result(TIMEOUT), process.child.wait(TIMEOUT)) == ((200, b"ok"), 0)

@@ -65,6 +65,9 @@ def test_failing_release_is_tried_ten_times_and_while_a_worker_waits(releasing, 
             attempts += 1
             assert (release.slots, slots.finish(release, False, now)) == ({0: 1}, [])
     assert (attempts, slots.is_idle()) == (expected, expected == 10)
+    assert slots.count_unsaved() == 1
+    slots.forget_losses()
+    assert slots.count_unsaved() == (0 if expected == 10 else 1)
 
 
 def test_delta_replaces_releasing():
@@ -84,6 +87,7 @@ class History:
         self.first_seen, self.running, self.jobs = {}, [], []
         # The state and the number of each slot that is not idle, and when its callback has last failed.
         self.states, self.failed_at, self.failures = {}, {}, {}
+        self.lost = set()
         self.publish()
 
     def find_wanted(self, slot):
@@ -152,6 +156,8 @@ class History:
                 state == "failed release" and slot not in awaited and self.failures[slot] >= 10
             ):
                 del self.states[slot]
+                if state == "failed release":
+                    self.lost.add(slot)
         for batch in batches:
             assert batch.slots
             self.running.append(batch)
@@ -176,6 +182,7 @@ class History:
             assert not (state.startswith("failed") and self.now >= self.failed_at[slot] + 5)
         working = [slot for first, last in self.slots.list_working() for slot in range(first, last + 1)]
         assert working == sorted(self.states)
+        assert self.slots.count_unsaved() == len(self.lost | set(self.states))
         assert self.slots.running_releases == sum(batch.action is RELEASE for batch in self.running)
         is_owner = any(owner == ME for owner, _ in self.table)
         assert self.slots.is_relieved() == (not (is_owner or awaited or self.states))

@@ -24,9 +24,10 @@ def test_wheel_from_the_sdist_has_the_code_and_the_license(tmp_path):
     subprocess.run([sys.executable, "-S", "-c", "import slotkeeper"], env={"PYTHONPATH": path}, check=True)
 
 
-def test_readme_has_no_relative_links_and_names_existing_pages():
+def test_readme_names_existing_pages_also_where_relative_links_do_not_work():
     readme = (PACKAGE / "README.md").read_text()
-    assert re.findall(r"\]\((?!https://|#)[^)]*\)", readme) == []
+    for text, target in re.findall(r"\[([^]]*)\]\((?!https://|#)([^)]*)\)", readme):
+        assert target == f"../../{text}"
     pages = re.findall(r"docs/[\w/-]+\.md", readme)
     assert pages
     assert [page for page in pages if not (ROOT / page).is_file()] == []

@@ -217,15 +217,41 @@ def test_stop_hands_over_and_the_last_worker_still_releases(cluster, kind):
     assert refusal.value.owner is None
 
 
-def test_stop_gives_up_on_a_hung_job(cluster, kind, monkeypatch, caplog):
+def test_stop_gives_up_on_a_hung_job(cluster, kind, monkeypatch):
     for module in "_worker", "_async_worker":
         monkeypatch.setattr(f"slotkeeper.{module}.QUIT_SECONDS", 0.2)
     first, last = cluster.start(kind), cluster.start(kind)
     cluster.assign(first, last)
     end_job = begin_slow_job(first, KEY)
-    assert not first.stop(1)
-    assert "stopping with slots that are not released" in caplog.text
+    with pytest.raises(SlotkeeperError, match="without saving 1 slot: a job or a callback has not ended in time$"):
+        first.stop(1)
     end_job()
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_stop_fails_if_release_keeps_failing(cluster, kind, monkeypatch, has_successor):
+    monkeypatch.setattr("slotkeeper._hand_over.RETRY_DELAYS", [0.01])
+    apps = [cluster.start(kind) for _ in range(1 + has_successor)]
+    cluster.assign(*apps)
+    assert apps[0].count(KEY) == 1
+    apps[0].failures["release"] = 10**6
+    # The successor rightly acquires the slots that were given up.
+    cluster.store.holders.clear()
+    expected = f"without saving {8192 if has_successor else 16384} slots: .* OSError: planned failure of release"
+    with pytest.raises(SlotkeeperError, match=expected) as failure:
+        apps[0].stop(0.5)
+    assert isinstance(failure.value.__cause__, OSError) and "in time" not in str(failure.value)
+
+
+def test_last_worker_repeats_a_failed_release(cluster, kind):
+    app = cluster.start(kind)
+    cluster.assign(app)
+    assert app.count(KEY) == 1
+    # Nothing but the worker's own clock may cause the retries.
+    app.cache.close()
+    app.failures["release"] = 3
+    assert not app.stop(0)
+    assert cluster.store.saved[SLOT] == 1
 
 
 def test_stopping_worker_does_not_wait_for_the_next_probe(cluster, kind):

@@ -85,8 +85,8 @@ class AsyncWorker(BaseWorker):
         self._announce_stop()
         is_relieved = await self._wait(self._can_quit, timeout) and self._slots.is_relieved()
         self._quit()
-        if not await self._wait(self._slots.is_idle, QUIT_SECONDS):
-            self._warn_of_unreleased_slots()
+        await self._wait(self._slots.is_idle, QUIT_SECONDS)
+        self._check_saved()
         return is_relieved
 
     def _join_loop(self) -> asyncio.AbstractEventLoop:

@@ -58,6 +58,7 @@ class BaseWorker(ABC):
         self._release_after = release_after
         self._lock = threading.Lock()
         self._slots = HandOver(self.address)
+        self._release_error: BaseException | None = None
         self._is_handing_over = self._is_inherited = self._has_caught_up = False
         self._is_stopping = self._has_announced_stop = self._is_quitting = False
         reset_after_fork(self)
@@ -157,6 +158,8 @@ class BaseWorker(ABC):
                 message, batch.action.value, len(batch.slots), min(batch.slots), batch.failures + 1, exc_info=error
             )
         with self._lock:
+            if error is not None and batch.action is Action.RELEASE:
+                self._release_error = error
             batches = self._slots.finish(batch, error is None, time.monotonic())
             self._wake()
         self._run(batches)
@@ -221,19 +224,37 @@ class BaseWorker(ABC):
                 self._has_announced_stop = True
                 self._wake()
 
-        self._is_stopping = True
+        with self._lock:
+            if not self._is_stopping:
+                self._slots.forget_losses()
+            self._is_stopping = True
         threading.Thread(target=announce, name="slotkeeper-stop", daemon=True).start()
 
     def _can_quit(self) -> bool:
         """Needs the lock. A worker without slots also waits for its probe, or the controller would count a failure."""
         return self._cache._closed or (self._has_announced_stop and self._slots.is_relieved())
 
-    def _warn_of_unreleased_slots(self) -> None:
-        log.warning("stopping with slots that are not released: %s", self._slots.list_working())
-
     def _quit(self) -> None:
+        def retry_releases() -> None:
+            # `_keep_time` ends now, or has ended with the cache.
+            while not self._slots.is_idle():
+                time.sleep(TICK_SECONDS)
+                self._update()
+
         self._is_quitting = True
         self._update()
+        threading.Thread(target=retry_releases, name="slotkeeper-quit", daemon=True).start()
+
+    def _check_saved(self) -> None:
+        with self._lock:
+            count, is_idle, error = self._slots.count_unsaved(), self._slots.is_idle(), self._release_error
+        if count:
+            causes = [] if is_idle else ["a job or a callback has not ended in time"]
+            if error is not None:
+                causes.append(f"the last error of release was {type(error).__name__}: {error}")
+            slots = "1 slot" if count == 1 else f"{count} slots"
+            message = f"the worker {self.address} has stopped without saving {slots}: {'; '.join(causes)}"
+            raise SlotkeeperError(message) from error
 
 
 class BaseGuard:

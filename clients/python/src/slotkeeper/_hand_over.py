@@ -76,6 +76,8 @@ class HandOver:
         # The served slots on which new work may start.
         self._open: Mask = 0
         self._retries: list[_Retry] = []
+        # The slots whose release was given up since `forget_losses`.
+        self._lost: Mask = 0
         self._jobs: dict[int, int] = {}
 
     def update(self, topology: Topology | None, intent: Intent, now: float) -> list[Batch]:
@@ -124,6 +126,13 @@ class HandOver:
 
     def is_idle(self) -> bool:
         return not self._working
+
+    def forget_losses(self) -> None:
+        self._lost = 0
+
+    def count_unsaved(self) -> int:
+        """Returns how many slots have lost their state, or would lose it in an exit now."""
+        return (self._lost | self._working).bit_count()
 
     def owns_slots(self) -> bool:
         return bool(self._owned_by_number)
@@ -174,6 +183,7 @@ class HandOver:
             needed = failed
         else:
             needed = 0 if self.intent is Intent.QUIT else failed & self._awaited
+            self._lost |= failed & ~needed
         self._working &= ~failed | needed
         return needed
 

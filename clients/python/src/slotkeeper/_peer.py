@@ -6,11 +6,9 @@ import socket
 import ssl
 from contextlib import suppress
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, IncompleteRead
-from string import punctuation
-from urllib.parse import quote
 
 from ._http import CONNECT_TIMEOUT
-from ._relay import NoResponse, Response, Send
+from ._relay import NoResponse, Response, Send, encode_target
 
 CHUNK_MAX_BYTES = 1 << 16
 # The owner's work has no time limit, so only these options end the wait for a machine that has gone.
@@ -78,10 +76,8 @@ class Exchange:
 
     def _write_request(self) -> None:
         method, target, fields = self._request.head
-        # Some servers accept bytes that are not valid in a target, which `http.client` would refuse to send.
-        target = quote(target, safe=punctuation, encoding="latin-1")
         has_host = any(name == "host" for name, _ in fields)
-        self._connection.putrequest(method, target, skip_host=has_host, skip_accept_encoding=True)
+        self._connection.putrequest(method, encode_target(target), skip_host=has_host, skip_accept_encoding=True)
         for name, value in fields:
             self._connection.putheader(name, value)
         self._connection.endheaders(self._request.body)

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from string import punctuation
 from typing import NamedTuple
+from urllib.parse import quote
 
 from ._base_worker import GUARD_TIMEOUT_SECONDS
 from ._errors import NotOwnerError
@@ -37,7 +39,7 @@ class Request(NamedTuple):
     Attributes:
         method: The method, in upper case.
         path: The whole path, without percent-encoding.
-        query: What follows the `?`, still encoded.
+        query: What follows the `?`, with percent-encoding.
         headers: The headers, by their names in lower case.
     """
 
@@ -146,6 +148,8 @@ class Relay:
             if (needed := _find_refusing_version(result)) is None:
                 return PassOn(result.status, _remove_connection_headers(result.fields, *SERVER_HEADERS))
             reason = f"{owner} does not own the slot in version {needed}"
+            if needed == version:
+                reason += "; the workers may derive different keys from the request"
         elif result.was_connected:
             needed, reason = version, f"{owner} has not responded: {result.cause}"
             if self._head.method not in REPEATABLE_METHODS:
@@ -161,7 +165,12 @@ def describe(head: Head, path: str) -> Request:
     headers: dict[str, str] = {}
     for name, value in head.fields:
         headers[name] = f"{headers[name]},{decode(value)}" if name in headers else decode(value)
-    return Request(head.method, path, head.target.partition("?")[2], headers)
+    return Request(head.method, path, encode_target(head.target.partition("?")[2]), headers)
+
+
+def encode_target(target: str) -> str:
+    """Percent-encodes the bytes that are not valid in a target. Some servers accept them."""
+    return quote(target, safe=punctuation, encoding="latin-1")
 
 
 def decode(text: str) -> str:

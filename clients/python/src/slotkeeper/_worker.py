@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
+from socketserver import BaseServer
 from typing import Any, NamedTuple, TypeVar
 
 from ._base_worker import (
@@ -19,10 +20,11 @@ from ._base_worker import (
     BaseWorker,
     Callback,
 )
-from ._cache import TopologyCache
+from ._cache import TopologyCache, log
 from ._hand_over import Batch
 from ._probe import Headers, ProbeReply, parse_probe
 from ._relay import FindKey
+from ._serve import serve_until_signal
 from ._topology import Key, Topology, Version
 from ._wsgi import WsgiApp, WsgiMiddleware, format_status, list_fields
 
@@ -55,9 +57,9 @@ class Worker(BaseWorker):
         address: The host and port of this process, written as in the topology.
         acquire: Loads the state of slots, which it gets with their ownership numbers. After an exception, it is called
             again for those that the worker still wants, and `release` is not called for the others.
-        release: Saves and drops the state of slots whose work has ended. After an exception, it is called again for
-            those that the controller still waits for. Each call of either callback has its own thread, and calls that
-            run at the same time share no slot.
+        release: Saves and drops the state of slots whose work has ended. After an exception, it is called up to
+            ten times in all, and beyond that while the controller waits. Then the state is lost. Each call of either
+            callback has its own thread, and calls that run at the same time share no slot.
         release_after: Let go of the slots after this many seconds without a current topology, until there is one again.
             By default, the worker keeps serving while the controllers are unreachable.
 
@@ -156,12 +158,32 @@ class Worker(BaseWorker):
                 yield SlotChange(lost=_subtract(before, owned), gained=_subtract(owned, before))
             before = owned
 
+    def serve(self, server: BaseServer, *, stop_timeout: float = 20) -> None:
+        """Runs a server, such as Werkzeug's, until SIGINT or SIGTERM, and then calls `stop`. Needs the main thread.
+
+        Each connection gets a thread. After the stop, this serves for another 250 ms, closes the server, and waits up
+        to 15 s for its requests. Further signals do not interrupt that.
+
+        Raises:
+            SlotkeeperError: As for `stop`, once the requests have ended.
+        """
+
+        def stop() -> None:
+            # Python shows no lower level by default, and a person who sees nothing after Ctrl-C kills the process.
+            log.warning("stopping: waiting up to %g s for other workers to take the slots", stop_timeout)
+            self.stop(stop_timeout)
+
+        serve_until_signal(server, stop)
+
     def stop(self, timeout: float) -> bool:
         """Fails the probe, and waits up to `timeout` seconds until other workers have the slots.
 
         Keep serving requests and probes meanwhile. Returns whether the slots are gone. They stay if no other worker can
         take them. With the hand-over, the worker then releases them all the same. That waits for the work in progress
         for up to another 15 s, so do not call this inside a guard or a callback.
+
+        Raises:
+            SlotkeeperError: The state of some slots was not saved, because `release` kept failing or work did not end.
         """
         if not self._is_handing_over:
             return self._stop_without_hand_over(timeout)
@@ -169,8 +191,8 @@ class Worker(BaseWorker):
         self._announce_stop()
         is_relieved = self._wait(self._can_quit, timeout) and self._slots.is_relieved()
         self._quit()
-        if not self._wait(self._slots.is_idle, QUIT_SECONDS):
-            self._warn_of_unreleased_slots()
+        self._wait(self._slots.is_idle, QUIT_SECONDS)
+        self._check_saved()
         return is_relieved
 
     def _stop_without_hand_over(self, timeout: float) -> bool:

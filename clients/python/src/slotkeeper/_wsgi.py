@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing
 from http.client import responses
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from ._errors import NotOwnerError
 from ._peer import CHUNK_MAX_BYTES, Exchange
@@ -29,6 +29,7 @@ from ._relay import (
     Send,
     decode,
     describe,
+    encode_target,
     refuse,
 )
 from ._topology import Key
@@ -46,6 +47,7 @@ class WsgiMiddleware:
         self._worker, self._app, self._find_key, self._ssl_context = worker, app, find_key, ssl_context
 
     def __call__(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:
+        _repair_target(environ)
         path = environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")
         head = Head(environ["REQUEST_METHOD"], _find_target(environ, path), list_fields(environ))
         key = self._find_key(describe(head, decode(path)))
@@ -94,6 +96,20 @@ def list_fields(environ: Environ) -> Fields:
     fields = {name[5:]: value for name, value in environ.items() if name.startswith("HTTP_")}
     fields |= {name: environ[name] for name in ("CONTENT_TYPE", "CONTENT_LENGTH") if environ.get(name)}
     return [(name.replace("_", "-").lower(), value) for name, value in fields.items()]
+
+
+def _repair_target(environ: Environ) -> None:
+    """Werkzeug's server encodes the raw bytes of a target as UTF-8 once more, so that `é` arrives as `Ã©`.
+
+    The environment itself changes, because the application must see the same name as the function that finds the key.
+    """
+    if environ.get("RAW_URI", "").isascii() or not environ.get("SERVER_SOFTWARE", "").startswith("Werkzeug/"):
+        return
+    environ["RAW_URI"] = environ["REQUEST_URI"] = target = encode_target(decode(environ["RAW_URI"]))
+    path, _, environ["QUERY_STRING"] = target.partition("?")
+    # An outer middleware may have moved the first segments to `SCRIPT_NAME`.
+    segments = unquote(path, "latin-1").rsplit("/", environ["PATH_INFO"].count("/"))
+    environ["PATH_INFO"] = "/".join(["", *segments[1:]])
 
 
 def _find_target(environ: Environ, path: str) -> str:
