@@ -105,7 +105,7 @@ async fn measure(group: &Group, count: usize, style: Style, changes: usize) -> F
 
         let leaving = workers.pop().unwrap();
         let stopped = Instant::now();
-        assert!(leaving.worker.stop(Duration::from_secs(25)).await, "the worker has found no successor");
+        assert!(leaving.worker.stop(Duration::from_secs(25)).await.unwrap(), "the worker has found no successor");
         figures.stops.push(stopped.elapsed());
         list(&workers).await;
         figures.epochs_max = figures.epochs_max.max(after_addition - before).max(rest().await - after_addition);

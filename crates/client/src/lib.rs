@@ -9,7 +9,7 @@
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let client = Client::builder(["https://sk1.example.com", "https://sk2.example.com"])
-//!     .token(std::env::var("SLOTKEEPER_TOKEN")?)
+//!     .token(std::env::var("SLOTKEEPER_TOKEN").unwrap_or_default())
 //!     .build()?;
 //! let options = CacheOptions { file: Some("topology.json".into()), ..CacheOptions::default() };
 //! let cache = TopologyCache::start(&client, &ClusterName::new("default")?, options);
@@ -35,6 +35,7 @@
 //! | Spread the reads of a hot key | [`Routes::locate_hot_copies`] | `read_through` |
 //! | Serve the slots of this process, and hand them over | [`Worker`] | |
 //! | Run an HTTP request on the owner of its key | [`Worker::guard_or_forward`] | |
+//! | Hand the slots over on SIGTERM or SIGINT | [`Worker::serve`] | |
 //! | Add nodes, approve plans, control rollouts | [`ClusterClient`], [`PlanHandle`] | |
 
 mod backoff;
@@ -61,6 +62,6 @@ pub use slotkeeper_core::{domain, wire};
 pub use stored_key::ServerKind;
 pub use topology_file::{read_topology_file, write_topology_file};
 pub use worker::{
-    CallbackError, ForwardTls, NotOwner, Routed, RoutedBody, SlotCallbacks, SlotChange, SlotChanges, SlotGuard,
-    Unhealthy, Worker, WorkerRange,
+    CallbackError, ForwardTls, NotOwner, Routed, RoutedBody, ServeError, SlotCallbacks, SlotChange, SlotChanges,
+    SlotGuard, StopError, Unhealthy, Worker, WorkerRange,
 };

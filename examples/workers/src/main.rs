@@ -21,15 +21,12 @@ use serde::Deserialize;
 use slotkeeper_client::domain::{Address, ClusterName};
 use slotkeeper_client::{CacheOptions, Client, Routed, SlotGuard, TopologyCache, Worker};
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::OnceCell;
 
 use self::counters::Counters;
 
 /// Kubernetes kills a process 30 s after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
-/// How long a worker that has stopped still forwards the requests of clients whose topology is a little behind.
-const LINGER: Duration = Duration::from_millis(250);
 
 #[derive(Parser)]
 struct Options {
@@ -68,7 +65,6 @@ struct Key {
 async fn main() -> Result<()> {
     let options = Options::parse();
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_target(false).init();
-    let mut terminate = signal(SignalKind::terminate())?;
     let address = options.address.to_string();
     let listener = TcpListener::bind(&address).await.with_context(|| format!("cannot listen on {address}"))?;
 
@@ -83,13 +79,6 @@ async fn main() -> Result<()> {
     let worker = worker.with_callbacks(Arc::clone(&counters));
     let app = Arc::new(App { worker: worker.clone(), counters, database, database_check: OnceCell::new() });
 
-    let stopped = async move {
-        terminate.recv().await;
-        if !worker.stop(STOP_TIMEOUT).await {
-            tracing::warn!("stopping, although no other worker has taken the slots");
-        }
-        tokio::time::sleep(LINGER).await;
-    };
     let router = Router::new()
         .route("/counters/{name}/{request}", put(increment))
         .route("/jobs/{name}", put(run_job))
@@ -97,8 +86,8 @@ async fn main() -> Result<()> {
         .route("/", get(answer_probe))
         // The platform's readiness probe must not depend on the controllers, as `answer_probe` does.
         .route("/ready", get("ok\n"));
-    axum::serve(listener, router.with_state(app)).with_graceful_shutdown(stopped).await?;
-    Ok(())
+    let server = |stopped| axum::serve(listener, router.with_state(app)).with_graceful_shutdown(stopped);
+    Ok(worker.serve(STOP_TIMEOUT, server).await?)
 }
 
 /// Runs each request on the owner of its key, where the handler gets the guard as an `Extension`.

@@ -19,6 +19,23 @@ fn receipt() -> Value {
     json!({"generation": 7, "epoch": 5})
 }
 
+#[test]
+fn one_string_can_list_several_endpoints() {
+    let client = Client::new(["http://127.0.0.1:1,http://127.0.0.1:2", " 127.0.0.1:3 , 127.0.0.1:4,"]).unwrap();
+    assert_eq!(client.endpoints(), [1, 2, 3, 4].map(|port| format!("http://127.0.0.1:{port}")));
+}
+
+#[tokio::test]
+async fn empty_token_is_not_sent() {
+    for token in ["", " \n"] {
+        let mut server = MockServer::start().await;
+        let client = Client::builder([&server.address]).token(token).build().unwrap();
+        let plan = client.cluster(&default()).plan(&PlanId::new("p-1").unwrap());
+        tokio::spawn(async move { plan.withdraw(&ReasonRequest::default()).await });
+        assert_eq!(server.next_request().await.headers.get("authorization"), None);
+    }
+}
+
 #[tokio::test]
 async fn conflict_response_is_not_retried() {
     let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);

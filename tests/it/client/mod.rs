@@ -4,6 +4,7 @@ mod conformance;
 mod forward;
 mod http;
 mod keyslot;
+mod stop;
 mod tls;
 mod topology_cache;
 mod topology_file;

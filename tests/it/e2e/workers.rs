@@ -154,6 +154,32 @@ async fn hung_job_times_out_and_is_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn drain_command_ends_only_after_the_release() {
+    let fleet = Fleet::new(json!({"health": {"release_timeout": "10m"}})).await;
+    let (old, _new) = fleet.start_pair().await;
+    let job = old.worker.guard(KEY).await.unwrap();
+    let mut apply = fleet.member.command(&["apply", "--drain", &old.address.to_string(), "--yes"]).spawn().unwrap();
+    let holds_one_slot = || async { (fleet.ledger.count_held(old.address.port) == 1).then_some(()) };
+    eventually("the idle slots are released", holds_one_slot).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(apply.try_wait().unwrap(), None);
+    drop(job);
+    assert!(apply.wait().unwrap().success());
+    assert_eq!(fleet.ledger.count_held(old.address.port), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_command_fails_if_the_release_times_out() {
+    let fleet = Fleet::new(json!({"health": {"release_timeout": "10s"}})).await;
+    let (old, _new) = fleet.start_pair().await;
+    let _job = old.worker.guard(KEY).await.unwrap();
+    let output = fleet.member.cli(&["apply", "--drain", &old.address.to_string(), "--yes"]);
+    let error = String::from_utf8_lossy(&output.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
+    assert_eq!(output.status.code(), Some(7), "{error}");
+    assert!(error.contains(&format!("without the latest state of {}", old.address)), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn new_owner_starts_by_its_own_clock_without_controllers() {
     let mut fleet = Fleet::new(json!({"health": {"release_timeout": "5s"}})).await;
     let (old, new) = fleet.start_pair().await;
@@ -188,7 +214,7 @@ async fn stopping_worker_hands_over_and_returns_without_a_person() {
     let set_interval =
         |interval| fleet.member.patch(CLUSTER, json!({"policy": {"approvals": 1, "health": {"interval": interval}}}));
     set_interval("10m").await.expect(200);
-    assert!(leaving.worker.stop(Duration::from_secs(120)).await);
+    assert!(leaving.worker.stop(Duration::from_secs(120)).await.unwrap());
     assert_eq!(fleet.ledger.count_held(leaving.address.port), 0);
     fleet.wait_for_share(&staying, 16384).await;
     assert_eq!(fleet.list_problems().await, "[]");
@@ -210,11 +236,11 @@ async fn restarted_worker_takes_over_again_from_its_former_replica() {
         .request(json!({"add": [{"address": first.address}, {"address": second.address, "replica_of": first.address}]}))
         .await;
     fleet.wait_for_share(&first, 16384).await;
-    assert!(first.worker.stop(Duration::from_secs(120)).await);
+    assert!(first.worker.stop(Duration::from_secs(120)).await.unwrap());
     let port = first.address.port;
     first.kill().await;
     let restarted = fleet.start_at(port, "default", SLOW).await;
-    assert!(second.worker.stop(Duration::from_secs(120)).await);
+    assert!(second.worker.stop(Duration::from_secs(120)).await.unwrap());
     fleet.wait_for_share(&restarted, 16384).await;
     assert_eq!(fleet.ledger.list_shared(), [0; 0]);
 }
@@ -223,7 +249,7 @@ async fn restarted_worker_takes_over_again_from_its_former_replica() {
 async fn worker_that_a_short_list_omits_returns_without_a_review() {
     let fleet = Fleet::new(json!({"approvals": 1, "auto_approve_workers": {"min": 2, "max": 3}})).await;
     let (leaving, staying) = fleet.start_pair().await;
-    assert!(leaving.worker.stop(Duration::from_secs(120)).await);
+    assert!(leaving.worker.stop(Duration::from_secs(120)).await.unwrap());
     let port = leaving.address.port;
     leaving.kill().await;
     assert_eq!(fleet.list(&[&staying]).await["plan"], Value::Null);
@@ -236,7 +262,7 @@ async fn last_worker_releases_its_slots_before_it_exits() {
     let last = fleet.start(SLOW).await;
     fleet.list(&[&last]).await;
     fleet.wait_for_share(&last, 16384).await;
-    assert!(!last.worker.stop(Duration::from_millis(500)).await);
+    assert!(!last.worker.stop(Duration::from_millis(500)).await.unwrap());
     assert_eq!(fleet.ledger.count_held(last.address.port), 0);
     assert_eq!(last.worker.guard(KEY).await.unwrap_err().owner, None);
 }
@@ -266,7 +292,7 @@ async fn failed_callbacks_are_repeated_although_nobody_waits() {
     fleet.list(&[&last]).await;
     worker.wait_for_version(fleet.topology().await["version"].as_str().unwrap().parse().unwrap()).await;
     drop(worker.guard(KEY).await.unwrap());
-    assert!(!worker.stop(Duration::ZERO).await);
+    assert!(!worker.stop(Duration::ZERO).await.unwrap());
     assert_eq!(*calls.0.lock(), ["acquire", "acquire", "release", "release"]);
 }
 

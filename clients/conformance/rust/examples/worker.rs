@@ -1,20 +1,17 @@
 //! The worker of `crates/client/README.md`. It counts requests in memory, and saves the counts only on release.
-//! Usage: `worker CONTROLLER_URL HOST:PORT`, with a `client` token in `SLOTKEEPER_TOKEN`
+//! Usage: `worker CONTROLLER_URL HOST:PORT`, with a `client` token in `SLOTKEEPER_TOKEN` if the controllers need one
 
 use std::collections::BTreeMap;
-use std::{env, fs, time::Duration};
+use std::{env, fs, io, process, time::Duration};
 
-use axum::extract::{Path, Request, State};
-use axum::http::HeaderMap;
-use axum::response::{IntoResponse as _, Response};
+use axum::body::Body;
+use axum::extract::{FromRequest as _, Path, Request, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Result as HttpResult;
 use axum::routing::{get, post};
 use parking_lot::Mutex;
 use slotkeeper_client::domain::Slot;
-use slotkeeper_client::{
-    CacheOptions, CallbackError, Client, Routed, SlotCallbacks, TopologyCache, Worker, WorkerRange,
-};
-use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
+use slotkeeper_client::{CacheOptions, CallbackError, Client, SlotCallbacks, TopologyCache, Worker, WorkerRange};
 
 static COUNTS: Mutex<BTreeMap<Slot, BTreeMap<String, u64>>> = Mutex::new(BTreeMap::new());
 struct Files;
@@ -27,31 +24,37 @@ impl SlotCallbacks for Files {
         Ok(())
     }
     async fn release(&self, slots: &[WorkerRange]) -> Result<(), CallbackError> {
-        let mut used =
-            slots.iter().flat_map(|owned| owned.range.slots()).filter(|slot| !COUNTS.lock()[slot].is_empty());
-        used.try_for_each(|slot| Ok(fs::write(slot.to_string(), serde_json::to_vec(&COUNTS.lock()[&slot])?)?))
+        for slot in slots.iter().flat_map(|owned| owned.range.slots()).filter(|slot| !COUNTS.lock()[slot].is_empty()) {
+            // A crash during the write must leave the old file whole.
+            let draft = format!("{slot}.{}", process::id());
+            fs::write(&draft, serde_json::to_vec(&COUNTS.lock()[&slot])?)?;
+            fs::rename(draft, slot.to_string())?;
+        }
+        Ok(())
     }
 }
 
-async fn count(State(worker): State<Worker>, Path(key): Path<String>, request: Request) -> Response {
-    let guard = match worker.guard_or_forward(key.as_bytes(), request).await {
-        Routed::Local(guard, _request) => guard,
-        Routed::Reply(response) => return response.into_response(),
-    };
-    let count = *COUNTS.lock().entry(guard.slot).or_default().entry(key).and_modify(|count| *count += 1).or_insert(1);
-    format!("{count}\n").into_response()
+async fn count(State(worker): State<Worker>, Path(key): Path<String>, request: Request) -> HttpResult<String> {
+    let (guard, request) = worker.guard_or_forward(key.as_bytes(), request).await.into_result()?;
+    // `Body::new` makes the request fit axum's extractors, such as `String` and `Json`.
+    let body = String::from_request(request.map(Body::new), &()).await?;
+    let step: u32 = if body.is_empty() { 1 } else { body.trim().parse().or(Err(StatusCode::BAD_REQUEST))? };
+    let mut counts = COUNTS.lock();
+    let count = counts.entry(guard.slot).or_default().entry(key).or_default();
+    *count += u64::from(step);
+    Ok(format!("{count}\n"))
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(io::stderr).init();
     let [_, url, address] = &env::args().collect::<Vec<_>>()[..] else { anyhow::bail!("expected URL HOST:PORT") };
-    let client = Client::builder([url]).token(env::var("SLOTKEEPER_TOKEN")?).build()?;
+    let listener = tokio::net::TcpListener::bind(address).await?;
+    let client = Client::builder([url]).token(env::var("SLOTKEEPER_TOKEN").unwrap_or_default()).build()?;
     let cache = TopologyCache::start(&client, &"default".parse()?, CacheOptions::default());
     let worker = Worker::new(cache, address.parse()?).with_callbacks(Files);
     let probe = get(async |State(worker): State<Worker>, headers: HeaderMap| worker.answer_probe(&headers, None).await);
-    let router = axum::Router::new().route("/", probe).route("/{key}", post(count)).with_state(worker.clone());
-    tokio::spawn(axum::serve(TcpListener::bind(address).await?, router).into_future());
-    signal(SignalKind::terminate())?.recv().await;
-    worker.stop(Duration::from_secs(20)).await;
-    Ok(())
+    let router = axum::Router::new().route("/", probe).route("/counters/{key}", post(count)).with_state(worker.clone());
+    let server = |stopped| axum::serve(listener, router).with_graceful_shutdown(stopped);
+    Ok(worker.serve(Duration::from_secs(10), server).await?)
 }

@@ -16,33 +16,24 @@ use slotkeeper_client::{CacheOptions, Client, TopologyCache};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
-const LINGER: Duration = Duration::from_millis(250);
-
 #[tokio::main]
 async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
-    let mut terminate = signal(SignalKind::terminate())?;
     let listen = read_variable("LISTEN")?;
     let listener = TcpListener::bind(&listen).await.with_context(|| format!("cannot listen on {listen}"))?;
 
     let cache = start_cache()?;
-    let mut router =
+    let router =
         Router::new().route("/status", get(report_status)).route("/routes", post(route_keys)).with_state(cache.clone());
-    let mut stop = None;
-    if let Ok(store_url) = env::var("STORE_URL") {
-        let limit = env::var("STOP_TIMEOUT_MS").map_or(Ok(25_000), |text| text.parse());
-        let (worker, handlers) = worker::start(cache, listen.parse()?, store_url);
-        router = router.merge(handlers);
-        stop = Some((worker, Duration::from_millis(limit.context("invalid STOP_TIMEOUT_MS")?)));
-    }
-    let stopped = async move {
-        terminate.recv().await;
-        if let Some((worker, limit)) = stop {
-            worker.stop(limit).await;
-            tokio::time::sleep(LINGER).await;
-        }
+    let serve = |router: Router| axum::serve(listener, router.layer(DefaultBodyLimit::disable()));
+    let Ok(store_url) = env::var("STORE_URL") else {
+        let mut terminate = signal(SignalKind::terminate())?;
+        return Ok(serve(router).with_graceful_shutdown(async move { _ = terminate.recv().await }).await?);
     };
-    Ok(axum::serve(listener, router.layer(DefaultBodyLimit::disable())).with_graceful_shutdown(stopped).await?)
+    let limit = env::var("STOP_TIMEOUT_MS").map_or(Ok(25_000), |text| text.parse());
+    let limit = Duration::from_millis(limit.context("invalid STOP_TIMEOUT_MS")?);
+    let (worker, handlers) = worker::start(cache, listen.parse()?, store_url);
+    Ok(worker.serve(limit, |stopped| serve(router.merge(handlers)).with_graceful_shutdown(stopped)).await?)
 }
 
 fn read_variable(name: &str) -> Result<String> {
@@ -50,10 +41,8 @@ fn read_variable(name: &str) -> Result<String> {
 }
 
 fn start_cache() -> Result<TopologyCache> {
-    let mut client = Client::builder(read_variable("SLOTKEEPER_ENDPOINT")?.split(','));
-    if let Ok(token) = env::var("SLOTKEEPER_TOKEN") {
-        client = client.token(token);
-    }
+    let token = env::var("SLOTKEEPER_TOKEN").unwrap_or_default();
+    let mut client = Client::builder([read_variable("SLOTKEEPER_ENDPOINT")?]).token(token);
     if let Ok(path) = env::var("CA_FILE") {
         client = client.authorities(std::fs::read(&path).with_context(|| format!("cannot read {path}"))?);
     }

@@ -305,6 +305,9 @@ impl Shared {
                 status.error = None;
             }
             Err(error) => {
+                if status.error.as_ref() != Some(&error) {
+                    tracing::warn!(%endpoint, %error, "cannot get the topology");
+                }
                 status.failures += 1;
                 status.error = Some(error);
             }

@@ -77,7 +77,8 @@ pub(super) struct Inner {
 
 impl Client {
     /// Creates a client with default settings and no token. Each endpoint is `http://host:port`, `https://host:port` or
-    /// `host:port`, and all must belong to one group. [`endpoint_url`] says which scheme `host:port` gets.
+    /// `host:port`, and all must belong to one group. [`endpoint_url`] says which scheme `host:port` gets. One string
+    /// can have several endpoints, separated by commas.
     ///
     /// # Errors
     /// Returns [`ClientError::Config`] if the endpoints are missing or invalid.
@@ -112,7 +113,7 @@ impl Client {
 }
 
 impl ClientBuilder {
-    /// Sets the bearer token, `sk_<id>_<secret>`.
+    /// Sets the bearer token, `sk_<id>_<secret>`. An empty one means no token.
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(token.into());
@@ -156,8 +157,8 @@ impl ClientBuilder {
     /// Returns [`ClientError::Config`] if a setting is invalid.
     pub fn build(self) -> Result<Client, ClientError> {
         let has_tls_options = !self.authorities.is_empty() || self.identity.is_some();
-        let endpoints: Vec<String> =
-            self.endpoints.iter().map(|endpoint| endpoint_url(endpoint, has_tls_options)).collect::<Result<_, _>>()?;
+        let listed = self.endpoints.iter().flat_map(|list| list.trim_end_matches([',', ' ']).split(',')).map(str::trim);
+        let endpoints: Vec<String> = listed.map(|url| endpoint_url(url, has_tls_options)).collect::<Result<_, _>>()?;
         if endpoints.is_empty() {
             return Err(config_error("endpoint", "at least one is required"));
         }
@@ -177,7 +178,8 @@ impl ClientBuilder {
         // keepalive settings above.
         #[cfg(any(target_os = "android", target_os = "linux"))]
         let http = http.tcp_user_timeout(DEAD_PEER_TIMEOUT);
-        let authorization = self.token.as_deref().map(authorization).transpose()?;
+        let authorization =
+            self.token.as_deref().filter(|token| !token.trim().is_empty()).map(authorization).transpose()?;
         // A timeout that the application has set replaces both defaults.
         let inner = Inner {
             http: http.build().map_err(|error| config_error("TLS", root_cause(&error)))?,

@@ -24,6 +24,7 @@ pub(crate) fn build_config(
     identity: Option<&[u8]>,
     uses_https: bool,
 ) -> Result<ClientConfig, ClientError> {
+    #[allow(deprecated, reason = "rustls 0.23.48 deprecates ring for its lack of post-quantum key exchange")]
     let provider = CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring::default_provider()));
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| config_error("TLS", error))?;

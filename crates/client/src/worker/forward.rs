@@ -22,6 +22,7 @@ const HOLD_MAX: Duration = Duration::from_secs(40);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A body stays in memory, because its request may be sent again.
 const BODY_MAX_BYTES: usize = 16 << 20;
+const DIFFERENT_KEYS: &str = "; the workers may derive different keys from the request";
 
 /// A body of the type `B`, or one that the worker has in memory. It implements `http_body::Body`.
 pub type RoutedBody<B> = Either<B, Full<Bytes>>;
@@ -35,6 +36,20 @@ pub enum Routed<B> {
     Local(SlotGuard, Request<RoutedBody<B>>),
     /// Send this response, which is the owner's or a refusal.
     Reply(Response<RoutedBody<Incoming>>),
+}
+
+impl<B> Routed<B> {
+    /// Returns the guard and the request, for a handler that can return a response with `?`.
+    ///
+    /// # Errors
+    /// Returns the response to send if the request does not run on this worker.
+    #[allow(clippy::result_large_err, reason = "the request in `Ok` is larger")]
+    pub fn into_result(self) -> Result<(SlotGuard, Request<RoutedBody<B>>), Reply> {
+        match self {
+            Self::Local(guard, request) => Ok((guard, request)),
+            Self::Reply(response) => Err(response),
+        }
+    }
 }
 
 impl Worker {
@@ -83,7 +98,11 @@ impl Worker {
             };
             let (needed, reason) = match self.peers.send(&owner, version, &head, body.clone()).await {
                 Ok(response) => match find_refusing_version(&response) {
-                    Some(theirs) => (theirs, format!("{owner} does not own the slot in version {theirs}")),
+                    Some(theirs) => {
+                        // With one topology, two workers can only disagree about the key.
+                        let hint = if theirs == version { DIFFERENT_KEYS } else { "" };
+                        (theirs, format!("{owner} does not own the slot in version {theirs}{hint}"))
+                    }
                     None => return Routed::Reply(response.map(Either::Left)),
                 },
                 Err(SendError::Invalid(cause)) => {

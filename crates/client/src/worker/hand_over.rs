@@ -34,7 +34,8 @@ pub trait SlotCallbacks: Send + Sync + 'static {
     fn acquire(&self, slots: &[WorkerRange]) -> impl Future<Output = Result<(), CallbackError>> + Send;
 
     /// Saves the state of `slots`, on which no work is in progress any more. A failed call is logged, and tried ten
-    /// times or for as long as their next owner waits. A save that fencing refuses is no failure.
+    /// times or for as long as their next owner waits. After that, their state is lost, which makes a stop fail. A save
+    /// that fencing refuses is no failure.
     fn release(&self, slots: &[WorkerRange]) -> impl Future<Output = Result<(), CallbackError>> + Send;
 }
 
@@ -111,6 +112,15 @@ pub(super) struct State {
     has_let_go: bool,
     /// Whether the worker exits without a successor.
     pub is_leaving: bool,
+    pub failures: ReleaseFailures,
+}
+
+/// The failed releases that a stop reports.
+#[derive(Debug, Default)]
+pub(super) struct ReleaseFailures {
+    /// The slots whose state is lost.
+    pub given_up: SlotSet,
+    pub last_cause: Option<String>,
 }
 
 impl State {
@@ -229,14 +239,29 @@ impl HandOver {
             let Err(error) = result else { break true };
             attempts += 1;
             tracing::warn!(?callback, first = %slots[0].range, attempts, %error, "a callback of the worker has failed");
+            if callback == Callback::Release {
+                self.lock().failures.last_cause = Some(error.to_string());
+            }
             sleep(RETRY_DELAY).await;
             // `take_work` repeats an acquisition, for those of its slots that are still wanted.
-            if callback == Callback::Acquire || (attempts >= RELEASE_ATTEMPTS_MIN && !self.is_awaited(&slots)) {
+            if callback == Callback::Acquire {
+                break false;
+            }
+            if attempts >= RELEASE_ATTEMPTS_MIN && !self.is_awaited(&slots) {
+                self.give_up(&slots, error.to_string());
                 break false;
             }
         };
         self.lock().slots.finish(&slots, has_succeeded);
         self.changed.send_replace(());
+    }
+
+    fn give_up(&self, slots: &[WorkerRange], cause: String) {
+        let lost: SlotSet = slots.iter().flat_map(|part| part.range.slots()).collect();
+        tracing::error!(slots = %lost, %cause, "the worker has given up a release, so the state of these slots is lost");
+        let failures = &mut self.lock().failures;
+        failures.given_up.insert_all(&lost);
+        failures.last_cause = Some(cause);
     }
 
     /// Returns whether another worker waits for one of `slots`, and this one is not about to exit.

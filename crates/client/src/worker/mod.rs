@@ -13,13 +13,13 @@ mod hand_over;
 mod peers;
 mod probe;
 mod slots;
+mod stop;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use slotkeeper_core::domain::{Address, Node, Slot, SlotNumbers, SlotRange, Version};
-use tokio::time::timeout;
 
 pub use self::changes::{SlotChange, SlotChanges};
 pub use self::forward::{Routed, RoutedBody};
@@ -28,6 +28,7 @@ pub use self::hand_over::{CallbackError, NotOwner, SlotCallbacks, SlotGuard};
 pub use self::peers::ForwardTls;
 use self::peers::Peers;
 pub use self::probe::Unhealthy;
+pub use self::stop::{ServeError, StopError};
 use crate::cache::AbortOnDrop;
 use crate::{ClientError, Routes, TopologyCache};
 
@@ -35,12 +36,6 @@ use crate::{ClientError, Routes, TopologyCache};
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A topology stays current for at least this many heartbeat intervals, in which the cache can leave a hung controller.
 const HEARTBEATS_MIN: u32 = 3;
-
-/// How long a worker without slots delays its exit to tell the controller, which would otherwise give it some.
-const PROBE_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How long a worker whose time to stop is over still waits for its jobs and releases.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The slots of one process. Clones share their state.
 ///
@@ -161,34 +156,6 @@ impl Worker {
     #[must_use]
     pub fn watch(&self) -> SlotChanges {
         SlotChanges::new(self.view.clone())
-    }
-
-    /// Tells the controller that the worker is stopping, and waits up to `limit` until other workers have its slots.
-    /// Keep answering requests and probes meanwhile.
-    ///
-    /// Returns whether they have. If not, as when no other worker can take the slots, it releases them all the same.
-    /// That waits for the work in progress, for up to another 15 s.
-    pub async fn stop(&self, limit: Duration) -> bool {
-        self.is_stopping.store(true, Ordering::Relaxed);
-        let Some((hand_over, _)) = self.hand_over.get() else {
-            // The controller's next probes fail, which makes it move the slots to other workers.
-            return timeout(limit, self.watch().wait_until_empty()).await.is_ok();
-        };
-        let address = &self.view.address;
-        let handed_over = hand_over
-            .wait_for(|state| (state.slots.is_empty() && state.list_awaited(address).is_empty()).then_some(()));
-        let asking = timeout(PROBE_REQUEST_TIMEOUT, async {
-            // If the request fails, the next regular probe has the same effect.
-            _ = self.view.cache.request_probe(address).await;
-            // Until then, a plan could give the worker slots that it has not heard of.
-            self.view.cache.catch_up().await
-        });
-        let has_successors = timeout(limit, futures::FutureExt::then(asking, |_| handed_over)).await.is_ok();
-        hand_over.lock().is_leaving = true;
-        if timeout(LEAVE_TIMEOUT, hand_over.wait_for(|state| state.slots.is_empty().then_some(()))).await.is_err() {
-            tracing::warn!(slots = %hand_over.lock().slots.list_working(), "stopping with slots that are not released");
-        }
-        has_successors
     }
 
     fn hand_over(&self) -> &Arc<HandOver> {
