@@ -15,7 +15,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use super::Apply;
-use crate::commands::rollout::{self, wait_for_verdict};
+use crate::commands::rollout::{self, wait_for_releases, wait_for_verdict};
 use crate::error::{CliError, Exit};
 use crate::local::LocalController;
 use crate::settings::Settings;
@@ -449,8 +449,9 @@ impl Apply<'_> {
     pub(super) fn finish_request(&self) -> Result<(), CliError> {
         loop {
             // `run_plan` stores each plan in the report. Without one, there is nothing to verify.
-            let Some(id) = self.report.borrow().plan.as_ref().map(|plan| plan.id.clone()) else { return Ok(()) };
-            let request = wait_for_verdict(self.api, &self.api.cluster.plan(&id))?;
+            let Some(plan) = self.report.borrow().plan.clone() else { return Ok(()) };
+            wait_for_releases(self.api, &plan)?;
+            let request = wait_for_verdict(self.api, &self.api.cluster.plan(&plan.id))?;
             // Unless the request has ended, `request.plan` is the follow-up.
             if request.state.is_final() {
                 self.report.borrow_mut().failures = request.failures;

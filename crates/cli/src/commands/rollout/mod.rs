@@ -1,6 +1,7 @@
 //! `slotkeeper rollout`: shows rollouts, and steers them with a pause, a resumption, an abort or a rollback.
 
 mod display;
+mod releases;
 mod show;
 mod steer;
 pub(super) mod watch;
@@ -11,6 +12,7 @@ use slotkeeper_core::domain::{Ack, PlanId, PlanState};
 use slotkeeper_core::wire::{SteerRequest, ThrottleRequest};
 use slotkeeper_render::addresses::Addresses;
 
+pub use self::releases::wait_for_releases;
 use self::show::{Detail, print_response, print_rollout};
 pub use self::show::{describe_running_servers, render_status, status_line};
 pub use self::watch::{

@@ -9,6 +9,7 @@ use slotkeeper_core::domain::{Activity, PlanState, WaitKind};
 use slotkeeper_core::wire::{FailureView, OutcomeView, RolloutView};
 
 use super::display::ProgressDisplay;
+use super::releases::wait_for_releases;
 use super::show::has_stopped;
 use crate::api::Api;
 use crate::error::{CliError, Exit};
@@ -52,6 +53,7 @@ pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), 
         return Err(CliError::Exit(Exit::RolloutStopped, String::new()));
     }
     let plan = api.call(handle.show())?;
+    wait_for_releases(api, &plan)?;
     if let Some(next) = plan.next {
         settings.output.note(&format!("Plan {next} does the rest of the request."));
     }
