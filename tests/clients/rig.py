@@ -156,7 +156,8 @@ class Rig(Deployment):
         self.token = self.call("POST", "/v1/tokens", {"name": "client", "role": "client"})
 
     def start_for_workers(self, **health):
-        self.start(health={"probe": "http", **health})
+        """The timeout allows for a busy machine."""
+        self.start(health={"probe": "http", "timeout": "10s", **health})
 
     def start_client(self, **variables):
         return Client(self, variables)

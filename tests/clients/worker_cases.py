@@ -59,19 +59,23 @@ def test_slot_that_returns_is_released_and_acquired_again(rig):
     assert rig.store.find_call("release", first.address, find_slot(name))
 
 
+def fail_each_callback_twice(rig):
+    attempts = Counter()
+
+    def fail(action, _):
+        attempts[action] += 1
+        if attempts[action] <= 2:
+            raise RefusalError
+
+    rig.store.before = fail
+
+
 def test_failed_callbacks_are_repeated(rig):
     rig.start_for_workers()
     old, new = rig.start_workers(2)
     name = rig.find_names(old.address)[0]
     assert old.count(name, "a") == 1
-    attempts = Counter()
-
-    def fail_twice(action, _):
-        attempts[action] += 1
-        if attempts[action] <= 2:
-            raise RefusalError
-
-    rig.store.before = fail_twice
+    fail_each_callback_twice(rig)
     rig.move_all(new.address)
     assert new.count(name, "b") == 2
     rig.settle(old, new)
@@ -152,6 +156,8 @@ def test_stopping_worker_hands_over_and_the_last_one_saves(rig):
     assert rig.store.list_held(first.address) == {}
     assert last.count(name, "b") == 2
 
+    rig.settle(last)
+    fail_each_callback_twice(rig)
     last.process.child.terminate()
     eventually(lambda: last.probe().status == 503, "a probe that fails")
     assert read_report(last.probe(), 503)["stopping"]

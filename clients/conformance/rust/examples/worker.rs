@@ -4,9 +4,8 @@
 use std::collections::BTreeMap;
 use std::{env, fs, io, process, time::Duration};
 
-use axum::body::Body;
-use axum::extract::{FromRequest as _, Path, Request, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::extract::{Path, Request, State};
+use axum::http::HeaderMap;
 use axum::response::Result as HttpResult;
 use axum::routing::{get, post};
 use parking_lot::Mutex;
@@ -25,7 +24,6 @@ impl SlotCallbacks for Files {
     }
     async fn release(&self, slots: &[WorkerRange]) -> Result<(), CallbackError> {
         for slot in slots.iter().flat_map(|owned| owned.range.slots()).filter(|slot| !COUNTS.lock()[slot].is_empty()) {
-            // A crash during the write must leave the old file whole.
             let draft = format!("{slot}.{}", process::id());
             fs::write(&draft, serde_json::to_vec(&COUNTS.lock()[&slot])?)?;
             fs::rename(draft, slot.to_string())?;
@@ -35,13 +33,8 @@ impl SlotCallbacks for Files {
 }
 
 async fn count(State(worker): State<Worker>, Path(key): Path<String>, request: Request) -> HttpResult<String> {
-    let (guard, request) = worker.guard_or_forward(key.as_bytes(), request).await.into_result()?;
-    // `Body::new` makes the request fit axum's extractors, such as `String` and `Json`.
-    let body = String::from_request(request.map(Body::new), &()).await?;
-    let step: u32 = if body.is_empty() { 1 } else { body.trim().parse().or(Err(StatusCode::BAD_REQUEST))? };
-    let mut counts = COUNTS.lock();
-    let count = counts.entry(guard.slot).or_default().entry(key).or_default();
-    *count += u64::from(step);
+    let (guard, _request) = worker.guard_or_forward(key.as_bytes(), request).await.into_result()?;
+    let count = *COUNTS.lock().entry(guard.slot).or_default().entry(key).and_modify(|count| *count += 1).or_insert(1);
     Ok(format!("{count}\n"))
 }
 

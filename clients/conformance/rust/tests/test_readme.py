@@ -11,7 +11,7 @@ import unittest
 from http.client import HTTPConnection
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
 DEBUG = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug"
 README = (ROOT / "crates/client/README.md").read_text()
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("SLOTKEEPER_")}
@@ -87,7 +87,7 @@ class ReadmeTest(unittest.TestCase):
         return process, owner, other
 
     def test_readme_has_the_example(self):
-        example = (Path(__file__).parent / "examples/worker.rs").read_text()
+        example = (Path(__file__).parents[1] / "examples/worker.rs").read_text()
         self.assertEqual(find_block("rust"), example.split("\n\n", 1)[1])
 
     def test_commands_print_the_counts(self):
@@ -98,7 +98,7 @@ class ReadmeTest(unittest.TestCase):
         result = subprocess.run(
             ["bash", "-ec", script], cwd=self.directory, env=ENVIRONMENT, capture_output=True, timeout=120, check=False
         )
-        self.assertEqual((result.returncode, result.stdout.split()[-3:]), (0, [b"1", b"2", b"12"]), result.stderr)
+        self.assertEqual((result.returncode, result.stdout.split()[-3:]), (0, [b"1", b"2", b"3"]), result.stderr)
 
     def test_interrupt_saves_the_state(self):
         process, _, other = self.start_pair()
@@ -125,7 +125,7 @@ class ReadmeTest(unittest.TestCase):
         self.other_process.terminate()
         eventually(lambda: self.is_closed(other))
         connection.send(b"5")
-        self.assertEqual(connection.getresponse().read(), b"6\n")
+        self.assertEqual(connection.getresponse().read(), b"2\n")
         self.assertEqual(self.other_process.wait(60), 0)
 
     def is_closed(self, address):
