@@ -188,8 +188,9 @@ test-clients: sdk-programs ## Run the conformance test on all five SDKs (JOBS=N)
 	$(PYTHON_CLIENT)/python tests/clients/conformance.py --jobs $(JOBS) $(addprefix target/clients/,rust python $(SDKS))
 
 .PHONY: test-sdks
-test-sdks: build ## Run the unit tests of the Go, Java and TypeScript SDKs, and their READMEs with the installed packages
+test-sdks: build-service ## Run the unit tests of the Go, Java and TypeScript SDKs, and the READMEs of these and of Rust's
 	@scripts/provide curl
+	python3 clients/conformance/rust/tests/test_readme.py
 	$(call in_each_sdk,test test-dist)
 
 .PHONY: test-proxies
@@ -373,7 +374,11 @@ bench-maintenance: redis-server ## Compare the write pauses of `maintenance roll
 verify: lint test-full ## Run everything that CI runs, with more simulation seeds and all servers
 
 .PHONY: lint
-lint: fmt-check next-patch workflows deny lint-scripts lint-sdks clippy doc sdk ## Run the static checks, the quickest first
+lint: lint-quick lint-compiled ## Run the static checks, the quickest first
+
+.PHONY: lint-quick lint-compiled
+lint-quick: fmt-check next-patch workflows deny lint-scripts
+lint-compiled: lint-sdks clippy doc sdk
 
 .PHONY: fmt-check
 fmt-check:
