@@ -205,7 +205,7 @@ test-lists: build-service ## Test the lists of workers from DNS and from a real 
 	@scripts/install-tools $(TOOLS) kubernetes
 	PATH="$(abspath $(TOOLS))/kubernetes/bin:$$PATH" tests/lists/run
 
-# .ci/run runs the same targets, except for test-matrix, test-cache and test-upgrade, with fewer seeds and scenarios.
+# .ci/run runs the same targets, except for those that its header names, with fewer seeds and scenarios.
 .PHONY: test-full
 test-full: export SLOTKEEPER_TEST_FULL := 1
 test-full: test test-redis test-matrix test-python test-generated-clients test-console test-monitoring test-fuzz
@@ -374,11 +374,7 @@ bench-maintenance: redis-server ## Compare the write pauses of `maintenance roll
 verify: lint test-full ## Run everything that CI runs, with more simulation seeds and all servers
 
 .PHONY: lint
-lint: lint-quick lint-compiled ## Run the static checks, the quickest first
-
-.PHONY: lint-quick lint-compiled
-lint-quick: fmt-check next-patch workflows deny lint-scripts
-lint-compiled: lint-sdks clippy doc sdk
+lint: fmt-check next-patch workflows deny lint-scripts lint-sdks clippy doc sdk ## Run the static checks, the quickest first
 
 .PHONY: fmt-check
 fmt-check:
