@@ -240,7 +240,7 @@ test-python: python-client memcached servers build ## Test the Python client on 
 
 .PHONY: bench-routing
 bench-routing: python-client ## Compare key routing in each SDK with the consistent-hashing libraries of its language
-	cargo run $(CARGO_FLAGS) --release --manifest-path benches/routing/rust/Cargo.toml --target-dir target/routing
+	cargo run --release --manifest-path benches/routing/rust/Cargo.toml --target-dir target/routing
 	@scripts/install-tools $(TOOLS) hashers
 	$(PYTHON_CLIENT)/python benches/python_routing.py
 	$(call in_each_sdk,bench)
