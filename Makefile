@@ -1,4 +1,4 @@
-# Run `make help` for the list of targets.
+# Run `make help` for the main targets, and `make help-all` for all.
 
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -23,9 +23,11 @@ SDKS := go java typescript
 in_each_sdk = for sdk in $(SDKS); do $(MAKE) -C clients/$$sdk $(1); done
 
 # A target is described by the text after its `##`. Add each described target to one of these groups.
-.PHONY: help
+.PHONY: help help-all
 help:
-	@scripts/list-targets 'Start here' demo test build lint dist
+	@scripts/list-targets 'Start here' demo test build lint dist help-all
+
+help-all: help ## List the other demos, tests and benchmarks too
 	@scripts/list-targets 'More demos' demo-cache demo-service
 	@scripts/list-targets 'Test suites' test-fast test-full verify audit
 	@scripts/list-targets 'Tests of one area' test-redis test-matrix test-cache test-python test-sdks test-clients \
@@ -33,8 +35,8 @@ help:
 	  test-interface test-upgrade test-releases test-deploy
 	@scripts/list-targets 'Long tests with random changes and faults' simulate test-field test-repair proof soak \
 	  soak-members soak-simulation
-	@scripts/list-targets 'Benchmarks' bench bench-migration bench-cache bench-fanout bench-maintenance bench-large \
-	  bench-polling bench-console bench-routing bench-proxies bench-hung-node bench-lost-shard
+	@scripts/list-targets 'Benchmarks' bench bench-migration bench-cache bench-cache-commands bench-fanout \
+	  bench-maintenance bench-large bench-polling bench-console bench-routing bench-proxies bench-hung-node bench-lost-shard
 	@scripts/list-targets 'Regenerate files' bless recording screenshots
 
 .PHONY: build
@@ -205,7 +207,7 @@ test-lists: build-service ## Test the lists of workers from DNS and from a real 
 	@scripts/install-tools $(TOOLS) kubernetes
 	PATH="$(abspath $(TOOLS))/kubernetes/bin:$$PATH" tests/lists/run
 
-# .ci/run runs the same targets, except for those that its header names, with fewer seeds and scenarios.
+# .ci/run runs some of these targets, with fewer seeds and scenarios.
 .PHONY: test-full
 test-full: export SLOTKEEPER_TEST_FULL := 1
 test-full: test test-redis test-matrix test-python test-generated-clients test-console test-monitoring test-fuzz
@@ -236,7 +238,7 @@ python-client:
 .PHONY: test-python
 test-python: python-client memcached servers build ## Test the Python client on real controllers, memcached and Redis
 	@scripts/provide nutcracker
-	$(PYTHON_CLIENT)/pytest -q clients/python
+	$(PYTHON_CLIENT)/pytest -q --numprocesses 2 --dist loadfile clients/python
 
 .PHONY: bench-routing
 bench-routing: python-client ## Compare key routing in each SDK with the consistent-hashing libraries of its language
@@ -255,6 +257,10 @@ bench-proxies: python-client ## Measure how soon HAProxy and nginx follow a chan
 .PHONY: bench-hung-node
 bench-hung-node: python-client memcached build ## Compare the reads that the Python client and pymemcache serve with a hung node
 	$(PYTHON_CLIENT)/python benches/python_hung_node.py
+
+.PHONY: bench-cache-commands
+bench-cache-commands: python-client memcached redis-server build ## Compare the Python cache adapters with their libraries
+	$(PYTHON_CLIENT)/python benches/python_cache_commands.py
 
 .PHONY: test-cache
 test-cache: export PYTHONPATH := clients/python/tests

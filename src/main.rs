@@ -75,7 +75,7 @@ fn main() -> ExitCode {
 
 /// Returns the command line interface, without the client options in the help of `serve` and `dev`.
 fn program() -> clap::Command {
-    let program = Arguments::command();
+    let program = cli::spelling::relax_all(Arguments::command());
     // Hide the global options by giving these subcommands hidden copies. clap does not propagate a global option to a
     // subcommand that already has an option with the same ID.
     let hide = |arg: &Arg| arg.clone().hide(true).help_heading(None).env(None);
@@ -248,5 +248,116 @@ mod help_tests {
             let matches = program().get_matches_from(["slotkeeper"].into_iter().chain(line.split(' ')));
             assert_eq!(Arguments::from_arg_matches(&matches).unwrap().global.cluster.as_deref(), Some("b"), "{line}");
         }
+    }
+}
+
+#[cfg(test)]
+mod spelling_tests {
+    use cli::spelling::Kind;
+
+    use super::*;
+
+    /// Values in their plain spelling, and as people also type them. Every flag must accept one of the plain ones.
+    const SPELLINGS: [(&str, &str); 19] = [
+        ("2", " 2 "),
+        ("7001", "7001\r\n"),
+        ("true", " True"),
+        ("none", "NONE "),
+        ("1h30m", " 1H 30m"),
+        ("50mb/s", "50 MB / s"),
+        ("4-30", "4 - 30"),
+        ("10.0.0.1:7000", " 10.0.0.1: 7000 "),
+        ("10.0.0.0/8", " 10.0.0.0/8"),
+        ("mon-fri 22:00-06:00", "Mon - Fri  22:00 - 06:00"),
+        ("big-key", " Big-Key"),
+        ("admin", "Admin "),
+        ("fast", "FAST "),
+        ("propose", "Propose "),
+        ("http", "HTTP "),
+        ("paused", " Paused"),
+        ("*.{zone}.example", " *.{Zone}.Example"),
+        ("a.example:7000", " a.example:7000"),
+        ("https://a/B", " HTTPS://a/B "),
+    ];
+
+    fn list_values(path: &str, command: &clap::Command) -> Vec<(String, Arg)> {
+        let own = command.get_arguments().filter(|arg| arg.get_action().takes_values());
+        let own = own.map(|arg| (format!("{path} {}", arg.get_id()), arg.clone()));
+        let below =
+            command.get_subcommands().flat_map(|child| list_values(&format!("{path} {}", child.get_name()), child));
+        own.chain(below).collect()
+    }
+
+    /// Runs only the parser of `arg`.
+    fn parse(arg: &Arg, value: &str) -> Option<ArgMatches> {
+        let alone = Arg::new("value").value_parser(arg.get_value_parser().clone());
+        clap::Command::new("test").arg(alone).try_get_matches_from(["test", "--", value]).ok()
+    }
+
+    fn parse_text(arg: &Arg, value: &str) -> Option<String> {
+        parse(arg, value)?.try_remove_one("value").ok()?
+    }
+
+    #[test]
+    fn every_value_ignores_case_and_spaces_that_mean_nothing() {
+        for (name, arg) in list_values("slotkeeper", &program()) {
+            let kind = Kind::of(&arg).unwrap_or_else(|| panic!("{name}: list the name of its value in spelling.rs"));
+            // Some flags keep their value as text, which shows what the rule has made of it.
+            if let Some(text) = parse_text(&arg, " A b , C ") {
+                let expected = match kind {
+                    Kind::Text => " A b , C ",
+                    Kind::Cased => "A b,C",
+                    Kind::Caseless => "a b,c",
+                };
+                assert_eq!(text, expected, "{name}");
+                continue;
+            }
+            // An `OsString` can be a key.
+            if kind == Kind::Text || arg.get_value_parser().type_id() == std::any::TypeId::of::<std::ffi::OsString>() {
+                continue;
+            }
+            let mut spellings: Vec<_> = SPELLINGS.iter().map(|&(plain, typed)| (plain.into(), typed.into())).collect();
+            for choice in arg.get_possible_values() {
+                spellings.push((choice.get_name().to_owned(), format!(" {} ", choice.get_name().to_uppercase())));
+            }
+            spellings.retain(|(plain, _): &(String, String)| parse(&arg, plain).is_some());
+            // A name may look like a duration, but it has no spaces.
+            let is_name = parse(&arg, "some.name").is_some();
+            spellings.retain(|(plain, _)| !(is_name && plain == "1h30m"));
+            assert!(!spellings.is_empty(), "{name}: add an example to SPELLINGS");
+            for (_, typed) in spellings {
+                assert!(parse(&arg, &typed).is_some(), "{name} refuses {typed:?}; list its type in spelling.rs");
+            }
+            assert!(parse(&arg, "1 0").is_none(), "{name} joins two numbers");
+        }
+    }
+
+    #[test]
+    fn typed_values_mean_the_same_as_plain_ones() {
+        let parse = |line: &str| {
+            let matches = program().try_get_matches_from(line.split('|')).unwrap();
+            let Command::Other(command) = Arguments::from_arg_matches(&matches).unwrap().command else {
+                panic!("{line}")
+            };
+            format!("{command:?}")
+        };
+        for (typed, plain) in [
+            ("s|cluster|set|Prod |--driver|Redis|--plan-ttl|1 H", "s|cluster|set|Prod|--driver|redis|--plan-ttl|60m"),
+            ("s|apply|--move-slots|1, 5 - 9|--to| A", "s|apply|--move-slots|1,5-9|--to|A"),
+            ("s|rollout|resume|P-7Q2M|--ack|Lost-Node: B", "s|rollout|resume|p-7q2m|--ack|lost-node:B"),
+        ] {
+            assert_eq!(parse(typed), parse(plain));
+        }
+        assert_ne!(parse("s|cluster|show|Prod"), parse("s|cluster|show|prod"));
+        assert_ne!(parse("s|rollout|resume|--ack|lost-node:B"), parse("s|rollout|resume|--ack|lost-node:b"));
+    }
+
+    #[test]
+    fn error_names_the_flag_and_its_choices() {
+        let error = program().try_get_matches_from(["s", "dev", "--driver", "Reddis"]).unwrap_err().to_string();
+        assert!(
+            error.contains("'reddis' for '--driver <DRIVER>'") && error.contains("cache, manual, redis"),
+            "{error}"
+        );
     }
 }

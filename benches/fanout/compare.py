@@ -1,4 +1,7 @@
-"""Serves the same topology from one member and from nginx with Nchan, which stores nothing and checks no token."""
+"""Serves the same topology from one member and from nginx with Nchan, which stores nothing and checks no token.
+
+Both use all cores. For plain long polls, limit.c shows the time that the kernel alone needs.
+"""
 
 import functools
 import http.client
@@ -12,13 +15,14 @@ import threading
 import time
 from contextlib import closing
 from dataclasses import dataclass
+from pathlib import Path
 
-from servers import CLUSTER, NchanDialect, SlotkeeperDialect, call, measure_usage
+from servers import CLUSTER, LimitDialect, NchanDialect, SlotkeeperDialect, call, measure_usage
 from swarm import HEARTBEAT_SECONDS, Swarm
 
 from fleet import BINARY, Processes, eventually, free_port
 
-ISOLATED_CHANGES = 7
+ISOLATED_CHANGES = 15
 CONSECUTIVE_CHANGES = 40
 CHANGE_INTERVAL_SECONDS = 0.05
 IDLE_SECONDS = 9
@@ -71,7 +75,30 @@ class Slotkeeper:
             response.read()
 
 
-class Nchan:
+class Relay:
+    """A server that only passes on a body."""
+
+    def change(self, connection):
+        self.epoch += 1
+        connection.request("POST", self.target(), re.sub(rb'"epoch":\d+', b'"epoch":%d' % self.epoch, self.body))
+        with connection.getresponse() as response:
+            assert response.status < 300, response.read()
+            response.read()
+
+
+class Limit(Relay):
+    def __init__(self, processes, address, _ca_file, _clients, body):
+        program = processes.directory / "limit"
+        subprocess.run(["cc", "-O2", "-pthread", Path(__file__).with_name("limit.c"), "-o", program], check=True)
+        self.pid = processes.spawn("limit", program, str(address[1])).child.pid
+        self.body, self.epoch, self.dialect = body, json.loads(body)["epoch"], LimitDialect()
+        eventually(lambda: call(address, "POST", self.target(), body))
+
+    def target(self):
+        return f"/{self.epoch}"
+
+
+class Nchan(Relay):
     def __init__(self, processes, address, ca_file, clients, body):
         locations = "".join(
             f"""location /poll/{seconds} {{ nchan_subscriber longpoll; nchan_subscriber_timeout {seconds}; }}
@@ -85,26 +112,25 @@ class Nchan:
         )
         (processes.directory / "nginx.conf").write_text(f"""
             load_module /usr/lib/nginx/modules/ngx_nchan_module.so;
-            daemon off; master_process off; pid nginx.pid;
+            daemon off; worker_processes auto; pid nginx.pid;
             events {{ worker_connections {clients * 9 // 8 + 100}; }}
             http {{ access_log off; keepalive_requests 1000000;
               client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp;
               scgi_temp_path tmp;
-              server {{ listen {address[0]}:{address[1]} backlog=4096 {f"ssl; {tls}" if ca_file else ";"}
+              server {{ listen {address[0]}:{address[1]} backlog=4096 reuseport {f"ssl; {tls}" if ca_file else ";"}
                 nchan_channel_id topology; nchan_message_buffer_length 1;
                 location /publish {{ nchan_publisher; }} {locations} }} }}""")
         command = ["/usr/sbin/nginx", "-p", processes.directory, "-c", "nginx.conf", "-e", "stderr"]
-        self.pid = processes.spawn("nginx", *command).child.pid
+        master = processes.spawn("nginx", *command).child
+        # Killing the master would leave its workers running.
+        processes.callback(lambda: (master.terminate(), master.wait()))
+        self.pid = master.pid
         self.body, self.epoch = body, json.loads(body)["epoch"]
         self.dialect = NchanDialect(ca_file and ADMIN_TOKEN)
         eventually(lambda: call(address, "POST", "/publish", body, ca_file=ca_file))
 
-    def change(self, connection):
-        self.epoch += 1
-        connection.request("POST", "/publish", re.sub(rb'"epoch":\d+', b'"epoch":%d' % self.epoch, self.body))
-        with connection.getresponse() as response:
-            assert response.status < 300, response.read()
-            response.read()
+    def target(self):
+        return "/publish"
 
 
 class Measurement:
@@ -159,13 +185,21 @@ class Measurement:
         self.settle(swarm)
         return max(client.updated_at for client in swarm.clients) - sent_at[-1]
 
+    def time_isolated_changes(self, swarm):
+        """Returns the median milliseconds until the last client, and the CPU microseconds per client and change."""
+        started_us = self.cpu_us_per_client()
+        times = [self.time_isolated_change(swarm) for _ in range(ISOLATED_CHANGES)]
+        return statistics.median(times) * 1000, (self.cpu_us_per_client() - started_us) / ISOLATED_CHANGES
+
+    def run_isolated_changes(self):
+        with self.connect_clients(QUIET_WAIT_SECONDS) as swarm:
+            return self.time_isolated_changes(swarm)
+
     def run(self):
         time.sleep(2)
         empty_kib = measure_usage(self.server.pid)[1]
         with self.connect_clients(QUIET_WAIT_SECONDS) as swarm:
-            started_us = self.cpu_us_per_client()
-            times = [self.time_isolated_change(swarm) for _ in range(ISOLATED_CHANGES)]
-            change_us = (self.cpu_us_per_client() - started_us) / ISOLATED_CHANGES
+            last_ms, change_us = self.time_isolated_changes(swarm)
             client_kib = (measure_usage(self.server.pid)[1] - empty_kib) / self.clients
             started_us = self.cpu_us_per_client()
             lag = self.time_series(swarm)
@@ -176,17 +210,16 @@ class Measurement:
             swarm.run(IDLE_SECONDS)
             idle_us = (self.cpu_us_per_client() - started_us) / IDLE_SECONDS
             assert set(swarm.events) == {"versions"}, swarm.events
-        last_ms = statistics.median(times) * 1000
         return Result(last_ms, change_us, lag * 1000, series_us, idle_us, client_kib, empty_kib / 1024)
 
 
-def measure(kind, clients, streams, is_secure, body=None):
+def measure(kind, clients, streams, is_secure, body=None, method=Measurement.run):
     """Returns the result, and the topology that the server started with."""
     with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
         subprocess.run([BINARY, "init", "--certs-only", "--dir", directory], check=True, capture_output=True)
         address, ca_file = ("127.0.0.1", free_port()), f"{directory}/ca.pem" if is_secure else None
         server = kind(processes, address, ca_file, clients, body)
-        return Measurement(server, address, ca_file, clients, streams).run(), server.body
+        return method(Measurement(server, address, ca_file, clients, streams)), server.body
 
 
 def report(clients, streams, is_secure):
@@ -197,6 +230,10 @@ def report(clients, streams, is_secure):
     theirs, _ = measure(Nchan, clients, streams, is_secure, body)
     print_row("", "Nchan", vars(theirs).values(), "{:,.1f}")
     print_row("", "Ratio", [vars(ours)[name] / value for name, value in vars(theirs).items()], "{:.2f}")
+    if not streams and not is_secure:
+        (last_ms, change_us), _ = measure(Limit, clients, streams, is_secure, body, Measurement.run_isolated_changes)
+        print_row("", "Limit", [last_ms, change_us], "{:,.1f}")
+        print_row("", "Ratio", [ours.last_client_ms / last_ms, ours.change_cpu_us / change_us], "{:.2f}")
 
 
 def print_header():

@@ -4,6 +4,7 @@ import http.client
 import json
 import re
 import ssl
+import subprocess
 from pathlib import Path
 
 CLUSTER = "/v1/clusters/default"
@@ -48,6 +49,11 @@ class NchanDialect:
         return [f"If-Modified-Since: {found[1].decode()}", f"If-None-Match: {found[2].decode()}"] if found else []
 
 
+class LimitDialect:
+    def poll(self, client, _wait_seconds):
+        return build_request(f"/{client.epoch}", None)
+
+
 def call(address, method, path, body=None, headers=None, *, token=None, ca_file=None):
     """Sends one request. Returns the response headers and the body, or raises `OSError`."""
     if ca_file:
@@ -71,6 +77,10 @@ def call(address, method, path, body=None, headers=None, *, token=None, ca_file=
 
 
 def measure_usage(pid):
-    """Returns the CPU seconds and the resident KiB of a process."""
-    seconds = sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
-    return seconds, int(re.search(r"VmRSS:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1])
+    """Returns the CPU seconds and the resident KiB of a process and its children. Shared memory counts once."""
+    children = subprocess.run(["pgrep", "--parent", str(pid)], capture_output=True, text=True, check=False).stdout
+    nanoseconds = kib = 0
+    for process in (Path(f"/proc/{number}") for number in [pid, *children.split()]):
+        nanoseconds += sum(int(path.read_text().split()[0]) for path in process.glob("task/*/schedstat"))
+        kib += int(re.search(r"Pss:\s*(\d+)", (process / "smaps_rollup").read_text())[1])
+    return nanoseconds / 1e9, kib

@@ -2,6 +2,7 @@ package slotkeeper
 
 import (
 	"math"
+	"slices"
 	"time"
 )
 
@@ -14,6 +15,9 @@ const never instant = math.MaxInt64
 
 // minReleaseAttempts applies even if no other worker waits, because giving up loses the state.
 const minReleaseAttempts = 10
+
+// progressDelay is the pause after a round in which a call has succeeded, which rules out an outage.
+const progressDelay = 50 * time.Millisecond
 
 var retryDelays = [...]time.Duration{
 	100 * time.Millisecond, 200 * time.Millisecond, 500 * time.Millisecond, time.Second, 2 * time.Second,
@@ -45,19 +49,26 @@ type slotState struct {
 	awaited   bool    // whether the controller waits for this worker to release the slot
 
 	// What the worker does.
-	phase    phase
-	number   uint64  // the ownership number of the acquisition
-	isOpen   bool    // whether new work may start
-	jobs     int     // work in progress
-	inCall   bool    // whether a callback has the slot
-	failures int     // of that callback, in a row
-	retryAt  instant // when to repeat it
+	phase  phase
+	number uint64  // the ownership number of the acquisition
+	isOpen bool    // whether new work may start
+	jobs   int     // work in progress
+	inCall bool    // whether a callback has the slot
+	rounds *rounds // of that callback, once it has failed
 }
 
 // A batch is one call of the application, which the caller must run and pass to finish.
 type batch struct {
 	phase phase          // acquiring or releasing
 	slots map[int]uint64 // with their ownership numbers
+}
+
+func (b batch) firstSlot() int {
+	first := Slots
+	for slot := range b.slots {
+		first = min(first, slot)
+	}
+	return first
 }
 
 // A handOver is the state of all slots of one worker. Its running batches never share a slot.
@@ -71,11 +82,14 @@ type handOver struct {
 	runningReleases int
 	unsaved         int // how many slots became idle although their release failed
 
-	started map[phase]map[int]uint64 // the batches of the current call
+	started  map[phase]map[int]uint64 // the batches of the current call
+	repeated map[*rounds][]int        // the slots of the rounds that begin in the current call
 }
 
 func newHandOver(address string) *handOver {
-	return &handOver{address: address, due: never, started: make(map[phase]map[int]uint64)}
+	return &handOver{
+		address: address, due: never, started: make(map[phase]map[int]uint64), repeated: make(map[*rounds][]int),
+	}
 }
 
 // update applies the newest topology, which may be nil, and the passing of time.
@@ -95,21 +109,54 @@ func (h *handOver) finish(b batch, succeeded bool, now instant) []batch {
 	if b.phase == releasing {
 		h.runningReleases--
 	}
+	r := h.slots[b.firstSlot()].rounds
+	if r == nil && !succeeded {
+		r = newRounds()
+	}
 	for slot := range b.slots {
 		s := &h.slots[slot]
 		s.inCall = false
 		switch {
 		case !succeeded:
-			s.retryAt = now + retryDelays[min(s.failures, len(retryDelays)-1)]
-			s.failures++
+			s.rounds = r
 		case b.phase == acquiring:
 			s.phase = served
 		default:
 			s.phase = idle
 		}
-		h.step(slot, now)
 	}
-	return h.takeBatches()
+	if r == nil {
+		for slot := range b.slots {
+			h.step(slot, now)
+		}
+		return h.takeBatches()
+	}
+	if r.finish(succeeded); r.running == 0 {
+		r.due = now + progressDelay
+		if r.failures > 0 {
+			r.due = now + retryDelays[min(r.failures, len(retryDelays))-1]
+		}
+		h.mergePaused(b.phase, r)
+	}
+	// The end of a round also concerns the slots of its other calls.
+	return h.update(h.topology, now)
+}
+
+// mergePaused lets the slots that pause in phase p share the next round of r, if it needs one, so that many batches do
+// not multiply the calls.
+func (h *handOver) mergePaused(p phase, r *rounds) {
+	var paused []*slotState
+	for slot := range h.slots {
+		if s := &h.slots[slot]; s.phase == p && !s.inCall && s.rounds.running == 0 {
+			paused = append(paused, s)
+		}
+	}
+	if slices.ContainsFunc(paused, func(s *slotState) bool { return s.rounds == r }) {
+		for _, s := range paused {
+			r.absorb(s.rounds)
+			s.rounds = r
+		}
+	}
 }
 
 // beginJob requires that the slot is open, or has another job. It returns the ownership number.
@@ -188,7 +235,7 @@ func (h *handOver) step(slot int, now instant) {
 	switch {
 	case s.phase == acquiring && !keep:
 		s.phase = idle
-	case s.phase == releasing && s.failures >= minReleaseAttempts && (!s.awaited || h.intent == quitting):
+	case s.phase == releasing && s.rounds.failures >= minReleaseAttempts && (!s.awaited || h.intent == quitting):
 		s.phase = idle
 		h.unsaved++
 	}
@@ -196,17 +243,18 @@ func (h *handOver) step(slot int, now instant) {
 	switch s.phase {
 	case idle:
 		if wanted {
-			s.phase, s.number, s.failures = acquiring, s.owned, 0
+			s.phase, s.number, s.rounds = acquiring, s.owned, nil
 			h.start(slot)
 		}
 	case served:
 		if !keep && s.jobs == 0 {
-			s.phase, s.failures = releasing, 0
+			s.phase, s.rounds = releasing, nil
 			h.start(slot)
 		}
 	case acquiring, releasing:
-		if h.hasCome(s.retryAt, now) {
-			h.start(slot)
+		if h.hasCome(s.rounds.due, now) {
+			s.inCall = true
+			h.repeated[s.rounds] = append(h.repeated[s.rounds], slot)
 		}
 	}
 }
@@ -230,12 +278,26 @@ func (h *handOver) start(slot int) {
 
 func (h *handOver) takeBatches() (batches []batch) {
 	if slots := h.started[releasing]; slots != nil {
-		h.runningReleases++
 		batches = append(batches, batch{releasing, slots})
 	}
 	if slots := h.started[acquiring]; slots != nil {
 		batches = append(batches, batch{acquiring, slots})
 	}
+	for r, slots := range h.repeated {
+		for _, part := range r.cut(slots) {
+			b := batch{h.slots[part[0]].phase, make(map[int]uint64, len(part))}
+			for _, slot := range part {
+				b.slots[slot] = h.slots[slot].number
+			}
+			batches = append(batches, b)
+		}
+	}
+	for _, b := range batches {
+		if b.phase == releasing {
+			h.runningReleases++
+		}
+	}
 	clear(h.started)
+	clear(h.repeated)
 	return batches
 }

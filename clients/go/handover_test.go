@@ -43,6 +43,23 @@ func both(p phase, number uint64) []batch {
 	return []batch{{p, map[int]uint64{0: number, 1: number}}}
 }
 
+// each returns a batch for each of the two slots.
+func each(p phase, number uint64) []batch {
+	return []batch{{p, map[int]uint64{0: number}}, {p, map[int]uint64{1: number}}}
+}
+
+func sorted(batches []batch) []batch {
+	slices.SortFunc(batches, func(a, b batch) int { return a.firstSlot() - b.firstSlot() })
+	return batches
+}
+
+func failAll(t *testing.T, h *handOver, batches []batch, now instant) {
+	t.Helper()
+	for _, b := range batches {
+		equal(t, h.finish(b, false, now), nil)
+	}
+}
+
 func newServing() *handOver {
 	h := newHandOver(self)
 	h.intent = serving
@@ -119,11 +136,11 @@ func TestFailedAcquisitionIsRepeatedAfterADelay(t *testing.T) {
 	h := newServing()
 	batches := h.update(build(1, self, 7), 0)
 	for now := instant(0); now < time.Minute; {
-		equal(t, h.finish(batches[0], false, now), nil)
+		failAll(t, h, batches, now)
 		equal(t, h.update(h.topology, now), nil)
 		now = h.due
 		batches = h.update(h.topology, now)
-		equal(t, batches, both(acquiring, 7))
+		equal(t, sorted(batches), each(acquiring, 7))
 	}
 }
 
@@ -142,16 +159,37 @@ func TestFailedReleaseIsRepeated(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			h := newServed(t)
 			h.intent = c.intent
-			attempts, now := 0, instant(0)
+			attempts, now, want := 0, instant(0), both(releasing, 7)
 			for batches := h.update(build(2, other, 8, c.releasers...), now); batches != nil && attempts < limit; attempts++ {
-				equal(t, batches, both(releasing, 7))
-				h.finish(batches[0], false, now)
-				now = h.due
+				equal(t, sorted(batches), want)
+				failAll(t, h, batches, now)
+				now, want = h.due, each(releasing, 7)
 				batches = h.update(h.topology, now)
 			}
 			equal(t, attempts, c.want)
 			equal(t, h.unsaved == 2, c.want < limit)
 		})
+	}
+}
+
+func TestOnlySlotsThatFailAreHeldUpAfterAnOutage(t *testing.T) {
+	const outage, every = time.Minute, 500 // More slots fail than a round has calls.
+	doc := build(1, self, 7).doc
+	doc.Shards[0].Ranges, doc.Unassigned = []slotRange{{0, Slots - 1}}, []slotRange{}
+	h, topology := newServing(), must(newTopology(doc))
+	for now := instant(0); now < outage+10*time.Second; now = h.due {
+		batches := h.update(topology, now)
+		equal(t, len(batches) <= 16, true)
+		for _, b := range batches {
+			succeeded := now >= outage
+			for slot := range b.slots {
+				succeeded = succeeded && slot%every != 0
+			}
+			h.finish(b, succeeded, now)
+		}
+	}
+	for slot := range h.slots {
+		equal(t, h.slots[slot].isOpen, slot%every != 0)
 	}
 }
 
@@ -222,12 +260,18 @@ func TestRandomHistories(t *testing.T) {
 			}
 
 			topology = build(100, self, 100)
-			start(h.update(topology, now+time.Minute))
+			now += time.Minute
+			start(h.update(topology, now))
 			for len(jobs) > 0 {
 				endJob()
 			}
-			for len(running) > 0 {
-				finish(0, true)
+			for len(running) > 0 || h.due != never {
+				if len(running) > 0 {
+					finish(0, true)
+				} else {
+					now = h.due
+					start(h.update(topology, now))
+				}
 			}
 			equal(t, held, map[int]uint64{0: 100, 1: 100})
 		})

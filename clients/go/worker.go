@@ -23,11 +23,11 @@ import (
 type WorkerConfig struct {
 	// Address is the HOST:PORT under which this process is added to the cluster.
 	Address string
-	// Acquire loads the state of slots. After an error, it is called again for those that the worker still wants, and
-	// Release is not called for the others.
+	// Acquire loads the state of slots. After an error, it is called again with parts of those that the worker still
+	// wants, and Release is not called for the others.
 	Acquire func(ctx context.Context, slots map[int]uint64) error
-	// Release saves and drops the state of slots whose work has ended. A failing call is made ten times, and beyond
-	// that while the controller waits for it.
+	// Release saves and drops the state of slots whose work has ended. After an error, it is called again with parts of
+	// them. A slot that keeps failing is tried ten times, and beyond that while the controller waits for it.
 	Release func(ctx context.Context, slots map[int]uint64) error
 	// Check is the application's own health check. The probe fails while it returns an error.
 	Check func(ctx context.Context) error
@@ -155,7 +155,8 @@ func (w *Worker) run(b batch) {
 		err = recoverFrom(func() error { return callback(w.cache.ctx, maps.Clone(b.slots)) })
 	}
 	if err != nil {
-		w.cache.log.Error("slotkeeper: a callback has failed", "callback", name, "slots", len(b.slots), "error", err)
+		w.cache.log.Error("slotkeeper: a callback has failed",
+			"callback", name, "slots", len(b.slots), "first", b.firstSlot(), "error", err)
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()

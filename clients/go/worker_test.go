@@ -81,7 +81,9 @@ func TestCallbackThatPanicsIsRepeated(t *testing.T) {
 		return nil
 	}})
 	must(0, worker.Guard(testContext(t), keyInFirstSlots, doNothing))
-	equal(t, calls.Load(), 2)
+	// Each of the two slots is repeated by itself.
+	must(0, worker.await(testContext(t), func() bool { return worker.state.slots[1].isOpen }))
+	equal(t, calls.Load(), 3)
 }
 
 func TestProbeHasTheApplicationsCheck(t *testing.T) {

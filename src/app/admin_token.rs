@@ -3,6 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
+use slotkeeper_cli::text_file;
+
 use super::args::ServeArgs;
 use super::group_options::GroupMode;
 use super::token_file::is_special;
@@ -34,7 +36,7 @@ pub(super) fn initial_admin_token(args: &ServeArgs, data_dir: &Path) -> Result<I
         return Ok(InitialToken::Missing(path.clone()));
     }
     let invalid = |reason: &str| inconsistent(format!("--initial-admin-token-file {}: {reason}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
+    let text = text_file::read(path).map_err(|error| invalid(&error.to_string()))?;
     let expected = "expected sk_first_ and 32 to 256 letters or digits, such as sk_first_$(openssl rand -hex 32)";
     Bearer::read_initial(text.trim()).map(InitialToken::Supplied).ok_or_else(|| invalid(expected))
 }

@@ -9,6 +9,8 @@ use std::path::PathBuf;
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, Args};
 use slotkeeper_cli::DriverArg;
+use slotkeeper_cli::paths::directory_parser;
+use slotkeeper_cli::spelling::{relax, relax_as};
 use slotkeeper_core::domain::{MemberId, is_plain_number};
 
 use super::oidc::OidcTable;
@@ -18,7 +20,8 @@ use super::redis::RedisTable;
 // Each field is a flag, an environment variable and a key of the configuration file. Relations between options are
 // checked in `config`, because clap does not see the file.
 #[derive(Args, Clone, Debug, Default)]
-#[command(mut_args = add_variable, after_help = "Each option --foo-bar is also the key foo_bar of the --config file.")]
+#[command(mut_args = |arg| relax_spelling(add_variable(arg)))]
+#[command(after_help = "Each option --foo-bar is also the key foo_bar of the --config file.")]
 pub struct ServeArgs {
     /// TOML configuration file; flags and SLOTKEEPER_* variables take precedence
     #[arg(long, value_name = "FILE")]
@@ -27,7 +30,7 @@ pub struct ServeArgs {
     #[arg(long)]
     pub print_config: bool,
     /// Directory for this member's Raft log, snapshots and audit log
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = directory_parser())]
     pub data_dir: Option<PathBuf>,
     /// Listen address of the HTTP API [default: 127.0.0.1:7373]
     #[arg(long, value_name = "HOST:PORT")]
@@ -138,6 +141,11 @@ fn add_variable(arg: Arg) -> Arg {
         .hide_possible_values(true)
 }
 
+/// Applies the rule for letter case and spaces here already, so that it also holds for the configuration file.
+fn relax_spelling(arg: Arg) -> Arg {
+    relax(relax_as::<LogLevel>(relax_as::<LogFormat>(arg)))
+}
+
 /// Parses a member ID or the host name of a Kubernetes `StatefulSet` pod. Ordinals start at 0 and member IDs at 1.
 pub(super) fn parse_member_id(text: &str) -> Result<MemberId, &'static str> {
     let id = parse_plain_number(text).or_else(|| derive_id_from_pod_name(text)).filter(|id| *id > 0);
@@ -161,7 +169,7 @@ fn parse_plain_number(text: &str) -> Option<MemberId> {
 #[derive(Args, Clone, Debug)]
 pub struct DevArgs {
     /// Directory for the controller's state; reused on restart
-    #[arg(long, default_value = "slotkeeper-dev", value_name = "DIR")]
+    #[arg(long, default_value = "slotkeeper-dev", value_name = "DIR", value_parser = directory_parser())]
     pub data_dir: PathBuf,
     /// Listen address of the HTTP API; port 0 selects a free port
     #[arg(long, default_value = "127.0.0.1:7373", value_name = "HOST:PORT")]

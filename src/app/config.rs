@@ -346,4 +346,24 @@ mod tests {
         assert!(serve(&["--config", path]).unwrap_err().contains("listne"));
         assert!(serve(&["--config", "/nowhere/c.toml"]).unwrap_err().contains("/nowhere/c.toml"));
     }
+
+    #[test]
+    fn secrets_are_read_without_their_byte_order_mark() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let token = format!("sk_first_{}", "a".repeat(32));
+        let text = format!("\u{feff}{token}\r\n");
+        for bytes in [text.clone().into_bytes(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+            std::fs::write(&file, bytes).unwrap();
+            let config = serve(|args| {
+                args.peer_secret_file = Some(file.path().into());
+                args.initial_admin_token_file = Some(file.path().into());
+                args.redis = toml::from_str(&format!("password_file = '{}'", file.path().display())).unwrap();
+                args.insecure_dev = true;
+            });
+            let config = config.unwrap();
+            assert_eq!(config.peer_secret.unwrap().expose(), token);
+            assert_eq!(config.redis.load(Vec::new()).unwrap().credentials.unwrap().password.expose(), token);
+            assert!(matches!(config.initial_admin_token, InitialToken::Supplied(_)));
+        }
+    }
 }

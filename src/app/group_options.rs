@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use slotkeeper_cli::text_file;
 use slotkeeper_core::domain::{MemberId, is_peer_address, is_plain_number};
 use slotkeeper_driver::redis::Secret;
 
@@ -137,7 +138,7 @@ pub(super) fn check_member_id(
 
 pub(super) fn peer_secret(path: &Path) -> Result<Secret, ConfigError> {
     let invalid = |reason: &str| inconsistent(format!("--peer-secret-file {}: {reason}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
+    let text = text_file::read(path).map_err(|error| invalid(&error.to_string()))?;
     if text.trim().len() < PEER_SECRET_MIN {
         return Err(invalid(&format!("the secret must have at least {PEER_SECRET_MIN} characters")));
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use slotkeeper_cli::text_file;
 use slotkeeper_client::Client;
 use tracing::{info, warn};
 
@@ -43,14 +44,14 @@ pub(super) async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> 
 
 /// Returns a client for the API of the group, which authenticates with the join token.
 fn create_client(join: &JoinConfig) -> Result<Client, OpenError> {
-    let token = std::fs::read_to_string(&join.token_file)
+    let token = text_file::read(&join.token_file)
         .map_err(|error| OpenError::Config(format!("join token file {}: {error}", join.token_file.display())))?;
     let mut client = Client::builder(join.endpoints.clone()).token(token.trim()).timeout(JOIN_TIMEOUT);
     let mut flags = "--join".to_owned();
     if let Some(path) = &join.ca_file {
         flags = format!("--join with --join-ca-file {}", path.display());
-        let authorities = std::fs::read(path).map_err(|error| OpenError::Config(format!("{flags}: {error}")))?;
-        client = client.authorities(authorities);
+        let authorities = text_file::read(path).map_err(|error| OpenError::Config(format!("{flags}: {error}")))?;
+        client = client.authorities(authorities.into_bytes());
     }
     client.build().map_err(|error| OpenError::Config(format!("{flags}: {error}")))
 }

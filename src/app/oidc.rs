@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use slotkeeper_cli::{paths, text_file};
 use slotkeeper_oidc::{Mapping, OidcConfig, Provider, Rule};
 
 use super::validation::{ConfigError, is_world_readable};
@@ -29,6 +30,11 @@ pub struct OidcTable {
 }
 
 impl OidcTable {
+    /// Makes the paths absolute. `file` is the configuration file.
+    pub(super) fn resolve_paths(&mut self, file: &Path) -> Result<(), String> {
+        paths::resolve_all(self.client_secret_file.iter_mut().chain(&mut self.ca_file), file)
+    }
+
     /// Reads the files that the table names and validates it. Does not contact the provider.
     pub(super) fn load(&self) -> Result<Provider, ConfigError> {
         let config = OidcConfig {
@@ -53,7 +59,7 @@ fn invalid(reason: &str) -> ConfigError {
 }
 
 fn read(key: &str, path: &Path) -> Result<String, ConfigError> {
-    std::fs::read_to_string(path).map_err(|error| invalid(&format!("{key} {}: {error}", path.display())))
+    text_file::read(path).map_err(|error| invalid(&format!("{key} {}: {error}", path.display())))
 }
 
 fn read_secret(path: &Path) -> Result<String, ConfigError> {

@@ -3,21 +3,22 @@
 //! An option can come from a flag, an environment variable or the file. [`ServeArgs`] is the only list of options, and
 //! all sources share its clap parser: [`resolve`] turns every value back into a flag, so that the key `foo_bar` becomes
 //! `--foo-bar`, and parses the combined list. Only the `[redis]` and `[oidc]` sections have no flags, and are read with
-//! serde.
+//! serde. Paths in the file become absolute, so that they do not depend on the current directory.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args as _, Command, FromArgMatches as _, ValueEnum as _};
+use clap::{Arg, ArgMatches, Args as _, Command, FromArgMatches as _, ValueEnum as _, ValueHint};
 use serde::Deserialize;
-use slotkeeper_cli::toml_file;
+use slotkeeper_cli::{paths, text_file, toml_file};
 use toml::{Table, Value};
 
 use super::args::{LogFormat, ServeArgs};
 use super::oidc::OidcTable;
 use super::redis::RedisTable;
 use super::validation::ConfigError;
+use crate::raft;
 
 /// Options that cannot appear in the file.
 const NOT_KEYS: [&str; 2] = ["config", "print_config"];
@@ -44,9 +45,17 @@ pub(super) fn resolve(matches: &ArgMatches) -> Result<(ServeArgs, Table), Config
     let mut file = ConfigFile::default();
     if let Some(path) = matches.get_one::<PathBuf>("config") {
         file = read(path)?;
-        let from_file = list_file_flags(&parser, &file.options, matches)
-            .map_err(|reason| ConfigError::Malformed { path: path.display().to_string(), reason })?;
-        flags.extend(from_file);
+        let malformed = |reason| ConfigError::Malformed { path: path.display().to_string(), reason };
+        file.redis.resolve_paths(path).map_err(malformed)?;
+        if let Some(oidc) = &mut file.oidc {
+            oidc.resolve_paths(path).map_err(malformed)?;
+        }
+        flags.extend(list_file_flags(&parser, &file.options, path, matches).map_err(malformed)?);
+        if !matches.contains_id("data_dir")
+            && let Some(data_dir) = file.options.get("data_dir").and_then(Value::as_str)
+        {
+            check_data_dir(Path::new(data_dir), path).map_err(malformed)?;
+        }
     }
     let inconsistent = |error| ConfigError::Inconsistent(summarize(&error));
     let merged = parser.clone().try_get_matches_from(flags).map_err(inconsistent)?;
@@ -54,14 +63,35 @@ pub(super) fn resolve(matches: &ArgMatches) -> Result<(ServeArgs, Table), Config
     Ok((ServeArgs { redis: file.redis, oidc: file.oidc, ..args }, list_set_options(&parser, &merged)))
 }
 
-/// Converts the file's `options` to flags, except those that the user has also set in `matches`.
-fn list_file_flags(parser: &Command, options: &Table, matches: &ArgMatches) -> Result<Vec<OsString>, String> {
+/// Refuses a `data_dir` that also leads to a member's data from the current directory, as it did up to version 0.3.0.
+/// The controller would otherwise leave that data behind, and begin an empty group.
+fn check_data_dir(written: &Path, file: &Path) -> Result<(), String> {
+    let resolved = paths::resolve(written, file)?;
+    let Ok(from_here) = written.canonicalize() else { return Ok(()) };
+    let is_same = resolved.canonicalize().is_ok_and(|resolved| resolved == from_here);
+    if is_same || matches!(raft::has_member(&from_here), Ok(false)) {
+        return Ok(());
+    }
+    let (resolved, from_here) = (resolved.display(), from_here.display());
+    Err(format!(
+        "`data_dir` means {resolved}, but {from_here} has the data of a controller; set `data_dir` to that full path, \
+         or move the data"
+    ))
+}
+
+/// Converts the `options` of `file` to flags, except those that the user has also set in `matches`.
+fn list_file_flags(
+    parser: &Command,
+    options: &Table,
+    file: &Path,
+    matches: &ArgMatches,
+) -> Result<Vec<OsString>, String> {
     let mut flags = Vec::new();
     for (key, value) in options {
         let arg = keys(parser).find(|arg| arg.get_id() == key.as_str());
         let arg = arg.ok_or_else(|| format!("unknown key `{key}`; see `slotkeeper serve --help`"))?;
         // A value in the file must be valid even if a flag overrides it.
-        let from_file = to_flags(parser, arg, value).map_err(|reason| format!("`{key}`: {reason}"))?;
+        let from_file = to_flags(parser, arg, value, file).map_err(|reason| format!("`{key}`: {reason}"))?;
         let is_overridden = !explicit_values(matches, arg).is_empty();
         if !is_overridden {
             flags.extend(from_file);
@@ -97,9 +127,9 @@ pub(super) fn log_format(matches: &ArgMatches) -> LogFormat {
 
 /// Reads only the log format from the configuration file, and ignores all errors.
 fn read_log_format(matches: &ArgMatches) -> Option<LogFormat> {
-    let text = std::fs::read_to_string(matches.get_one::<PathBuf>("config")?).ok()?;
+    let text = text_file::read(matches.get_one::<PathBuf>("config")?).ok()?;
     let file: Table = toml::from_str(&text).ok()?;
-    LogFormat::from_str(file.get("log_format")?.as_str()?, false).ok()
+    LogFormat::from_str(file.get("log_format")?.as_str()?.trim(), true).ok()
 }
 
 /// Redacts everything in a webhook URL except the scheme, host and port, because chat services put credentials in the
@@ -134,14 +164,19 @@ fn flag(arg: &Arg, value: impl AsRef<OsStr>) -> OsString {
 }
 
 /// Converts the value of one configuration file key to command-line flags and validates them.
-fn to_flags(parser: &Command, arg: &Arg, value: &Value) -> Result<Vec<OsString>, String> {
+fn to_flags(parser: &Command, arg: &Arg, value: &Value, file: &Path) -> Result<Vec<OsString>, String> {
     let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-    let flags = items.iter().map(|item| match item {
-        Value::String(text) => Ok(flag(arg, text)),
-        Value::Integer(_) | Value::Boolean(_) => Ok(flag(arg, item.to_string())),
-        _ => Err(format!("expected a string, integer or boolean, found {}", item.type_str())),
+    let flags = items.iter().map(|item| {
+        let text = match item {
+            Value::String(text) => text.clone(),
+            Value::Integer(_) | Value::Boolean(_) => item.to_string(),
+            _ => return Err(format!("expected a string, integer or boolean, found {}", item.type_str())),
+        };
+        // clap gives this hint to every option of the type `PathBuf`.
+        let is_path = arg.get_value_hint() == ValueHint::AnyPath;
+        Ok(if is_path { flag(arg, paths::resolve(Path::new(&text), file)?) } else { flag(arg, text) })
     });
-    let flags: Vec<OsString> = flags.collect::<Result<_, _>>()?;
+    let flags: Vec<OsString> = flags.collect::<Result<_, String>>()?;
     parser.clone().try_get_matches_from(&flags).map_err(|error| summarize(&error))?;
     Ok(flags)
 }
@@ -152,7 +187,7 @@ fn summarize(error: &clap::Error) -> String {
 }
 
 fn read(path: &Path) -> Result<ConfigFile, ConfigError> {
-    let text = std::fs::read_to_string(path);
+    let text = text_file::read(path);
     let path = path.display().to_string();
     let text = text.map_err(|source| ConfigError::Unreadable { path: path.clone(), source })?;
     toml_file::parse(&text).map_err(|error| ConfigError::Malformed { path, reason: error.to_string() })

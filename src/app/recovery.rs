@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use slotkeeper_cli::paths::directory_parser;
 use slotkeeper_core::domain::{Actor, Instant, MemberId, Principal, PrincipalName, Role};
 
 use super::args::parse_member_id;
@@ -22,7 +23,7 @@ pub struct RestoreArgs {
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     /// Data directory to create; must be absent or empty
-    #[arg(long, env = "SLOTKEEPER_DATA_DIR", value_name = "DIR")]
+    #[arg(long, env = "SLOTKEEPER_DATA_DIR", value_name = "DIR", value_parser = directory_parser())]
     pub data_dir: PathBuf,
     /// This member's ID in the new group
     #[arg(long, env = "SLOTKEEPER_MEMBER_ID", value_name = "N", default_value_t = 1, value_parser = parse_member_id)]
@@ -33,6 +34,9 @@ pub struct RestoreArgs {
     /// Restore time in Unix milliseconds; defaults to now. With several members, pass the same value on each
     #[arg(long, value_name = "MS")]
     pub at: Option<u64>,
+    /// Keep the values of caches, although some may be outdated. With several members, pass it on each or on none
+    #[arg(long, hide_short_help = true)]
+    pub keep_cache_values: bool,
     #[command(flatten)]
     /// Audit details
     pub audit: AuditArgs,
@@ -42,7 +46,7 @@ pub struct RestoreArgs {
 #[derive(Args, Clone, Debug)]
 pub struct ForceNewGroupArgs {
     /// Data directory of the stopped member
-    #[arg(long, env = "SLOTKEEPER_DATA_DIR", value_name = "DIR")]
+    #[arg(long, env = "SLOTKEEPER_DATA_DIR", value_name = "DIR", value_parser = directory_parser())]
     pub data_dir: PathBuf,
     /// Peer address in the new group; defaults to the member's previous address
     #[arg(long, value_name = "HOST:PORT")]
@@ -50,6 +54,9 @@ pub struct ForceNewGroupArgs {
     /// Confirm that the other members are permanently lost, with any writes that only they received
     #[arg(long, required = true)]
     pub confirm_data_loss: bool,
+    /// Keep the values of caches, although some may be outdated
+    #[arg(long)]
+    pub keep_cache_values: bool,
     #[command(flatten)]
     /// Audit details
     pub audit: AuditArgs,
@@ -72,7 +79,7 @@ const MAX_CLOCK_OFFSET_MS: u64 = 24 * 3600 * 1000;
 
 impl AuditArgs {
     /// Returns who restores, when and why. `at` is in Unix milliseconds, and defaults to now.
-    fn into_context(self, at: Option<u64>) -> Result<RestoreContext, OpenError> {
+    fn into_context(self, at: Option<u64>, keeps_cache_values: bool) -> Result<RestoreContext, OpenError> {
         if self.reason.trim().is_empty() || self.reason.len() > 1024 {
             return Err(OpenError::Config("--reason must be non-empty and at most 1024 bytes".to_owned()));
         }
@@ -85,7 +92,7 @@ impl AuditArgs {
             )));
         }
         let by = Actor { principal: Principal::program(self.by), role: Role::Admin, token: None };
-        Ok(RestoreContext { by, at: Instant(at), reason: self.reason })
+        Ok(RestoreContext { by, at: Instant(at), reason: self.reason, keeps_cache_values })
     }
 }
 
@@ -109,13 +116,13 @@ pub fn restore(args: RestoreArgs) -> Result<RestoreReport, OpenError> {
     };
     // The time becomes part of the restored state, so members that used their own clocks would diverge.
     if members.len() > 1 && args.at.is_none() {
-        let example = args.audit.clone().into_context(None)?.at.0;
+        let example = args.audit.clone().into_context(None, args.keep_cache_values)?.at.0;
         return Err(OpenError::Config(format!(
             "--at is required with several members so that all restore the same state; on each member, pass \
              --at {example}"
         )));
     }
-    let context = args.audit.into_context(args.at)?;
+    let context = args.audit.into_context(args.at, args.keep_cache_values)?;
     raft::restore(&args.file, &args.data_dir, args.member_id, &members, &context)
 }
 
@@ -124,5 +131,6 @@ pub fn restore(args: RestoreArgs) -> Result<RestoreReport, OpenError> {
 /// # Errors
 /// Returns [`OpenError`] if the arguments are invalid or the store is missing, locked or corrupt.
 pub fn force_new_group(args: ForceNewGroupArgs) -> Result<RestoreReport, OpenError> {
-    raft::force_new_group(&args.data_dir, args.advertise_peer_address.as_deref(), &args.audit.into_context(None)?)
+    let context = args.audit.into_context(None, args.keep_cache_values)?;
+    raft::force_new_group(&args.data_dir, args.advertise_peer_address.as_deref(), &context)
 }

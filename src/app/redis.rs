@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
+use slotkeeper_cli::{paths, text_file};
 use slotkeeper_core::domain::ClusterName;
 use slotkeeper_driver::redis::{
     Credentials, MethodSetting, Networks, Origin, RedisSettings, RedisTls, Secret, ServerAccess, Trust,
@@ -62,6 +63,18 @@ struct TlsTable {
 }
 
 impl RedisTable {
+    /// Makes the paths absolute. `file` is the configuration file.
+    pub(super) fn resolve_paths(&mut self, file: &Path) -> Result<(), String> {
+        let entries = self.access.iter_mut().map(|entry| (&mut entry.password_file, &mut entry.tls));
+        for (password_file, tls) in entries.chain([(&mut self.password_file, &mut self.tls)]) {
+            paths::resolve_all(password_file, file)?;
+            if let Some(TlsTable { ca, cert, key, .. }) = tls {
+                paths::resolve_all([ca].into_iter().chain(cert).chain(key), file)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Interval at which the leader polls the nodes of each cluster.
     ///
     /// # Errors
@@ -194,12 +207,13 @@ impl TlsTable {
     fn load(&self, section: &str) -> Result<RedisTls, ConfigError> {
         let identity = match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => {
-                Some((read_file(section, "tls.cert", cert)?, Secret::new(&read_secret(section, "tls.key", key)?)))
+                let cert = read_file(section, "tls.cert", cert)?.into_bytes();
+                Some((cert, Secret::new(&read_secret(section, "tls.key", key)?)))
             }
             (None, None) => None,
             _ => return Err(ConfigError::Inconsistent(format!("{section} tls: cert and key must be set together"))),
         };
-        let trust = Trust::Ca(read_file(section, "tls.ca", &self.ca)?);
+        let trust = Trust::Ca(read_file(section, "tls.ca", &self.ca)?.into_bytes());
         let tls = RedisTls { trust, identity, server_name: self.server_name.clone() };
         tls.validate(Origin::File).map_err(|reason| ConfigError::Inconsistent(format!("{section} {reason}")))?;
         Ok(tls)
@@ -225,8 +239,8 @@ fn load_credentials(
     Ok(Some(Credentials { username: username.map(str::to_owned), password }))
 }
 
-fn read_file(section: &str, key: &str, path: &Path) -> Result<Vec<u8>, ConfigError> {
-    std::fs::read(path)
+fn read_file(section: &str, key: &str, path: &Path) -> Result<String, ConfigError> {
+    text_file::read(path)
         .map_err(|error| ConfigError::Inconsistent(format!("{section} {key} {}: {error}", path.display())))
 }
 
@@ -235,7 +249,7 @@ fn read_secret(section: &str, key: &str, path: &Path) -> Result<String, ConfigEr
     if is_world_readable(path) {
         return Err(invalid("file is world-readable; run chmod 600 on it"));
     }
-    String::from_utf8(read_file(section, key, path)?).map_err(|_| invalid("is not valid UTF-8"))
+    read_file(section, key, path)
 }
 
 #[cfg(test)]

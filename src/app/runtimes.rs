@@ -2,6 +2,7 @@
 //!
 //! Raft and its listener for the other members share one dedicated thread, so heartbeats never queue behind client
 //! requests. In measurements, two Raft threads used 20% more CPU per write than one, because of cross-thread wakeups.
+//! The API may still use every core, because the kernel prefers a thread that mostly sleeps.
 //!
 //! The executor and its drivers run at a lower priority, so that they yield to the API and to Redis servers on the same
 //! host.
@@ -40,7 +41,7 @@ impl Runtimes {
             }
         };
         Ok(Self {
-            serving: runtime("serving", (cores - 1).max(1)).build()?,
+            serving: runtime("serving", cores).build()?,
             raft: runtime("raft", 1).build()?,
             executor: runtime("executor", (cores / 2).max(1)).on_thread_start(lower_priority).build()?,
         })

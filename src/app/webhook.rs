@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use reqwest::Url;
+use slotkeeper_cli::text_file;
 
 use super::args::ServeArgs;
 use super::validation::{ConfigError, is_world_readable};
@@ -49,7 +50,7 @@ fn read_keys(path: &Path) -> Result<Vec<SigningKey>, ConfigError> {
     if is_world_readable(path) {
         return Err(invalid("file is world-readable; run chmod 600 on it"));
     }
-    let text = std::fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
+    let text = text_file::read(path).map_err(|error| invalid(&error.to_string()))?;
     let keys: Option<Vec<_>> = text.split_whitespace().map(SigningKey::parse).collect();
     keys.filter(|keys| !keys.is_empty())
         .ok_or_else(|| invalid("expected one secret per line: `whsec_` followed by 24 to 64 bytes in Base64"))

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use slotkeeper_core::domain::MemberId;
+use slotkeeper_core::domain::{ClusterId, MemberId, Slot};
 use tokio::sync::watch;
 
 use crate::raft::{
@@ -51,6 +51,9 @@ pub trait Group: Send + Sync {
     fn standing(&self) -> LeaderStatus;
     /// Returns up to `limit` audit records with a sequence number above `after`, in ascending order.
     fn audit(&self, after: u64, limit: usize) -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>>;
+    /// Returns the latest `limit` audit records in the history of `slot`, newest first.
+    fn moves(&self, cluster: ClusterId, slot: Slot, limit: usize)
+    -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>>;
     /// Returns the applied index and the state's SHA-256 in hex.
     fn state_hash(&self) -> (u64, String);
     /// Returns hashes of the state of each member that replies.
@@ -128,6 +131,15 @@ impl Group for Raft {
 
     fn audit(&self, after: u64, limit: usize) -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>> {
         Box::pin(Self::audit(self, after, limit))
+    }
+
+    fn moves(
+        &self,
+        cluster: ClusterId,
+        slot: Slot,
+        limit: usize,
+    ) -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>> {
+        Box::pin(Self::moves(self, cluster, slot, limit))
     }
 
     fn state_hash(&self) -> (u64, String) {

@@ -67,7 +67,7 @@ pub use self::maintenance::{EndOptions, StopPermit, begin_maintenance, end_maint
 pub use self::members::{Invitation, Joined, Member, MemberAdmin, Membership, Removal};
 pub use self::nodes::NodeQueries;
 pub use self::planning::explain::{Subject, explain_plan, explain_slot};
-pub use self::probes_and_failover::{HealthChecker, STALL_MS_MAX};
+pub use self::probes_and_failover::{HealthChecker, STALL_MS_MAX, record_processes};
 pub use self::redis::Observer;
 pub use self::redis::hold::{hold_if_busy, keep_holds};
 pub use self::redis::import::{ImportOptions, ImportResult, import_nodes_text, import_seed};
@@ -89,9 +89,9 @@ pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENC
 pub use crate::state::{
     Addition, Approval, AuditRecord, BoundsChange, Change, Cluster, CommandReceipt, Course, Credential, Departure,
     Derivation, DesiredNodes, Divergence, Edit, Ending, Expectation, Failover, FollowUp, Idempotency, LastingProblem,
-    Layout, LeaseReport, Obstacle, Op, Party, Patch, Place, PlanRecord, Precondition, Previous, ProblemSubject,
-    Proposal, Repair, ReplicaMigration, Request, RequestKind, RequestedShard, Resource, Source, Start, StateChange,
-    SteerVerb, Step, Switchover, Token, Transition, UnresolvedRequest, Versioned, Windows,
+    Layout, LeaseReport, MoveCause, Obstacle, Op, Party, Patch, Place, PlanRecord, Precondition, Previous,
+    ProblemSubject, Proposal, Repair, ReplicaMigration, Request, RequestKind, RequestedShard, Resource, Source, Start,
+    StateChange, SteerVerb, Step, Switchover, Token, Transition, UnresolvedRequest, Versioned, Windows,
 };
 use crate::state::{Command, State};
 

@@ -1,7 +1,7 @@
 //! Decides when clients get a new topology.
 //!
 //! Every member runs [`publish_loop`] in the background. It watches the replicated state, and passes each newer
-//! topology to the publisher, which serializes it and wakes all clients that wait for it.
+//! topology to the publisher, which serializes it and has it sent to all clients that wait for it.
 //!
 //! While slots move, the topology changes many times per second, and serving each version to thousands of clients would
 //! leave time for nothing else. A cluster therefore *rests* after each publication, and the versions in between are
@@ -49,7 +49,7 @@ pub(super) async fn publish_loop(controller: &Controller) {
         applied.borrow_and_update();
         // This is unrelated to topologies, but needs a loop that sees every change of the state: it ends the
         // long-running API requests whose access token has been revoked.
-        tokens::notify_token_watchers(controller);
+        tokens::note_revocations(controller);
         let clusters = controller.clusters();
         unpublish_deleted(controller, &clusters);
         for cluster in clusters {
@@ -90,11 +90,11 @@ async fn publish_and_rest(controller: &Controller, cluster: Arc<Cluster>) -> Clu
     let rest_min = if cluster.driver.capabilities().runs_at_once { Duration::ZERO } else { REST_MIN };
     let publisher = controller.publisher().clone();
     let rendering = off_thread(move || {
-        publisher.publish(&cluster.name, hide_replaced_replicas(cluster.topology()));
+        let delivery = publisher.publish(&cluster.name, hide_replaced_replicas(cluster.topology()));
         // Measure how long the clients take to be served: the runtime runs this new task after those of the clients
         // that were just woken. It does not wait for a client to read.
         let published_at = Instant::now();
-        tokio::spawn(async move { published_at.elapsed() })
+        tokio::spawn(async move { delivery + published_at.elapsed() })
     });
     let serving_time = rendering.await.expect("rendering a topology does not fail");
     let rest = async {

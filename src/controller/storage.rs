@@ -3,7 +3,7 @@
 //! The HTTP server calls this for the audit and backup endpoints. The audit log is the numbered list of who has done
 //! what, which the state machine writes while it applies commands.
 
-use slotkeeper_core::domain::ClusterScope;
+use slotkeeper_core::domain::{ClusterId, ClusterScope, Slot};
 
 use super::{AuditRecord, Backup, Caller, ControlError, Controller, Op};
 use crate::raft::off_thread;
@@ -55,6 +55,14 @@ impl Storage<'_> {
         }
         records.truncate(limit);
         Ok(records)
+    }
+
+    /// Returns the latest `limit` audit records in the history of `slot`, newest first.
+    ///
+    /// # Errors
+    /// Fails like [`Self::audit`].
+    pub async fn moves(self, cluster: &ClusterId, slot: Slot, limit: usize) -> Result<Vec<AuditRecord>, ControlError> {
+        Ok(self.controller.group().moves(cluster.clone(), slot, limit).await?)
     }
 
     /// Returns the applied index and the state's hash.

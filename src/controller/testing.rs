@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use slotkeeper_core::domain::MemberId;
+use slotkeeper_core::domain::{ClusterId, MemberId, Slot};
 use tokio::sync::watch;
 
 use super::consensus::Group;
@@ -257,6 +257,22 @@ impl Group for InMemoryGroup {
     fn audit(&self, after: u64, limit: usize) -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>> {
         let found =
             self.inner.machine.lock().audit.iter().filter(|record| record.seq > after).take(limit).cloned().collect();
+        Box::pin(std::future::ready(Ok(found)))
+    }
+
+    fn moves(
+        &self,
+        cluster: ClusterId,
+        slot: Slot,
+        limit: usize,
+    ) -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>> {
+        let machine = self.inner.machine.lock();
+        let mut found = Vec::new();
+        for record in machine.audit.iter().rev() {
+            if found.len() < limit && record.is_in_history(&cluster, slot, &found) {
+                found.push(record.clone());
+            }
+        }
         Box::pin(std::future::ready(Ok(found)))
     }
 

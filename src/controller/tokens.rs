@@ -108,8 +108,10 @@ pub struct Tokens<'a> {
 /// What this member keeps about tokens besides the replicated state.
 #[derive(Default)]
 pub(super) struct TokenMemory {
-    /// The current token ids, watched to detect revocations.
-    ids: watch::Sender<Vec<TokenId>>,
+    /// The token ids when `note_revocations` last looked.
+    ids: parking_lot::Mutex<Vec<TokenId>>,
+    /// How often it has found them changed.
+    revocations: watch::Sender<u64>,
     /// Held while a sign-in or sign-out is checked and committed, so that concurrent requests cannot all pass the check
     /// and fill the log.
     session_lock: Mutex<()>,
@@ -216,26 +218,25 @@ impl Tokens<'_> {
         Err(Rejection::Forbidden { role: by.role.to_string(), action }.into())
     }
 
-    /// Waits until the token is revoked or expired.
-    pub async fn wait_until_invalid(self, id: &TokenId) {
-        let mut changed = self.memory.ids.subscribe();
-        loop {
-            let Some(token) = self.get(id) else { return };
-            let remaining_ms = token.expires_at.map(|end| end.0.saturating_sub(self.controller.now().0));
-            if remaining_ms == Some(0) {
-                return;
-            }
-            let expiry = async {
-                match remaining_ms {
-                    Some(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                _ = changed.changed() => {}
-                () = expiry => {}
-            }
-        }
+    /// Returns `None` if the token is revoked or has expired, and [`Duration::MAX`] if it never expires.
+    #[must_use]
+    pub fn time_until_expiry(self, id: &TokenId) -> Option<Duration> {
+        let expires_at = self.controller.read(|state| state.tokens.get(id).map(|token| token.expires_at))?;
+        let Some(end) = expires_at else { return Some(Duration::MAX) };
+        let now = self.controller.now();
+        (now < end).then(|| Duration::from_millis(end.0 - now.0))
+    }
+
+    /// Returns a number that rises shortly after a token has left this member's state.
+    #[must_use]
+    pub fn count_revocations(self) -> u64 {
+        *self.memory.revocations.borrow()
+    }
+
+    /// Watches [`Self::count_revocations`].
+    #[must_use]
+    pub fn watch_revocations(self) -> watch::Receiver<u64> {
+        self.memory.revocations.subscribe()
     }
 
     /// Creates a token that may access only `clusters`, and returns it as `sk_<id>_<secret>`. Only the hash of the
@@ -267,15 +268,14 @@ impl Tokens<'_> {
     }
 }
 
-/// Wakes the callers of [`Tokens::wait_until_invalid`] if the set of tokens has changed.
-pub(super) fn notify_token_watchers(controller: &Controller) {
-    controller.inner.tokens.ids.send_if_modified(|known| {
-        let has_changed = controller.read(|state| state.tokens.keys().ne(known.iter()));
-        if has_changed {
-            *known = controller.read(|state| state.tokens.keys().cloned().collect());
-        }
-        has_changed
-    });
+/// Raises [`Tokens::count_revocations`] if the set of tokens has changed.
+pub(super) fn note_revocations(controller: &Controller) {
+    let memory = &controller.inner.tokens;
+    let mut known = memory.ids.lock();
+    if controller.read(|state| state.tokens.keys().ne(known.iter())) {
+        *known = controller.read(|state| state.tokens.keys().cloned().collect());
+        memory.revocations.send_modify(|count| *count += 1);
+    }
 }
 
 /// Returns the operation that creates a token, and the bearer string.

@@ -92,6 +92,8 @@ impl Notification {
             "type": message.kind,
             "timestamp": Timestamp::from(*at),
             "text": format!("[{label}] {}\n{url}", escape_markup(&text)),
+            // Mattermost takes `type` for the type of its post and refuses ours, unless the post has an attachment.
+            "attachments": [{"text": message.kind, "fallback": message.kind}],
             "data": message.data,
         });
         // A group that was restored from a backup reuses sequence numbers, so the id includes the time to stay unique.
@@ -448,8 +450,30 @@ fn describe_problem(kind: &'static str, label: &str, text: &str, problem: &Lasti
     Message { kind, lines: vec![format!("{label}: {text}")], data, plan: None }
 }
 
-/// Escapes Slack markup. A rollout's error can quote key names, and people choose their own names, which
-/// Slack could interpret as links or mentions.
+/// Escapes the links and mentions of Slack and Mattermost. A rollout's error can quote key names, and people choose
+/// their own names and reasons.
 fn escape_markup(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    // Mattermost's `@name` and `[text](url)` have no escape that Slack would hide, so a zero-width space breaks them.
+    let mut escaped = String::new();
+    let mut previous = ' ';
+    for c in text.replace("](", "]\u{200b}(").chars() {
+        escaped.push(c);
+        // The `@` within an email address is no mention.
+        if c == '@' && !previous.is_alphanumeric() {
+            escaped.push('\u{200b}');
+        }
+        previous = c;
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn text_of_a_user_has_no_mention_or_link() {
+        let escaped =
+            super::escape_markup("@all <!here> (@ann) [x](http://a) ann@example.org").replace('\u{200b}', "|");
+        assert_eq!(escaped, "@|all &lt;!here&gt; (@|ann) [x]|(http://a) ann@example.org");
+    }
 }

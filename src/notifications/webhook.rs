@@ -5,11 +5,11 @@
 //! after it. A leader that fails between those two steps causes a duplicate.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use reqwest::header::CONTENT_TYPE;
+use reqwest::header::{CONTENT_TYPE, HeaderMap, RETRY_AFTER};
 use reqwest::{Response, Url, redirect};
 use ring::hmac;
 use slotkeeper_client::Transport;
@@ -128,8 +128,9 @@ impl Webhook {
         let created = created.min(controller.now());
         let mut delay = RETRY_DELAY_MIN;
         loop {
-            let status = self.send(notification, controller.now()).await.map(|response| response.status());
-            let (error, is_permanent) = match status {
+            let response = self.send(notification, controller.now()).await;
+            let asked = response.as_ref().ok().and_then(|response| retry_after(response.headers(), controller.now()));
+            let (error, is_permanent) = match response.map(|response| response.status()) {
                 Ok(status) if status.is_success() => {
                     counters.webhook_delivered.fetch_add(1, Relaxed);
                     return debug!(id, "webhook notification delivered");
@@ -146,7 +147,7 @@ impl Webhook {
             }
             warn!(id, error, "webhook delivery failed; retrying");
             // The last attempt is made when the period ends, but never sooner than the minimum delay.
-            sleep(delay.min(remaining.max(RETRY_DELAY_MIN))).await;
+            sleep(delay.max(asked.unwrap_or_default()).min(remaining.max(RETRY_DELAY_MIN))).await;
             delay = (2 * delay).min(RETRY_DELAY_MAX);
         }
     }
@@ -186,6 +187,15 @@ async fn load_cursor(controller: &Controller, term: u64, started: Instant) -> u6
     cursor
 }
 
+/// Returns how long the receiver asks to wait. `Retry-After` has seconds or a date (RFC 9110, section 10.2.3).
+fn retry_after(headers: &HeaderMap, now: Instant) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
+    if let Ok(seconds) = text.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    httpdate::parse_http_date(text).ok()?.duration_since(UNIX_EPOCH + Duration::from_millis(now.0)).ok()
+}
+
 /// Returns whether the receiver rejects the payload itself, so that a retry would only delay later notifications.
 const fn rejects_payload(http_status: u16) -> bool {
     const CONTENT_TOO_LARGE: u16 = 413;
@@ -199,5 +209,25 @@ async fn commit_cursor(controller: &Controller, term: u64, seq: u64) {
     while let Err(error) = controller.submit_in(term, &Caller::system("webhook"), Op::AdvanceWebhook { seq }).await {
         debug!(%error, "could not record webhook delivery progress in the Raft log; retrying");
         sleep(RETRY_DELAY_MIN).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_has_seconds_or_a_date() {
+        // `date -u -d '1999-12-31 23:59:00' +%s`
+        let now = Instant(946_684_740_000);
+        for (text, seconds) in [
+            ("120", Some(120)),
+            ("Fri, 31 Dec 1999 23:59:59 GMT", Some(59)),
+            ("Fri, 31 Dec 1999 23:58:00 GMT", None),
+            ("-1", None),
+        ] {
+            let headers = HeaderMap::from_iter([(RETRY_AFTER, text.parse().unwrap())]);
+            assert_eq!(retry_after(&headers, now), seconds.map(Duration::from_secs), "{text}");
+        }
     }
 }

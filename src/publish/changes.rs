@@ -52,11 +52,12 @@ impl Change {
     }
 }
 
-/// Returns whether `shard` of `topology` is the same in `other`, including the ownership numbers of its nodes.
+/// Returns whether `shard` of `topology` is the same in `other`, including the numbers and run IDs of its nodes.
 fn is_unchanged(shard: &TopologyShard, topology: &Topology, other: &Topology) -> bool {
     let Ok(index) = other.shards.binary_search_by(|candidate| candidate.id.cmp(&shard.id)) else { return false };
     other.shards[index] == *shard
         && shard.nodes().all(|node| topology.keys.nodes.get(&node.id) == other.keys.nodes.get(&node.id))
+        && shard.nodes().all(|node| topology.keys.run_ids.get(&node.id) == other.keys.run_ids.get(&node.id))
 }
 
 /// Returns the slots whose owner or ownership number changed.
@@ -109,5 +110,26 @@ impl Changes {
             shards.extend(change.shards.iter().cloned());
         }
         Some((slots, shards))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use slotkeeper_core::domain::{ClusterName, DriverKind};
+
+    use super::*;
+    use crate::state::State;
+    use crate::state::fixture::{command, create, id, import};
+
+    #[test]
+    fn new_run_id_changes_the_shard_of_its_node() {
+        let mut state = State::default();
+        for op in [create("main", DriverKind::Cache), import("main", &[("a", "0-9"), ("b", "10-16383")])] {
+            state.apply(&command(0, op)).outcome.unwrap();
+        }
+        let previous = state.clusters[&id::<ClusterName>("main")].topology();
+        let mut current = previous.clone();
+        current.keys.run_ids.insert(previous.shards[1].primary.id.clone(), "new".to_owned());
+        assert_eq!(Change::between(&previous, &current).shards, [id::<ShardId>("b")]);
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Thousands of clients can ask for the same version. After each change, the controller therefore calls
 //! [`Publisher::publish`], which serializes and compresses the topology once into a [`Snapshot`]. The server answers
-//! requests from that, and its long polls wait in [`Publisher::wait_newer`]. A client that has a recent version can get
-//! a delta.
+//! requests from that, and as the [`Audience`] passes it on to the clients that wait. A client that has a recent version
+//! can get a delta.
 //!
 //! Serialization runs outside the Raft state machine, so it does not delay applying entries.
 
@@ -12,17 +12,23 @@ mod rendered;
 mod snapshot;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::RwLock;
 use slotkeeper_core::domain::{ClusterName, Topology, Version};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 pub use self::rendered::{LEADER, PLACEHOLDER_HEADERS, ROLE, Rendered, STALE_MS};
 pub use self::snapshot::Snapshot;
+
+/// The clients of one server.
+pub trait Audience: Send + Sync {
+    /// Called after the cluster has got a new snapshot or was deleted. May take as long as it needs to serve the clients.
+    fn notify(&self, cluster: &ClusterName);
+}
 
 /// The newest snapshot of every cluster. Cheap to clone.
 #[derive(Clone, Default)]
@@ -30,21 +36,17 @@ pub struct Publisher {
     inner: Arc<Inner>,
 }
 
-/// A watch channel with the newest snapshot of each cluster. Dropping a sender wakes that cluster's long polls.
+/// A watch channel with the newest snapshot of each cluster. Dropping a sender ends the waits for that cluster.
 type Channels = BTreeMap<ClusterName, watch::Sender<Arc<Snapshot>>>;
 
+#[derive(Default)]
 struct Inner {
     channels: RwLock<Channels>,
     /// Notified when a cluster gets its channel. Wakes the requests that wait for a cluster's first publication.
     created: watch::Sender<u64>,
-    /// The number of pending `wait_newer` calls.
+    /// The number of requests that wait for a newer version.
     waiting: AtomicUsize,
-}
-
-impl Default for Inner {
-    fn default() -> Self {
-        Self { channels: RwLock::default(), created: watch::Sender::new(0), waiting: AtomicUsize::new(0) }
-    }
+    audiences: RwLock<Vec<Weak<dyn Audience>>>,
 }
 
 impl Publisher {
@@ -56,7 +58,7 @@ impl Publisher {
 
     /// Waits up to `wait` for a version newer than `than`. Returns `None` on timeout or if the cluster is deleted.
     pub async fn wait_newer(&self, cluster: &ClusterName, than: Version, wait: Duration) -> Option<Arc<Snapshot>> {
-        let _waiting = WaiterGuard::enter(&self.inner.waiting);
+        let _waiting = self.count_as_waiting();
         timeout(wait, async {
             let mut channel = self.subscribe(cluster).await;
             let found = channel.wait_for(|snapshot| snapshot.topology.version > than).await;
@@ -67,8 +69,35 @@ impl Publisher {
         .flatten()
     }
 
-    /// Renders and publishes `topology` if it is newer than the current snapshot.
-    pub fn publish(&self, cluster: &ClusterName, topology: Topology) {
+    /// Counts a request in [`Self::waiting`] until the result is dropped.
+    #[must_use]
+    pub fn count_as_waiting(&self) -> impl Drop + Send + '_ {
+        WaiterGuard::enter(&self.inner.waiting)
+    }
+
+    /// Notifies `audience` of each change for as long as it exists.
+    pub fn add_audience(&self, audience: Weak<dyn Audience>) {
+        self.inner.audiences.write().push(audience);
+    }
+
+    /// Renders and publishes `topology` if it is newer than the current snapshot. Returns how long it then took to notify
+    /// the audiences.
+    #[allow(clippy::must_use_candidate, reason = "publishing is the purpose of the call")]
+    pub fn publish(&self, cluster: &ClusterName, topology: Topology) -> Duration {
+        self.store(cluster, topology);
+        let stored_at = Instant::now();
+        self.notify(cluster);
+        stored_at.elapsed()
+    }
+
+    fn notify(&self, cluster: &ClusterName) {
+        let audiences: Vec<_> = self.inner.audiences.read().iter().filter_map(Weak::upgrade).collect();
+        for audience in audiences {
+            audience.notify(cluster);
+        }
+    }
+
+    fn store(&self, cluster: &ClusterName, topology: Topology) {
         let newest = self.newest(cluster);
         if newest.as_ref().is_some_and(|newest| newest.topology.version >= topology.version) {
             return;
@@ -92,9 +121,10 @@ impl Publisher {
     /// Removes a deleted cluster and wakes its waiters.
     pub fn forget(&self, cluster: &ClusterName) {
         self.inner.channels.write().remove(cluster);
+        self.notify(cluster);
     }
 
-    /// Returns the number of pending [`Self::wait_newer`] calls.
+    /// Returns the number of requests that wait for a newer version.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.inner.waiting.load(Ordering::Relaxed)

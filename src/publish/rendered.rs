@@ -65,6 +65,12 @@ impl Rendered {
         }
     }
 
+    /// Returns the body, with or without compression.
+    #[must_use]
+    pub const fn encoded(&self, gzip: bool) -> &Bytes {
+        if gzip { &self.json_gzip } else { &self.json }
+    }
+
     /// Returns the body as a server-sent event, which all streams share.
     #[must_use]
     pub fn event(&self) -> Bytes {

@@ -68,6 +68,12 @@ impl Snapshot {
         delta
     }
 
+    /// Calls `read` with the delta from `base` if there is one, and otherwise with the full topology.
+    pub fn with_body<T>(&self, base: Option<Version>, read: impl FnOnce(&Rendered) -> T) -> T {
+        let delta = base.and_then(|base| self.since(base));
+        read(delta.as_deref().unwrap_or(&self.full))
+    }
+
     fn render_delta(&self, base: Version) -> Option<Arc<Rendered>> {
         let (slots, shards) = self.changes.since(base)?;
         let json = to_json(&wire::TopologyDelta::new(base.epoch, &self.topology, &slots, &shards));

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
 use parking_lot::Mutex;
-use slotkeeper_core::domain::MemberId;
+use slotkeeper_core::domain::{ClusterId, MemberId, Slot};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -169,6 +169,14 @@ impl Raft {
     /// [`RaftError::Fatal`] when the store cannot be read.
     pub async fn audit(&self, after: u64, limit: usize) -> Result<Vec<AuditRecord>, RaftError> {
         self.inner.store.audit(after, limit).await.map_err(|error| RaftError::Fatal(error.to_string()))
+    }
+
+    /// Returns the latest `limit` audit records in the history of `slot`, newest first.
+    ///
+    /// # Errors
+    /// Fails like [`Self::audit`].
+    pub async fn moves(&self, cluster: ClusterId, slot: Slot, limit: usize) -> Result<Vec<AuditRecord>, RaftError> {
+        self.inner.store.moves(cluster, slot, limit).await.map_err(|error| RaftError::Fatal(error.to_string()))
     }
 
     /// Returns the applied index and the hex SHA-256 of the state. Members at the same index have the same hash.

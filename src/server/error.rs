@@ -212,7 +212,7 @@ impl ApiError {
         if let (StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED, Some(cluster)) = (self.status, cluster) {
             self.problem.generation = Some(cluster.generation.0);
             self.problem.epoch = Some(cluster.epoch.0);
-            let addresses = Addresses::of_topology(&cluster.planned_topology());
+            let addresses = Addresses::of_topology(&cluster.planned_topology()).with_driver(cluster.driver);
             for text in self.problem.changes.iter_mut().chain([&mut self.problem.detail]) {
                 *text = addresses.replace_ids(text);
             }

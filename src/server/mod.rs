@@ -29,10 +29,9 @@ use axum::Router;
 pub use conn::listener;
 use slotkeeper_oidc::Provider;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 use tower::layer::layer_fn;
 
-use self::api::WaiterLimit;
+use self::api::{Subscribers, WaitingRoom};
 use self::metrics::Metrics;
 use self::middleware::refusals::RefusalLog;
 use self::service::RouteService;
@@ -94,10 +93,9 @@ struct App {
     refusals: RefusalLog,
     /// Enforces [`NODE_QUERIES_MAX`].
     node_queries: Arc<Semaphore>,
-    clients: WaiterLimit,
-    watchers: WaiterLimit,
-    /// The origin of the ticks at which streams send heartbeats.
-    started: Instant,
+    clients: WaitingRoom,
+    watchers: WaitingRoom,
+    subscribers: Subscribers,
 }
 
 impl App {
@@ -106,11 +104,11 @@ impl App {
         metrics.register_certificates(config.api_tls.clone(), config.peer_tls.clone());
         metrics.register_client_limit(config.clients_max);
         Self {
-            clients: WaiterLimit::new(config.clients_max),
-            watchers: WaiterLimit::new(config.watchers_max),
+            clients: WaitingRoom::new(config.clients_max, controller.tokens().watch_revocations()),
+            watchers: WaitingRoom::new(config.watchers_max, controller.tokens().watch_revocations()),
+            subscribers: Subscribers::default(),
             node_queries: Arc::new(Semaphore::new(NODE_QUERIES_MAX)),
             refusals: RefusalLog::default(),
-            started: Instant::now(),
             controller,
             config,
             metrics,
@@ -127,6 +125,7 @@ static ROUTES: LazyLock<Router<Shared>> = LazyLock::new(|| api::routes().split_f
 /// Builds the HTTP API and the web console for `controller`.
 pub fn router(controller: Controller, config: ServerConfig) -> Router {
     let app = Arc::new(App::new(controller, config));
+    app.controller.publisher().add_audience(Arc::<App>::downgrade(&app));
     console::mount(with_middleware(ROUTES.clone(), Arc::clone(&app)), app)
 }
 

@@ -196,9 +196,11 @@ static BY_PATH: LazyLock<HashMap<&str, Vec<&ApiRoute>>> = LazyLock::new(|| {
     by_path
 });
 
-/// Looks up a route by method and path template. `HEAD` uses the `GET` entry.
+/// Looks up a route by method and path template. `HEAD` uses the `GET` entry, and so does `OPTIONS` of a health
+/// check.
 #[must_use]
 pub fn find(method: &Method, path: &str) -> Option<&'static ApiRoute> {
-    let method = if method == Method::HEAD { "GET" } else { method.as_str() };
+    let is_health_check = method == Method::OPTIONS && matches!(path, "/livez" | "/readyz" | "/readyz/read");
+    let method = if method == Method::HEAD || is_health_check { "GET" } else { method.as_str() };
     BY_PATH.get(path)?.iter().find(|route| route.method == method).copied()
 }

@@ -7,17 +7,21 @@ use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::thread;
 
 use axum::extract::Request;
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::Route;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use tower::Service;
+use tracing::span::EnteredSpan;
 use tracing::{Instrument as _, Level, enabled};
 
 use crate::server::Shared;
 use crate::server::api;
+use crate::server::conn::deferred;
 use crate::server::error::ApiError;
 use crate::server::middleware::auth::{self};
 use crate::server::middleware::refusals::Requester;
@@ -54,14 +58,10 @@ impl Service<Request> for RouteService {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request) -> Self::Future {
-        let telemetry = RequestTelemetry::begin(&request);
+    fn call(&mut self, mut request: Request) -> Self::Future {
+        let telemetry = RequestTelemetry::begin(&mut request);
         match catch_unwind(AssertUnwindSafe(|| self.admit(request))) {
-            Ok(Dispatch::Ready(response)) => {
-                // Only a debug event follows, so reads of the topology do not pay for a span at other levels.
-                let _span = enabled!(Level::DEBUG).then(|| telemetry.span().entered());
-                ready(telemetry.finish(&self.app, Ok(response)))
-            }
+            Ok(Dispatch::Ready(response)) => ready(finish(&self.app, telemetry, Ok(response))),
             Ok(Dispatch::Handler(handler)) => Box::pin(run_handler(Arc::clone(&self.app), telemetry, handler)),
             Ok(Dispatch::Wrapped(wrapped)) => Box::pin(run_handler(Arc::clone(&self.app), telemetry, wrapped)),
             Err(panic) => ready(telemetry.finish(&self.app, Err(panic))),
@@ -138,10 +138,31 @@ async fn run_handler(
     telemetry: RequestTelemetry,
     handler: impl Future<Output = Result<Response, Infallible>>,
 ) -> Result<Response, Infallible> {
-    let span = telemetry.span();
-    let result = AssertUnwindSafe(handler).catch_unwind().instrument(span.clone()).await;
+    let result = AssertUnwindSafe(handler).catch_unwind().instrument(telemetry.span()).await;
     let result = result.map(|response| response.unwrap_or_else(|never| match never {}));
-    Ok(span.in_scope(|| telemetry.finish(&app, result)))
+    Ok(finish(&app, telemetry, result))
+}
+
+/// Completes the response and records its telemetry. For a deferred response, that happens when it is known.
+fn finish(app: &Shared, telemetry: RequestTelemetry, result: thread::Result<Response>) -> Response {
+    let Some(rest) = result.as_ref().ok().and_then(deferred::take) else {
+        let _span = enter_debug_span(&telemetry);
+        return telemetry.finish(app, result);
+    };
+    let app = Arc::clone(app);
+    deferred::defer(Box::pin(AssertUnwindSafe(rest).catch_unwind().map(move |result| {
+        let _span = enter_debug_span(&telemetry);
+        let Some(result) = result.transpose() else {
+            telemetry.record(&app, StatusCode::OK);
+            return None;
+        };
+        Some(telemetry.finish(&app, result))
+    })))
+}
+
+/// Only a debug event follows, so reads of the topology do not pay for a span at other levels.
+fn enter_debug_span(telemetry: &RequestTelemetry) -> Option<EnteredSpan> {
+    enabled!(Level::DEBUG).then(|| telemetry.span().entered())
 }
 
 fn ready(response: Response) -> ResponseFuture {

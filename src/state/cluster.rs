@@ -11,6 +11,7 @@ use slotkeeper_core::domain::{
     HealthStatus, Instant, Maintenance, Moving, Node, NodeId, NodeState, Plan, PlanId, PlanNode, Policy, Principal,
     PrincipalId, Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
 };
+pub use slotkeeper_core::domain::{NODES_MAX, SHARDS_MAX};
 
 use super::sessions::{Account, AccountId};
 use super::{
@@ -25,10 +26,6 @@ pub const FINISHED_PLANS_MAX: usize = 100;
 /// Upper limit on a cluster's number of finished plans multiplied by its number of shards. Every plan lists all shards,
 /// so a large cluster keeps fewer than `FINISHED_PLANS_MAX` plans to bound the size of the state.
 pub const FINISHED_PLAN_SHARDS_MAX: usize = 100_000;
-/// Maximum shards per cluster.
-pub const SHARDS_MAX: usize = 4096;
-/// Maximum nodes per cluster.
-pub const NODES_MAX: usize = 8192;
 /// Maximum number of removed node ids kept in `Cluster::removed`. The oldest are dropped first.
 pub const REMOVED_MAX: usize = 256;
 /// Maximum number of tokens, without sessions.
@@ -241,8 +238,7 @@ pub struct NodeHealth {
     /// leader takes it out of service and returns it under any setting of `healing`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_stopped: bool,
-    /// Identifies the server process that last replied, so that a restart can be noticed. The leader reads it only from
-    /// the memcached servers of shards with replicas.
+    /// The run ID of a memcached server, if `Op::ReportRunIds` has recorded it. See `Cluster::process`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_id: Option<String>,
 }

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionId, Actor, Address, Arrival, Cause, Check, Checkpoint, ClusterId, ClusterName, ClusterScope,
-    DataLossReport, Digest, DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated, Node, NodeId,
-    Permission, Plan, PlanId, Policy, PrincipalName, Role, Shard, ShardId, Shortfall, SlotRange, SlotSet, SlotTable,
-    TargetMemory, TokenId, Version, Weight, Zone, double_option,
+    Ack, ActionId, Actor, Address, Arrival, CacheProcess, Cause, Check, Checkpoint, ClusterId, ClusterName,
+    ClusterScope, DataLossReport, Digest, DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated,
+    Node, NodeId, Permission, Plan, PlanId, Policy, PrincipalName, Role, Shard, ShardId, Shortfall, SlotRange, SlotSet,
+    SlotTable, TargetMemory, TokenId, Version, Weight, Zone, double_option,
 };
 
 use super::{
@@ -416,7 +416,7 @@ pub enum Op {
         /// The slots whose values the leader leaves to the clients. Their overlap lasts for its full time.
         left: SlotSet,
     },
-    /// End the overlaps of a previous owner that has stopped, has restarted or has not replied for too long.
+    /// End the overlaps of a previous owner that has stopped, may have restarted or has not replied for too long.
     EndOverlaps {
         /// The cluster name.
         cluster: ClusterName,
@@ -448,7 +448,16 @@ pub enum Op {
         /// Whether the replica has the values now.
         is_complete: bool,
     },
-    /// Record which processes run the memcached servers. The replica of a primary that has restarted takes over.
+    /// Record which processes run the servers of a cache. A primary that has restarted stops being a previous owner. On
+    /// Redis its slots get new ownership numbers, and on memcached a replica takes over.
+    ReportProcesses {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// Each address with the process that has replied there.
+        processes: Vec<(Address, CacheProcess)>,
+    },
+    /// What a group below version 18 uses instead of `ReportProcesses`, for the memcached servers of shards with
+    /// replicas. The replica of a primary that has restarted takes over.
     ReportRunIds {
         /// The cluster name.
         cluster: ClusterName,
@@ -986,6 +995,7 @@ impl Op {
             | Self::ExpireLeases { .. }
             | Self::ReportOverdue { .. }
             | Self::EndReleases { .. }
+            | Self::ReportProcesses { .. }
             | Self::ReportStopping { .. } => VERSION_18,
             Self::CreateCluster { policy, .. } | Self::ConfigureCluster { policy: Some(policy), .. }
                 if policy.has_hand_over_settings() =>
@@ -1019,7 +1029,13 @@ impl Op {
             | Self::ReturnReplicas { .. }
             // These can delay a lease, or correct the stored times.
             | Self::ReportLease { .. }
-            | Self::SetTimeBack { .. } => VERSION_18,
+            | Self::SetTimeBack { .. }
+            // These can give slots another server without a plan, which the audit log records.
+            | Self::Observe { .. }
+            | Self::ObserveAddresses { .. }
+            | Self::ReportElection { .. }
+            | Self::ImportTopology { .. } => VERSION_18,
+            Self::Change { changes, .. } if changes.iter().any(Change::can_move_slots) => VERSION_18,
             _ => BASE_VERSION,
         }
     }
@@ -1059,7 +1075,7 @@ impl Op {
                 SteerVerb::Pause => "rollout.pause",
                 SteerVerb::Resume => "rollout.resume",
                 SteerVerb::Abort => "rollout.abort",
-                SteerVerb::RollBack => "rollout.roll_back",
+                SteerVerb::RollBack => super::AuditRecord::ROLLBACK,
             },
             Self::Throttle { .. } => "rollout.throttle",
             Self::Begin { .. } | Self::BeginMerged { .. } => "action.begin",
@@ -1080,10 +1096,10 @@ impl Op {
             | Self::EndOverlaps { .. } => "rollout.progress",
             Self::EndReleases { .. } => "slot.release",
             Self::EndFill { .. } => "node.fill",
-            Self::ObserveAddresses { .. } | Self::ReportRunIds { .. } => "node.observe",
+            Self::ObserveAddresses { .. } | Self::ReportProcesses { .. } | Self::ReportRunIds { .. } => "node.observe",
             Self::Retry { .. } => "rollout.resume",
             Self::Complete { .. } => "rollout.complete",
-            Self::Maintain { step: MaintenanceStep::UndoRejoin, .. } => "rollout.roll_back",
+            Self::Maintain { step: MaintenanceStep::UndoRejoin, .. } => super::AuditRecord::ROLLBACK,
             Self::Maintain { step: MaintenanceStep::Begin { .. }, .. } => "maintenance.begin",
             Self::Maintain {
                 step: MaintenanceStep::Rejoin { .. } | MaintenanceStep::Refill | MaintenanceStep::End { .. },
@@ -1164,6 +1180,7 @@ impl Op {
             | Self::EndReleases { cluster, .. }
             | Self::ReportStopping { cluster, .. }
             | Self::EndFill { cluster, .. }
+            | Self::ReportProcesses { cluster, .. }
             | Self::ReportRunIds { cluster, .. }
             | Self::ReturnReplicas { cluster }
             | Self::ExpireLeases { cluster }
@@ -1269,6 +1286,7 @@ impl Op {
             | Self::EndReleases { .. }
             | Self::ReportStopping { .. }
             | Self::EndFill { .. }
+            | Self::ReportProcesses { .. }
             | Self::ReportRunIds { .. }
             | Self::ReturnReplicas { .. }
             | Self::ExpireLeases { .. }
@@ -1290,6 +1308,10 @@ impl Op {
 }
 
 impl Change {
+    const fn can_move_slots(&self) -> bool {
+        matches!(self, Self::Import { .. } | Self::SetNode { host: Some(_), .. } | Self::SetNode { port: Some(_), .. })
+    }
+
     /// Returns the nodes that the change adds.
     #[must_use]
     pub fn new_nodes(&self) -> &[Node] {

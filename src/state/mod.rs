@@ -34,6 +34,7 @@ mod members;
 mod ownership;
 mod precondition;
 mod problem;
+mod processes;
 mod queue;
 mod record;
 mod releases;
@@ -46,7 +47,8 @@ mod view;
 mod windows;
 
 pub use audit::{
-    ActionBatch, AuditEvent, AuditHead, AuditRecord, BrokenChain, ProposedPlan, RestoreSource, SettingChange,
+    ActionBatch, AuditEvent, AuditHead, AuditRecord, BrokenChain, MoveCause, MovedSlots, Moves, MovingPlan, Names,
+    ProposedPlan, RestoreSource, SettingChange,
 };
 pub use cluster::{
     ApprovedRoll, CLUSTERS_MAX, Cluster, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_TTL_MS, KeyCount,

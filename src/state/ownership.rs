@@ -24,15 +24,15 @@
 //! A `Moving` is a range of slots with its previous owner (`from`) and its new one (`to`). It is in `Cluster::moving`
 //! while its action is in flight, and in `Ownership::overlaps` if the overlap lasts longer. In either case, clients use
 //! it only while its slots have a number in `Ownership::previous`. A parameter `replaced` has the shards whose primary
-//! has changed in the present command.
+//! has changed or restarted in the present command.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    FillState, HealthStatus, Instant, KeyLayout, MaintenanceState, Moving, NodeId, NodeState, ProbeKind, Serving,
-    Shard, ShardId, SharedMap, SlotNumbers, SlotRange, SlotSet, ValueHandling, ranges_of,
+    CacheProcess, FillState, HealthStatus, Instant, KeyLayout, MaintenanceState, Moving, NodeId, NodeState, ProbeKind,
+    Serving, Shard, ShardId, SharedMap, SlotNumbers, SlotRange, SlotSet, ValueHandling, ranges_of,
 };
 
 use crate::state::Cluster;
@@ -41,6 +41,12 @@ use crate::state::Cluster;
 /// seconds at which the cluster was created or last restored from a backup. A restore thus skips far more numbers than
 /// can have been used since the backup. The sum stays below 2^53, so that JSON parsers read it exactly.
 const NUMBERS_PER_GENERATION: u64 = 1_000_000;
+
+/// The margin above the ownership numbers that another group can have used after an export or a backup.
+///
+/// Numbers start at the Unix time of a cluster's creation, and normally grow more slowly than the clock. The margin
+/// covers a cluster that was created only moments ago, and a small difference between the clocks of the groups.
+pub(super) const SKIPPED_NUMBERS: u64 = 100;
 
 /// The ownership numbers of a cluster. If its driver moves data, it keeps only `latest`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +63,9 @@ pub struct Ownership {
     nodes: SharedMap<NodeId, NodeOwnership>,
     /// The overlaps that outlast their actions.
     pub overlaps: Vec<Overlap>,
+    /// The process that last replied for each cache node.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub(super) processes: SharedMap<NodeId, CacheProcess>,
 }
 
 /// The number of one node, and what is known about its values.
@@ -106,6 +115,21 @@ impl Ownership {
         }
     }
 
+    /// Skips the numbers that can have been used between the times of a backup and of its restore.
+    pub(super) fn skip_lost_numbers(&mut self, saved_at: Instant, restored_at: Instant) {
+        // `latest` can be ahead of the clock, and has then grown from there.
+        let lead = self.latest.saturating_sub(saved_at.unix_seconds());
+        self.latest = restored_at.max(saved_at).unix_seconds() + lead + SKIPPED_NUMBERS;
+    }
+
+    /// Hides every value of a cache, and ends its overlaps. The new number also exceeds that of each memcached node.
+    pub(super) fn renew_all(&mut self) {
+        self.latest += 1;
+        self.slots.set(SlotRange::ALL, self.latest);
+        self.previous = SlotNumbers::default();
+        self.overlaps.clear();
+    }
+
     /// Gives `slots` a number that none of them has had. Reusing `latest` lets the moves of a rollout share one number,
     /// which keeps the topology small.
     fn renew(&mut self, slots: &SlotSet) {
@@ -139,8 +163,7 @@ impl Cluster {
         if starts_afresh {
             self.ownership.latest += 1;
         }
-        // Start at the generation, which is a Unix time. After a restore, that skips the numbers that were used since
-        // the backup.
+        // Start at the generation, which is a Unix time. That skips the numbers of earlier clusters.
         self.ownership.latest = self.ownership.latest.max(self.generation.0);
 
         // Nodes come before slots, because numbering them can raise `latest`. It visits every node, so it is skipped
@@ -206,7 +229,7 @@ impl Cluster {
 /// How a command changed the primaries of the shards.
 #[derive(Default)]
 struct PrimaryChanges {
-    /// The shards that have another server as their primary.
+    /// The shards that have another server or another process as their primary.
     pub replaced: BTreeSet<ShardId>,
     /// The shards among `replaced` whose slots need a new number, because the new primary may have missed writes or
     /// must fence the old one.
@@ -253,10 +276,17 @@ impl Cluster {
         if is_in_same_place { old } else { NodeOwnership { number: None, ..old } }
     }
 
-    /// Adds `shard` to `changes` if another server has become its primary. `old` is that server's carried-over record.
+    /// Adds `shard` to `changes` if its primary is another server, or has restarted. `old` is its carried-over record.
     fn note_primary_change(&self, before: &Self, shard: &Shard, old: NodeOwnership, changes: &mut PrimaryChanges) {
         let was_written_in_shard = old.number.is_some();
         if was_written_in_shard && before.shards[&shard.id].value.primary == shard.primary {
+            if self.has_new_process(before, &shard.primary) {
+                changes.replaced.insert(shard.id.clone());
+                // memcached starts empty, but Redis can load a snapshot with values that were replaced since.
+                if !self.is_memcached(&shard.primary) {
+                    changes.outdated.insert(shard.id.clone());
+                }
+            }
             return;
         }
         changes.replaced.insert(shard.id.clone());
@@ -279,7 +309,7 @@ impl Cluster {
         fresh: u64,
     ) -> NodeOwnership {
         // A replica that has restarted is empty. Its new number makes the leader fill it again.
-        let kept = if self.has_restarted(before, id) { None } else { old.number };
+        let kept = if self.has_memcached_restarted(before, id) { None } else { old.number };
         // Clients write to a replica only while it has a number. A replica that loses its number here misses writes,
         // and gets `fresh` when it returns.
         let is_written = self.is_in_service(id) && !self.may_be_stopped(id);
@@ -296,9 +326,7 @@ impl Cluster {
     /// Whether the health probes show that a replica receives its shard's writes. Clients write to every memcached node
     /// themselves, but a Redis server gets the writes only if it replicates from the primary.
     fn is_known_to_follow(&self, id: &NodeId) -> bool {
-        // The default probe detects the kind of server by itself. A recorded run ID, which identifies a server process,
-        // then shows that it is memcached.
-        if self.policy.health.probe == ProbeKind::Memcached || self.run_id(id).is_some() {
+        if self.policy.health.probe == ProbeKind::Memcached || self.is_memcached(id) {
             return true;
         }
         // If the leader manages the replication of a Redis cache, the probe of an active replica also checks its link
@@ -306,11 +334,6 @@ impl Cluster {
         self.manages_replication()
             && self.nodes[id].value.state == NodeState::Active
             && self.health_status(id) == HealthStatus::Healthy
-    }
-
-    /// Whether this command has recorded another process for the node. The first run ID of a node is no restart.
-    fn has_restarted(&self, before: &Self, id: &NodeId) -> bool {
-        before.run_id(id).zip(self.run_id(id)).is_some_and(|(old, new)| old != new)
     }
 
     /// Whether a maintenance allows the node to stop. Clients must not write to it then, or their writes would fail.
@@ -332,6 +355,7 @@ impl Cluster {
             && self.shards.differences(&before.shards, Arc::ptr_eq).next().is_none()
             && self.unjoined.is_same(&before.unjoined)
             && self.health.is_same(&before.health)
+            && self.ownership.processes.is_same(&before.ownership.processes)
             && self.maintenance == before.maintenance
     }
 }
@@ -458,11 +482,12 @@ impl Cluster {
     /// Returns how clients hash and store keys.
     pub(super) fn key_layout(&self) -> KeyLayout {
         let hash_tags = self.policy.hash_tags;
+        let run_ids = self.publish_run_ids();
         // With plain keys, clients that do not use slotkeeper can share the cache, and they write only to primaries.
         // Replicas are then out of date. No numbers are published, which tells all clients not to use a replica as a
         // copy.
         if self.policy.plain_keys {
-            return KeyLayout { hash_tags, ..KeyLayout::default() };
+            return KeyLayout { hash_tags, run_ids, ..KeyLayout::default() };
         }
         let ownership = &self.ownership;
         KeyLayout {
@@ -470,6 +495,7 @@ impl Cluster {
             numbers: self.publish_numbers(),
             previous: ownership.previous.clone(),
             nodes: ownership.nodes.iter().filter_map(|(id, node)| Some((id.clone(), node.number?))).collect(),
+            run_ids,
         }
     }
 

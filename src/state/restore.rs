@@ -8,6 +8,8 @@
 //!    a later one.
 //! 2. It suspends each unfinished rollout until an operator resumes it.
 //! 3. It cancels the requests to start a plan automatically once it is approved.
+//! 4. It renews the ownership numbers of each cache. A slot that has moved since returns to a server whose values are
+//!    outdated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,6 +31,8 @@ pub struct Restoration<'a> {
     pub source: RestoreSource,
     /// The members of the new group.
     pub members: &'a BTreeSet<MemberId>,
+    /// Whether caches keep their ownership numbers, and with them values that may be outdated.
+    pub keeps_cache_values: bool,
 }
 
 impl State {
@@ -40,6 +44,7 @@ impl State {
     /// # Panics
     /// Panics if the result violates an invariant.
     pub fn restore(&mut self, restoration: &Restoration<'_>) -> AuditRecord {
+        let saved_at = self.now;
         self.now = self.now.max(restoration.at);
         let mut events = vec![AuditEvent::GroupRestored { source: restoration.source.clone() }];
         // The new group may reuse the IDs of members that the old group has removed, so they no longer count as
@@ -59,6 +64,14 @@ impl State {
             cluster.generation = raised;
             // A cluster that is created later starts above `generation_high`.
             self.generation_high = self.generation_high.max(raised);
+            if cluster.driver.capabilities().caches_values {
+                cluster.ownership.skip_lost_numbers(saved_at, restoration.at);
+                if !restoration.keeps_cache_values {
+                    cluster.ownership.renew_all();
+                }
+                // These numbers are ahead of the clock, and a later cluster on the same servers must not reach them.
+                self.generation_high = self.generation_high.max(Generation(cluster.ownership.latest));
+            }
             events.extend(suspend_rollouts(cluster));
             cancel_starts(cluster);
             invariants::assert_cluster(cluster);
@@ -168,7 +181,14 @@ mod tests {
         submit(&mut state, Op::ScheduleStart { cluster: cluster.clone(), plan: name.clone(), failure: None }).unwrap();
         let (by, members) = (Actor::system("test"), [1].into());
         let source = RestoreSource::Snapshot { group: "old".to_owned(), index: 1 };
-        state.restore(&Restoration { at: Instant(9), by: &by, reason: "", source, members: &members });
+        state.restore(&Restoration {
+            at: Instant(9),
+            by: &by,
+            reason: "",
+            source,
+            members: &members,
+            keeps_cache_values: false,
+        });
         let record = &state.clusters[&cluster].plans[&name];
         assert!(!record.starts_on_approval() && record.refusal().is_some());
     }
@@ -192,7 +212,14 @@ mod tests {
             }
             let (by, members) = (Actor::system("test"), [1].into());
             let source = RestoreSource::Snapshot { group: "old".to_owned(), index: 1 };
-            state.restore(&Restoration { at: Instant(9), by: &by, reason: "", source, members: &members });
+            state.restore(&Restoration {
+                at: Instant(9),
+                by: &by,
+                reason: "",
+                source,
+                members: &members,
+                keeps_cache_values: false,
+            });
             let record = |state: &State| {
                 let cluster = &state.clusters[&id::<ClusterName>("main")];
                 assert_eq!(cluster.moving.len(), 1, "the moving range must stay published");

@@ -9,6 +9,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use slotkeeper_cli::text_file;
 use tokio_rustls::rustls::client::{Resumption, verify_server_name};
 use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
@@ -63,7 +64,7 @@ pub(super) struct PemFiles {
 
 impl PemFiles {
     pub fn read(config: &TlsConfig) -> Result<Self, TlsError> {
-        let read = |path: &Path| std::fs::read(path).map_err(|error| invalid(path, error));
+        let read = |path: &Path| text_file::read(path).map(String::into_bytes).map_err(|error| invalid(path, error));
         let peer_ca = config.peer_ca_file.as_deref().map(read).transpose()?.unwrap_or_default();
         Ok(Self { cert: read(&config.cert_file)?, key: read(&config.key_file)?, peer_ca })
     }

@@ -1,20 +1,22 @@
-"""Runs random adds, drains, aborts, rollbacks, pauses and leader kills on a cache, while clients change its values.
+"""Runs random adds, drains, aborts, rollbacks, pauses and faults on a cache, while clients change its values.
 
 Usage: seeds.py [--jobs N] SEED...
 
 Odd seeds use memcached, and even seeds Redis, with a password unless the seed is a multiple of 6. The seeds 3, 4, 7, 8
-and so on have full servers. In each seed, a source stalls during one rollout and a target during another. A client
-flushes the cache during a third one, and scans it during the fourth if the servers are Redis.
+and so on have full servers. Each rollout has one event, such as a killed leader or a hung member, and one disturbance:
+a source or a target stalls, a client flushes the cache, or the controllers are restored from an earlier backup. With
+Redis, a client also scans the cache, a source is full and does not evict, and a server restarts from a snapshot.
 
-No cache server dies while it is in the cluster, and each key has one client. The staleness that
-docs/reference/cache-protocol.md allows then comes down to one rule: a reply must follow from the key's last successful
-write or flush, or from a later write that reported an error. Any other miss needs a reason: either the servers are
-full, or the client's last request to a server of the key has failed.
+Each key has one application, which sends each command through one of two clients. One of them hears nothing from the
+controllers for up to 30 s at a time. A reply must follow from the key's last successful write or flush, or from a later
+write that reported an error. Any other miss needs a reason: the servers are full, a restore or a restart has just
+emptied them, or the client's last request to a server of the key has failed.
 """
 
 import argparse
 import itertools
 import json
+import logging
 import random
 import sys
 import tempfile
@@ -23,7 +25,7 @@ import time
 import traceback
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import NamedTuple
 from urllib.request import ProxyHandler, Request, build_opener
 
@@ -35,6 +37,7 @@ from fleet import TIMEOUT, CommandError, Fleet, eventually
 from slotkeeper import Node
 from slotkeeper.memcached import MemcachedClient
 from slotkeeper.redis import RedisClient
+from worker_rig import Link
 
 IDLE_KEYS = 4000
 CLIENTS = 2
@@ -54,12 +57,12 @@ STALL_SECONDS = (4, 8)
 APPLICATION_TIMEOUT_SECONDS = 3
 # With this latency, values move between the requests of a flush or a scan, as they do if servers have many keys.
 SLOW_REQUEST_SECONDS = 0.2
-# A move that a flush overtakes can store an old value, which it deletes within this time.
-FLUSH_GRACE_SECONDS = 1
+LAG_SECONDS_MAX = 30
+HANG_SECONDS = (5, 10)
 # With `-n`, all values are in one slab class, so that old values make room for any other.
 SMALL_MEMORY = {"memcached": ["-m", 4, "-n", 100], "redis": ["--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru"]}
 OLD_VALUE = bytes(60)
-EVICTED_PERCENT_MAX = 5
+EVICTED_PERCENT_MAX = 1
 SAMPLE_KEYS = 200
 
 
@@ -134,18 +137,33 @@ def store_as_idle(server, values):
     pipeline.execute()
 
 
-class SlowRequests:
+class SlowRedisClient(RedisClient):
+    def _send(self, node, calls):
+        time.sleep(SLOW_REQUEST_SECONDS * (calls[0].args[0] in ("SCAN", "FLUSHDB")))
+        return super()._send(node, calls)
+
+
+class SlowMemcachedClient(MemcachedClient):
     def _server(self, node):
         time.sleep(SLOW_REQUEST_SECONDS)
         return super()._server(node)
 
 
-class SlowRedisClient(SlowRequests, RedisClient):
-    pass
+class Lag(threading.Thread):
+    """Holds up all traffic between a topology cache and the controllers, again and again."""
 
+    def __init__(self, fleet, rng):
+        super().__init__(daemon=True)
+        self.rng, self.links = rng, [Link(fleet, member) for member in range(len(fleet.urls))]
+        self.cache = fleet.cache([link.url for link in self.links])
 
-class SlowMemcachedClient(SlowRequests, MemcachedClient):
-    pass
+    def run(self):
+        while True:
+            time.sleep(self.rng.uniform(1, 10))
+            with ExitStack() as stack:
+                for link in self.links:
+                    stack.enter_context(link.held())
+                time.sleep(self.rng.uniform(0, self.rng.choice([4, LAG_SECONDS_MAX])))
 
 
 def has_failed(client, node):
@@ -183,8 +201,9 @@ class Application(threading.Thread):
 
     def __init__(self, name, servers, cache, rng):
         super().__init__()
-        self.servers, self.cache, self.rng = servers, cache, rng
-        self.client = servers.connect(cache, APPLICATION_TIMEOUT_SECONDS)
+        self.servers, self.rng, self.lag = servers, rng, Lag(servers.fleet, random.Random(rng.random()))
+        self.clients = [servers.connect(source, APPLICATION_TIMEOUT_SECONDS) for source in (cache, self.lag.cache)]
+        self.may_miss = False
         self.keys = [f"{name}:{number}" for number in range(KEYS_PER_CLIENT)]
         # The values that each key may have. `None` stands for a miss.
         self.possible = {}
@@ -195,20 +214,22 @@ class Application(threading.Thread):
         self.write_values()
 
     def run(self):
+        self.lag.start()
         while not self.is_done.wait(COMMAND_INTERVAL_SECONDS):
             with self.lock:
                 self.send_command()
 
     def send_command(self):
-        key = self.rng.choice(self.keys)
+        key, self.client = self.rng.choice(self.keys), self.rng.choice(self.clients)
         command = self.rng.choice([self.get, self.get, self.set, self.delete, self.increment, self.increment])
-        if self.is_flushing:
+        if self.is_flushing or self.may_miss:
             self.possible[key].add(None)
-            if command != self.get:
-                self.written_during_flush.add(key)
+        if self.is_flushing and command != self.get:
+            self.written_during_flush.add(key)
         try:
             command(key)
             self.counts["commands"] += 1
+            self.counts["lagging"] += self.client._cache.topology.version < self.clients[0]._cache.topology.version
         except CLIENT_ERRORS:
             self.counts["errors"] += 1
         except Exception:
@@ -224,10 +245,10 @@ class Application(threading.Thread):
             self.violations.append(f"{time.strftime('%X')} {command} {key} returned {reply}, expected {allowed}")
 
     def get(self, key):
-        before = self.cache.topology
+        before = self.client._cache.topology
         value = self.client.get(key)
         if value is None:
-            for topology in before, self.cache.topology:
+            for topology in before, self.client._cache.topology:
                 # A failed previous owner counts as empty, and the replica of a failed primary may not be filled yet.
                 nodes = topology.previous_node(topology.slot_of(key)), topology.route(key)
                 if any(has_failed(self.client, node) for node in nodes):
@@ -250,7 +271,8 @@ class Application(threading.Thread):
         # Redis creates a missing counter, and memcached reports a miss.
         from_miss = 1 if self.servers.kind == "redis" else None
         results = {from_miss if value is None else value + 1 for value in self.possible[key]}
-        self.possible[key] |= results
+        # An increment that fails in a key's former place has met a miss there.
+        self.possible[key] |= results | ({from_miss} if self.servers.are_full else set())
         reply = self.client.incr(key, 1)
         self.judge("incr", key, reply, results, from_miss)
         self.possible[key] = {reply}
@@ -258,13 +280,17 @@ class Application(threading.Thread):
     def write_values(self):
         with self.lock:
             values = {key: self.rng.randrange(10**9) for key in self.keys}
-            write_all(self.client, {key: b"%d" % value for key, value in values.items()})
-            self.possible = {key: {value} for key, value in values.items()}
+            encoded = {key: b"%d" % value for key, value in values.items()}
+            # A circuit breaker may still be open.
+            eventually(lambda: write_all(self.clients[0], encoded) is None, ignore=CLIENT_ERRORS)
+            self.possible, self.may_miss = {key: {value} for key, value in values.items()}, False
 
     def judge_values(self, client):
         """Takes another client, because a read of several keys skips a server whose circuit breaker is still open."""
         with self.lock:
             for key, value in read_all(client, self.keys).items():
+                if self.may_miss and value is None:
+                    continue
                 self.judge("read of all keys", key, None if value is None else int(value), self.possible[key])
 
     def begin_flush(self):
@@ -295,7 +321,7 @@ class IdleValues:
 
     def write_values(self):
         self.values = {key: self.rng.randbytes(20) for key in self.keys}
-        write_all(self.client, self.values)
+        eventually(lambda: write_all(self.client, self.values) is None, ignore=CLIENT_ERRORS)
 
     def is_leader_moving(self):
         topology = self.cache.topology
@@ -366,7 +392,11 @@ class Operator:
         self.servers.fill([*primaries, change.target] if change.name == "add" else primaries)
         evictions = self.servers.count_evictions(change.target)
         rate = self.rng.choice([100_000, 1500])
-        event = self.rng.choice(["abort", "rollback", "pause", "kill", "kill"])
+        # A rollback would make the full source a target, which rejects values.
+        event = self.rng.choice(["abort", "pause", "kill", "hang"] + ["rollback"] * (disturbance != "full source"))
+        backup = self.fleet.directory / "backup"
+        if disturbance == "restore":
+            self.fleet.cli("snapshot", "save", backup)
         delay_seconds = self.rng.uniform(0, EVENT_DELAY_SECONDS_MAX)
         self.history.append(f"{time.strftime('%X')} {change.name}, {event} at {delay_seconds:.0f} s")
         plan = self.fleet.roll_out("plan", "create", change.option, f"--slots-per-second={rate}")
@@ -385,6 +415,10 @@ class Operator:
         self.keys_moved += rollout["progress"]["keys_moved"]
         if self.servers.are_full:
             self.history[-1] += f", {self.servers.count_evictions(change.target) - evictions} evictions on a target"
+        if disturbance in ("restore", "restart"):
+            self.history[-1] += f", then a {disturbance}"
+            with self.emptied():
+                self.fleet.restore(backup) if disturbance == "restore" else self.restart_from_snapshot()
         # A server that has left must not be needed for anything.
         self.fleet.catch_up(self.idle.cache)
         time.sleep(1)
@@ -396,7 +430,15 @@ class Operator:
         self.idle.judge_values()
 
     def disturb(self, disturbance, change, has_ended):
-        if disturbance is None:
+        if disturbance in ("restore", "restart"):
+            return
+        if disturbance == "full source":
+            self.history[-1] += ", full source"
+            with self.servers.connect_directly(change.source) as server:
+                settings = server.config_get("maxmemory") | server.config_get("maxmemory-policy")
+                server.config_set("maxmemory-policy", "noeviction", "maxmemory", 1)
+                has_ended.wait()
+                server.config_set(*itertools.chain(*settings.items()))
             return
         started_at = time.monotonic()
         is_stall = disturbance.startswith("stall")
@@ -420,18 +462,44 @@ class Operator:
             while not has_ended.is_set():
                 self.idle.scan()
 
+    @contextmanager
+    def emptied(self):
+        """Allows misses, but no older values. Afterwards, writes new values."""
+        self.idle.judge_values()
+        for application in self.applications:
+            application.may_miss = True
+        before = self.idle.cache.topology
+        yield
+        eventually(
+            lambda: self.idle.cache.topology.document["ownership"] != before.document["ownership"], "new numbers"
+        )
+        time.sleep(OVERLAP_SECONDS)
+        for application in self.applications:
+            application.judge_values(self.idle.client)
+        self.write_values()
+
+    def restart_from_snapshot(self):
+        node = self.rng.choice(self.list_primaries())
+        with self.servers.connect_directly(node) as server:
+            server.save()
+        time.sleep(OVERLAP_SECONDS)
+        self.fleet.servers[node].kill()
+        self.fleet.servers[node].start()
+
     def flush(self):
         """Empties the cache, judges what is left, and writes new values."""
         for application in self.applications:
             application.begin_flush()
         client = self.idle.slow_client
         assert client.flushdb() if self.servers.kind == "redis" else client.flush_all()
-        time.sleep(FLUSH_GRACE_SECONDS)
         self.idle.values = {}
         self.idle.judge_values()
         for application in self.applications:
             application.end_flush()
             application.judge_values(self.idle.client)
+        self.write_values()
+
+    def write_values(self):
         topology = self.idle.cache.topology
         self.servers.fill(set(topology.primaries.values()) - topology.idle_nodes)
         self.idle.write_values()
@@ -444,6 +512,10 @@ class Operator:
             leader.kill()
             time.sleep(2)
             leader.start()
+            return
+        if event == "hang":
+            with self.rng.choice(self.fleet.members).stopped():
+                time.sleep(self.rng.uniform(*HANG_SECONDS))
             return
         # The rollout may have ended.
         with suppress(CommandError):
@@ -478,7 +550,8 @@ def run_steps(fleet, seed):
     ]
 
     operator = Operator(servers, idle, applications, rng)
-    disturbances = ["stall source", "stall target", "flush", "scan" if servers.kind == "redis" else None]
+    disturbances = ["stall source", "stall target", "flush", "restore"]
+    disturbances += ["scan", "full source", "restart"] * (servers.kind == "redis")
     rng.shuffle(disturbances)
     for application in applications:
         application.start()
@@ -500,13 +573,15 @@ def run_steps(fleet, seed):
     evicted_max = CLIENTS * KEYS_PER_CLIENT * EVICTED_PERCENT_MAX / 100
     assert counts["evicted"] <= evicted_max, f"{counts['evicted']} values are lost after: {operator.history}"
     steps = "; ".join(operator.history)
-    traffic = f"{counts['commands']} commands, {counts['errors']} errors"
+    traffic = f"{counts['commands']} commands, {counts['lagging']} under an old topology, {counts['errors']} errors"
     values = f"{operator.keys_moved} values moved, {counts['evicted'] + len(idle.evicted)} evicted"
     return f"{servers}: {traffic}, {values} ({steps})"
 
 
 def run_seed(seed):
     """Returns whether the seed has passed."""
+    # The lagging clients warn of every failed poll.
+    logging.getLogger("slotkeeper").setLevel(logging.ERROR)
     with tempfile.TemporaryDirectory() as directory, Fleet(directory) as fleet:
         try:
             print(f"passed seed {seed}: {run_steps(fleet, seed)}", flush=True)

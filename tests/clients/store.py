@@ -86,17 +86,23 @@ class Call(NamedTuple):
 
 
 class MemoryStore(Store):
-    """Records each callback. `before(action, worker)` runs first, so that a test can delay or refuse it."""
+    """Records each callback. `before(action, worker)` runs first, so that a test can delay or refuse it.
+
+    A callback fails if it has one of the slots in `poisoned[action]`.
+    """
 
     def __init__(self):
         super().__init__()
         self.states, self.calls = {}, []
         self.before = lambda action, worker: None
+        self.poisoned = {"acquire": set(), "release": set()}
 
     def record(self, action, worker, ranges):
         start = time.monotonic()
         self.before(action, worker)
         numbers = {slot: number for first, last, number in ranges for slot in range(first, last + 1)}
+        if not self.poisoned[action].isdisjoint(numbers):
+            raise RefusalError
         self.calls.append(Call(action, worker, numbers, start, time.monotonic()))
         return numbers
 

@@ -81,6 +81,73 @@ def test_failed_callbacks_are_repeated(rig):
     rig.settle(old, new)
 
 
+def test_failing_acquisition_holds_up_only_its_own_slot(rig):
+    rig.start_for_workers()
+    old, new = rig.start_workers(2)
+    poisoned, healthy = rig.find_names(old.address)[:2]
+    assert old.count(poisoned, "a") == old.count(healthy, "a") == 1
+    rig.store.poisoned["acquire"] = {find_slot(poisoned)}
+    rig.move_all(new.address)
+    eventually(lambda: len(rig.store.list_held(new.address)) == SLOTS - 1, "the acquisition of all other slots")
+    assert new.count(healthy, "b") == 2
+    rig.store.poisoned["acquire"] = set()
+    assert new.count(poisoned, "b") == 2
+    rig.settle(old, new)
+
+
+def test_failing_release_loses_only_its_own_slot(rig):
+    rig.start_for_workers()
+    (worker,) = rig.start_workers(1, stop_timeout_ms=100)
+    names = rig.find_names(worker.address)[:20]
+    for name in names:
+        assert worker.count(name, "a") == 1
+    poisoned = rig.store.poisoned["release"] = {find_slot(name) for name in names[:3]}
+    worker.process.child.terminate()
+    assert worker.process.child.wait(30) != 0
+    assert len(held := rig.store.list_held(worker.address)) == len(poisoned), f"{len(held)} slots are unsaved"
+    assert rig.store.states == {str(find_slot(name)): {name: ["a"]} for name in names[3:]}
+
+
+def test_failing_store_gets_few_calls_during_and_after_its_outage(rig):
+    rig.start_for_workers()
+    old, new = rig.start_workers(2)
+    name = rig.find_names(old.address)[0]
+    assert old.count(name, "a") == 1
+    starts = {"release": [], "acquire": []}
+
+    def fail_for_four_seconds(action, _):
+        starts[action].append(now := time.monotonic())
+        if now < starts[action][0] + 4:
+            raise RefusalError
+
+    rig.store.before = fail_for_four_seconds
+    rig.move_all(new.address)
+    rig.settle(old, new)
+    assert new.count(name, "b") == 2
+    for action, times in starts.items():
+        refused = sum(start < times[0] + 4 for start in times)
+        # A round has at most 16 calls. The outage may end in the middle of one, and the next must complete the work.
+        assert refused <= 15 * 16 and len(times) - refused <= 2 * 16, (action, refused, len(times))
+
+
+def test_failing_batches_share_their_rounds(rig):
+    rig.start_for_workers()
+    old, new = rig.start_workers(2)
+    rig.move_all(old.address)
+    rig.settle(old, new)
+    starts = []
+    rig.store.poisoned["acquire"] = set(range(SLOTS))
+    rig.store.before = lambda action, _: action == "acquire" and starts.append(time.monotonic())
+    for first in range(0, 2000, 100):
+        rig.change(move_slots={"ranges": [[first, first + 99]], "to": new.address})
+        new.follows(settled(rig))
+    time.sleep(4)
+    # By then, a round of 16 calls begins at most every 0.5 s.
+    assert (calls := sum(start > time.monotonic() - 3 for start in list(starts))) <= 7 * 16, calls
+    rig.store.poisoned["acquire"] = set()
+    rig.settle(old, new)
+
+
 def test_new_owner_stops_waiting_by_its_own_clock(rig):
     rig.start_for_workers(release_timeout="6s")
     old, new = rig.start_workers(2)

@@ -63,8 +63,10 @@ def tour(servers, browser, sizes):
         plan = browser.current_url.removeprefix(ui)
         browser.get(f"{ui}{first}/diff/{plan.split('/')[-1]}")
         yield f"diff-{shards}"
-        browser.get(f"{ui}/clusters/{cluster}?key=user:42")
+        browser.get(f"{ui}/clusters/{cluster}")
         yield f"cluster-{shards}"
+        browser.submit("#find", key="user:42")
+        yield f"slot-{shards}"
         servers.start_rollout(plan)
         servers.block_rollout(plan, error="connection refused by the target")
         browser.get(f"{ui}{plan}/rollout")

@@ -214,7 +214,8 @@ class OneMember(Case):
         )
         moved = moved_slots(self.api(self.plan))
         self.assertTrue(after == ["10.0.0.4:6379: 4,096 slots" if slot in moved else None for slot in range(16384)])
-        browser.submit("#shards .chip")
+        browser.find("#shards .chip").click()
+        browser.expect("#map:has(.selected)", "10.0.0.4:6379")
         self.assertIn("10.0.0.4:6379", browser.find(".map .selected").get_attribute("textContent"))
 
     def test_open_page_notices_a_stale_plan(self):
@@ -379,7 +380,7 @@ class OneMember(Case):
         self.servers.start_rollout(plan)
         self.servers.block_rollout(plan, error=MARKUP)
         browser.sign_in(self.url(), self.admin)
-        for page in plan, f"{plan}/rollout", "", "/audit", f"/clusters/shop?{urlencode({'key': MARKUP})}":
+        for page in plan, f"{plan}/rollout", "", "/audit", f"/clusters/shop/slot?{urlencode({'key': MARKUP})}":
             browser.get(self.url(page))
             browser.expect("main", MARKUP)
             self.assertEqual(browser.count("#injected, main script"), 0, page)
@@ -489,7 +490,7 @@ class OneMember(Case):
         begin(second)
         browser.expect("main", "it has no replica")
         begin(first)
-        browser.expect("#pending", "awaits approval")
+        browser.expect(".pending", "waits for 1 approval")
         browser.expect(".maintenance", "Must keep running")
         plan = f"/clusters/real/plans/{self.api('/clusters/real')['maintenance'][0]['plan']}"
         self.api(f"{plan}/approvals", {"digest": self.api(plan)["digest"]})
@@ -601,9 +602,12 @@ class OneMember(Case):
         self.servers.api("/clusters/shop", {"policy": {"approvals": 0}}, method="PATCH")
         self.api("/clusters/shop/nodes", {"host": "10.0.0.8", "port": 6379, "weight": 0})
         browser.get(self.url("/clusters/shop/new-plan?replica_of=10.0.0.8:6379"))
-        for button, text, nodes in ("#preview", "saves these changes at once", 4), ("#propose", "were saved", 5):
+        for button, answer, text, nodes in (
+            ("#preview", "#result", "saves these changes at once", 4),
+            ("#propose", "#saved", "were saved", 5),
+        ):
             browser.submit(button, add="10.0.0.9:6379")
-            self.assertIn(text, browser.text("#result"))
+            self.assertIn(text, browser.text(answer))
             self.assertEqual(browser.count(".note"), 0)
             self.assertEqual(self.api("/clusters/shop")["nodes"], nodes)
 

@@ -438,6 +438,8 @@ pub struct Rollout {
     pub overlap_ends_at: Option<String>,
     #[serde(default)]
     pub data_loss: Vec<DataLoss>,
+    #[serde(default)]
+    pub warnings: Vec<Failure>,
     /// The actions that are in flight or have failed.
     #[serde(default)]
     pub actions: Vec<RolloutAction>,

@@ -800,6 +800,15 @@ pub const FIXED_FAULTS: &[Fault] = &[
             00:01:01 request by=ann name=r1 body={"move_slots":{"ranges":[[0,3]],"to":"10.0.0.2:6379"},"start":true}
         "#,
     },
+    // After a step of the clock, the previous owners of a cache count as restarted, and their values stay behind.
+    Fault {
+        violation: "problem-without-fault:values-left",
+        timeline: r#"
+            approvals=0 driver=cache healing=report replicas=0 review_s=2 shards=2
+            00:01:00 request by=ann name=r1 body={"add":["10.0.0.3:6379"],"start":true}
+            00:01:05 step-clock by_s=3600
+        "#,
+    },
     // A corrected clock prolongs the lease of a dead mover.
     Fault {
         violation: "lease-outlasts-mover:after-clock-step",

@@ -54,6 +54,9 @@ const CASES: &[Case] = &[
             ("failed-but-servers-run", &[Body("/outcome", fail_for_outage)]),
             ("invalid-topology:slots", &[Body("/topology", |topology| topology["unassigned"] = json!([[0, 0]]))]),
             ("invalid-topology:epoch", &[Body("/topology", |topology| topology["epoch"] = json!(1000))]),
+            ("history-is-wrong:source", &[Body("after=0", |page| change_moves(page, "/routes/0/from", &json!("a:1")))]),
+            ("history-is-wrong:owner", &[Body("after=0", |page| change_moves(page, "/routes/0/to", &json!("a:1")))]),
+            ("history-is-wrong:no-plan", &[Body("after=0", |page| change_moves(page, "/plan", &Value::Null))]),
             ("request-fails:internal", &[Body("/plans", |reply| reply["code"] = json!("internal"))]),
             ("panic", &[Servers(|_| panic!("a planted panic"))]),
             ("waits-in-vain:review:proposed", &[Silence("plan.awaiting_review")]),
@@ -322,6 +325,15 @@ fn each_breach_has_a_planted_fault() {
         Breach::VARIANTS.iter().filter(|breach| !names().any(|name| name == name_of(breach))).collect();
     // That one only ends a run which has been awake for hours, and so is too slow for a test.
     assert_eq!(missing, [&Breach::NeverAtRest]);
+}
+
+fn change_moves(page: &mut Value, pointer: &str, value: &Value) {
+    for record in page["items"].as_array_mut().unwrap() {
+        for event in record["events"].as_array_mut().unwrap().iter_mut().filter(|event| event["event"] == "slots_moved")
+        {
+            *event.pointer_mut(pointer).unwrap() = value.clone();
+        }
+    }
 }
 
 fn hide_from_reviewer(plan: &mut Value, kind: &str) {

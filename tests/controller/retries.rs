@@ -23,10 +23,11 @@ pub struct Loss {
 }
 
 #[derive(Deserialize)]
-struct AuditRecord {
-    seq: u64,
+pub struct AuditRecord {
+    pub seq: u64,
     by: Value,
-    action: String,
+    pub action: String,
+    pub events: Vec<Value>,
     subject: Option<String>,
 }
 
@@ -92,7 +93,7 @@ impl World {
         newest.first() == newest.last()
     }
 
-    async fn read_audit(&self, after: u64) -> Vec<AuditRecord> {
+    pub async fn read_audit(&self, after: u64) -> Vec<AuditRecord> {
         let mut records: Vec<AuditRecord> = Vec::new();
         loop {
             let path = format!("/v1/audit?limit=1000&after={}", records.last().map_or(after, |record| record.seq));

@@ -165,8 +165,11 @@ impl<'a> Run<'a> {
             assert!(!world.member.has_crashed(), "a task of the controller has ended");
             self.observe().await;
             let has_found = world.journal.borrow().violations.iter().any(|violation| Some(&*violation.name) == until);
-            if has_found || !self.advance_phase() {
+            if has_found {
                 return;
+            }
+            if !self.advance_phase() {
+                return Rules::judge_history(world).await;
             }
             world.wake_movers();
             while let Some(task) = world.take_due_task() {

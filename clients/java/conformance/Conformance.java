@@ -91,14 +91,16 @@ final class Conformance {
 
     private void stop(Worker worker, WorkerServer running) {
         worker.stop(Duration.ofMillis(env("STOP_TIMEOUT_MS").map(Long::parseLong).orElse(20_000L)));
+        int status = 0;
         try {
             running.close();
         } catch (RuntimeException error) {
             System.err.println(error.getMessage());
+            status = 1;
         }
         cache.close();
         // After SIGTERM, the JVM would exit with 143.
-        Runtime.getRuntime().halt(0);
+        Runtime.getRuntime().halt(status);
     }
 
     private Optional<Topology> topology() {

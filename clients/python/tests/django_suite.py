@@ -4,12 +4,17 @@ import json
 import sys
 import unittest
 from pathlib import Path
+from unittest import mock
 
 import django
 from django.conf import settings
 from django.db import connection
 from django.test import TestCase, override_settings
 
+from slotkeeper import _adapter
+
+# Each test ends with a flush during an overlap. test_markers.py checks that such a flush waits for moves.
+_adapter.LOCK_USABLE_SECONDS = 0
 # scripts/install-tools unpacks the tests from Django's source package.
 sys.path.insert(0, str(Path(sys.prefix) / f"django-{django.__version__}" / "tests"))
 settings.configure(
@@ -50,6 +55,14 @@ def load_tests(kind, params):
         base_params = params
         incr_decr_type_error = MemcacheClientError
         should_disconnect_on_close = False
+
+        # A timeout of 1 s ends at memcached's next tick, which can come before the test's `touch`. One of 2 s lasts at
+        # least a second, and still ends within the test's sleep. The test then needs none of Django's retries.
+        def test_forever_timeout(self):
+            backend = tests.caches["default"]
+            convert = backend.get_backend_timeout
+            with mock.patch.object(backend, "get_backend_timeout", lambda time: convert(2 if time == 1 else time)):
+                tests.BaseCacheTests.test_forever_timeout.__wrapped__(self)
 
     class RedisTests(tests.RedisCacheTests):
         __unittest_skip__ = False

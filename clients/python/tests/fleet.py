@@ -1,11 +1,14 @@
 """Starts controllers and cache servers on loopback, for the tests and demo/cache.py."""
 
 import functools
+import itertools
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 from slotkeeper import Node, TopologyCache
@@ -50,6 +53,7 @@ class Fleet(Processes):
             "memcached": ["memcached", "-l", node.host, "-p", node.port, "-t", 1, "-u", "nobody"],
             "redis": ["redis-server", "--bind", node.host, "--port", node.port, "--save", ""],
         }
+        commands["redis"] += ["--dbfilename", f"{node.port}.rdb"]
         self.servers[node] = self.spawn(f"{kind}-{node.port}", *commands[kind], *options)
         eventually(lambda: socket.create_connection(node)).close()
         return node
@@ -99,8 +103,24 @@ class Fleet(Processes):
 
     def catch_up(self, cache):
         """Waits until the cache has every change that was committed before this call. Returns its topology."""
-        epoch = self.cli("cluster", "show")["epoch"]
-        return eventually(lambda: cache.topology.version.epoch >= epoch and cache.topology)
+        cluster = self.cli("cluster", "show")
+        version = cluster["generation"], cluster["epoch"]
+        return eventually(lambda: cache.topology.version >= version and cache.topology)
+
+    def restore(self, backup):
+        """Replaces the controller group with one that starts from a backup."""
+        now_ms = int(time.time() * 1000)
+        for member in self.members:
+            member.kill()
+        for member in self.members:
+            options = dict(itertools.pairwise(member.command))
+            shutil.rmtree(self.directory / options["--data-dir"])
+            names = "--data-dir", "--member-id", "--initial-members"
+            arguments = [f"{name}={options[name]}" for name in names] + [f"--at={now_ms}", "--reason=test"]
+            command = [BINARY, "snapshot", "restore", backup, *arguments]
+            subprocess.run(command, check=True, capture_output=True, cwd=self.directory, env=self.env)
+            member.start()
+        eventually(lambda: self.cli("cluster", "show"))
 
     def cache(self, urls=None, **options):
         cache = self.enter_context(TopologyCache(urls or self.urls, token=self.client_token, **options))

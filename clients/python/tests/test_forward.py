@@ -355,7 +355,8 @@ def test_example_exits_with_an_error_if_it_cannot_save(cluster):
         database.execute("DROP TABLE saved")
     process.child.terminate()
     assert process.child.wait(TIMEOUT) == 1
-    assert re.search("without saving 8192 slots: .*no such table", process.log.read_text().splitlines()[-1])
+    # Only the slot of KEY has a row to save.
+    assert re.search("without saving 1 slot: .*no such table", process.log.read_text().splitlines()[-1])
 
 
 def test_example_finishes_the_requests_that_it_forwards(cluster):

@@ -70,11 +70,43 @@ def test_failing_release_is_tried_ten_times_and_while_a_worker_waits(releasing, 
     assert slots.count_unsaved() == (0 if expected == 10 else 1)
 
 
+@pytest.mark.parametrize(
+    ("outage", "poisoned", "seconds"),
+    [(0, {0}, 0.3), (0, {5000, 16383}, 0.4), (20, set(), 2), (20, {5000}, 3), (0, set(range(0, 16384, 500)), 4)],
+)
+def test_only_slots_that_fail_are_held_up(outage, poisoned, seconds):
+    slots, document = HandOver(ME), build(1, []).document
+    document["shards"][0]["ranges"], document["shards"][1]["ranges"] = [[0, 16383]], []
+    topology = Topology(document)
+    for now in (step / 100 for step in range(int((outage + seconds) * 100) + 1)):
+        batches = slots.update(topology, SERVE, now)
+        assert len(batches) <= 16
+        for batch in batches:
+            slots.finish(batch, now >= outage and poisoned.isdisjoint(batch.slots), now)
+    assert {slot for slot in range(16384) if not slots.find_served(slot)} == poisoned
+
+
 def test_delta_replaces_releasing():
     delta = {"cluster_id": "c", "generation": 1, "from": 1, "to": 2, "shards": [], "removed": [], "ranges": []}
     base, entry = build(1, [(ME, 2)], [(OTHER, 0, 30)]), {"host": "h", "port": 3, "ranges": [[4, 5]], "timeout_ms": 500}
     assert base.apply(delta | {"moving": []}).releasing == ()
     assert base.apply(delta | {"moving": [], "releasing": [entry]}).releasing == ((("h", 3), (range(4, 6),), 0.5),)
+
+
+class Round:
+    """The calls that repeat a failed one at the same time, or a first call."""
+
+    def __init__(self, failures):
+        self.failures, self.running, self.has_success, self.ended_at = failures, 0, False, None
+
+    def finish(self, has_succeeded, now):
+        self.running -= 1
+        self.has_success |= has_succeeded
+        if self.has_success:
+            self.failures = 0
+        if not self.running:
+            self.failures += not self.has_success
+            self.ended_at = now
 
 
 class History:
@@ -85,8 +117,8 @@ class History:
         self.now, self.epoch, self.intent = 0, 1, SERVE
         self.table, self.releasing = [(ME, 1)] * len(SLOTS), []
         self.first_seen, self.running, self.jobs = {}, [], []
-        # The state and the number of each slot that is not idle, and when its callback has last failed.
-        self.states, self.failed_at, self.failures = {}, {}, {}
+        # The state and the number of each slot that is not idle, and the latest round of each slot.
+        self.states, self.rounds = {}, {}
         self.lost = set()
         self.publish()
 
@@ -139,53 +171,71 @@ class History:
         if self.running:
             batch = self.running.pop(self.random.randrange(len(self.running)))
             has_succeeded = self.random.random() >= failure_rate
+            self.rounds[min(batch.slots)].finish(has_succeeded, self.now)
             for slot, number in batch.slots.items():
                 if not has_succeeded:
-                    self.states[slot], self.failed_at[slot] = (f"failed {batch.action.value}", number), self.now
-                    self.failures[slot] += 1
+                    self.states[slot] = f"failed {batch.action.value}", number
                 elif batch.action is ACQUIRE:
                     self.states[slot] = "served", number
                 else:
                     del self.states[slot]
+            self.drop_needless()
+            ended, failed = self.rounds[min(batch.slots)], f"failed {batch.action.value}"
+            paused = {s: self.rounds[s] for s in self.states if self.states[s][0] == failed}
+            paused = {slot: round_ for slot, round_ in paused.items() if not round_.running}
+            if ended in paused.values():
+                ended.failures = min(round_.failures for round_ in paused.values())
+                ended.ended_at = min(round_.ended_at for round_ in paused.values())
+                self.rounds |= dict.fromkeys(paused, ended)
             self.check(self.slots.finish(batch, has_succeeded, self.now))
 
-    def check(self, batches):
-        awaited = {slot for node, slot, _ in self.releasing if node == ME}
+    def list_awaited(self):
+        return {slot for node, slot, _ in self.releasing if node == ME}
+
+    def drop_needless(self):
+        awaited = self.list_awaited()
         for slot, (state, number) in list(self.states.items()):
             if (state == "failed acquire" and self.find_wanted(slot) != number) or (
-                state == "failed release" and slot not in awaited and self.failures[slot] >= 10
+                state == "failed release" and slot not in awaited and self.rounds[slot].failures >= 10
             ):
                 del self.states[slot]
                 if state == "failed release":
                     self.lost.add(slot)
+
+    def check(self, batches):
+        self.drop_needless()
+        successors = {}
         for batch in batches:
             assert batch.slots
+            current = Round(0)
             self.running.append(batch)
             for slot, number in batch.slots.items():
                 state = self.states.get(slot)
                 assert slot not in self.jobs
                 if state == (f"failed {batch.action.value}", number):
-                    assert self.now > self.failed_at[slot]
+                    previous = self.rounds[slot]
+                    assert not previous.running and self.now > previous.ended_at
+                    current = successors.setdefault(previous, Round(previous.failures))
                 elif batch.action is ACQUIRE:
                     assert state is None and self.find_wanted(slot) == number
-                    self.failures[slot] = 0
                 else:
                     assert state == ("served", number) and self.find_wanted(slot) != number
-                    self.failures[slot] = 0
-                self.states[slot] = "running", number
+                self.states[slot], self.rounds[slot] = ("running", number), current
+            current.running += 1
         for slot in SLOTS:
             (state, number), wanted = self.states.get(slot, ("idle", None)), self.find_wanted(slot)
             assert self.slots.find_served(slot) == (number if state == "served" and number == wanted else None)
             # Nothing that could start is left waiting.
             assert not (state == "idle" and wanted)
             assert not (state == "served" and number != wanted and slot not in self.jobs)
-            assert not (state.startswith("failed") and self.now >= self.failed_at[slot] + 5)
+            if state.startswith("failed"):
+                assert self.rounds[slot].running or self.now < self.rounds[slot].ended_at + 5
         working = [slot for first, last in self.slots.list_working() for slot in range(first, last + 1)]
         assert working == sorted(self.states)
         assert self.slots.count_unsaved() == len(self.lost | set(self.states))
         assert self.slots.running_releases == sum(batch.action is RELEASE for batch in self.running)
         is_owner = any(owner == ME for owner, _ in self.table)
-        assert self.slots.is_relieved() == (not (is_owner or awaited or self.states))
+        assert self.slots.is_relieved() == (not (is_owner or self.list_awaited() or self.states))
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -199,5 +249,7 @@ def test_random_history_follows_the_protocol(seed):
     while history.jobs or history.running:
         history.end_job()
         history.finish(failure_rate=0)
+        history.now += 5
+        history.update()
     expected = [number if owner == ME else None for owner, number in history.table]
     assert [history.slots.find_served(slot) for slot in SLOTS] == expected

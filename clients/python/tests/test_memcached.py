@@ -17,7 +17,7 @@ from pymemcache.client.base import PooledClient
 from pymemcache.serde import pickle_serde
 
 from fleet import TIMEOUT, Fleet, eventually, free_port
-from slotkeeper import Node, NoRouteError, Topology, _breaker, _memcached_server, _memcached_store
+from slotkeeper import Node, NoRouteError, Topology, _adapter, _breaker, _memcached_server, _memcached_store
 from slotkeeper._memcached_server import Server
 from slotkeeper.memcached import MemcachedClient
 
@@ -104,6 +104,12 @@ def before_request(monkeypatch):
     return hooks
 
 
+@pytest.fixture(autouse=True)
+def flush_does_not_wait(monkeypatch):
+    """test_markers.py checks that a flush waits for the moves in flight."""
+    monkeypatch.setattr(_adapter, "LOCK_USABLE_SECONDS", 0)
+
+
 def patch_time(monkeypatch, module, **functions):
     """Replaces functions of `time` for one module only, because background threads use them too."""
     monkeypatch.setattr(module, "time", SimpleNamespace(**vars(time) | functions))
@@ -156,6 +162,7 @@ def test_commands_return_what_pymemcache_returns(cluster, layout):
 def test_common_commands_take_one_round_trip(cluster, before_request):
     cluster.publish([0])
     client, requests = cluster.client(), []
+    client.get("k")  # This raises the marker.
     before_request.append(lambda *request: requests.append(request))
     client.set("k", 1), client.get("k"), client.get("missing"), client.incr("k", 1), client.delete("k")
     client.set_many(dict.fromkeys(KEYS, 1)), client.get_many(KEYS), client.delete_many(KEYS)
@@ -261,7 +268,7 @@ def test_flush_reaches_a_value_that_moves_between_any_two_requests(cluster, befo
     moves = [(source, target, 2), (target, source, 3)] if change == "rollback" else [(source, target, 2)]
 
     def move_when_due(_, command):
-        if command is not PooledClient.flush_all:
+        if command is not Client.flush_all:
             return
         request = next(requests)
         while pending and pending[0][0] == request:
@@ -316,7 +323,7 @@ def test_read_never_misses_while_another_client_moves_the_key(cluster, before_re
 
 def test_move_never_combines_a_value_with_the_ttl_of_a_later_write(cluster, before_request):
     def write_as_a_lagging_client(_, command):
-        if command is PooledClient.raw_command:
+        if command is Client.raw_command:
             before_request.clear()
             cluster.old.set("1:k", "new", 5000)
 
@@ -595,7 +602,7 @@ def test_hot_reads_spread_and_become_current_after_the_ttl(cluster, before_reque
     cluster.publish([0], [1], [2], [3])
     client, nodes = cluster.client(hot=lambda key: key == "hot", hot_ttl=1), []
     client.set_many({"hot": "old", "cold": "old"})
-    before_request.append(lambda node, command: command is PooledClient.gets_many and nodes.append(node))
+    before_request.append(lambda node, command: command is Client.gets_many and nodes.append(node))
     assert {client.get("hot") for _ in range(300)} == {b"old"}
     assert len(set(nodes)) == 4 and nodes.count(cluster.topology.route("hot")) < 200
     client.set_many({"hot": "new", "cold": "new"})

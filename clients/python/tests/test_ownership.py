@@ -3,9 +3,8 @@
 `SLOTKEEPER_TEST_SEED` selects the commands, the keys and the server that fails. The timing differs between runs.
 `SLOTKEEPER_TEST_PLAIN_KEYS=1` turns off ownership numbers, which must make the test fail.
 
-Each client follows the controller on its own, so one can lag behind another. An operation is **up to date** unless,
-before it ended, another operation on its key had started with a newer topology that places the key differently. The
-checks use only the recorded order of the operations, so they hold at any speed.
+Each client follows the controller on its own, so one can lag behind another. The checks use only the recorded order of
+the operations, so they hold at any speed.
 """
 
 import multiprocessing
@@ -123,18 +122,29 @@ class Redis:
 DRIVERS = {ServerKind.MEMCACHED: Memcached, ServerKind.REDIS: Redis}
 
 
+class View:
+    """Remembers the topology that the adapter has used last."""
+
+    def __init__(self, cache, topologies):
+        self.cache, self.topologies = cache, topologies
+
+    @property
+    def topology(self):
+        self.used = self.cache.topology
+        self.topologies[self.used.version] = self.used
+        return self.used
+
+
 def run_client(index, kind, urls, token, shared, history_file):
-    rng, view, history = random.Random(f"{SEED}-{index}"), SimpleNamespace(), []
-    driver = DRIVERS[kind](view)
-    topologies = {}
+    rng, history, topologies = random.Random(f"{SEED}-{index}"), [], {}
     with TopologyCache(urls, token=token) as cache:
         cache.ready(TIMEOUT)
+        view = View(cache, topologies)
+        driver = DRIVERS[kind](view)
         while not shared.stop.value:
             key = str(rng.randrange(rng.choice([KEYS, KEYS, CONTENDED_KEYS])))
             [command] = rng.choices(["read", "write", "delete", "touch"], [10, 6, 2, 1])
-            # The view keeps one topology for the whole operation, so that the history has the one that was used.
-            topology = view.topology = cache.topology
-            topologies[topology.version] = topology
+            topology = view.topology
             operation = Operation(key, command, topology.version, topology.locate(key, kind))
             if command == "write":
                 operation.value = driver.generate(key, rng)
@@ -149,6 +159,8 @@ def run_client(index, kind, urls, token, shared, history_file):
             except SERVER_ERRORS:
                 operation.failed = True
             operation.end = time.monotonic()
+            # The adapter repeats a command whose topology was outdated.
+            operation.version, operation.placement = view.used.version, view.used.locate(key, kind)
             history.append(operation)
             shared.epochs[index], shared.counts[index] = topology.version.epoch, len(history)
             time.sleep(0.001)
@@ -206,20 +218,8 @@ def nodes_of(locations):
 
 
 def find_unreliable(history):
-    """Returns the operations on one key that lagged, stalled or failed. The protocol promises nothing around them."""
-    first_use = {}
-    for operation in history:
-        first_use.setdefault((operation.version, operation.placement), operation.start)
-    return [
-        operation
-        for operation in history
-        if operation.failed
-        or operation.end - operation.start > STALL_SECONDS
-        or any(
-            version > operation.version and placement != operation.placement and start < operation.end
-            for (version, placement), start in first_use.items()
-        )
-    ]
+    """Returns the operations on one key that stalled or failed. The protocol promises nothing around them."""
+    return [operation for operation in history if operation.failed or operation.end - operation.start > STALL_SECONDS]
 
 
 def find_cold_starts(key, placements):
@@ -244,7 +244,7 @@ def check_key(history, cold_starts, victim, killed_at):
     for read in history:
         if read.command != "read" or read.failed:
             continue
-        # These changes ended before the read, and only up-to-date operations have run since they started.
+        # These changes ended before the read, and only reliable operations have run since they started.
         reliable_since = max((operation.end for operation in unreliable if operation.start < read.end), default=0)
         settled = [change for change in changes if reliable_since < change.start and change.end < read.start]
         origins = [change for change in changes if change.value == read.value and change.start < read.end]

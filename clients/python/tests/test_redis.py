@@ -18,7 +18,7 @@ import redis.retry
 from redis.backoff import NoBackoff
 
 from fleet import ROOT, TIMEOUT, Fleet, eventually, free_port
-from slotkeeper import Node, NoRouteError, Topology, _redis_commands, _redis_router, slot_of_key
+from slotkeeper import Node, NoRouteError, Topology, _adapter, _redis_commands, _redis_move, slot_of_key
 from slotkeeper._redis_router import Command
 from slotkeeper.redis import AsyncRedisClient, RedisClient, _Server
 
@@ -131,10 +131,30 @@ def move(nodes):
 
 @pytest.fixture
 def round_trips(monkeypatch):
-    """Lists the server of each round trip that an adapter starts."""
+    """Lists the server of each round trip that an adapter starts, except to raise a marker."""
     started, send = [], _Server.send
-    monkeypatch.setattr(_Server, "send", lambda server, calls: (started.append(calls[0].node), send(server, calls))[1])
+
+    def record(server, calls):
+        if not all(map(is_for_marker, calls)):
+            started.append(calls[0].node)
+        return send(server, calls)
+
+    monkeypatch.setattr(_Server, "send", record)
     return started
+
+
+@pytest.fixture(autouse=True)
+def flush_does_not_wait(monkeypatch):
+    """test_markers.py checks that a flush waits for the moves in flight."""
+    monkeypatch.setattr(_adapter, "LOCK_USABLE_SECONDS", 0)
+
+
+def is_for_marker(call):
+    return b"slotkeeper:version:test" in call.args
+
+
+def list_values(server):
+    return [key for key in server.keys() if not key.startswith(b"slotkeeper:version:")]
 
 
 def connect(node, **options):
@@ -149,9 +169,8 @@ def start(client, *args):
             calls = operation.send(replies)
         except StopIteration as stop:
             return stop.value
-        yield [call.args[0] for call in calls]
-        replies = client._send(calls[0].node, calls) if calls else []
-        replies = [replies] if len(calls) == 1 else replies
+        yield [call.args[0] for call in calls if not is_for_marker(call)]
+        replies = [client._send(call.node, [call]) for call in calls]
 
 
 def finish(steps):
@@ -174,7 +193,7 @@ def test_read_moves_a_value_of_any_type_with_its_ttl(adapter, nodes, move, optio
         assert read(client, key) == read(client, key) == expected
         assert kind == "set" or move.new.dump(f"2:{key}") == payload  # The order of a set's members can change.
         assert 4000 < move.new.ttl(f"2:{key}") <= 5000 if ttl else move.new.ttl(f"2:{key}") == -1
-    assert (move.old.dbsize(), move.new.dbsize()) == (0, 2 * len(VALUES))
+    assert (len(list_values(move.old)), len(list_values(move.new))) == (0, 2 * len(VALUES))
 
 
 def test_read_of_the_wrong_type_keeps_the_value(adapter, move):
@@ -201,14 +220,14 @@ def test_writes_see_the_value_of_the_previous_owner(adapter, move, read_previous
     assert (client.hlen("cart"), client.ttl("cart") > 4000) == (2, True)
     assert client.mget("taken", "replaced", "deleted") == [b"old", b"new", None]
     assert client.get("read") == (b"old" if read_previous else None)
-    assert move.old.keys() == ([] if read_previous else [b"1:read"])
+    assert list_values(move.old) == ([] if read_previous else [b"1:read"])
 
 
 def test_owner_wins_over_a_lagging_writer(adapter, move):
     client = adapter(move.topology)
     move.new.set("2:k", 10)
     move.old.set("1:k", 1)
-    assert (client.get("k"), client.incr("k"), move.old.dbsize()) == (b"10", 11, 0)
+    assert (client.get("k"), client.incr("k"), len(list_values(move.old))) == (b"10", 11, 0)
 
 
 def test_concurrent_increments_are_exact(adapter, move):
@@ -245,10 +264,10 @@ def test_interleavings_with_a_reader_that_moves(move, writes, expected):
             except StopIteration as stop:
                 assert stop.value is not None or expected is None, f"seed {seed}"
                 running.remove(steps)
-        assert (move.old.dbsize(), move.new.get(f"2:{seed}")) == (0, expected), f"seed {seed}"
+        assert (len(list_values(move.old)), move.new.get(f"2:{seed}")) == (0, expected), f"seed {seed}"
 
 
-@pytest.mark.parametrize("pause_before", [["MULTI", "DUMP", "PTTL", "EXEC"], ["RESTORE"], ["DEL"]], ids=str)
+@pytest.mark.parametrize("pause_before", [["DUMP", "PTTL"], ["RESTORE"], ["DEL"]], ids=str)
 def test_stalled_mover_does_not_undo_a_delete(move, pause_before):
     reader, writer = (RedisClient(SimpleNamespace(topology=move.topology), socket_timeout=TIMEOUT) for _ in range(2))
     writer._router.lock_wait_seconds = 0
@@ -260,14 +279,14 @@ def test_stalled_mover_does_not_undo_a_delete(move, pause_before):
         writer.incr("k")
     assert writer.delete("k") == 1
     finish(steps)
-    assert (move.old.dbsize(), move.new.dbsize()) == (0, 0)
+    assert (len(list_values(move.old)), len(list_values(move.new))) == (0, 0)
 
 
 def test_mover_with_an_old_lock_stores_nothing(move, monkeypatch):
-    monkeypatch.setattr(_redis_router, "LOCK_USABLE_SECONDS", 0)
+    monkeypatch.setattr(_redis_move, "LOCK_USABLE_SECONDS", 0)
     move.old.set("1:k", 41)
     assert RedisClient(SimpleNamespace(topology=move.topology), socket_timeout=TIMEOUT).get("k") == b"41"
-    assert (move.old.get("1:k"), move.new.dbsize()) == (b"41", 0)
+    assert (move.old.get("1:k"), len(list_values(move.new))) == (b"41", 0)
 
 
 def test_cancelled_command_completes_its_move(move):
@@ -280,7 +299,7 @@ def test_cancelled_command_completes_its_move(move):
 
     move.old.set("1:k", 41)
     asyncio.run(cancel())
-    assert (move.old.keys(), move.new.keys()) == ([], [b"2:k"])
+    assert (list_values(move.old), list_values(move.new)) == ([], [b"2:k"])
 
 
 def test_rejected_restore_loses_nothing(adapter, nodes, redis_8):
@@ -302,7 +321,7 @@ def test_rejected_restore_loses_nothing(adapter, nodes, redis_8):
         client.hset("hash", "other", 2)
     assert client.hgetall("hash") == {b"field": b"1"}
     assert (client.set("replaced", "new", ex=5000), client.delete("deleted")) == (True, 1)
-    assert (old.keys(), sorted(new.keys())) == ([b"1:hash"], [b"2:replaced", b"2:string"])
+    assert (list_values(old), sorted(list_values(new))) == ([b"1:hash"], [b"2:replaced", b"2:string"])
 
 
 def create_user(nodes, rules):
@@ -323,9 +342,9 @@ def test_pipeline_never_misses_a_value_that_cannot_move(adapter, nodes, move, tr
         for pipeline in take, client.pipeline(transaction).hgetall("k").set("{k}other", 1):
             with pytest.raises(redis.ResponseError, match="cannot move key b'1:k'"):
                 pipeline.execute()
-        assert (move.old.hgetall("1:k"), move.new.dbsize()) == (value, 0)
+        assert (move.old.hgetall("1:k"), len(list_values(move.new))) == (value, 0)
     assert client.pipeline(transaction).delete("k").hset("k", "new", 2).hlen("k").execute()[1:] == [1, 1]
-    assert move.old.dbsize() == 0
+    assert len(list_values(move.old)) == 0
 
 
 @pytest.mark.parametrize("number", [0, 1798331240], ids=["plain", "numbered"])
@@ -339,10 +358,10 @@ def test_acl_in_the_readme_is_sufficient(adapter, nodes, number):
     assert {client.get("app:string") for _ in range(50)} == {b"adopted"}
     assert sorted(client.keys("app:*")) == [b"app:hash", b"app:string"]
     assert any(connect(node).keys("hot:*") for node in nodes)
-    assert connect(nodes[0]).dbsize() == connect(nodes[3]).dbsize() == 0
+    assert len(list_values(connect(nodes[0]))) == connect(nodes[3]).dbsize() == 0
 
 
-@pytest.mark.parametrize("forbidden", ["dump", "restore", "multi"])
+@pytest.mark.parametrize("forbidden", ["dump", "restore"])
 def test_move_that_an_acl_forbids_names_the_command(adapter, nodes, move, forbidden):
     client = adapter(move.topology, decode_responses=True, **create_user(nodes, f"~* +@all -{forbidden}"))
     move.old.set("1:string", 41)
@@ -350,7 +369,7 @@ def test_move_that_an_acl_forbids_names_the_command(adapter, nodes, move, forbid
     with pytest.raises(redis.ResponseError, match=f"cannot move key b'1:hash'.*permissions.*'{forbidden}'"):
         client.hset("hash", "other", 2)
     assert (client.hgetall("hash"), client.get("string")) == ({"field": "1"}, "41")
-    assert move.new.get("2:string") == (None if forbidden == "multi" else b"41")
+    assert move.new.get("2:string") == b"41"
 
 
 def test_wrong_password_is_never_a_miss(adapter, nodes):
@@ -452,7 +471,7 @@ def test_flush_and_scan_reach_values_that_move_between_any_two_requests(nodes, c
                         cache.topology = pending.pop(0)[1]
                         other.mget(keys)
                     results[call.node] = client._send(call.node, [call])
-                    requests += 1
+                    requests += call.args[0] in ("FLUSHDB", "FLUSHALL", "SCAN")
                 replies = [results[call.node] for call in calls]
         if arguments:
             assert sorted(stop.value.value if command == "KEYS" else stop.value.value[1]) == keys, positions
@@ -460,14 +479,14 @@ def test_flush_and_scan_reach_values_that_move_between_any_two_requests(nodes, c
             assert other.mget(keys) == [None, None], positions
 
 
-@pytest.mark.parametrize("pause_before", [["MULTI", "DUMP", "PTTL", "EXEC"], ["RESTORE"], ["DEL"]], ids=str)
+@pytest.mark.parametrize("pause_before", [["DUMP", "PTTL"], ["RESTORE"], ["DEL"]], ids=str)
 def test_stalled_mover_does_not_undo_a_flush(adapter, move, pause_before):
     move.old.set("1:k", 41)
     steps = start(RedisClient(SimpleNamespace(topology=move.topology), socket_timeout=TIMEOUT), "GET", "k")
     assert pause_before in steps
     assert adapter(move.topology).flushdb()
     finish(steps)
-    assert (move.old.dbsize(), move.new.dbsize()) == (0, 0)
+    assert (len(list_values(move.old)), len(list_values(move.new))) == (0, 0)
 
 
 def test_scan_ends_while_further_slots_keep_moving(nodes, round_trips):
@@ -591,8 +610,8 @@ def test_adoption_moves_values_and_invalidates_them(adapter, nodes, number):
     assert [client.incr(key) for key in range(10, 20)] == list(range(11, 21))
     assert client.mget(range(30)) == [None] * 10 + [b"%d" % value for value in [*range(11, 21), *range(20, 30)]]
     assert client.ttl(29) > 4000
-    assert connect(nodes[0]).dbsize() == 0
-    assert sum(connect(node).dbsize() for node in nodes) == 20
+    assert len(list_values(connect(nodes[0]))) == 0
+    assert sum(len(list_values(connect(node))) for node in nodes) == 20
 
 
 def test_adoption_takes_no_value_of_another_key(adapter, nodes):
@@ -629,7 +648,7 @@ def test_previous_owner_precedes_the_adopted_server(adapter, nodes, move):
     move.old.set("1:k", "previous")
     former.mset({"k": "adopted", "other": "adopted"})
     assert client.mget("k", "other") == [b"previous", b"adopted"]
-    assert (move.old.dbsize(), former.dbsize()) == (0, 0)
+    assert (len(list_values(move.old)), former.dbsize()) == (0, 0)
     former.set("unread", "adopted")
     assert sorted(client.keys()) == [b"k", b"other", b"unread"]
     assert (client.flushdb(), client.get("unread")) == (True, None)
@@ -645,7 +664,7 @@ def test_hot_reads_spread_over_servers(adapter, nodes, round_trips):
     assert set(round_trips) == set(nodes)
     assert round_trips.count(topology.route("hot")) < 120
     assert client.get("cold") == "é"
-    assert {key for node in nodes for key in connect(node).keys()} == {b"2:hot", b"2:cold", b"hot:5000:2:hot"}
+    assert {key for node in nodes for key in list_values(connect(node))} == {b"2:hot", b"2:cold", b"hot:5000:2:hot"}
 
 
 @pytest.mark.parametrize("hot_ttl, value_ttl", [(100, None), (100, 5000), (5000, 100)])
@@ -727,7 +746,7 @@ def test_dead_previous_owner_is_a_miss_but_fails_a_write(adapter, nodes):
         client.pipeline(transaction=True).set("{k}a", 1).incr("k").execute()
     with pytest.raises(redis.ConnectionError):
         client.delete("k")
-    assert connect(nodes[0]).dbsize() == 0
+    assert len(list_values(connect(nodes[0]))) == 0
 
 
 @pytest.mark.parametrize("ignore_exc", [False, True])
@@ -861,4 +880,4 @@ def test_values_survive_a_real_scale_out(fleet):
     eventually(lambda: any(cache.topology.previous_node(slot_of_key(key)) for key in keys))
     assert [client.hincrby(key, "pen") for key in keys] == [3] * len(keys)
     assert all(client.hgetall(key) == {b"book": b"1", b"pen": b"3"} for key in keys)
-    assert 0 < connect(new).dbsize() == len(keys) - connect(old).dbsize()
+    assert 0 < len(list_values(connect(new))) == len(keys) - len(list_values(connect(old)))

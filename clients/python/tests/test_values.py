@@ -263,8 +263,6 @@ def test_snapshot_of_a_source_that_restarts_between_two_probes_is_not_moved(flee
     with connect(source, "redis") as server:
         server.save()
     client.delete(key)
-    # A server reports its uptime in whole seconds.
-    time.sleep(3)
     if is_controller_down:
         fleet.members[0].kill()
     fleet.servers[source].kill()
@@ -333,7 +331,6 @@ def test_server_of_another_cluster_is_not_scanned(fleet):
 def test_restart_during_the_move_is_reported(fleet, kind, side):
     (first, second, _), _, _ = start_with_values(fleet, kind, "--healing=report", "--probe-interval=60s")
     plan = fleet.roll_out("plan", "create", "--drain", first, "--overlap=5s")
-    # A server reports its uptime in whole seconds, and memcached adds two.
     time.sleep(4)
     victim = first if side == "source" else second
     fleet.servers[victim].kill()

@@ -28,17 +28,21 @@ def in_background(function, *arguments, **options):
 class Link:
     """Relays connections to the controller."""
 
-    def __init__(self, fleet):
+    def __init__(self, fleet, member=0):
         self.listener = fleet.enter_context(socket.create_server(("127.0.0.1", 0)))
         self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
         self.is_open, self.sockets = threading.Event(), []
         self.is_open.set()
-        in_background(self.accept, int(fleet.urls[0].rsplit(":", 1)[1]))
+        in_background(self.accept, int(fleet.urls[member].rsplit(":", 1)[1]))
 
     def accept(self, port):
         while True:
             near, _ = self.listener.accept()
-            far = socket.create_connection(("127.0.0.1", port))
+            try:
+                far = socket.create_connection(("127.0.0.1", port))
+            except ConnectionRefusedError:
+                near.close()
+                continue
             self.sockets.append(near)
             in_background(self.pump, near, far)
             in_background(self.pump, far, near)

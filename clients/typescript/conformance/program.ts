@@ -117,9 +117,10 @@ const server = createServer((request, response) => {
 
 process.once("SIGTERM", async () => {
   if (worker) {
-    await worker
-      .stop({ timeoutMs: env.STOP_TIMEOUT_MS ? Number(env.STOP_TIMEOUT_MS) : undefined })
-      .catch(console.error);
+    await worker.stop({ timeoutMs: env.STOP_TIMEOUT_MS ? Number(env.STOP_TIMEOUT_MS) : undefined }).catch((error) => {
+      console.error(error);
+      process.exitCode = 1;
+    });
     await sleep(250);
   }
   // `close` ends only the connections that are idle at that moment.
@@ -127,5 +128,5 @@ process.once("SIGTERM", async () => {
   await new Promise((closed) => server.close(closed));
   await cache.close();
   // A callback that the stop has given up on would keep the process alive.
-  process.exit(0);
+  process.exit();
 });

@@ -4,11 +4,14 @@ import { Address } from "./address.js";
 import type { SlotRange } from "./document.js";
 import { type Key, SLOTS } from "./key-slot.js";
 import { runs } from "./ranges.js";
+import { Rounds } from "./rounds.js";
 import type { Topology } from "./topology.js";
 import type { Version } from "./version.js";
 
 const ACQUIRE_RETRY_MIN_MS = 100;
 const RETRY_MS = 1000;
+/** The pause after a round in which a call has succeeded, which rules out an outage. */
+const PROGRESS_RETRY_MS = 50;
 /** A release is tried this often even if no other worker waits for it, because giving up loses the state. */
 const RELEASE_ATTEMPTS_MIN = 10;
 
@@ -26,7 +29,14 @@ export interface Claim {
 export interface Batch {
   readonly action: "acquire" | "release";
   readonly claims: readonly Claim[];
-  readonly failures: number;
+  readonly rounds: Rounds;
+}
+
+/** The slots that wait for the next round of a call. */
+interface Retry {
+  readonly action: Batch["action"];
+  readonly slots: readonly Slot[];
+  readonly dueAt: number;
 }
 
 export type HoldReason = "no-topology" | "old-version" | "no-ownership" | "changing-hands";
@@ -76,7 +86,7 @@ export class HandOver {
   );
   #topology: Topology | undefined;
   #stage: Stage = "starting";
-  #retries: { dueAt: number; batch: Batch }[] = [];
+  readonly #retries = new Map<Rounds, Retry>();
   #unblocksAt = Number.POSITIVE_INFINITY;
   #runningReleases = 0;
   #abandonedReleases = 0;
@@ -91,7 +101,7 @@ export class HandOver {
 
   /** When `update` has something to do although only the time has changed, or `Infinity`. */
   get dueAt(): number {
-    return this.#retries.reduce((earliest, { dueAt }) => Math.min(earliest, dueAt), this.#unblocksAt);
+    return [...this.#retries.values()].reduce((earliest, { dueAt }) => Math.min(earliest, dueAt), this.#unblocksAt);
   }
 
   get isReleasing(): boolean {
@@ -136,16 +146,16 @@ export class HandOver {
   }
 
   finish(batch: Batch, hasSucceeded: boolean, now: number): Batch[] {
-    const { action, claims, failures } = batch;
+    const { action, claims, rounds } = batch;
     const slots = claims.map(({ slot }) => this.#slots[slot]!);
     if (action === "release") this.#runningReleases--;
     if (hasSucceeded) {
       for (const slot of slots) slot.phase = action === "acquire" ? "served" : "idle";
-    } else {
-      const delayMs = action === "acquire" ? Math.min(ACQUIRE_RETRY_MIN_MS * 2 ** failures, RETRY_MS) : RETRY_MS;
-      const retry = this.#narrow({ action, claims, failures: failures + 1 });
-      if (retry) this.#retries.push({ dueAt: now + delayMs, batch: retry });
     }
+    rounds.finish(hasSucceeded);
+    const failed = [...(this.#retries.get(rounds)?.slots ?? []), ...(hasSucceeded ? [] : slots)];
+    this.#narrow(rounds, { action, slots: failed, dueAt: now + chooseDelayMs(batch) });
+    if (!rounds.isRunning) this.#mergePaused(rounds);
     return this.#reconcile(slots);
   }
 
@@ -193,30 +203,46 @@ export class HandOver {
     }
   }
 
+  /** Slots that pause at the same time share their next round, so that many batches do not multiply the calls. */
+  #mergePaused(rounds: Rounds): void {
+    for (const [other, { action, slots, dueAt }] of this.#retries) {
+      const own = this.#retries.get(rounds);
+      if (other === rounds || other.isRunning || action !== own?.action) continue;
+      this.#retries.delete(other);
+      rounds.absorb(other);
+      this.#retries.set(rounds, { action, slots: [...own.slots, ...slots], dueAt: Math.min(own.dueAt, dueAt) });
+    }
+  }
+
   #reviewRetries(now: number): Batch[] {
     const due: Batch[] = [];
-    for (const { dueAt, batch: failed } of this.#retries.splice(0)) {
-      const batch = this.#narrow(failed);
-      if (!batch) continue;
-      if (dueAt <= now) due.push(this.#start(batch));
-      else this.#retries.push({ dueAt, batch });
+    for (const [rounds, retry] of this.#retries) {
+      const slots = this.#narrow(rounds, retry);
+      if (slots.length === 0 || retry.dueAt > now) continue;
+      this.#retries.delete(rounds);
+      for (const part of rounds.cut(slots.map(({ index }) => index))) {
+        due.push(
+          this.#start({ action: retry.action, claims: part.map((slot) => toClaim(this.#slots[slot]!)), rounds }),
+        );
+      }
     }
     return due;
   }
 
-  /** Returns the part of a failed batch that is worth a retry. Its other slots become idle. */
-  #narrow(batch: Batch): Batch | undefined {
-    const claims: Claim[] = [];
-    for (const claim of batch.claims) {
-      const slot = this.#slots[claim.slot]!;
-      if (this.#isWorthRetry(batch, slot)) claims.push(claim);
+  /** Keeps and returns the failed slots that are worth a retry. The others become idle. */
+  #narrow(rounds: Rounds, retry: Retry): Slot[] {
+    const slots: Slot[] = [];
+    for (const slot of retry.slots) {
+      if (this.#isWorthRetry(retry.action, rounds.failures, slot)) slots.push(slot);
       else slot.phase = "idle";
     }
-    if (batch.action === "release") this.#abandonedReleases += batch.claims.length - claims.length;
-    return claims.length > 0 ? { ...batch, claims } : undefined;
+    if (retry.action === "release") this.#abandonedReleases += retry.slots.length - slots.length;
+    if (slots.length > 0) this.#retries.set(rounds, { ...retry, slots });
+    else this.#retries.delete(rounds);
+    return slots;
   }
 
-  #isWorthRetry({ action, failures }: Batch, slot: Slot): boolean {
+  #isWorthRetry(action: Batch["action"], failures: number, slot: Slot): boolean {
     if (action === "acquire") return isWantedAsHeld(slot);
     return failures < RELEASE_ATTEMPTS_MIN || (slot.isAwaited && this.#stage !== "quitting");
   }
@@ -235,13 +261,19 @@ export class HandOver {
     }
     return (["release", "acquire"] as const)
       .filter((action) => claims[action].length > 0)
-      .map((action) => this.#start({ action, claims: claims[action], failures: 0 }));
+      .map((action) => this.#start({ action, claims: claims[action], rounds: new Rounds() }));
   }
 
   #start(batch: Batch): Batch {
     if (batch.action === "release") this.#runningReleases++;
     return batch;
   }
+}
+
+function chooseDelayMs({ action, rounds }: Batch): number {
+  if (rounds.isRunning) return Number.POSITIVE_INFINITY;
+  if (rounds.failures === 0) return PROGRESS_RETRY_MS;
+  return action === "acquire" ? Math.min(ACQUIRE_RETRY_MIN_MS * 2 ** (rounds.failures - 1), RETRY_MS) : RETRY_MS;
 }
 
 function isWantedAsHeld(slot: Slot): boolean {

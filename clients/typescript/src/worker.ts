@@ -35,9 +35,12 @@ export type Slots = ReadonlyMap<number, number>;
 export interface WorkerOptions {
   /** This worker's `HOST:PORT`, as you add it to the cluster. */
   address: string;
-  /** Loads the state of slots. If it throws, it is called again for as long as the worker owns them. */
+  /** Loads the state of slots. If it throws, it is called again with parts of them, while the worker owns them. */
   acquire?: ((slots: Slots) => unknown) | undefined;
-  /** Saves the state of slots, whose work has ended. If it throws, it is called again, at least ten times in all. */
+  /**
+   * Saves the state of slots, whose work has ended. If it throws, it is called again with parts of them. A slot that
+   * keeps failing is tried at least ten times.
+   */
   release?: ((slots: Slots) => unknown) | undefined;
   /** Runs in each probe. Throw or return `false` to fail the probe. An error's message goes into the response. */
   checkHealth?: (() => unknown) | undefined;
@@ -178,7 +181,7 @@ export class Worker {
   }
 
   async #run(batch: Batch): Promise<void> {
-    const { action, claims, failures } = batch;
+    const { action, claims, rounds } = batch;
     let hasSucceeded = true;
     try {
       // The application must not run in the middle of a change, or before the constructor has returned.
@@ -188,7 +191,7 @@ export class Worker {
       hasSucceeded = false;
       if (action === "release") this.#releaseError = error ?? describe(error);
       const slots = `${claims.length} slots from slot ${claims[0]?.slot} on`;
-      this.log.error(`the callback ${action} has failed for ${slots}, in attempt ${failures + 1}`, error);
+      this.log.error(`the callback ${action} has failed for ${slots}, in attempt ${rounds.failures + 1}`, error);
     }
     this.#proceed(this.#slots.finish(batch, hasSucceeded, performance.now()));
   }

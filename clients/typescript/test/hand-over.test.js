@@ -16,13 +16,13 @@ function createServing() {
   return slots;
 }
 
-/** Fails a batch and its retries, and returns the number of attempts. */
+/** Fails a batch and its retries, and returns the number of rounds. */
 function failRepeatedly(slots, first, stage, limit) {
   let attempts = 0;
-  for (let batch = first, now = 0; batch && attempts < limit; attempts++) {
-    slots.finish(batch, false, now);
+  for (let batches = [first], now = 0; batches.length > 0 && attempts < limit; attempts++) {
+    for (const batch of batches) slots.finish(batch, false, now);
     now += 1000;
-    [batch] = slots.update(slots.topology, stage, now);
+    batches = slots.update(slots.topology, stage, now);
   }
   return attempts;
 }
@@ -94,6 +94,22 @@ test("a failed acquisition is repeated while the slot is wanted", () => {
   lost.finish(lost.update(allTo(SELF, 1), "serving", 0)[0], false, 0);
   assert.deepEqual(lost.update(allTo(OTHER, 2), "serving", 1), []);
   assert.ok(lost.isIdle);
+});
+
+test("only the slots that fail are held up after an outage, even if they are more than the calls of a round", () => {
+  const [slots, topology, outageMs] = [create(), allTo(SELF, 1), 20_000];
+  const held = new Set(Array(16384).keys());
+  const fails = (slot) => slot % 500 === 0;
+  for (let now = 0; now < outageMs + 10_000; now = slots.dueAt) {
+    const batches = slots.update(topology, "serving", now);
+    assert.ok(batches.length <= 16);
+    for (const batch of batches) {
+      const hasSucceeded = now >= outageMs && !batch.claims.some(({ slot }) => fails(slot));
+      if (hasSucceeded) for (const { slot } of batch.claims) assert.ok(held.delete(slot));
+      slots.finish(batch, hasSucceeded, now);
+    }
+  }
+  assert.deepEqual([...held], [...Array(16384).keys()].filter(fails));
 });
 
 for (const [named, stage, attempts] of [

@@ -187,7 +187,8 @@ test("a stop that loses state rejects with the number of slots and the last caus
   let calls = 0;
   const release = () => Promise.reject(new Error(`disk full ${++calls}`));
   const { worker } = await startWorker(t, 1, echoing(), { release });
-  const message = /has stopped without saving 8192 slots: .*disk full 10$/;
+  // The first of the ten rounds is one call, and each further one has 16.
+  const message = /has stopped without saving 8192 slots: .*disk full 145$/;
   await assert.rejects(worker.stop({ timeoutMs: 1 }), { name: "SlotkeeperError", message });
 });
 

@@ -12,7 +12,7 @@ use slotkeeper_client::{Client, ClientError, ClusterClient};
 use slotkeeper_core::domain::{Address, ClusterName, NodeId, Permission, Remedy, ShardId};
 use slotkeeper_core::wire::{ClusterView, Problem, RemedyView};
 use slotkeeper_render::addresses::Addresses;
-use slotkeeper_render::short_ids::has_redis_id;
+use slotkeeper_render::short_ids::has_generated_id;
 use tokio::runtime::Runtime;
 
 use crate::error::{CliError, Exit};
@@ -100,7 +100,7 @@ impl Api {
     ) -> Result<T, ClientError> {
         let mut result = self.settings.output.while_waiting(activity, || self.wait(request));
         if let Err(ClientError::Problem(problem)) = &mut result
-            && std::iter::once(&problem.detail).chain(&problem.changes).any(|text| has_redis_id(text))
+            && std::iter::once(&problem.detail).chain(&problem.changes).any(|text| has_generated_id(text))
         {
             let addresses = self.addresses(&self.cluster);
             problem.detail = addresses.replace_ids(&problem.detail);

@@ -12,6 +12,9 @@ mod shared;
 mod commands;
 pub mod help;
 pub mod local;
+pub mod spelling;
+pub mod paths;
+pub mod text_file;
 pub mod toml_file;
 
 use std::path::{Path, PathBuf};

@@ -5,6 +5,12 @@
 
 use serde::de::DeserializeOwned;
 
+use crate::text_file::find_line;
+
+/// The parser builds a tree of the whole file, with up to a kilobyte per entry, before any entry can be counted. Each
+/// has a line or a comma, and the export of the largest cluster has fewer than half this many.
+const SEPARATORS_MAX: usize = 100_000;
+
 /// A mistake in a TOML file.
 #[derive(Debug, thiserror::Error)]
 #[error("line {line}: {message}")]
@@ -17,19 +23,18 @@ pub struct TomlError {
     pub message: String,
 }
 
-/// Returns the number of the line, from 1, that has the byte at `offset`.
-pub(crate) fn find_line(text: &str, offset: usize) -> usize {
-    1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
-}
-
 /// Parses `text`.
 ///
 /// # Errors
-/// Fails if the text is not TOML, or does not have the keys and types of `T`.
+/// Fails if the text is too large, is not TOML, or does not have the keys and types of `T`.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, TomlError> {
+    if let Some((offset, _)) = text.match_indices(['\n', ',']).nth(SEPARATORS_MAX) {
+        let message = format!("the file has more than {SEPARATORS_MAX} lines and commas");
+        return Err(TomlError { offset, line: find_line(text.as_bytes(), offset), message });
+    }
     toml::from_str(text).map_err(|error| {
         let offset = error.span().unwrap_or_default().start;
-        TomlError { offset, line: find_line(text, offset), message: omit_value(error.message()) }
+        TomlError { offset, line: find_line(text.as_bytes(), offset), message: omit_value(error.message()) }
     })
 }
 
@@ -53,6 +58,12 @@ mod tests {
         port: Option<u8>,
         redis: Option<BTreeMap<String, String>>,
         role: Option<slotkeeper_core::domain::Role>,
+    }
+
+    #[test]
+    fn entries_are_counted_before_they_are_parsed() {
+        let error = super::parse::<File>(&format!("\nport = [{}]", "1,".repeat(100_000))).unwrap_err();
+        assert_eq!(error.to_string(), "line 2: the file has more than 100000 lines and commas");
     }
 
     #[test]

@@ -19,6 +19,14 @@ const LOCK_TTL_SECONDS: u64 = 10;
 /// A move gives up after half of the lock's TTL.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(LOCK_TTL_SECONDS / 2);
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(5);
+/// Raises a version marker, and returns whether it was newer. `DEL` lets a full server accept the `SET`.
+const RAISE_MARKER: &str = r"local generation, epoch = string.match(redis.call('GET', KEYS[1]) or '', '^(%d+)%.(%d+)')
+local lead = generation and (generation - ARGV[1]) * 2^32 + (epoch - ARGV[2]) or -1
+if lead < 0 then
+  redis.call('DEL', KEYS[1])
+  redis.call('SET', KEYS[1], ARGV[1] .. '.' .. ARGV[2])
+end
+return lead > 0";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -47,12 +55,13 @@ pub(crate) async fn get(routes: &Routes, key: &str, origin: impl FnOnce() -> Str
     let owner = &placement.copies[0];
     let mut cached = read(owner).await?;
     if cached.is_none() && !placement.sources.is_empty() {
-        if move_value(&placement).await.is_err() {
+        if move_value(routes, &placement).await.is_err() {
             // The previous owner may still have the key, so nothing may be stored on the owner.
             return Ok(origin());
         }
         cached = read(owner).await?;
     }
+    check_version(routes, &owner.address).await?;
     if let Some((value, _)) = cached {
         return Ok(value);
     }
@@ -94,15 +103,27 @@ pub(crate) async fn get_hot(
 /// Deletes the key everywhere. Moving it first keeps a concurrent move from restoring it.
 pub(crate) async fn invalidate(routes: &Routes, key: &str) -> RedisResult<()> {
     let Some(placement) = routes.locate(key.as_bytes(), ServerKind::Redis, None) else { return Ok(()) };
-    let mut result = move_value(&placement).await;
+    let mut result = move_value(routes, &placement).await;
     for location in placement.sources.iter().chain(&placement.copies) {
         result = result.and(query::<()>(&location.address, cmd("DEL").arg(&location.key)).await);
     }
-    result
+    result.and(check_version(routes, &placement.copies[0].address).await)
+}
+
+/// Raises the server's version marker. Fails if `routes` are outdated, so that the caller tries again with newer ones.
+/// This covers planned moves. The protocol also raises the markers of the other servers, for failovers and restores.
+async fn check_version(routes: &Routes, address: &Address) -> RedisResult<()> {
+    let key = format!("slotkeeper:version:{}", routes.topology().cluster_id);
+    let version = routes.version();
+    let script = cmd("EVAL").arg(RAISE_MARKER).arg(1).arg(key).arg(version.generation.0).arg(version.epoch.0).clone();
+    if query(address, &script).await? {
+        return Err((ErrorKind::Client, "another client has used a newer topology").into());
+    }
+    Ok(())
 }
 
 /// Moves a value of any type to its owner with its remaining TTL.
-async fn move_value(placement: &Placement) -> RedisResult<()> {
+async fn move_value(routes: &Routes, placement: &Placement) -> RedisResult<()> {
     let owner = &placement.copies[0];
     let started = Instant::now();
     let check_time = || {
@@ -110,6 +131,7 @@ async fn move_value(placement: &Placement) -> RedisResult<()> {
         if started.elapsed() < MOVE_TIMEOUT { RedisResult::Ok(()) } else { Err(error.into()) }
     };
     for source in &placement.sources {
+        check_version(routes, &source.address).await?;
         while query(&source.address, cmd("EXISTS").arg(&source.key)).await? {
             let take_lock = cmd("SET").arg(&placement.lock).arg("").arg("NX").arg("EX").arg(LOCK_TTL_SECONDS).clone();
             if !query::<bool>(&owner.address, &take_lock).await? {
@@ -117,14 +139,15 @@ async fn move_value(placement: &Placement) -> RedisResult<()> {
                 tokio::time::sleep(LOCK_RETRY_DELAY).await;
                 continue;
             }
+            // A full server up to Redis 7.2 refuses even a read after MULTI.
             let mut dump = redis::pipe();
-            dump.atomic().cmd("DUMP").arg(&source.key).pttl(&source.key);
+            dump.cmd("DUMP").arg(&source.key).pttl(&source.key);
             let (payload, ttl_ms): (Option<Vec<u8>>, i64) =
                 dump.query_async(&mut connect(&source.address).await?).await?;
             check_time()?;
-            // PTTL is -1 for a key without a TTL, which RESTORE expects as 0.
+            // PTTL is -1 for a key without a TTL, which RESTORE expects as 0. It is -2 for one that has just gone.
             let mut is_stored = false;
-            if let Some(payload) = payload.filter(|_| ttl_ms != 0) {
+            if let Some(payload) = payload.filter(|_| !matches!(ttl_ms, 0 | -2)) {
                 let restore = cmd("RESTORE").arg(&owner.key).arg(ttl_ms.max(0)).arg(payload).clone();
                 match query::<()>(&owner.address, &restore).await {
                     Err(error) if error.code() != Some("BUSYKEY") => return Err(error),
@@ -145,8 +168,12 @@ async fn move_value(placement: &Placement) -> RedisResult<()> {
 /// Returns a value and its remaining TTL.
 async fn read(location: &Location) -> RedisResult<Option<(String, Option<Duration>)>> {
     let mut pipe = redis::pipe();
-    pipe.atomic().get(&location.key).pttl(&location.key);
+    pipe.get(&location.key).pttl(&location.key);
     let (value, ttl_ms): (Option<String>, i64) = pipe.query_async(&mut connect(&location.address).await?).await?;
+    if ttl_ms == -2 {
+        // The key has gone since GET.
+        return Ok(None);
+    }
     Ok(value.map(|value| (value, u64::try_from(ttl_ms).ok().map(Duration::from_millis))))
 }
 

@@ -65,7 +65,8 @@ pub enum ParseError {
     },
 }
 
-/// Parses and validates a cluster for import. `default_host` is used if the `myself` line has no host.
+/// Parses and validates a cluster for import. `default_host` is used if the `myself` line has no host. The text is
+/// one that a person has saved or pasted, so it may be indented or aligned in columns.
 ///
 /// Unhealthy nodes produce a note and never become migration targets:
 /// - A node in handshake is skipped.
@@ -78,7 +79,7 @@ pub enum ParseError {
 /// Returns [`ParseError::Malformed`] for invalid input, including a `noaddr` primary with slots. Otherwise returns
 /// [`ParseError::OpenSlot`] if a primary has an open slot.
 pub fn adopt(text: &[u8], default_host: Option<&Host>) -> Result<ImportedCluster, ParseError> {
-    build::adopt(text, default_host, None, &[])
+    build::adopt(&parse::remove_layout(text)?, default_host, None, &[])
 }
 
 /// Like [`adopt`], for a live cluster. `text` is the seed's output, which can be outdated. `others` holds the other

@@ -11,6 +11,8 @@ use slotkeeper_core::domain::{Host, Invalid, NodeId, Slot, SlotRange};
 
 /// The number of fields that precede the slot list.
 const FIELDS: usize = 8;
+/// The most entries in all slot lists: each slot as a range of its own, and as an open slot.
+pub(super) const SLOT_FIELDS_MAX: usize = 2 * 16_384;
 /// The length of a Redis node ID.
 const ID_DIGITS: usize = 40;
 
@@ -111,7 +113,10 @@ impl FlagHealth {
 /// `myself` line has an empty host. `default_host` is used for that line.
 pub(super) fn parse(line: &[u8], default_host: Option<&Host>) -> Result<Line, String> {
     let text = std::str::from_utf8(line).map_err(|_| format!("{} is not UTF-8", quote(line)))?;
-    let mut fields: Vec<&str> = text.trim_end_matches(' ').split(' ').collect();
+    let mut fields: Vec<&str> = text.trim_end_matches(' ').split(' ').take(FIELDS + SLOT_FIELDS_MAX + 1).collect();
+    if fields.len() > FIELDS + SLOT_FIELDS_MAX {
+        return Err(format!("more than {SLOT_FIELDS_MAX} slot ranges"));
+    }
     if fields[0] == "vars" {
         return Err("this is a nodes.conf file, not CLUSTER NODES output".to_owned());
     }

@@ -4,8 +4,11 @@
 
 use slotkeeper_core::domain::{Host, NodeId, Slot, SlotRange};
 
-use super::line::{self, Line, LineRole, Lines, quote};
+use super::line::{self, Line, LineRole, Lines, SLOT_FIELDS_MAX, quote};
 use super::{NodeEntry, ParseError, TEXT_MAX_BYTES, View};
+
+/// The most lines. Offline plans allow a shard for each slot.
+const NODES_MAX: usize = 16_384;
 
 /// Parses one node's `CLUSTER NODES` output into a `View`. Unlike an import, accepts replicas of replicas and replicas
 /// of unknown nodes, because both occur briefly after a failover.
@@ -18,13 +21,34 @@ pub(super) fn view(text: &[u8], default_host: Option<&Host>) -> Result<View, Par
     Ok(View { nodes, myself })
 }
 
-/// Parses all lines and checks that IDs are unique and at most one line is `myself`.
-pub(super) fn parse_lines(text: &[u8], default_host: Option<&Host>) -> Result<Lines, ParseError> {
+/// Returns `text` with single spaces between the fields of each line, and without byte order marks. A server's reply
+/// must keep its spaces, because they can be part of an invalid host.
+pub(super) fn remove_layout(text: &[u8]) -> Result<Vec<u8>, ParseError> {
+    check_length(text)?;
+    let mut plain = Vec::with_capacity(text.len());
+    for (number, line) in (1..).zip(text.split_inclusive(|&b| b == b'\n')) {
+        let line = std::str::from_utf8(line).map_err(|_| malformed(number, format!("{} is not UTF-8", quote(line))))?;
+        let fields = line.split(|c: char| c.is_whitespace() || c == '\u{feff}').filter(|field| !field.is_empty());
+        for (index, field) in fields.enumerate() {
+            plain.extend((index > 0).then_some(b' '));
+            plain.extend(field.as_bytes());
+        }
+        plain.extend(line.ends_with('\n').then_some(b'\n'));
+    }
+    Ok(plain)
+}
+
+fn check_length(text: &[u8]) -> Result<(), ParseError> {
     if text.len() > TEXT_MAX_BYTES {
         return Err(malformed(0, format!("the CLUSTER NODES output is longer than {TEXT_MAX_BYTES} bytes")));
     }
-    // Skip a UTF-8 byte order mark.
-    let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
+    Ok(())
+}
+
+/// Parses all lines and checks that IDs are unique and at most one line is `myself`.
+pub(super) fn parse_lines(text: &[u8], default_host: Option<&Host>) -> Result<Lines, ParseError> {
+    check_length(text)?;
+    let mut slot_fields = 0;
     let mut lines = Lines::new();
     let mut myself: Option<usize> = None;
     for (number, bytes) in (1..).zip(text.split(|&b| b == b'\n')) {
@@ -36,6 +60,11 @@ pub(super) fn parse_lines(text: &[u8], default_host: Option<&Host>) -> Result<Li
             continue;
         }
         let line = line::parse(bytes, default_host).map_err(|reason| malformed(number, reason))?;
+        // A parsed line is many times larger than its text.
+        slot_fields += line.ranges.len() + line.open.len();
+        if lines.len() == NODES_MAX || slot_fields > SLOT_FIELDS_MAX {
+            return Err(malformed(number, format!("more than {NODES_MAX} nodes or {SLOT_FIELDS_MAX} slot ranges")));
+        }
         if line.myself {
             if let Some(first) = myself {
                 return Err(malformed(number, format!("duplicate myself flag; line {first} is the first")));

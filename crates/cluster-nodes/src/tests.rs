@@ -56,7 +56,6 @@ fn malformed_input_is_rejected_with_its_line_number() {
         (two(&primary(B, 7001, "1-2-3")), "line 2: slot range: \"1-2-3\""),
         (two(&primary(B, 7001, "-1")), "line 2: slot range: \"-1\""),
         (two(&primary(B, 7001, "+1")), "line 2: slot range: \"+1\""),
-        (two(&primary(B, 7001, "1  2")), "line 2: slot range: \"\""),
         (two(&primary(B, 7001, "[7]")), "line 2: \"[7]\" is not an open slot"),
         (two(&primary(B, 7001, "[7->-b")), "line 2: \"[7->-b\" is not an open slot"),
         (two(&primary(B, 7001, "[16384->-b]")), "line 2: slot: 16384"),
@@ -72,7 +71,7 @@ fn malformed_input_is_rejected_with_its_line_number() {
         (two(&line(B, "10.0.0.1:65536@1", "master", "-", "")), "line 2: \"65536\" is not a port"),
         (two(&line(B, "10.0.0.1:1@+1", "master", "-", "")), "line 2: \"+1\" is not a port"),
         (two(&line(B, "10.0.0.1:0@1", "master", "-", "")), "line 2: port 0"),
-        (two(&line(B, "h\tt:1@1", "master", "-", "")), "line 2: host: \"h\\tt\""),
+        (two(&line(B, "h\tt:1@1", "master", "-", "")), "line 2: host: \"h t\""),
         (two(&line(B, "h\u{202e}t:1@1", "master", "-", "")), "line 2: host: \"h\\u{202e}t\""),
         (two(&line(B, ":1@1", "master", "-", "")), "line 2: the node's host is empty (\":1@1\")"),
         (two(&line(B, "h:1@1", "master,odd", "-", "")), "line 2: unknown flag \"odd\""),
@@ -80,7 +79,7 @@ fn malformed_input_is_rejected_with_its_line_number() {
             two(&line(B, "h:1@1", "master,slave", "-", "")),
             "line 2: the flags \"master,slave\" include both master and slave",
         ),
-        (two(&line(B, "h:1@1", "", "-", "")), "line 2: unknown flag \"\""),
+        (two(&line(B, "h:1@1", "", "-", "")), "line 2: 7 fields"),
         (two(&line(B, "h:1@1", "master", A, "")), "line 2: the node is flagged master but replicates \"aaaa"),
         (two(&line(B, "h:1@1", "slave", "-", "")), "line 2: the replica has no primary ID"),
         (
@@ -153,16 +152,30 @@ fn input_size_is_limited() {
     assert_eq!(parse_valid(&text).table.count_of(&ShardId::new(A).unwrap()), 16384);
     text.push(b'\n');
     assert_eq!(parse_error(&text), "the CLUSTER NODES output is longer than 8388608 bytes");
+    let nodes = |count: u16, slots: &str| -> String {
+        (1..=count).map(|n| line(&format!("n{n}"), &format!("h:{n}@1"), "master", "-", slots)).collect()
+    };
+    assert_eq!(parse_valid(nodes(16_384, "")).nodes.len(), 16_384);
+    assert_eq!(parse_error(nodes(16_385, "")), "line 16385: more than 16384 nodes or 32768 slot ranges");
+    assert_eq!(parse_error(nodes(9, &"1 ".repeat(20_000))), "line 2: more than 16384 nodes or 32768 slot ranges");
+    assert_eq!(parse_error(nodes(1, &"1 ".repeat(40_000))), "line 1: more than 32768 slot ranges");
 }
 
 #[test]
-fn line_endings_and_byte_order_mark_are_ignored() {
+fn layout_of_a_saved_text_is_ignored() {
     let text = primary(A, 7000, "0-5") + &line(B, "h.example.test:7001@17001", "slave,nofailover", A, "");
     let plain = parse_valid(&text);
     assert_eq!(parse_valid(format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"))), plain);
     assert_eq!(parse_valid(text.trim_end()), plain);
-    let second_mark = format!("{text}\u{feff}{}", primary(C, 7002, ""));
-    assert!(parse_error(second_mark).starts_with("line 3: node id"), "a BOM is valid only at the start");
+    for saved in [
+        format!("  \n    {}", text.replace('\n', "\n\t")),
+        text.replace(' ', "   "),
+        text.replace(' ', "\t"),
+        text.replace(' ', "\u{a0}"),
+        text.replace('\n', "\n\u{feff}"),
+    ] {
+        assert_eq!(parse_valid(&saved), plain, "{saved:?}");
+    }
 }
 
 #[test]
@@ -424,7 +437,11 @@ fn invalid_host_affects_only_its_own_entry() {
         assert_eq!((first.host.as_ref().map(Host::as_str), &first.invalid_host), (Some("10.0.0.1"), &None));
         assert_eq!((&second.host, second.invalid_host.as_deref(), second.port), (&None, Some(host), 7001));
         assert_eq!((second.slot_count(), second.is_healthy()), (16374, true));
-        assert!(parse_error(&text).starts_with("line 2: host: "), "a file can be corrected");
+        if host.starts_with(' ') {
+            assert_eq!(parse_valid(&text).nodes[1].host.as_str(), host.trim(), "in a file, the space aligns a column");
+        } else {
+            assert!(parse_error(&text).starts_with("line 2: host: "), "a file can be corrected");
+        }
     }
 }
 

@@ -7,8 +7,10 @@
 use std::fmt;
 use std::str::FromStr;
 
-use slotkeeper_core::domain::{Invalid, NodeId, Zone};
+use slotkeeper_core::domain::{Invalid, Zone};
 use strum::{IntoStaticStr, VariantArray};
+
+use crate::NodeName;
 
 /// A ratio in millionths: 1 is 1 000 000.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -115,7 +117,7 @@ impl FromStr for Family {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacedNode {
     /// The name.
-    pub name: NodeId,
+    pub name: NodeName,
     /// Relative weight, `0..=10000`.
     pub weight: u32,
     /// The failure domain.

@@ -2,10 +2,10 @@
 //!
 //! An error of one family does not end the comparison. It is reported as the outcome of that family.
 
-use slotkeeper_core::domain::{Invalid, NodeId};
+use slotkeeper_core::domain::Invalid;
 use slotkeeper_planner::PlanError;
 
-use crate::Family;
+use crate::{Family, NodeName};
 
 /// Why a comparison failed: the scenario is invalid, or a hash family does not support it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,11 +19,11 @@ pub enum HashingError {
         /// The family.
         family: Family,
         /// A node with the higher weight.
-        heavier: NodeId,
+        heavier: NodeName,
         /// The weight of `heavier`.
         heaviest: u32,
         /// A node with the lower weight.
-        lighter: NodeId,
+        lighter: NodeName,
         /// The weight of `lighter`.
         lightest: u32,
     },
@@ -31,9 +31,9 @@ pub enum HashingError {
     #[error("jump can only remove the last node ({last}), not {leaving}")]
     NotLastNode {
         /// The node to remove.
-        leaving: NodeId,
+        leaving: NodeName,
         /// The last node.
-        last: NodeId,
+        last: NodeName,
     },
     /// The hash ring would have more points (virtual nodes) than allowed.
     #[error("{family} would need {points} points, more than {max}: lower the weights or the points per unit of weight")]

@@ -3,9 +3,9 @@
 //! `slotkeeper compare` measures how many keys each hash family moves between a node list before and after an event.
 //! This module builds the two lists from what the user asks for, and describes their difference.
 
-use slotkeeper_core::domain::{Invalid, NodeId, Weight};
+use slotkeeper_core::domain::{Invalid, Weight};
 
-use crate::PlacedNode;
+use crate::{NodeName, PlacedNode};
 
 /// A description lists at most this many nodes per kind of change.
 const LISTED_MAX: usize = 4;
@@ -16,9 +16,9 @@ pub struct ScaleEvent {
     /// Nodes to append to the list.
     pub add: Vec<PlacedNode>,
     /// Nodes to remove.
-    pub drain: Vec<NodeId>,
+    pub drain: Vec<NodeName>,
     /// New weights.
-    pub reweight: Vec<(NodeId, Weight)>,
+    pub reweight: Vec<(NodeName, Weight)>,
 }
 
 impl ScaleEvent {
@@ -56,12 +56,12 @@ impl ScaleEvent {
     }
 }
 
-fn find_node<'a>(nodes: &'a [PlacedNode], name: &NodeId) -> Option<&'a PlacedNode> {
+fn find_node<'a>(nodes: &'a [PlacedNode], name: &NodeName) -> Option<&'a PlacedNode> {
     nodes.iter().find(|node| node.name == *name)
 }
 
 /// Returns the error for a `name` that is not among `nodes`.
-fn unknown(field: &'static str, name: &NodeId, nodes: &[PlacedNode]) -> Invalid {
+fn unknown(field: &'static str, name: &NodeName, nodes: &[PlacedNode]) -> Invalid {
     // If the user omitted the leading zeros, suggest the full name, such as `node-03` for `node-3`.
     if let Some(parts) = split_number(name)
         && let Some(node) = nodes.iter().find(|node| split_number(&node.name) == Some(parts))
@@ -72,7 +72,7 @@ fn unknown(field: &'static str, name: &NodeId, nodes: &[PlacedNode]) -> Invalid 
 }
 
 /// Splits a name such as `node-03` into `("node", 3)`.
-fn split_number(name: &NodeId) -> Option<(&str, u32)> {
+fn split_number(name: &NodeName) -> Option<(&str, u32)> {
     let (prefix, digits) = name.as_str().rsplit_once('-')?;
     Some((prefix, digits.parse().ok()?))
 }
@@ -90,7 +90,7 @@ pub fn numbered(count: usize, widest: usize) -> Result<Vec<PlacedNode>, Invalid>
     }
     let digits = widest.max(count).to_string().len();
     let node = |number| {
-        let name = NodeId::new(&format!("node-{number:0digits$}"))?;
+        let name = NodeName::new(&format!("node-{number:0digits$}"))?;
         Ok(PlacedNode { name, weight: 1, zone: None })
     };
     (1..=count).map(node).collect()

@@ -10,6 +10,7 @@
 mod comparison;
 mod error;
 mod key;
+mod name;
 mod fixed;
 mod circle;
 mod ownership;
@@ -32,6 +33,7 @@ pub use error::HashingError;
 pub use evaluate::{evaluate, summarize};
 pub use event::{ScaleEvent, numbered, resized};
 pub use key::Key;
+pub use name::NodeName;
 pub use placement::{ComparedNode, KeyMapping, preference};
 pub use sample::{KEYS_MAX, KeySample, generate};
 pub use scenario::{NODES_MAX, Options, Scenario};

@@ -34,8 +34,8 @@ pub struct OidcConfig {
     pub client_secret: Option<SecretString>,
     /// CA certificates in PEM for the provider. `None` uses the system's.
     pub ca_pem: Option<Vec<u8>>,
-    /// The scopes to request besides `openid`. `None` selects those of `profile`, `email` and `groups` that the
-    /// provider lists as supported.
+    /// The scopes to request besides `openid`. `None` selects those that the mapping needs and the provider lists as
+    /// supported.
     pub scopes: Option<Vec<String>>,
     /// Who gets which role.
     pub mapping: Mapping,

@@ -86,6 +86,15 @@ impl Mapping {
         Ok(())
     }
 
+    /// Returns whether `scope` provides a person's name or address, or the claim that the rules read.
+    pub(crate) fn needs_scope(&self, scope: &str) -> bool {
+        match scope {
+            "profile" | "email" => true,
+            "groups" => !self.groups.is_empty() && self.groups_claim == "groups",
+            _ => false,
+        }
+    }
+
     /// Returns whether some rules need a claim that `claims` lacks. The caller then asks the provider for more claims.
     pub(crate) fn needs_more_than(&self, claims: &Claims) -> bool {
         let lacks_groups = !self.groups.is_empty() && claims.find_groups(&self.groups_claim).is_none();

@@ -36,10 +36,9 @@ const METADATA_MAX_AGE: Duration = Duration::from_secs(300);
 const FAILURE_MAX_AGE: Duration = Duration::from_secs(1);
 /// Anyone can submit a code, so this limits the load that a member passes on to the provider.
 const EXCHANGES_MAX: usize = 8;
-/// The scopes to request if the configuration names none and the provider lists them.
-const DEFAULT_SCOPES: [&str; 3] = ["profile", "email", "groups"];
 /// The claim `sub` is the permanent ID of a person at the provider. Its limit is that of OIDC Core 1.0, section 2.
 const SUBJECT_MAX_BYTES: usize = 255;
+const SCOPE_ADVICE: &str = "; assign the scope to slotkeeper at the provider, or list the others in `scopes` of [oidc]";
 /// The name of a person for whom the provider sends none.
 const UNNAMED: &str = "unnamed";
 
@@ -156,7 +155,9 @@ impl Provider {
         }
         if let Some(error) = callback.error {
             let description = callback.error_description.map(|text| format!(": {text:?}")).unwrap_or_default();
-            return Err(Refused(format!("the identity provider refused the sign-in with {error:?}{description}")));
+            let advice = if error == "invalid_scope" { SCOPE_ADVICE } else { "" };
+            let reason = format!("the identity provider refused the sign-in with {error:?}{description}{advice}");
+            return Err(Refused(reason));
         }
         callback.code.map(AuthorizationCode::new).ok_or_else(|| Refused("the response has no code".to_owned()))
     }
@@ -291,9 +292,10 @@ impl Provider {
         if let Some(scopes) = &self.config.scopes {
             return scopes.iter().filter(|scope| *scope != "openid").cloned().map(Scope::new).collect();
         }
-        // Providers may refuse a scope that they do not know.
+        // Providers may refuse a scope that they do not know. Keycloak also lists the scopes of other applications, and
+        // refuses those too.
         let listed = metadata.scopes_supported().into_iter().flatten();
-        listed.filter(|scope| DEFAULT_SCOPES.contains(&scope.as_str())).cloned().collect()
+        listed.filter(|scope| self.config.mapping.needs_scope(scope)).cloned().collect()
     }
 
     fn to_unavailable(&self, error: &dyn std::error::Error) -> SignInError {
@@ -305,4 +307,43 @@ impl Provider {
 fn is_secure(configured: &str, parsed: &IssuerUrl) -> bool {
     let is_loopback = matches!(parsed.url().host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
     configured.starts_with("https://") || (configured.starts_with("http://") && is_loopback)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::Mapping;
+
+    /// Returns the scopes for rules that read `groups_claim`, or only email addresses, if the provider lists `listed`.
+    fn select(groups_claim: Option<&str>, listed: &[&str]) -> String {
+        let rules = |name| vec![serde_json::from_value(json!({"name": name, "role": "admin"})).unwrap()];
+        let mapping = Mapping {
+            groups_claim: groups_claim.unwrap_or("groups").to_owned(),
+            groups: if groups_claim.is_some() { rules("admins") } else { Vec::new() },
+            emails: rules("lead@example.org"),
+            domains: Vec::new(),
+        };
+        let issuer = "http://localhost".to_owned();
+        let metadata = json!({
+            "issuer": issuer, "authorization_endpoint": issuer, "jwks_uri": issuer, "scopes_supported": listed,
+            "response_types_supported": ["code"], "subject_types_supported": ["public"],
+            "id_token_signing_alg_values_supported": ["RS256"],
+        });
+        let client_id = "slotkeeper".to_owned();
+        let config = OidcConfig { issuer, client_id, client_secret: None, ca_pem: None, scopes: None, mapping };
+        let scopes = Provider::new(config).unwrap().select_scopes(&serde_json::from_value(metadata).unwrap());
+        scopes.iter().map(|scope| scope.as_str()).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn scope_groups_is_requested_only_if_it_is_listed_and_a_rule_reads_its_claim() {
+        let keycloak = ["openid", "profile", "email", "roles", "groups"];
+        assert_eq!(select(Some("realm_access.roles"), &keycloak), "profile email");
+        assert_eq!(select(None, &keycloak), "profile email");
+        assert_eq!(select(Some("groups"), &keycloak), "profile email groups");
+        let entra = ["openid", "profile", "email", "offline_access"];
+        assert_eq!(select(Some("groups"), &entra), "profile email");
+    }
 }

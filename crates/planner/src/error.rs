@@ -163,12 +163,10 @@ pub enum PlanError {
         reason: String,
     },
     /// A plan cannot be reverted, because a shard that it took slots from has been removed or is lost.
-    #[error("{slots} slots cannot be returned to {shard}, which {reason}; create a balance plan instead")]
+    #[error("slots cannot be returned to {shard}, which {reason}")]
     CannotRevert {
         /// The source shard.
         shard: ShardId,
-        /// The number of slots that the failing action would move back.
-        slots: u32,
         /// The reason that the shard cannot receive them.
         reason: &'static str,
     },

@@ -122,7 +122,11 @@ impl Explainer<'_> {
     fn explain_move(&self, history: &SlotHistory<'_>, slot: Slot, action: &Action) -> Vec<String> {
         let body = &self.plan.body;
         let wave = body.waves.iter().position(|wave| wave.contains(&action.id)).map_or(0, |wave| wave + 1);
-        let when = format!("in action {} (wave {wave} of {})", action.id, body.waves.len());
+        let when = if self.plan.driver.capabilities().runs_at_once {
+            "when the plan starts".to_owned()
+        } else {
+            format!("in action {} (wave {wave} of {})", action.id, body.waves.len())
+        };
         if let ActionKind::RepairSlot { owner, .. } = &action.kind {
             let reason = match history.owner {
                 Some(_) => "the nodes disagreed with the slot table",
@@ -135,6 +139,9 @@ impl Explainer<'_> {
         let to_name = to.map_or("", ShardId::as_str);
         let mut lines = vec![match (&action.kind, from) {
             (ActionKind::MoveSlots { .. }, Some(from)) => format!("slot {slot} moves from {from} to {to_name} {when}"),
+            (_, Some(from)) if self.plan.driver.capabilities().runs_at_once => {
+                format!("slot {slot} is reassigned from {from} to {to_name} {when}")
+            }
             (_, Some(from)) => format!(
                 "slot {slot} is reassigned from {from} to {to_name} {when}: {from} is lost, so the slot's keys cannot \
                  be recovered"
@@ -307,7 +314,8 @@ impl Explainer<'_> {
             (gives, takes) => format!("gives {gives} and receives {takes}"),
         };
         if self.is_lost(id) {
-            return format!("{id} is lost: all of its {before} slots are reassigned without their keys");
+            let keys = if self.plan.driver.capabilities().runs_at_once { "" } else { " without their keys" };
+            return format!("{id} is lost: all of its {before} slots are reassigned{keys}");
         }
         if let Some((figures, load)) = self.load(id) {
             let metric = figures.metric.unit();

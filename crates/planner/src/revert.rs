@@ -31,7 +31,7 @@ pub fn revert(input: &Input<'_>, original: &PlanBody, limits: &Limits) -> Result
         let returning: Vec<Slot> =
             slots.filter(|&slot| indexed.owners[slot.index()] == to && !indexed.pinned.contains(slot)).collect();
         if !returning.is_empty() {
-            let from = source_index(input, from, returning.len())?;
+            let from = source_index(input, from)?;
             for slot in returning {
                 after[slot.index()] = from;
             }
@@ -55,9 +55,8 @@ pub fn revert(input: &Input<'_>, original: &PlanBody, limits: &Limits) -> Result
 }
 
 /// Returns the index of `shard` if it can receive its slots back.
-fn source_index(input: &Input<'_>, shard: &ShardId, slots: usize) -> Result<u16, PlanError> {
-    let slots = u32::try_from(slots).expect("a slot count is at most 16384");
-    let error = |reason| PlanError::CannotRevert { shard: shard.clone(), slots, reason };
+fn source_index(input: &Input<'_>, shard: &ShardId) -> Result<u16, PlanError> {
+    let error = |reason| PlanError::CannotRevert { shard: shard.clone(), reason };
     let index = input.table.index_of(shard).ok_or_else(|| error("is no longer in the cluster"))?;
     if input.lost.contains(shard) { Err(error("is lost")) } else { Ok(index) }
 }

@@ -1,12 +1,12 @@
-//! Names servers by their address instead of their 40-digit Redis ID.
+//! Names servers by their address instead of a generated ID, such as `node-2` or the 40 digits of Redis.
 //!
 //! The controller's messages refer to nodes and shards by ID, but operators know their servers as `HOST:PORT`. The CLI
 //! and the web console build an [`Addresses`] from a plan, a topology or a node list, and pass each message through it.
-//! A shard is shown as the address of its primary.
+//! A shard is shown as the address of its primary. In a plain table without replicas, it is also called a node.
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{Topology, is_redis_id};
+use slotkeeper_core::domain::{Address, DriverKind, NodeId, Plan, ShardId, Topology, is_generated_id};
 use slotkeeper_core::wire::{NodeRole, NodeView, PlanView};
 
 use crate::text::{is_separator, outside_code_spans};
@@ -16,6 +16,7 @@ use crate::text::{is_separator, outside_code_spans};
 pub struct Addresses {
     nodes: BTreeMap<String, String>,
     primaries: BTreeMap<String, String>,
+    is_plain_table: bool,
 }
 
 impl Addresses {
@@ -29,7 +30,39 @@ impl Addresses {
                 addresses.insert(node.as_str(), (rank == 0).then(|| shard.id.as_str()), address.to_string());
             }
         }
-        addresses
+        addresses.with_driver(plan.driver)
+    }
+
+    /// Like [`Self::of_plan`].
+    #[must_use]
+    pub fn of_stored_plan(plan: &Plan) -> Self {
+        let mut addresses = Self::default();
+        for (shard, nodes) in &plan.nodes {
+            for (rank, node) in nodes.iter().enumerate() {
+                addresses.insert(node.id.as_str(), (rank == 0).then(|| shard.as_str()), node.address.to_string());
+            }
+        }
+        addresses.with_driver(plan.driver)
+    }
+
+    #[must_use]
+    pub fn of_ids(nodes: &BTreeMap<NodeId, Address>, shards: &BTreeMap<ShardId, Address>) -> Self {
+        Self {
+            nodes: nodes.iter().map(|(id, address)| (id.to_string(), address.to_string())).collect(),
+            primaries: shards.iter().map(|(id, address)| (id.to_string(), address.to_string())).collect(),
+            is_plain_table: false,
+        }
+    }
+
+    #[must_use]
+    pub fn with_driver(self, driver: DriverKind) -> Self {
+        Self { is_plain_table: driver.capabilities().runs_at_once, ..self }
+    }
+
+    /// Returns whether users need to know of shards. Those of a plain table are single nodes, unless it has replicas.
+    #[must_use]
+    pub fn has_shards(&self) -> bool {
+        !self.is_plain_table || self.nodes.len() > self.primaries.len()
     }
 
     #[must_use]
@@ -65,6 +98,7 @@ impl Addresses {
     pub fn merge(mut self, newer: Self) -> Self {
         self.nodes.extend(newer.nodes);
         self.primaries.extend(newer.primaries);
+        self.is_plain_table |= newer.is_plain_table;
         self
     }
 
@@ -79,22 +113,23 @@ impl Addresses {
         self.primaries.get(id).map(String::as_str)
     }
 
-    /// Returns the node's address if `id` is a known Redis ID. Returns other IDs, such as names, unchanged.
+    /// Returns the node's address if `id` is known and generated. Returns other IDs, such as names, unchanged.
     #[must_use]
     pub fn name_node<'a>(&'a self, id: &'a str) -> &'a str {
-        self.node(id).filter(|_| is_redis_id(id)).unwrap_or(id)
+        self.node(id).filter(|_| is_generated_id(id)).unwrap_or(id)
     }
 
     /// Like [`Self::name_node`], with the address of the shard's primary.
     #[must_use]
     pub fn name_shard<'a>(&'a self, id: &'a str) -> &'a str {
-        self.shard(id).filter(|_| is_redis_id(id)).unwrap_or(id)
+        self.shard(id).filter(|_| is_generated_id(id)).unwrap_or(id)
     }
 
-    /// Shows each Redis ID in `text` as the address that it stands for. This does not depend on the words of `text`.
+    /// Shows each generated ID in `text` as the address that it stands for. `text` must be the project's own, because
+    /// `node-2` can mean something else in that of a user.
     ///
-    /// An ID stays if it is part of a command in backticks or of a longer token, such as `lost-node:ID`, or if its line
-    /// already has the address.
+    /// An ID stays if it is part of a command in backticks or of a longer token, such as `lost-node:ID` or the address
+    /// `node-2:80`, if it is the name of a cluster or zone, or if its line already has the address.
     #[must_use]
     pub fn replace_ids(&self, text: &str) -> String {
         let replace_in_line = |line| outside_code_spans(line, |prose| self.replace_in_prose(prose, line));
@@ -104,12 +139,21 @@ impl Addresses {
     /// Replaces the IDs in `prose`, which is a part of `line` outside backticks.
     fn replace_in_prose(&self, prose: &str, line: &str) -> String {
         let mut text = String::new();
+        let mut rest = prose;
         // Each part is a word with the separator that follows it.
         for part in prose.split_inclusive(is_separator) {
             let word = part.trim_end_matches(is_separator);
-            let is_whole_id = is_redis_id(word) && !text.ends_with([':', '/', '=']);
-            text += match self.resolve(word) {
-                Some(address) if is_whole_id && !mentions(line, address) => address,
+            rest = &rest[part.len()..];
+            let is_continued = part.ends_with([':', '.', '/']) && rest.starts_with(|c: char| !is_separator(c));
+            let is_name = ["cluster ", "zone "].iter().any(|noun| text.trim_end_matches('"').ends_with(noun));
+            let is_whole = !is_continued && !is_name && !text.ends_with([':', '.', '/', '=']);
+            text += match (word, self.resolve(word)) {
+                _ if !is_whole => word,
+                (_, Some(address)) if is_generated_id(word) && !mentions(line, address) => address,
+                _ if self.has_shards() => word,
+                ("shard", _) => "node",
+                ("shards", _) => "nodes",
+                ("Shard", _) => "Node",
                 _ => word,
             };
             text += &part[word.len()..];
@@ -170,5 +214,17 @@ mod tests {
         ] {
             assert_eq!(addresses.replace_ids(&expand(kept)), expand(kept));
         }
+    }
+
+    #[test]
+    fn plain_table_has_only_nodes() {
+        let mut addresses = Addresses::default().with_driver(DriverKind::None);
+        addresses.insert("node-2", Some("shard-2"), "h:1".to_owned());
+        let text = "shard shard-2 has 2 shards' slots: drain node-2.";
+        assert_eq!(addresses.replace_ids(text), "node h:1 has 2 nodes' slots: drain h:1.");
+        let kept = "node-2:80, node-2.svc:80, a.node-2, shard:80, cluster shard-2, zone node-2, --shard, `shard list`";
+        assert_eq!(addresses.replace_ids(kept), kept);
+        addresses.insert("node-3", None, "h:2".to_owned());
+        assert_eq!(addresses.replace_ids("shard shard-2"), "shard h:1");
     }
 }

@@ -8,4 +8,5 @@ pub mod html;
 pub mod remedy;
 pub mod screen;
 pub mod short_ids;
+pub mod slot_moves;
 pub mod text;

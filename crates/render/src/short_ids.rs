@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::is_redis_id;
+use slotkeeper_core::domain::{is_generated_id, is_redis_id};
 use slotkeeper_core::wire::plan::{ActionKindView, PlanView};
 
 use crate::addresses::Addresses;
@@ -123,10 +123,10 @@ impl ShortIds {
     }
 }
 
-/// Returns whether a word of `text` is a Redis ID.
+/// Returns whether a word of `text` is a generated ID.
 #[must_use]
-pub fn has_redis_id(text: &str) -> bool {
-    text.split(is_separator).any(is_redis_id)
+pub fn has_generated_id(text: &str) -> bool {
+    text.split(is_separator).any(is_generated_id)
 }
 
 fn is_hex(word: &str, digits: usize) -> bool {

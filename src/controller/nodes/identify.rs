@@ -2,7 +2,7 @@
 //! them by node ID.
 //!
 //! Redis Cluster nodes can be asked for their IDs (see `redis::node_ids`). For other kinds of cluster there is no
-//! `inspector`, so only the recorded addresses count, and new nodes get generated IDs.
+//! `inspector`, so only the recorded addresses count (see `request::respell`), and new nodes get generated IDs.
 //!
 //! A node that a plan has removed is still recognized, so that a repeated drain succeeds.
 

@@ -10,6 +10,7 @@ pub(super) mod address;
 pub(super) mod credentials;
 mod duplicates;
 mod identify;
+pub(super) mod spellings;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,6 +22,7 @@ use slotkeeper_driver::Driver;
 use slotkeeper_driver::health::Prober;
 use slotkeeper_driver::redis::{ConnectionPool, Redis};
 
+use self::spellings::RecentMatches;
 use super::redis::leader_call::register_leader_handler;
 use super::redis::survey::{Drivers, NodeInspector};
 use super::{Cluster, ControlError, Controller};
@@ -41,6 +43,7 @@ pub(super) struct NodeAccess {
     /// The Redis driver of each cluster, if `pool` is set.
     redis_drivers: Mutex<BTreeMap<ClusterName, Arc<dyn Driver>>>,
     prober: OnceLock<Arc<dyn Prober>>,
+    recent_matches: RecentMatches,
     is_local: AtomicBool,
 }
 

@@ -3,7 +3,9 @@
 //! The planner crate explains the decisions of a plan. This module adds what only the replicated state knows: the
 //! present owner, the progress of the rollout, and what later plans have done with the slot.
 
-use slotkeeper_core::domain::{ActionState, PlanId, Rejection, Serving, ShardId, Slot};
+use std::cmp::Reverse;
+
+use slotkeeper_core::domain::{ActionState, PlanId, PlanState, Rejection, Serving, ShardId, Slot};
 use slotkeeper_planner::{self as planner, SlotHistory};
 
 use super::history;
@@ -37,8 +39,14 @@ pub fn explain_plan(cluster: &Cluster, plan: &PlanId, subject: &Subject) -> Resu
 #[must_use]
 pub fn explain_slot(cluster: &Cluster, slot: Slot) -> Explanation {
     let owner = cluster.table.owner(slot).cloned();
-    // Explain the plan that is running, or else the newest open one.
-    let record = cluster.first_rollout().or_else(|| cluster.open_plans().max_by_key(|open| open.sequence));
+    // Explain the plan that moves the slot first. If none does, explain the one that is likely to run first.
+    let mut open: Vec<&PlanRecord> = cluster.open_plans().map(|record| -> &PlanRecord { record }).collect();
+    open.sort_by_key(|record| (record.state() != PlanState::Approved, Reverse(record.sequence)));
+    let candidates: Vec<&PlanRecord> =
+        cluster.list_rollouts().map(|record| -> &PlanRecord { record }).chain(open).collect();
+    let moves_slot =
+        |record: &&PlanRecord| record.plan.body.actions.iter().any(|action| action.kind.affects_slot(slot));
+    let record = candidates.iter().copied().find(moves_slot).or(candidates.first().copied());
     let mut because = describe_owner(cluster, slot);
     because.extend(describe_move(cluster, slot));
     match record {
@@ -54,8 +62,7 @@ pub fn explain_slot(cluster: &Cluster, slot: Slot) -> Explanation {
 fn describe_owner(cluster: &Cluster, slot: Slot) -> Vec<String> {
     let Some(owner) = cluster.table.owner(slot) else { return vec![format!("slot {slot} has no owner")] };
     let shard = &cluster.shards[owner].value;
-    let address = cluster.nodes.get(&shard.primary).map_or_else(String::new, |node| format!(" at {}", node.value));
-    let mut lines = vec![format!("slot {slot} belongs to shard {owner}, served by node {}{address}", shard.primary)];
+    let mut lines = vec![format!("slot {slot} is on {}", cluster.nodes[&shard.primary].value)];
     if shard.pinned.contains(slot) {
         lines.push("the slot is pinned to this shard, so plans do not move it".to_owned());
     }

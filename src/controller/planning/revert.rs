@@ -72,8 +72,12 @@ pub fn plan_revert(
 
     // The planner reverses each move whose slots are still with its target, and are not pinned there.
     let body = planner::revert(input, &original, limits).map_err(|error| match error {
-        PlanError::CannotRevert { .. } => {
-            ControlError::from(Rejection::conflict_until(explain(error.to_string()), Preparation::MoveSlots))
+        PlanError::CannotRevert { shard, reason } => {
+            // The cluster may no longer have the shard, but the plan has its address.
+            let primary = record.plan.nodes.get(&shard).and_then(|nodes| nodes.first());
+            let name = primary.map_or_else(|| shard.to_string(), |node| node.address.to_string());
+            let reason = explain(format!("slots cannot be returned to {name}, which {reason}"));
+            ControlError::from(Rejection::conflict_until(reason, Preparation::MoveSlots))
         }
         other => other.into(),
     })?;

@@ -285,9 +285,8 @@ impl HealthChecker {
     }
 }
 
-/// Among cache servers, only memcached has a run ID on record.
 fn may_be_redis(cluster: &Cluster, node: &NodeId) -> bool {
-    cluster.driver.capabilities().caches_values && cluster.run_id(node).is_none()
+    cluster.driver.capabilities().caches_values && !cluster.is_memcached(node)
 }
 
 /// Keeps the check `stale-cache` from warning. That check reads the former states of the nodes from the undo log.

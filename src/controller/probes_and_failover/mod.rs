@@ -7,7 +7,7 @@
 //! 2. Send one small request to every node (`probe`).
 //! 3. Commit the changes of health that consecutive probes show (`tracker`).
 //! 4. Propose a plan that takes dead primaries out of service, or that brings recovered ones back (`failover`).
-//! 5. Record which memcached servers have restarted.
+//! 5. Record which cache servers have restarted (`restarts`).
 //! 6. End the overlaps of previous owners that have failed (`previous_owners`).
 //!
 //! Two things do not wait for a round: the `stops` of workers, and their `releases` of slots.
@@ -18,6 +18,7 @@ mod previous_owners;
 pub(super) mod probe;
 mod promotion;
 mod releases;
+mod restarts;
 mod stops;
 mod tracker;
 
@@ -25,8 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
-use slotkeeper_core::domain::{Address, ClusterName, Instant as WallTime, Node, NodeId, ShardId, Version};
+use slotkeeper_core::domain::{Address, CacheProcess, ClusterName, Node, NodeId, Version};
 use slotkeeper_driver::health::{ProbeError, Prober};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -34,6 +34,7 @@ use tracing::{info, warn};
 
 pub use self::previous_owners::STALL_MS_MAX;
 use self::releases::{FailureCounts, ReleaseWatcher};
+pub use self::restarts::record_processes;
 use self::tracker::HealthTracker;
 use super::{Caller, ControlError, Controller, Op};
 
@@ -53,10 +54,8 @@ pub struct HealthChecker {
     /// Unhealthy nodes for which this leader has proposed a failover. If that plan needs a person's approval, it is
     /// proposed only once per outage.
     proposed_failovers: BTreeSet<NodeId>,
-    /// The previous owners of the present overlaps, each with a time before the start of its overlap.
-    previous_owners: BTreeMap<ShardId, WallTime>,
-    /// When this leader last updated `previous_owners`, or 0 before its first round.
-    overlaps_listed_at: WallTime,
+    /// The processes that this leader has seen while the group could not record them.
+    unrecorded_processes: BTreeMap<Address, CacheProcess>,
 }
 
 impl HealthChecker {
@@ -70,8 +69,7 @@ impl HealthChecker {
             term,
             tracker: HealthTracker::default(),
             proposed_failovers: BTreeSet::new(),
-            previous_owners: BTreeMap::new(),
-            overlaps_listed_at: WallTime(0),
+            unrecorded_processes: BTreeMap::new(),
         }
     }
 
@@ -96,12 +94,14 @@ impl HealthChecker {
             let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             let mut results = Box::pin(self.probe_nodes(&cluster, replication_errors)).await;
             let stops_outcome = Box::pin(self.record_stops(&cluster, &mut results)).await;
-            let passed = list_passed(&results).cloned().collect();
+            // A server with a wrong setting, such as a replica without a link, can restart too.
+            let replying = results.iter().filter(|(_, result)| !matches!(result, Err(ProbeError::Failed(_))));
+            let replying = replying.map(|(node, _)| node.clone()).collect();
             let failed = results.iter().filter(|(_, result)| matches!(result, Err(ProbeError::Failed(_))));
             let counts = failed.map(|(node, _)| (Address::from(node), self.tracker.failures(node).saturating_add(1)));
             failure_counts.send_replace(counts.collect());
             let round_outcome = stops_outcome.and(Box::pin(self.handle_round(results, now_ms)).await);
-            let restarts_outcome = Box::pin(self.notice_restarts(passed)).await;
+            let restarts_outcome = Box::pin(self.notice_restarts(replying)).await;
             let overlaps_outcome = Box::pin(self.check_previous_owners()).await;
 
             // An error that repeats in every round is logged only once.
@@ -118,14 +118,16 @@ impl HealthChecker {
 
     /// Waits for the next round at `deadline`. Meanwhile, it redirects the replicas as soon as the topology differs
     /// from `version`, because a promoted replica rejects writes until then, and ejects the workers that are stopping.
-    /// The next round repeats a failed attempt, and records its errors.
+    /// It also reads the run IDs of new nodes. The next round repeats a failed attempt, and records its errors.
     async fn react_until(&mut self, deadline: Instant, mut version: Version) {
         let mut applied = self.controller.applied();
         let mut tried = BTreeSet::new();
+        let mut asked = BTreeSet::new();
         while let Ok(cluster) = self.controller.cluster(&self.cluster) {
             if cluster.version() != version {
                 version = cluster.version();
                 _ = self.redirect_replicas().await;
+                _ = Box::pin(self.meet_new_nodes(&cluster, &mut asked)).await;
             }
             let stopping = self.list_stopping(&cluster);
             if !stopping.is_subset(&tried) {
@@ -160,37 +162,6 @@ impl HealthChecker {
             }
         }
         self.eject_or_readmit().await
-    }
-
-    /// Records the run ID, which identifies the process, of the memcached servers of shards with replicas. A restart
-    /// empties a server, and can be too quick for a probe to fail. `nodes` have just passed their probes.
-    async fn notice_restarts(&self, mut nodes: Vec<Node>) -> Result<(), ControlError> {
-        let cluster = self.controller.cluster(&self.cluster)?;
-        // memcached has no replication, so the leader itself copies a shard's values to a replica that has restarted
-        // (`fills_replicas`). Other clusters need no run IDs.
-        if !cluster.fills_replicas() {
-            return Ok(());
-        }
-        nodes.retain(|node| cluster.shard_of(&node.id).is_some_and(|shard| !shard.value.replicas.is_empty()));
-        let mut reads = Vec::new();
-        for node in nodes {
-            let policy = &cluster.policy.health;
-            reads.push(async move { (self.prober.read_run_id(policy, &node).await, node) });
-        }
-        let results: Vec<_> = stream::iter(reads).buffer_unordered(BATCH_SIZE).collect().await;
-        let mut run_ids = Vec::new();
-        for (run_id, node) in results {
-            let known = cluster.run_id(&node.id);
-            let Some(run_id) = run_id.filter(|run_id| known != Some(run_id)) else { continue };
-            if known.is_some() {
-                info!(cluster = %self.cluster, address = %node, "node has restarted");
-            }
-            run_ids.push((Address::from(&node), run_id));
-        }
-        if run_ids.is_empty() {
-            return Ok(());
-        }
-        self.submit(&Caller::system("health-check"), Op::ReportRunIds { cluster: self.cluster.clone(), run_ids }).await
     }
 
     /// Commits `op`, unless this checker's term has ended.

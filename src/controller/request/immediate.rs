@@ -51,7 +51,15 @@ impl Requests<'_> {
         if changes.is_empty() {
             return Ok(ChangeResult::uncommitted(cluster, None));
         }
-        self.commit_at_once(caller, cluster, Op::Change { cluster: name.clone(), changes }, dry_run).await
+        let op = Op::Change { cluster: name.clone(), changes };
+        // An administrator can give a Redis node any address, without a comparison of node IDs.
+        if cluster.driver.capabilities().observes_nodes
+            && let changes @ [Change::SetNode { verified: false, .. }] = op.changes()
+        {
+            self.controller.dry_run_op(caller, op.clone())?;
+            self.controller.nodes().refuse_second_spellings(caller, &cluster, changes).await?;
+        }
+        self.commit_at_once(caller, cluster, op, dry_run).await
     }
 
     /// Marks each change of a node's address as verified if the same server answers at the new address. The state
@@ -81,7 +89,7 @@ impl Requests<'_> {
         // They refuse a server that is already listed under another name, a new server that does not answer, and a
         // running node that is to be declared dead.
         self.controller.dry_run_op(caller, op.clone())?;
-        self.controller.nodes().refuse_duplicate_servers(&cluster, changes).await?;
+        self.controller.nodes().refuse_duplicate_servers(caller, &cluster, changes).await?;
         self.controller.nodes().probe_new_addresses(caller, &cluster, changes).await?;
         self.controller.nodes().refuse_running_lost_nodes(&cluster, changes).await?;
         if dry_run {

@@ -5,7 +5,7 @@
 //!
 //! | Step | Module |
 //! |---|---|
-//! | Replace the request's addresses with IDs, once | `resolve` |
+//! | Give each server one spelling, and replace the addresses with IDs, once | `respell`, `resolve` |
 //! | Derive the task from the present cluster | `derive`, `workers` |
 //! | Compare the request with the other plans of its cluster | `reuse`, `relate` |
 //! | If a rollout is unfinished, decide whether to interrupt it or to wait | `precedence` |
@@ -30,6 +30,7 @@ pub(super) mod proposal;
 pub(super) mod queue;
 mod relate;
 mod resolve;
+mod respell;
 mod reuse;
 mod verification;
 mod wait;
@@ -142,11 +143,18 @@ impl Requests<'_> {
         submission: Submission<UnresolvedRequest>,
         dry_run: bool,
     ) -> Result<ChangeResult, ControlError> {
-        let Submission { request, reason, start, previous, statistics } = submission;
+        let Submission { mut request, reason, start, previous, statistics } = submission;
         let earlier = self.find_earlier_result(caller, name).await?;
         let cluster = self.controller.cluster(name)?;
-        let resolved = Box::pin(resolve::resolve(self.controller.nodes(), caller, &cluster, request)).await;
-        let (request, notes) = match (resolved, earlier) {
+        let queries = self.controller.nodes();
+        let resolved = async {
+            let respellings = Box::pin(respell::respell(queries, caller, &cluster, &mut request)).await?;
+            match Box::pin(resolve::resolve(queries, caller, &cluster, request)).await {
+                Ok((request, notes)) => Ok((request, notes, respellings)),
+                Err(error) => Err(respellings.explain(error)),
+            }
+        };
+        let (request, notes, respellings) = match (resolved.await, earlier) {
             // The first call has taken effect, so its retry must not be refused.
             (Err(error), Some(earlier)) => {
                 return self.start_if_asked(caller, earlier.with_assessment(Err(error)), start, dry_run).await;
@@ -154,7 +162,9 @@ impl Requests<'_> {
             (resolved, _) => resolved?,
         };
         let submission = Submission { request, reason, start, previous, statistics };
-        let mut result = self.plan(caller, name, &submission, dry_run).await?;
+        let mut result =
+            self.plan(caller, name, &submission, dry_run).await.map_err(|error| respellings.explain(error))?;
+        result.notes.extend(respellings.list_notes());
         result.notes.extend(notes);
         Ok(result)
     }

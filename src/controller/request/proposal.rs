@@ -4,9 +4,10 @@
 //! topology ("add this node as a new shard"), and the plan adds the actions on the servers ("join it, and move these
 //! slots to it"). Neither takes effect until the plan starts.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{PlanState, Rejection, ShortfallCode};
+use slotkeeper_core::domain::{ActionKind, FindingCode, Plan, PlanState, Rejection, ShortfallCode, plural};
 
 use super::verification::{derive_expectation, tolerate_drift};
 use super::{Attempt, ChangeResult, Commit, StartMode, immediate, reuse};
@@ -77,7 +78,7 @@ impl Attempt<'_> {
     async fn check_new_servers(self, cluster: &Cluster, task: &Task) -> Result<(), ControlError> {
         let changes = &task.difference.changes;
         let at_start = &cluster.at_plan_start(task.follows_rollout);
-        self.controller.nodes().refuse_duplicate_servers(at_start, changes).await?;
+        self.controller.nodes().refuse_duplicate_servers(self.caller, at_start, changes).await?;
         if !self.probes_list(cluster) {
             self.controller.nodes().probe_new_addresses(self.caller, at_start, changes).await?;
         }
@@ -118,9 +119,11 @@ impl Attempt<'_> {
         if plan_for_review.is_some() {
             immediate::check_no_move_is_due(&at_start, &task, &no_plan_reason)?;
         }
-        let Some(plan) = plan.or(plan_for_review).map(Arc::new) else {
+        let Some(mut plan) = plan.or(plan_for_review) else {
             return Ok(ChangeResult::without_plan(cluster, no_plan_reason));
         };
+        Box::pin(self.count_abandoned_keys(&cluster, &mut plan)).await;
+        let plan = Arc::new(plan);
         let actions: Vec<_> = plan.body.actions.iter().collect();
         if !self.probes_list(&cluster)
             && let Some(reason) = controller.nodes().probe_targets(&planned, &plan.body, &actions).await
@@ -157,6 +160,24 @@ impl Attempt<'_> {
         }
         let op = Op::Propose { cluster: cluster.name.clone(), request, derivation, plan };
         Box::pin(self.commit_proposal(cluster, op, Arc::new(record))).await
+    }
+
+    /// Adds the number of keys that `plan` gives up to its warning. Their servers are dead, so only the leader's last
+    /// polls know it, and only until the plan has removed those servers.
+    async fn count_abandoned_keys(self, cluster: &Cluster, plan: &mut Plan) {
+        let mut shards = BTreeSet::new();
+        for action in &plan.body.actions {
+            if let ActionKind::AssignSlots { from: Some(from), .. } = &action.kind {
+                shards.insert(from);
+            }
+        }
+        let warning = plan.checks.iter_mut().find(|check| check.name == FindingCode::DataLoss);
+        let (Some(warning), false) = (warning, shards.is_empty()) else { return };
+        let Some(status) = self.controller.observer().cluster_status(&cluster.name).await else { return };
+        let count = |shard| Some(status.node(&cluster.shards.get(shard)?.value.primary).server?.load.keys);
+        if let Some(keys) = shards.into_iter().map(count).sum::<Option<u64>>() {
+            warning.text = format!("{}; the last count was {}", warning.text, plural(keys, "key"));
+        }
     }
 
     /// Commits `op`, which proposes the plan of `record`, unless this is a dry run.

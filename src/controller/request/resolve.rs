@@ -144,6 +144,9 @@ impl Resolver<'_> {
         patch: &UnresolvedPatch,
         listed: &[Address],
     ) -> Result<ShardRef, Rejection> {
+        if *replica_of == ShardRef::Address(server.clone()) {
+            return Err(Rejection::conflict(format!("{server} cannot be its own replica")));
+        }
         match self.resolve_unless_listed(replica_of, listed).await {
             Ok(shard) => Ok(shard),
             Err(error) => Ok(self.find_shard_of_replacement(server, replica_of, patch).await.ok_or(error)?.into()),

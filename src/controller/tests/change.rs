@@ -404,7 +404,9 @@ async fn revert_to_a_draining_or_lost_shard_is_rejected() {
     fixture.execute(&record).await;
     let revert = submit(RequestKind::Revert(record.plan.id.clone()));
     let drain = |lost| Change::DrainNode { node: id("node-b"), lost };
-    for (lost, reason) in [(false, "shard b, which is draining: undrain it first"), (true, "b, which is lost")] {
+    for (lost, reason) in
+        [(false, "shard b, which is draining: undrain it first"), (true, "127.0.0.1:7001, which is lost")]
+    {
         fixture.controller.requests().change(&admin(), &main(), vec![drain(lost)], false).await.unwrap();
         let error = fixture.change(Vec::new(), revert.clone()).await.unwrap_err();
         assert!(matches!(error, ControlError::Rejected(Rejection::Conflict { .. })), "{error:?}");

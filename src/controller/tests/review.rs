@@ -121,7 +121,7 @@ async fn explanation_covers_pinned_moved_and_kept_slots() {
     };
     let explain = |slot| explain_slot(&fixture.cluster(), Slot::at(slot));
     let idle = explain(3);
-    assert_eq!(idle.because, ["slot 3 belongs to shard a, served by node node-a at 127.0.0.1:7000", "no plan is open"]);
+    assert_eq!(idle.because, ["slot 3 is on 127.0.0.1:7000", "no plan is open"]);
     let record = fixture.change(vec![pin, add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     let plan = &record.plan;
     let pinned = explain(3);

@@ -11,7 +11,6 @@ use slotkeeper_driver::{MigrationCounters, StopSignal};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::job::MoveResult;
 use super::work::{Subject, Work};
 use crate::controller::Op;
 
@@ -35,7 +34,8 @@ pub(super) struct JobHandle {
 
 /// What a job has returned.
 pub(super) enum JobResult {
-    Move(MoveResult),
+    /// The slots whose values may still be on the source.
+    Move(Vec<Remainder>),
     /// `Ok(None)` is a complete fill. `Ok(Some(reason))` also counts as complete, but has left out a few values.
     Fill(Result<Option<String>, ValueError>),
 }
@@ -61,12 +61,9 @@ impl JobHandle {
     pub fn list_result_ops(&self, subject: &Subject, cluster: &ClusterName, routes: &Routes) -> Vec<Op> {
         let mut warnings = Vec::new();
         let end = match (&self.result, subject) {
-            (Some(JobResult::Move(result)), Subject::Move { plan, .. } | Subject::Stranded { plan }) => {
-                let moved = self.find_moved_slots(&result.remainders, routes);
-                let left = self.give_up_slots(&result.remainders, &mut warnings);
-                for server in &result.restarted {
-                    warnings.push(format!("{server} restarted during the rollout, and lost the values that it had"));
-                }
+            (Some(JobResult::Move(remainders)), Subject::Move { plan, .. } | Subject::Stranded { plan }) => {
+                let moved = self.find_moved_slots(remainders, routes);
+                let left = self.give_up_slots(remainders, &mut warnings);
                 Op::EndValueMove { cluster: cluster.clone(), plan: plan.clone(), moved, left }
             }
             // A stopped fill records nothing, so that a later job repeats it.

@@ -68,9 +68,9 @@ fn hold_promotion(
 /// Returns why a memcached replica must not replace a primary that has the values which it lacks.
 fn refuse_partial_successor(cluster: &Cluster, shard: &ShardId, successor: &NodeId) -> Option<Cause> {
     let primary = &cluster.shards.get(shard)?.value.primary;
-    // `Partial` means that the fill has failed. Only memcached servers have a run ID on record. If the primary is lost,
-    // its values are gone anyway, and a partial replica is better than none.
-    let is_partial = cluster.fill_state(successor) == Some(FillState::Partial) && cluster.run_id(successor).is_some();
+    // `Partial` means that the fill has failed. If the primary is lost, its values are gone anyway, and a partial
+    // replica is better than none.
+    let is_partial = cluster.fill_state(successor) == Some(FillState::Partial) && cluster.is_memcached(successor);
     if !is_partial || cluster.is_lost(primary) {
         return None;
     }

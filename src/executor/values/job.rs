@@ -8,18 +8,18 @@
 //! 3. Check that the source replies, and belongs to no other cluster.
 //! 4. Copy the values. If a server is unavailable, try again until no value has moved for `OUTAGE_MAX`.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Address, Instant as WallTime, Node, SlotSet};
+use slotkeeper_core::domain::{Address, Node, SlotSet};
 use slotkeeper_driver::cache::{Remainder, ValueError, ValueJob, ValueMover};
 use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use crate::controller::{Cluster, Controller, STALL_MS_MAX};
+use crate::controller::{Cluster, Controller, STALL_MS_MAX, record_processes};
 
 /// A client learns a new topology within this time, even if its controller is cut off from the leader. Until then, it
 /// can write to the old server only, which would leave the job's copy outdated. See "Staleness" in
@@ -34,6 +34,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct JobRunner {
     pub controller: Controller,
     pub prober: Arc<dyn Prober>,
+    /// The Raft term of this leader.
+    pub term: u64,
     /// The cluster when the job was started.
     pub cluster: Arc<Cluster>,
     /// What the driver needs: the current slot owners (`routes`), the stop signal, the byte limit and the counters.
@@ -44,51 +46,28 @@ pub(super) struct JobRunner {
     pub outage: Option<(Instant, u64)>,
 }
 
-/// The result of a move. Both lists are empty if it has moved everything.
-pub(super) struct MoveResult {
-    /// The slots whose values may still be on the source, grouped by the error that left them there.
-    pub remainders: Vec<Remainder>,
-    /// The servers that have lost their values in a restart.
-    pub restarted: Vec<Address>,
-}
-
 impl JobRunner {
     /// Moves the values of `slots` from `source`. First waits for `delay`, in which the clients learn the new owners.
-    /// `rollout_started` is when the execution of the plan began. Restarts since then are reported.
-    pub async fn move_values(
-        mut self,
-        source: Node,
-        slots: SlotSet,
-        delay: Duration,
-        rollout_started: WallTime,
-    ) -> MoveResult {
+    /// Returns the slots whose values may still be on the source, grouped by the error that left them there.
+    pub async fn move_values(mut self, source: Node, slots: SlotSet, delay: Duration) -> Vec<Remainder> {
         let remainders = self.move_with_retries(&source, slots.clone(), delay).await;
-        let mut restarted = Vec::new();
         if !self.job.stop.is_requested() {
-            restarted = self.find_restarts(&source, &slots, rollout_started).await;
+            self.notice_restarts(&source, &slots).await;
         }
-        MoveResult { remainders, restarted }
+        remainders
     }
 
-    /// Returns the source and the targets that have restarted during the rollout. A scan cannot tell a server that has
-    /// lost its values from one whose values have all moved.
-    async fn find_restarts(&self, source: &Node, slots: &SlotSet, rollout_started: WallTime) -> Vec<Address> {
-        // No restart is reported for a server that does not reply. The move has then failed for its slots, or the
-        // health checks report the server.
-        let Ok(access) = self.find_access(source).await else { return Vec::new() };
+    /// Records the processes of the source and the targets. The rollout warns of a restart only until the move has
+    /// ended, and the next health check may come after that.
+    async fn notice_restarts(&self, source: &Node, slots: &SlotSet) {
         let routes = Arc::clone(&self.job.routes.borrow());
-        let mut servers: BTreeSet<Address> = BTreeSet::from([Address::from(source)]);
+        let mut servers = BTreeMap::from([(&source.id, source)]);
         for owner in slots.iter().filter_map(|slot| routes.node(slot)) {
-            servers.insert(Address::from(owner.as_ref()));
+            servers.insert(&owner.id, owner.as_ref());
         }
-        let mut restarted = Vec::new();
-        for server in servers {
-            let period = Duration::from_millis(self.controller.now().since_ms(rollout_started));
-            if access.has_restarted(&server, period).await == Ok(true) {
-                restarted.push(server);
-            }
-        }
-        restarted
+        let servers = servers.into_values().cloned().collect();
+        // After a failure, the health checks still record the restart.
+        _ = record_processes(&self.controller, self.prober.as_ref(), &self.cluster.name, self.term, servers).await;
     }
 
     /// Repeats the move for the slots whose server was unavailable. Returns the slots that it has given up, and why.
@@ -118,6 +97,8 @@ impl JobRunner {
             self.sleep(delay).await?;
             let _permit = self.permits.acquire().await;
             let access = self.find_access(source).await?;
+            // This ends the overlap of a source that has restarted, for which the driver would only fail again.
+            self.notice_restarts(source, &SlotSet::new()).await;
             Ok(access.move_values(&self.job, &Address::from(source), slots).await)
         };
         attempt.await.unwrap_or_else(|error| vec![Remainder { slots: slots.clone(), error }])

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::handle::{JobHandle, JobResult, merge_move_ends};
-use super::job::{JobRunner, LEARNING_TIME, MoveResult};
+use super::job::{JobRunner, LEARNING_TIME};
 use super::work::{Subject, Work, describe_stranding, list_work};
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op};
 
@@ -171,6 +171,7 @@ impl Supervisor {
         let runner = JobRunner {
             controller: self.controller.clone(),
             prober: Arc::clone(&self.prober),
+            term: self.term,
             cluster: Arc::clone(cluster),
             job,
             permits: Arc::clone(&self.permits),
@@ -181,17 +182,12 @@ impl Supervisor {
             Subject::Move { source, .. } => {
                 let source = cluster.nodes[&cluster.shards[source].value.primary].value.clone();
                 info!(cluster = %self.name, %source, slots = slots.len(), "moving values");
-                // The job uses this time to find the servers that have restarted during the rollout.
-                let started = work.rollout().expect("a move belongs to a rollout").started_at;
-                self.tasks.spawn(async move {
-                    (key, JobResult::Move(runner.move_values(source, slots, delay, started).await))
-                });
+                self.tasks.spawn(async move { (key, JobResult::Move(runner.move_values(source, slots, delay).await)) });
             }
             // The overlap has ended, so these values cannot move. The job has its result at once.
             Subject::Stranded { .. } => {
                 let error = ValueError::Refused(describe_stranding(work));
-                let result = MoveResult { remainders: vec![Remainder { slots, error }], restarted: Vec::new() };
-                handle.result = Some(JobResult::Move(result));
+                handle.result = Some(JobResult::Move(vec![Remainder { slots, error }]));
             }
             Subject::Fill { replica, primary, .. } => {
                 let [primary, replica] = [primary, replica].map(|id| cluster.nodes[id].value.clone());

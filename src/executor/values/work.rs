@@ -128,7 +128,10 @@ pub(super) fn describe_stranding(work: &Work) -> String {
         }
     }
     let sources = Vec::from_iter(sources).join(" and ");
-    format!("the overlap with {sources} ended early, because that server or the new owner failed")
+    format!(
+        "the overlap with {sources} ended early, because that server or the new owner failed, or the \
+         controller was restored"
+    )
 }
 
 /// Returns whether the rollout has yet to begin a move that takes slots from `source`.

@@ -30,7 +30,7 @@ use crate::raft::store::{DATABASE, OfflineStore, Staging, StoredData, create, re
 use crate::raft::types::{LogId, SnapshotMeta, StoredMembership, Vote};
 use crate::state::{AuditRecord, Restoration, RestoreSource, State};
 
-/// Who runs a restore, when and why, for the audit log. The new Raft group's ID is derived from these values, so they
+/// Who runs a restore, when, why and how. The new Raft group's ID is derived from these values, so they
 /// must be the same for all restored members.
 #[derive(Clone, Debug)]
 pub struct RestoreContext {
@@ -40,11 +40,20 @@ pub struct RestoreContext {
     pub at: Instant,
     /// The operator's reason.
     pub reason: String,
+    /// Whether caches keep their ownership numbers, and with them values that may be outdated.
+    pub keeps_cache_values: bool,
 }
 
 impl RestoreContext {
     fn restoration<'a>(&'a self, source: RestoreSource, members: &'a BTreeSet<MemberId>) -> Restoration<'a> {
-        Restoration { at: self.at, by: &self.by, reason: &self.reason, source, members }
+        Restoration {
+            at: self.at,
+            by: &self.by,
+            reason: &self.reason,
+            source,
+            members,
+            keeps_cache_values: self.keeps_cache_values,
+        }
     }
 }
 
@@ -287,5 +296,6 @@ fn new_group_id(from: &[&str], members: &BTreeMap<MemberId, String>, context: &R
     field(&context.at.0.to_string());
     field(&context.by.principal.to_string());
     field(&context.reason);
+    field(if context.keeps_cache_values { "keep" } else { "renew" });
     hex(&sha.finalize()[..16])
 }

@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 
 use rusqlite::{Connection, OptionalExtension, params};
+use slotkeeper_core::domain::{ClusterId, Slot};
 
 use super::codec::checksum;
 use super::rows::{WriteError, signed, to_json};
@@ -66,6 +67,37 @@ pub(super) fn read_audit(dir: &Path, after: u64, limit: usize) -> io::Result<Vec
     };
     let rows = read().map_err(io::Error::other)?;
     rows.iter().map(|text| serde_json::from_slice(text.as_bytes()).map_err(io::Error::other)).collect()
+}
+
+/// Returns the latest `limit` records in the history of `slot`, newest first.
+pub(super) fn read_moves(dir: &Path, cluster: &ClusterId, slot: Slot, limit: usize) -> io::Result<Vec<AuditRecord>> {
+    let read = || -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
+        let connection = schema::open_reader(dir)?;
+        let bounds =
+            "SELECT ifnull((SELECT min(seq) FROM raft_audit), 1), ifnull((SELECT max(seq) FROM raft_audit), 0)";
+        let (first, last): (i64, i64) = connection.query_row(bounds, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        // Only a record with moves has the ID of its cluster, so most others need not be parsed.
+        let mut page = connection.prepare(
+            "SELECT record FROM raft_audit WHERE seq > ? AND seq <= ? AND (instr(record, ?) OR instr(record, ?)) \
+             ORDER BY seq DESC",
+        )?;
+        let mut records = Vec::new();
+        for upto in (first..=last).rev().step_by(usize::try_from(AUDIT_PAGE_SIZE)?) {
+            let range = params![upto - signed(AUDIT_PAGE_SIZE), upto, cluster.as_str(), AuditRecord::ROLLBACK];
+            let texts = page.query_map(range, |row| row.get(0))?.collect::<rusqlite::Result<Vec<String>>>()?;
+            for text in texts {
+                let record: AuditRecord = serde_json::from_slice(text.as_bytes())?;
+                if record.is_in_history(cluster, slot, &records) {
+                    records.push(record);
+                }
+                if records.len() == limit {
+                    return Ok(records);
+                }
+            }
+        }
+        Ok(records)
+    };
+    read().map_err(io::Error::other)
 }
 
 /// Returns the range of retained audit records. It ends at `state.audit_head`, which has the sequence number and the

@@ -46,11 +46,11 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
 use parking_lot::Mutex;
-use slotkeeper_core::domain::MemberId;
+use slotkeeper_core::domain::{ClusterId, MemberId, Slot};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use self::audit::read_audit;
+use self::audit::{read_audit, read_moves};
 use self::memory_log::Log;
 use self::metrics::LatencyRecorder;
 use self::queue::{Done, Job, Queue};
@@ -218,6 +218,13 @@ impl Store {
         self.durable(Job::Flush).await?;
         let dir = Arc::clone(&self.dir);
         blocking(move || read_audit(&dir, after, limit)).await
+    }
+
+    /// Returns the latest `limit` audit records in the history of `slot`, newest first.
+    pub(crate) async fn moves(&self, cluster: ClusterId, slot: Slot, limit: usize) -> io::Result<Vec<AuditRecord>> {
+        self.durable(Job::Flush).await?;
+        let dir = Arc::clone(&self.dir);
+        blocking(move || read_moves(&dir, &cluster, slot, limit)).await
     }
 
     /// Flushes, closes the database and unlocks the directory. Later writes fail.

@@ -16,7 +16,8 @@ use crate::controller::{
     ControlError, ImportOptions, ImportResult, Resource, import_nodes_text, import_seed, import_topology,
 };
 use crate::server::error::ApiError;
-use crate::server::extract::body::{Json as Body, WriteBody, unsupported};
+use crate::server::extract::body::{Json as Body, WriteBody, decode, unsupported};
+use crate::server::extract::json::check_size;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::ConditionalWrite;
 use crate::server::{Shared, views};
@@ -56,11 +57,12 @@ enum Source {
 
 impl Source {
     /// Recognizes a topology in JSON. Any other text is taken as the output of `CLUSTER NODES`.
-    fn from_text(text: Vec<u8>, default_host: Option<Host>) -> Result<Self, ControlError> {
+    fn from_text(text: Vec<u8>, default_host: Option<Host>) -> Result<Self, ApiError> {
         let Some(json) = AdoptRequest::find_topology(&text) else { return Ok(Self::Text(text, default_host)) };
-        let body: TopologyBody =
-            serde_json::from_slice(json).map_err(|error| Rejection::invalid("topology", &error))?;
-        let topology = Topology::try_from(body).map_err(|error| Rejection::invalid("topology", &error))?;
+        check_size(json)?;
+        let invalid = |error: &dyn ToString| ControlError::from(Rejection::invalid("topology", &error.to_string()));
+        let body: TopologyBody = serde_json::from_slice(json).map_err(|error| invalid(&error))?;
+        let topology = Topology::try_from(body).map_err(|error| invalid(&error))?;
         Ok(Self::Topology(Box::new(topology)))
     }
 }
@@ -69,7 +71,7 @@ impl WriteBody for ImportPayload {
     fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
         match media {
             Some("text/plain") => {
-                let source = Source::from_text(bytes.to_vec(), None)?;
+                let source = Source::from_text(decode(bytes)?.into_bytes(), None)?;
                 Ok(Self { source, options: ImportOptions::default(), reason: None })
             }
             Some("application/json") => {

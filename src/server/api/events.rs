@@ -21,8 +21,10 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::ClusterPath;
 use super::event_stream::{Timing, frame, respond};
+use super::fan_out::{Form, Recipient, Subscription};
 use super::waiting::{STALE_MAX, WAIT_MAX};
 use crate::controller::{ClusterEvent, EventKind, subscribe};
+use crate::publish::Rendered;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{PathParams, Query, version};
@@ -110,33 +112,42 @@ pub async fn stream_topology(
     app.controller.ready()?;
     app.wait_until_published(&cluster).await?;
     app.wait_for_generation(&cluster, after.generation).await?;
-    let frames = stream::try_unfold((Arc::clone(&app), cluster, after), move |(app, cluster, after)| async move {
-        let (frame, version) = next_topology(&app, &cluster, after, delta).await?;
-        Ok(Some((frame, (app, cluster, version))))
-    });
+    let recipient = Recipient::new(&context, delta, Form::Event);
+    let follower = Follower { app: Arc::clone(&app), cluster, after, delta, recipient };
+    let frames = stream::try_unfold(follower, async |mut follower| Ok(Some((follower.next_frame().await?, follower))));
     let heartbeat = query.heartbeat.map_or(HEARTBEAT_INTERVAL, |limit| limit.0.clamp(HEARTBEAT_INTERVAL_MIN, WAIT_MAX));
     let max_stale = query.max_stale.map(|limit| limit.0);
     let timing = Timing { heartbeat, max_stale, timeout: query.timeout.map(|limit| limit.0) };
-    respond(&app, &app.clients, context, timing, frames)
+    respond(&app, &app.clients, &context, timing, frames)
 }
 
-/// Waits for a version newer than `after`, and returns its event and that version.
-async fn next_topology(
-    app: &App,
-    cluster: &ClusterName,
+/// The client of a topology stream.
+struct Follower {
+    app: Shared,
+    cluster: ClusterName,
+    /// The newest version that the client has or was sent, not counting a subscription that is still running.
     after: Version,
     delta: bool,
-) -> Result<(Bytes, Version), ApiError> {
-    loop {
-        let snapshot = app.wait_until_published(cluster).await?;
-        let version = snapshot.topology.version;
-        if version > after {
-            let delta = if delta { snapshot.since(after) } else { None };
-            return Ok((delta.as_deref().unwrap_or(&snapshot.full).event(), version));
+    recipient: Option<Recipient>,
+}
+
+impl Follower {
+    /// Returns the event of a version that the client lacks. Without one, leaves the client to `fan_out` for as long as
+    /// possible, and then returns an empty frame. The connection thus writes what is queued before it asks for more.
+    async fn next_frame(&mut self) -> Result<Bytes, ApiError> {
+        let snapshot = Box::pin(self.app.wait_until_published(&self.cluster)).await?;
+        if snapshot.topology.version > self.after {
+            let frame = snapshot.with_body(self.delta.then_some(self.after), Rendered::event);
+            self.after = snapshot.topology.version;
+            return Ok(frame);
         }
-        // Do not keep an old snapshot alive during the wait. The loop reads the newest one again after it.
+        // Do not keep an old snapshot alive during the wait.
         drop(snapshot);
-        app.controller.publisher().wait_newer(cluster, after, WAIT_MAX).await;
+        let _waiting = self.app.controller.publisher().count_as_waiting();
+        let subscription = Subscription::begin(&self.app, &self.cluster, self.after, self.recipient.clone());
+        subscription.ended().await;
+        self.after = subscription.end();
+        Ok(Bytes::new())
     }
 }
 
@@ -185,7 +196,7 @@ pub async fn stream_events(
     });
     let max_stale = Some(max_stale.map_or(STALE_MAX, |limit| limit.0));
     let timing = Timing { heartbeat: HEARTBEAT_INTERVAL, max_stale, timeout: timeout.map(|limit| limit.0) };
-    respond(&app, &app.watchers, context, timing, frames)
+    respond(&app, &app.watchers, &context, timing, frames)
 }
 
 /// Returns the frame for an event, or `None` if its cluster has been deleted since.

@@ -5,12 +5,13 @@
 
 use axum::Json;
 use axum::extract::State;
+use futures::future::OptionFuture;
 use slotkeeper_core::domain::{ClusterName, MaintenanceTarget};
 use slotkeeper_core::wire::{
     FieldError, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, MaintenanceSelector, Text,
 };
 
-use super::{ClusterPath, ConditionalHeaders, node_id};
+use super::{ClusterPath, ConditionalHeaders};
 use crate::controller::{self, EndOptions, Resource, StopPermit};
 use crate::server::error::ApiError;
 use crate::server::extract::body::Json as Body;
@@ -28,7 +29,9 @@ impl App {
     ) -> Result<MaintenanceTarget, ApiError> {
         self.controller.linearize().await?;
         let cluster = self.controller.cluster(cluster)?;
-        let target = selector.to_target(|node| node_id(&cluster, node).map_err(ApiError::from))?;
+        let id = OptionFuture::from(selector.node.as_ref().map(|node| self.node_id(&cluster, node))).await;
+        let target =
+            selector.to_target(|_| id.expect("only a selector with a node asks for it").map_err(ApiError::from))?;
         Ok(cluster.resolve_maintenance_target(target))
     }
 }

@@ -33,7 +33,9 @@ mod snapshots;
 mod tokens;
 mod topology;
 mod topology_response;
+mod fan_out;
 mod waiting;
+mod waiting_room;
 mod whoami;
 
 use std::fmt::Display;
@@ -44,6 +46,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::ETAG;
 use axum::response::{IntoResponse, Response};
+use axum::routing::options;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{ClusterName, NodeId, PlanId, Rejection, ShardId, Version};
 use slotkeeper_core::wire::{NodeRef, Revision, ShardRef, schema};
@@ -51,7 +54,8 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-pub(super) use self::waiting::WaiterLimit;
+pub(super) use self::fan_out::Subscribers;
+pub(super) use self::waiting_room::WaitingRoom;
 use super::error::ApiError;
 use super::extract::query::{ListQuery, ReadQuery};
 use super::routes::ApiRoute;
@@ -65,6 +69,10 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(health::livez))
         .routes(routes!(health::readyz))
         .routes(routes!(health::readyz_read))
+        // HAProxy's check sends `OPTIONS` unless it is told otherwise. Like `HEAD`, that is not in the document.
+        .route("/livez", options(health::livez))
+        .route("/readyz", options(health::readyz))
+        .route("/readyz/read", options(health::readyz_read))
         .routes(routes!(health::metrics))
         .routes(routes!(health::openapi_json))
         .routes(routes!(whoami::whoami))
@@ -128,8 +136,8 @@ pub fn routes() -> OpenApiRouter<Shared> {
 
 /// Serves the most common request, a topology `GET` without a query, without calling its handler. The request must
 /// already be authorized. Returns `None` if the handler is needed.
-pub fn fast_path(app: &App, route: &ApiRoute, request: &Request) -> Option<Response> {
-    if route.path == topology::PATH { app.topology_fast_path(request) } else { None }
+pub fn fast_path(app: &Shared, route: &ApiRoute, request: &Request) -> Option<Response> {
+    if route.path == topology::PATH { topology::fast_path(app, request) } else { None }
 }
 
 /// Path parameters of a cluster.
@@ -225,28 +233,30 @@ fn missing_resource(receipt: Option<&CommandReceipt>, resource: &str, id: &dyn D
     Rejection::not_found(resource, id).into()
 }
 
-/// Resolves a node ID or address to an ID. It does not check that an ID exists.
-fn node_id(cluster: &Cluster, node: &NodeRef) -> Result<NodeId, Rejection> {
-    match node {
-        NodeRef::Id(id) => Ok(id.clone()),
-        NodeRef::Address(address) => {
-            cluster.find_at(address).cloned().ok_or_else(|| Rejection::not_found("node", address))
-        }
-    }
-}
-
-/// Like [`node_id`], for a shard. The address of any of its nodes names it.
-fn shard_id(cluster: &Cluster, shard: &ShardRef) -> Result<ShardId, Rejection> {
-    match shard {
-        ShardRef::Id(id) => Ok(id.clone()),
-        ShardRef::Address(address) => {
-            let shard = cluster.find_at(address).and_then(|node| cluster.shards.containing(node));
-            shard.cloned().ok_or_else(|| Rejection::not_found("shard", address))
-        }
-    }
-}
-
 impl App {
+    /// Resolves a node ID or address to an ID. It does not check that an ID exists.
+    async fn node_id(&self, cluster: &Cluster, node: &NodeRef) -> Result<NodeId, Rejection> {
+        match node {
+            NodeRef::Id(id) => Ok(id.clone()),
+            NodeRef::Address(address) => {
+                let node = Box::pin(self.controller.nodes().find_by_any_spelling(cluster, address)).await;
+                node.ok_or_else(|| Rejection::not_found("node", address))
+            }
+        }
+    }
+
+    /// Like [`Self::node_id`], for a shard. The address of any of its nodes names it.
+    async fn shard_id(&self, cluster: &Cluster, shard: &ShardRef) -> Result<ShardId, Rejection> {
+        match shard {
+            ShardRef::Id(id) => Ok(id.clone()),
+            ShardRef::Address(address) => {
+                let node = Box::pin(self.controller.nodes().find_by_any_spelling(cluster, address)).await;
+                let shard = node.and_then(|node| cluster.shards.containing(&node));
+                shard.cloned().ok_or_else(|| Rejection::not_found("shard", address))
+            }
+        }
+    }
+
     /// Looks up a plan and its cluster.
     fn plan(&self, path: &PlanPath) -> Result<(Arc<Cluster>, Arc<PlanRecord>), ApiError> {
         let cluster = self.controller.cluster(&path.cluster)?;

@@ -13,8 +13,7 @@ use slotkeeper_core::wire::{DrainRequest, NodeAdd, NodePatch, NodeSpec, NodeView
 
 use super::plans::ProposeQuery;
 use super::{
-    ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, node_id, respond_to_write,
-    with_etag,
+    ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, respond_to_write, with_etag,
 };
 use crate::controller::{Caller, Change, Resource};
 use crate::server::error::ApiError;
@@ -25,8 +24,7 @@ use crate::server::extract::write::ConditionalWrite;
 use crate::server::{App, Shared, views};
 
 impl App {
-    /// Like [`node_id`], but also accepts an address that differs from the recorded one and leads to the same server,
-    /// such as a host name.
+    /// Like [`Self::node_id`], but also asks an unknown Redis server for its node ID.
     async fn find_node(&self, caller: &Caller, name: &ClusterName, node: &NodeRef) -> Result<NodeId, ApiError> {
         self.controller.linearize().await?;
         let cluster = self.controller.cluster(name)?;
@@ -35,7 +33,7 @@ impl App {
         {
             return Ok(id);
         }
-        Ok(node_id(&cluster, node)?)
+        Ok(self.node_id(&cluster, node).await?)
     }
 }
 
@@ -104,7 +102,7 @@ pub async fn show_node(
     _: Read,
 ) -> Result<Response, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    let id = node_id(&cluster, &path.node)?;
+    let id = app.node_id(&cluster, &path.node).await?;
     let status = app.controller.observer().cluster_status(&path.cluster).await;
     let node =
         views::node_with_status(&cluster, &id, status.as_ref()).ok_or_else(|| Rejection::not_found("node", &id))?;
@@ -194,7 +192,7 @@ pub async fn probe_node(
 ) -> Result<StatusCode, ApiError> {
     app.controller.linearize().await?;
     let cluster = app.controller.cluster(&path.cluster)?;
-    let id = node_id(&cluster, &path.node)?;
+    let id = app.node_id(&cluster, &path.node).await?;
     if let Some(precondition) = input.caller_for(Resource::Node(id.clone()), None).precondition {
         precondition.check(&cluster)?;
     }

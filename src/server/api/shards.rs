@@ -11,8 +11,7 @@ use slotkeeper_core::domain::{Rejection, ShardId};
 use slotkeeper_core::wire::{ElectionReport, Page, ShardView};
 
 use super::{
-    ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, node_id, respond_to_write,
-    shard_id, with_etag,
+    ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, respond_to_write, with_etag,
 };
 use crate::controller::{Failover, Op, Resource};
 use crate::server::error::ApiError;
@@ -48,7 +47,7 @@ pub async fn show_shard(
 ) -> Result<Response, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
     let status = app.controller.observer().cluster_status(&path.cluster).await;
-    let shard = views::shard_with_status(&cluster, &shard_id(&cluster, &path.shard)?, status.as_ref());
+    let shard = views::shard_with_status(&cluster, &app.shard_id(&cluster, &path.shard).await?, status.as_ref());
     let shard = shard.ok_or_else(|| Rejection::not_found("shard", &path.shard))?;
     Ok(with_etag(StatusCode::OK, shard.revision.0, shard))
 }
@@ -69,8 +68,8 @@ pub async fn report_primary(
     let Body(report) = &input.body;
     app.controller.linearize().await?;
     let cluster = app.controller.cluster(&path.cluster)?;
-    let shard = shard_id(&cluster, &path.shard)?;
-    let (from, to) = (node_id(&cluster, &report.from)?, node_id(&cluster, &report.to)?);
+    let shard = app.shard_id(&cluster, &path.shard).await?;
+    let (from, to) = (app.node_id(&cluster, &report.from).await?, app.node_id(&cluster, &report.to).await?);
     let op =
         Op::ReportElection { cluster: path.cluster.clone(), failover: Failover { shard: shard.clone(), from, to } };
     let receipt = app.controller.submit(&input.caller_for(Resource::Shard(shard.clone()), None), op).await?;

@@ -10,7 +10,7 @@ use slotkeeper_core::domain::{Instant, LoadFigures, Rejection};
 use slotkeeper_core::wire::{LiveSlotView, LiveStatisticsView, LoadHistoryView, LoadSample, Problem, Timestamp};
 use utoipa::IntoParams;
 
-use super::{ClusterPath, NodePath, ReadQuery, node_id};
+use super::{ClusterPath, NodePath, ReadQuery};
 use crate::server::Shared;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, flag};
@@ -60,7 +60,7 @@ pub async fn show_node_load(
     _: Read,
 ) -> Result<Json<LoadHistoryView>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    let id = node_id(&cluster, &path.node)?;
+    let id = app.node_id(&cluster, &path.node).await?;
     if !cluster.nodes.contains_key(&id) {
         return Err(Rejection::not_found("node", &id).into());
     }

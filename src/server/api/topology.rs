@@ -5,29 +5,34 @@
 //! 1. Make sure that this member's state is as recent as the client demands.
 //! 2. Without `after`, send the full topology, or 304 if the client has it cached.
 //! 3. With `after`, send a newer version if there is one, as a delta if the client accepts that.
-//! 4. Otherwise wait for a newer version (a long poll), and answer that nothing has changed if none appears.
+//! 4. Otherwise wait for a newer version (a long poll), which `fan_out` sends. If none appears, answer that nothing has
+//!    changed.
 //!
 //! A version is written `GENERATION.EPOCH`. The epoch rises with each change, and the generation with each restore from
 //! a backup.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode};
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
 use slotkeeper_core::domain::{ClusterName, Epoch, Generation, Rejection, Version, parse_duration};
 use slotkeeper_core::wire::{Problem, TopologyResponse};
+use tokio::time::Instant;
 use utoipa::IntoParams;
 
 use super::ClusterPath;
+use super::fan_out::{Form, Recipient, Subscription};
 use super::topology_response::Conditions;
-use super::waiting::WAIT_MAX;
+use super::waiting::{WAIT_MAX, Waiter};
 use crate::publish::Snapshot;
 use crate::server::conn::context::Context;
+use crate::server::conn::deferred;
 use crate::server::error::ApiError;
-use crate::server::extract::query::{Consistency, PathParams, Query, duration, flag, version};
+use crate::server::extract::query::{self, Consistency, PathParams, Query, duration, flag, version};
 use crate::server::{App, Shared};
 
 /// The URL path pattern that the [`topology`] handler serves.
@@ -89,68 +94,127 @@ pub async fn topology(
     State(app): State<Shared>,
     PathParams(ClusterPath { cluster }): PathParams<ClusterPath>,
     Query(query): Query<TopologyQuery>,
-    mut request: Request,
+    request: Request,
 ) -> Result<Response, ApiError> {
-    let wait = query.wait.or_else(|| preferred_wait(request.headers())).unwrap_or_default();
-    let conditions = Conditions::new(request.headers());
-    let context = request.extensions_mut().remove::<Context>();
-    let context = context.ok_or_else(|| ApiError::internal("the request has no context"))?;
+    let (parts, _) = request.into_parts();
+    let context = parts.extensions.get::<Context>().ok_or_else(|| ApiError::internal("the request has no context"))?;
+    app.check_query(&query)?;
+    // Boxed, so that the future of a waiting client does not have its size.
+    let newest = Box::pin(app.catch_up(&cluster, &query, context)).await?;
+    let answer = answer(&app, cluster, &query, &parts.headers, context, &newest)?;
     // The request refers to the connection's read buffer, and hyper needs a second buffer for as long as it lives.
-    drop(request);
-    let delta = query.delta;
-    if delta && query.after.is_none() {
-        return Err(ApiError::malformed("delta=true requires `after`").field("delta"));
+    drop((parts, newest));
+    match answer {
+        Answer::Now(response) => Ok(response),
+        Answer::InHandler(poll) => Ok(poll.run(None).await.expect("nothing is sent without a recipient")),
     }
-    // Fail with 503 if this member has not caught up since its start, or has been out of touch with the leader for
-    // longer than the client allows.
-    app.controller.ready()?;
-    if let Some(max_stale) = query.max_stale {
-        app.time_until_stale(max_stale)?;
+}
+
+/// Serves a topology `GET` for which this member need not catch up, without the cost of axum's extractors. Returns
+/// `None` if the [`topology`] handler must serve the request or report its error.
+pub fn fast_path(app: &Shared, request: &Request) -> Option<Response> {
+    let name = request.uri().path().strip_prefix("/v1/clusters/")?.strip_suffix("/topology")?;
+    // A percent-encoded cluster name fails validation here, so the handler decodes and serves it.
+    let cluster = ClusterName::new(name).ok()?;
+    let query = query::parse::<TopologyQuery>(request.uri().query()).ok()?;
+    let newest = app.controller.publisher().newest(&cluster)?;
+    let is_behind = query.after.is_some_and(|after| after.generation > newest.topology.version.generation);
+    if request.method() != Method::GET || query.consistency.is_some() || query.min_version.is_some() || is_behind {
+        return None;
     }
-    if query.consistency.is_some() || query.min_version.is_some() {
-        // Boxed, so that the future of every waiting client does not have its size.
-        Box::pin(app.catch_up(&cluster, &query, &context)).await?;
+    app.check_query(&query).ok()?;
+    match answer(app, cluster, &query, request.headers(), request.extensions().get()?, &newest).ok()? {
+        Answer::Now(response) => Some(response),
+        Answer::InHandler(_) => None,
     }
-    let newest = app.wait_until_published(&cluster).await?;
-    let Some(after) = query.after else { return Ok(app.respond_full(&newest, &conditions)) };
-    if newest.topology.version > after {
-        return Ok(app.respond_newer(&newest, after, delta, &conditions));
+}
+
+/// What a request for a topology gets.
+enum Answer {
+    /// A response, which may stand in for a deferred one.
+    Now(Response),
+    /// A wait whose response cannot be deferred.
+    InHandler(LongPoll),
+}
+
+/// Answers a request once this member is recent enough for it. Fails with 429 if too many clients wait.
+fn answer(
+    app: &Shared,
+    cluster: ClusterName,
+    query: &TopologyQuery,
+    headers: &HeaderMap,
+    context: &Context,
+    newest: &Snapshot,
+) -> Result<Answer, ApiError> {
+    let (delta, conditions) = (query.delta, Conditions::new(headers));
+    let Some(after) = query.after else { return Ok(Answer::Now(app.respond_full(newest, &conditions))) };
+    let wait = query.wait.or_else(|| preferred_wait(headers)).unwrap_or_default();
+    if newest.topology.version > after || wait.is_zero() {
+        return Ok(Answer::Now(app.respond_since(newest, after, delta, &conditions)));
     }
-    // Do not keep an old snapshot alive during the wait.
-    let generation = newest.topology.version.generation;
-    drop(newest);
-    if after.generation > generation {
-        Box::pin(app.wait_for_generation(&cluster, after.generation)).await?;
+    // Shorten the wait randomly so that clients that started together do not poll again together.
+    let deadline = Instant::now() + wait.min(WAIT_MAX).mul_f64(1.0 - app.controller.random().fraction() / 16.0);
+    let form = context.request_id.clone().map(|request_id| Form::Response { gzip: conditions.gzip, request_id });
+    let waiter = Waiter::enter(&app.clients, context, query.max_stale)?;
+    let poll = LongPoll { app: Arc::clone(app), waiter, deadline, cluster, after, delta, conditions };
+    Ok(match form.and_then(|form| Recipient::new(context, delta, form)) {
+        Some(recipient) => Answer::Now(deferred::defer(Box::pin(poll.run(Some(recipient))))),
+        None => Answer::InHandler(poll),
+    })
+}
+
+/// A request for a version that this member does not have yet.
+struct LongPoll {
+    app: Shared,
+    waiter: Waiter,
+    deadline: Instant,
+    cluster: ClusterName,
+    after: Version,
+    delta: bool,
+    conditions: Conditions,
+}
+
+impl LongPoll {
+    /// Waits, and returns the response unless `recipient` has got it already.
+    async fn run(self, recipient: Option<Recipient>) -> Option<Response> {
+        let Self { app, waiter, deadline, cluster, after, delta, conditions } = &self;
+        let _waiting = app.controller.publisher().count_as_waiting();
+        let subscription = Subscription::begin(app, cluster, *after, recipient);
+        let wakeup = waiter.wait(app, *deadline, pin!(subscription.ended())).await;
+        // Whatever has ended the wait, a version may have been sent at the same moment.
+        if subscription.end() > *after {
+            return None;
+        }
+        let newest = wakeup.and_then(|_| app.newest(cluster));
+        Some(newest.map(|newest| app.respond_since(&newest, *after, *delta, conditions)).into_response())
     }
-    let found = app.wait_newer(&cluster, after, wait, &context, query.max_stale).await?;
-    // A new version may have been published just as the wait ended.
-    let newest = found.map_or_else(|| app.newest(&cluster), Ok)?;
-    if newest.topology.version > after {
-        return Ok(app.respond_newer(&newest, after, delta, &conditions));
-    }
-    Ok(app.respond_unchanged(&newest, &conditions))
 }
 
 impl App {
-    /// Serves a topology `GET` that has no query string, without the cost of axum's extractors. Returns `None` if the
-    /// regular [`topology`] handler must serve the request.
-    pub fn topology_fast_path(&self, request: &Request) -> Option<Response> {
-        if request.method() != Method::GET || request.uri().query().is_some() {
-            return None;
+    /// Fails with 400 for parameters that contradict each other. Fails with 503 if this member has not caught up since
+    /// its start, or has been out of touch with the leader for longer than the client allows.
+    fn check_query(&self, query: &TopologyQuery) -> Result<(), ApiError> {
+        if query.delta && query.after.is_none() {
+            return Err(ApiError::malformed("delta=true requires `after`").field("delta"));
         }
-        let name = request.uri().path().strip_prefix("/v1/clusters/")?.strip_suffix("/topology")?;
-        // A percent-encoded cluster name fails validation here, so the regular handler decodes and serves it.
-        let cluster = ClusterName::new(name).ok()?;
-        self.controller.ready().ok()?;
-        let newest = self.controller.publisher().newest(&cluster)?;
-        Some(self.respond_full(&newest, &Conditions::new(request.headers())))
+        self.controller.ready()?;
+        if let Some(max_stale) = query.max_stale {
+            self.time_until_stale(max_stale)?;
+        }
+        Ok(())
     }
 
-    /// Waits until the published topology satisfies `consistency` and `min_version`.
+    /// Waits until the published topology satisfies `consistency` and `min_version` and has the generation of `after`,
+    /// and returns it.
     ///
     /// A topology is published shortly after its change is applied. Catching up with the leader is therefore not
     /// enough, and this also waits for the publication of the version that the state then has.
-    async fn catch_up(&self, cluster: &ClusterName, query: &TopologyQuery, context: &Context) -> Result<(), ApiError> {
+    async fn catch_up(
+        &self,
+        cluster: &ClusterName,
+        query: &TopologyQuery,
+        context: &Context,
+    ) -> Result<Arc<Snapshot>, ApiError> {
         if let Some(consistency @ (Consistency::Linearizable | Consistency::Lease)) = query.consistency {
             consistency.ensure(self, Some(context)).await?;
             let version = self.controller.cluster(cluster)?.version();
@@ -159,7 +223,11 @@ impl App {
         if let Some(version) = query.min_version {
             self.wait_for_version(cluster, version).await?;
         }
-        Ok(())
+        self.wait_until_published(cluster).await?;
+        if let Some(after) = query.after {
+            self.wait_for_generation(cluster, after.generation).await?;
+        }
+        self.newest(cluster)
     }
 
     /// Returns the latest published topology. Fails with 503 if the cluster has none yet, and with 404 if it is
@@ -216,30 +284,6 @@ impl App {
     ) -> Result<(), ApiError> {
         self.wait_for_version(cluster, Version { generation, epoch: Epoch(0) }).await
     }
-
-    /// Waits up to `wait` for a version newer than `after`. Returns `None` after the timeout or at shutdown.
-    async fn wait_newer(
-        &self,
-        cluster: &ClusterName,
-        after: Version,
-        wait: Duration,
-        context: &Context,
-        max_stale: Option<Duration>,
-    ) -> Result<Option<Arc<Snapshot>>, ApiError> {
-        if wait.is_zero() {
-            return Ok(None);
-        }
-        // This fails with 429 if too many clients are waiting.
-        let _permit = self.clients.admit()?;
-        // Shorten the wait randomly so that clients that started together do not poll again together.
-        let wait = wait.min(WAIT_MAX);
-        let wait = wait.saturating_sub(wait.mul_f64(self.controller.random().fraction() / 16.0));
-        tokio::select! {
-            found = self.controller.publisher().wait_newer(cluster, after, wait) => Ok(found),
-            // A shutdown ends the wait normally. A revoked token or a state older than `max_stale` is an error.
-            interrupt = self.wait_for_interrupt(context, max_stale) => interrupt.map(|()| None),
-        }
-    }
 }
 
 const PREFER: HeaderName = HeaderName::from_static("prefer");
@@ -274,6 +318,7 @@ mod tests {
     fn wait_durations_are_parsed_and_clamped() {
         assert_eq!(Some(Duration::from_secs(30)), parse_wait("30s"));
         assert_eq!(Some(Duration::from_secs(30)), parse_wait("30"));
+        assert_eq!(Some(Duration::from_secs(3)), parse_wait("3 s"));
         assert_eq!(Some(Duration::from_millis(500)), parse_wait("500ms"));
         for long in ["55s", "3m", "30d", "1000000000"] {
             assert_eq!(Some(WAIT_MAX), parse_wait(long), "{long}");
@@ -288,7 +333,7 @@ mod tests {
             "inf",
             "infs",
             "+3",
-            "3 s",
+            "3 0s",
             "1e9",
             "1e999",
             "99999999999999999999999s",

@@ -12,7 +12,7 @@ use crate::server::App;
 
 /// The request headers that select a response.
 pub(super) struct Conditions {
-    gzip: bool,
+    pub(super) gzip: bool,
     /// The values of `If-None-Match`, separated by commas.
     cached_tags: String,
 }
@@ -38,33 +38,35 @@ impl App {
         if conditions.has_cached(etag) {
             return self.without_body(snapshot, gzip, StatusCode::NOT_MODIFIED);
         }
-        self.body(&snapshot.full, gzip)
+        self.respond_with(&snapshot.full, gzip)
     }
 
-    /// Responds with a delta if the client accepts one and it is available, otherwise with the full topology.
-    pub(super) fn respond_newer(
+    /// Responds to a client that has the version `after`. A newer one is sent as a delta if the client accepts one and it
+    /// is available.
+    pub(super) fn respond_since(
         &self,
         snapshot: &Snapshot,
         after: Version,
         delta: bool,
         conditions: &Conditions,
     ) -> Response {
-        let delta = if delta { snapshot.since(after) } else { None };
-        self.body(delta.as_deref().unwrap_or(&snapshot.full), conditions.gzip)
+        if snapshot.topology.version <= after {
+            return self.respond_unchanged(snapshot, conditions);
+        }
+        snapshot.with_body(delta.then_some(after), |body| self.respond_with(body, conditions.gzip))
     }
 
     /// Tells the client that there is no newer topology: with 304 if `If-None-Match` matches the current `ETag`,
     /// otherwise with 204.
-    pub(super) fn respond_unchanged(&self, snapshot: &Snapshot, conditions: &Conditions) -> Response {
+    fn respond_unchanged(&self, snapshot: &Snapshot, conditions: &Conditions) -> Response {
         let etag_matches =
             [&snapshot.full.etag, &snapshot.full.etag_gzip].iter().any(|etag| conditions.has_cached(etag));
         let status = if etag_matches { StatusCode::NOT_MODIFIED } else { StatusCode::NO_CONTENT };
         self.without_body(snapshot, conditions.gzip, status)
     }
 
-    fn body(&self, rendered: &Rendered, gzip: bool) -> Response {
-        let body = if gzip { &rendered.json_gzip } else { &rendered.json };
-        let mut response = Response::new(Body::from(body.clone()));
+    pub(super) fn respond_with(&self, rendered: &Rendered, gzip: bool) -> Response {
+        let mut response = Response::new(Body::from(rendered.encoded(gzip).clone()));
         *response.headers_mut() = self.headers(rendered, gzip);
         response
     }

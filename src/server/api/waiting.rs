@@ -1,20 +1,23 @@
-//! Limits the number of long polls and event streams, and ends them at shutdown, on token revocation or when this
-//! member's state becomes stale.
+//! Ends long polls and event streams at their deadline, at shutdown, on token revocation or when this member's state
+//! becomes stale.
 //!
 //! The handlers for topologies, rollouts and events use these helpers. The staleness of a member's state is the time
 //! since it was last known to be up to date with the Raft leader. A member that is cut off would never see a change, so
 //! it must end such requests and let their clients move to another member.
 
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use futures::future::OptionFuture;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::sleep;
+use slotkeeper_core::domain::TokenId;
+use tokio::time::Instant;
 
+use super::waiting_room::{Alarm, Seat, WaitingRoom};
 use crate::server::App;
-use crate::server::conn::context::Context;
+use crate::server::conn::context::{ConnectionContext, Context};
 use crate::server::error::ApiError;
 use crate::server::extract::query::Consistency;
 use crate::server::middleware::auth;
@@ -24,28 +27,74 @@ pub const WAIT_MAX: Duration = Duration::from_secs(55);
 /// A member that has not been up to date with the leader for this long stops serving rollout long polls and, by
 /// default, `/v1/events`.
 pub const STALE_MAX: Duration = Duration::from_secs(10);
-/// Minimum interval between staleness checks.
-const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Limits the number of concurrent long polls and event streams.
-pub struct WaiterLimit {
-    permits: Arc<Semaphore>,
-    max: usize,
+/// A long poll or an event stream. It counts toward the limit of its room until it is dropped.
+pub(super) struct Waiter {
+    seat: Seat,
+    connection: Option<Arc<ConnectionContext>>,
+    token: Option<TokenId>,
+    max_stale: Option<Duration>,
 }
 
-impl WaiterLimit {
-    pub fn new(max: usize) -> Self {
-        Self { permits: Arc::new(Semaphore::new(max)), max }
+/// What has ended a wait.
+pub(super) enum Wakeup<T> {
+    Event(T),
+    Deadline,
+    Shutdown,
+}
+
+impl Waiter {
+    /// Fails with 429 if `room` is full.
+    pub(super) fn enter(room: &WaitingRoom, context: &Context, max_stale: Option<Duration>) -> Result<Self, ApiError> {
+        let Some(seat) = room.take_seat() else {
+            let limit = room.seats_max();
+            let detail = format!("too many long polls and event streams (limit {limit}); try another member");
+            // Closing frees a file descriptor, and lets a load balancer pick another member.
+            return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too-many-waiters", detail).close());
+        };
+        let token = context.actor.as_ref().and_then(|actor| actor.token.clone());
+        Ok(Self { seat, connection: context.connection.clone(), token, max_stale })
     }
 
-    /// Reserves capacity for one long poll or event stream, or fails with 429 at the limit. The caller must keep the
-    /// permit until the request ends.
-    pub(super) fn admit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        Arc::clone(&self.permits).try_acquire_owned().map_err(|_| {
-            let detail = format!("too many long polls and event streams (limit {}); try another member", self.max);
-            // Closing frees a file descriptor, and lets a load balancer pick another member.
-            ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too-many-waiters", detail).close()
+    /// Waits for `event`. Fails when the token becomes invalid, or this member's staleness exceeds `max_stale`.
+    pub(super) fn wait<T>(
+        &self,
+        app: &App,
+        deadline: Instant,
+        mut event: Pin<&mut impl Future<Output = T>>,
+    ) -> impl Future<Output = Result<Wakeup<T>, ApiError>> {
+        poll_fn(move |task| match event.as_mut().poll(task) {
+            // The event may follow a revocation for which this request has not been woken yet.
+            Poll::Ready(value) => Poll::Ready(self.check_token(app).map(|_| Wakeup::Event(value))),
+            Poll::Pending => self.poll_end(app, deadline, task.waker()),
         })
+    }
+
+    /// Returns why the wait must end without its event, or sets the alarm for the next check.
+    fn poll_end<T>(&self, app: &App, deadline: Instant, waker: &Waker) -> Poll<Result<Wakeup<T>, ApiError>> {
+        // This needs no alarm, because the listener wakes the task of every connection at shutdown.
+        if self.connection.as_ref().is_some_and(|connection| connection.is_stopping()) {
+            return Poll::Ready(Ok(Wakeup::Shutdown));
+        }
+        let revocations = app.controller.tokens().count_revocations();
+        let mut left = self.check_token(app)?;
+        if let Some(max_stale) = self.max_stale {
+            // The random part keeps the clients from all getting the error and reconnecting to another member at once.
+            let jitter = 1.0 + app.controller.random().fraction() / 8.0;
+            left = left.min(app.time_until_stale(max_stale)?.min(WAIT_MAX).mul_f64(jitter));
+        }
+        let now = Instant::now();
+        if deadline <= now {
+            return Poll::Ready(Ok(Wakeup::Deadline));
+        }
+        self.seat.set(Alarm { due: now + left.min(deadline - now), revocations, waker: waker.clone() });
+        Poll::Pending
+    }
+
+    /// Returns the time until the token expires.
+    fn check_token(&self, app: &App) -> Result<Duration, ApiError> {
+        let Some(token) = &self.token else { return Ok(Duration::MAX) };
+        app.controller.tokens().time_until_expiry(token).ok_or_else(auth::revoked_error)
     }
 }
 
@@ -63,32 +112,12 @@ impl App {
         event: impl Future<Output = Result<(), ApiError>>,
     ) -> Result<(), ApiError> {
         let Some(wait) = wait else { return Ok(()) };
-        let _permit = self.watchers.admit()?;
         // A client that asks for a local read accepts stale state.
         let max_stale = (consistency != Consistency::Local).then_some(STALE_MAX);
-        tokio::select! {
-            result = event => result,
-            interrupt = self.wait_for_interrupt(context, max_stale) => interrupt,
-            () = sleep(wait.min(WAIT_MAX)) => Ok(()),
-        }
-    }
-
-    /// Resolves when a waiting request must end: with `Ok` at shutdown, and with an error when its token becomes
-    /// invalid or this member's staleness exceeds `max_stale`.
-    pub(super) async fn wait_for_interrupt(
-        &self,
-        context: &Context,
-        max_stale: Option<Duration>,
-    ) -> Result<(), ApiError> {
-        let token = context.actor.as_ref().and_then(|actor| actor.token.as_ref());
-        let stopped = OptionFuture::from(context.connection.as_ref().map(|connection| connection.stopped()));
-        let revoked = OptionFuture::from(token.map(|token| self.controller.tokens().wait_until_invalid(token)));
-        let stale = OptionFuture::from(max_stale.map(|max_stale| self.wait_until_stale(max_stale)));
-        tokio::select! {
-            Some(()) = stopped => Ok(()),
-            Some(()) = revoked => Err(auth::revoked_error()),
-            Some(error) = stale => Err(error),
-            else => std::future::pending().await,
+        let waiter = Waiter::enter(&self.watchers, context, max_stale)?;
+        match waiter.wait(self, Instant::now() + wait.min(WAIT_MAX), pin!(event)).await? {
+            Wakeup::Event(result) => result,
+            Wakeup::Deadline | Wakeup::Shutdown => Ok(()),
         }
     }
 
@@ -104,17 +133,5 @@ impl App {
             // Close the connection so that a load balancer can pick another member.
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "stale-member", detail).close()
         })
-    }
-
-    async fn wait_until_stale(&self, max_stale: Duration) -> ApiError {
-        loop {
-            // Randomize the check time, so that waiting clients do not all get the error and reconnect to another
-            // member at once.
-            let jitter = 1.0 + self.controller.random().fraction() / 8.0;
-            match self.time_until_stale(max_stale) {
-                Ok(left) => sleep(left.max(STALENESS_CHECK_INTERVAL).mul_f64(jitter)).await,
-                Err(error) => return error,
-            }
-        }
     }
 }

@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use axum::http::HeaderValue;
 use parking_lot::Mutex;
 use slotkeeper_core::domain::{Actor, ClusterScope};
-use tokio::sync::watch;
 
 use crate::controller::{AuthenticatedCaller, Bearer, SessionKind};
+use crate::server::conn::link::Outlet;
 use crate::server::routes::ApiRoute;
 
 /// State attached to a request.
@@ -21,6 +21,10 @@ use crate::server::routes::ApiRoute;
 pub struct Context {
     /// The connection that the request arrived on. `None` if a test calls the service directly.
     pub connection: Option<Arc<ConnectionContext>>,
+    /// Where a deferred response is written. `None` if the response cannot be deferred.
+    pub outlet: Option<Outlet>,
+    /// The value of the response's `X-Request-Id`. Set by the middleware.
+    pub request_id: Option<HeaderValue>,
     /// The kind of session that a sign-in creates. Only the console's own calls of the API change it.
     pub session_kind: SessionKind,
     /// What the browser's cookie stands for, if the console makes this call. No request from the network has it.
@@ -42,14 +46,14 @@ pub struct ConnectionContext {
     /// Shared with the listener, which may close an unauthenticated connection when it is full.
     authenticated: Arc<AtomicBool>,
     /// Becomes true when the listener shuts down.
-    stopping: watch::Receiver<bool>,
+    stopping: Arc<AtomicBool>,
     /// Caches this connection's last `Authorization` header and the token parsed from it, because clients usually send
     /// the same header with every request.
     bearer: Mutex<Option<(Vec<u8>, Bearer)>>,
 }
 
 impl ConnectionContext {
-    pub const fn new(remote: SocketAddr, stopping: watch::Receiver<bool>, authenticated: Arc<AtomicBool>) -> Self {
+    pub const fn new(remote: SocketAddr, stopping: Arc<AtomicBool>, authenticated: Arc<AtomicBool>) -> Self {
         Self { remote, authenticated, stopping, bearer: Mutex::new(None) }
     }
 
@@ -58,10 +62,9 @@ impl ConnectionContext {
         self.authenticated.store(true, Ordering::Relaxed);
     }
 
-    /// Resolves when shutdown begins.
-    pub async fn stopped(&self) {
-        // The wait fails only if the listener was dropped. Treat that as a shutdown too.
-        let _ = self.stopping.clone().wait_for(|stopping| *stopping).await;
+    /// Returns whether the listener has begun to shut down.
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
     }
 
     /// Parses an `Authorization` header, or returns the cached result if the header is the same as last time. The

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
@@ -52,15 +53,15 @@ impl ConnectionLimiter {
     }
 
     /// Runs `connection`, which can be evicted until it sets `authenticated`.
+    ///
+    /// The future is boxed so that its memory is freed when the connection ends. Otherwise it would be part of the task's
+    /// allocation, which is not freed until the task's handle leaves `candidates`.
     pub fn spawn(
         &mut self,
         permit: OwnedSemaphorePermit,
         authenticated: Arc<AtomicBool>,
-        connection: impl Future<Output = ()> + Send + 'static,
+        connection: BoxFuture<'static, ()>,
     ) {
-        // Box the future so that its memory is freed when the connection ends. Otherwise it would be part of the task's
-        // allocation, which is not freed until the task's handle leaves `candidates`.
-        let connection = Box::pin(connection);
         let task = tokio::spawn(async move {
             connection.await;
             drop(permit);

@@ -5,30 +5,23 @@
 //! TLS handshake and serves HTTP/1 requests with the given router.
 
 use std::io;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Body;
-use axum::http::header::CONNECTION;
-use axum::http::{Extensions, HeaderValue, Request};
-use futures::TryFutureExt as _;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use axum::http::Extensions;
+use futures::FutureExt as _;
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tower::ServiceExt;
 
 use crate::server::conn::context::{ConnectionContext, Context};
 use crate::server::conn::handshake::Handshaker;
+use crate::server::conn::http::HttpServer;
 use crate::server::conn::limiter::ConnectionLimiter;
+use crate::server::conn::link::Link;
 use crate::server::error::ApiError;
 use crate::tls::ReloadableTls;
 
@@ -64,12 +57,6 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT_MS: u32 = 30_000;
 
-/// Size of hyper's buffer for the request line and headers. It is larger than the validation middleware's limits, so
-/// that most oversized requests reach the middleware and get a specific error. Requests that hyper rejects itself get a
-/// status without a body. hyper's default limit of 100 headers is kept, because raising it costs
-/// an allocation per request.
-const HEAD_READ_MAX_BYTES: usize = 128 * 1024;
-
 /// Serves `router` until `shutdown` resolves, then ends long polls and waits up to `limits.drain` for in-flight
 /// requests.
 pub async fn serve(listener: TcpListener, router: Router, limits: ListenerLimits, shutdown: impl Future<Output = ()>) {
@@ -84,8 +71,9 @@ pub async fn serve_with_tls(
     limits: ListenerLimits,
     shutdown: impl Future<Output = ()>,
 ) {
-    let graceful = GracefulShutdown::new();
-    let (stop, stopping) = watch::channel(false);
+    // Each connection has a receiver, which wakes it at shutdown and is dropped at its end.
+    let wake_all = watch::Sender::new(());
+    let stopping = Arc::new(AtomicBool::new(false));
     let uses_tls = tls.is_some();
     let handshaker = tls.map(|tls| Arc::new(Handshaker::new(tls)));
     let mut limiter = ConnectionLimiter::new(limits.connections_max, limits.unauthenticated_max);
@@ -104,6 +92,7 @@ pub async fn serve_with_tls(
                 continue;
             }
         };
+        set_socket_options(&stream);
         let Some(permit) = limiter.reserve().await else {
             if uses_tls {
                 // Close without a 503. Sending one needs a TLS handshake, which would keep the excess connection open.
@@ -113,19 +102,23 @@ pub async fn serve_with_tls(
             }
             continue;
         };
+        let authenticated = Arc::new(AtomicBool::new(false));
         let task = ConnectionTask {
-            remote,
             router: router.clone(),
-            limits,
-            stopping: stopping.clone(),
-            watcher: graceful.watcher(),
-            authenticated: Arc::default(),
+            connection: Arc::new(ConnectionContext::new(remote, Arc::clone(&stopping), Arc::clone(&authenticated))),
+            head_timeout: limits.head_timeout,
+            wakeup: wake_all.subscribe(),
         };
-        limiter.spawn(permit, Arc::clone(&task.authenticated), task.run(stream, handshaker.clone()));
+        let serving = match &handshaker {
+            Some(handshaker) => task.run_with_tls(stream, Arc::clone(handshaker)).boxed(),
+            None => task.serve_http(Link::new(stream), Box::new(|| false)).boxed(),
+        };
+        limiter.spawn(permit, authenticated, serving);
     }
     drop(listener);
-    stop.send_replace(true);
-    if tokio::time::timeout(limits.drain, graceful.shutdown()).await.is_err() {
+    stopping.store(true, Ordering::Release);
+    wake_all.send_replace(());
+    if tokio::time::timeout(limits.drain, wake_all.closed()).await.is_err() {
         tracing::warn!("shutdown grace period expired with connections still open");
     }
 }
@@ -140,62 +133,42 @@ pub fn mark_authenticated(extensions: &Extensions) {
 
 /// Serves one accepted connection.
 struct ConnectionTask {
-    remote: SocketAddr,
     router: Router,
-    limits: ListenerLimits,
-    /// Becomes true at shutdown, which ends long polls.
-    stopping: watch::Receiver<bool>,
-    /// Lets the graceful shutdown close this connection after its current request, and wait for that.
-    watcher: Watcher,
-    /// Shared with the limiter, which may evict the connection until this is set.
-    authenticated: Arc<AtomicBool>,
+    connection: Arc<ConnectionContext>,
+    head_timeout: Duration,
+    /// Changes at shutdown.
+    wakeup: watch::Receiver<()>,
 }
 
 impl ConnectionTask {
-    async fn run(self, stream: TcpStream, handshaker: Option<Arc<Handshaker>>) {
-        set_socket_options(&stream);
-        let Some(handshaker) = handshaker else { return self.serve_http(stream, || false).await };
+    async fn run_with_tls(self, stream: TcpStream, handshaker: Arc<Handshaker>) {
         let tls = Arc::clone(&handshaker.tls);
         // This counts the reloads of the certificates. It is read before the handshake, so that none is missed.
         let reloads = tls.reloads();
-        // Box the large TLS state. Stored inline, it would increase the size of this future for plaintext connections
-        // too.
-        let Some(stream) = Box::pin(handshaker.accept(stream, self.remote)).await.map(Box::new) else { return };
+        // Boxed, so that the connection does not keep the memory of its handshake.
+        let handshake = Box::pin(handshaker.accept(stream, self.connection.remote));
+        let Some(link) = handshake.await.map(Link::new) else { return };
         // With mutual TLS, the handshake has already authenticated the client.
-        self.authenticated.store(tls.is_mutual(), Ordering::Relaxed);
+        if tls.is_mutual() {
+            self.connection.mark_authenticated();
+        }
         // After the TLS certificates are reloaded, close connections from other members so that they must pass a new
         // handshake. These connections are never idle, so a member whose CA was removed would otherwise stay connected.
         let needs_new_handshake = move || tls.is_mutual() && tls.reloads() != reloads;
-        self.serve_http(stream, needs_new_handshake).await;
+        self.serve_http(link, Box::new(needs_new_handshake)).await;
     }
 
     /// Serves requests until the client disconnects, or until after a request for which `should_close` returns true.
-    async fn serve_http(
-        self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        should_close: impl Fn() -> bool + Send + 'static,
-    ) {
-        let Self { remote, router, limits, stopping, watcher, authenticated } = self;
-        let shared = Arc::new(ConnectionContext::new(remote, stopping, authenticated));
-        let service = service_fn(move |mut request: Request<Incoming>| {
-            let context = Context { connection: Some(Arc::clone(&shared)), ..Context::default() };
-            request.extensions_mut().insert(context);
-            let close = should_close();
-            router.clone().oneshot(request.map(Body::new)).map_ok(move |mut response| {
-                if close {
-                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-                }
-                response
-            })
-        });
-        let connection = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(limits.head_timeout)
-            .max_buf_size(HEAD_READ_MAX_BYTES)
-            .serve_connection(TokioIo::new(stream), service);
-        if let Err(error) = watcher.watch(connection).await {
-            tracing::debug!(%remote, %error, "connection closed with an error");
+    async fn serve_http(self, link: Link, should_close: Box<dyn Fn() -> bool + Send + Sync>) {
+        let Self { router, connection, head_timeout, mut wakeup } = self;
+        let server = HttpServer { router, connection, head_timeout, should_close };
+        let mut serving = pin!(server.run(link));
+        tokio::select! {
+            biased;
+            () = &mut serving => return,
+            _ = wakeup.changed() => {}
         }
+        serving.await;
     }
 }
 

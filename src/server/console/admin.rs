@@ -7,11 +7,11 @@
 
 use axum::http::Method;
 use serde_json::json;
-use slotkeeper_core::domain::parse_duration;
+use slotkeeper_core::domain::{Permission, hex, parse_duration};
 use slotkeeper_core::wire::{self, MemberView, Timestamp, TokenCreated, TokenView};
 use slotkeeper_render::html::{Admin, Confirm, RenderedPage};
 
-use super::{PageRequest, Reply, Rest, Result, encode, invalid, not_found};
+use super::{PageRequest, Reply, Rest, Result, encode, invalid, not_found, unchanged};
 
 const PATH: &str = "/ui/admin";
 
@@ -33,8 +33,9 @@ pub async fn show(request: &mut PageRequest<'_>) -> Result<Reply> {
     request.form.values.retain(|(name, _)| name != "token");
     tokens.sort_by_cached_key(|token| token.principal.to_string());
     let has_session = request.user.token.is_some();
-    let page = Admin { form: &request.form, members, tokens, created, has_session };
-    Ok(Reply::Page(RenderedPage::new("Admin", &page)))
+    let key = hex(&rand::random::<[u8; 16]>());
+    let page = Admin { form: &request.form, members, tokens, created, has_session, key };
+    Ok(Reply::Page(RenderedPage::new("Admin", &page).live()))
 }
 
 async fn create_token(request: &PageRequest<'_>) -> Result<TokenCreated> {
@@ -50,7 +51,11 @@ async fn create_token(request: &PageRequest<'_>) -> Result<TokenCreated> {
     }
     // The API refuses this request to a cookie, so the form asks for a token.
     let rest = form.text("token").map_or_else(|| request.rest.clone(), |token| request.rest.with_token(token));
-    rest.post("/v1/tokens", body).await.map_err(|mut problem| {
+    rest.with_idempotency_key(form.text("key")).post("/v1/tokens", body).await.map_err(|mut problem| {
+        // A repetition has a later expiry, so the API takes it for another request.
+        if problem.code == "idempotency-mismatch" {
+            return unchanged("this form has already created a token, whose secret cannot be shown again".to_owned());
+        }
         if matches!(problem.status, 401 | 403) {
             problem.field = Some("token".to_owned());
         }
@@ -89,8 +94,19 @@ pub async fn confirm(request: &mut PageRequest<'_>, collection: &str, id: &str, 
     } else {
         describe_member(&request.rest, id).await?
     };
-    let form = &request.form;
-    let page = Confirm { form, action, subject, effect, destructive, acks: Vec::new(), cause: None, back: PATH };
+    let page = Confirm {
+        user: &request.user,
+        permission: Permission::Administer,
+        review: None,
+        form: &request.form,
+        action,
+        subject,
+        effect,
+        destructive,
+        acks: Vec::new(),
+        cause: None,
+        back: PATH,
+    };
     Ok(Reply::Page(RenderedPage::new(action, &page)))
 }
 

@@ -44,12 +44,21 @@ pub async fn show(request: &PageRequest<'_>) -> Result<Reply> {
     Ok(Reply::Page(RenderedPage::new("Audit log", &Audit { form, records, older })))
 }
 
-/// Returns whether `record` passes the filters on the cluster, the actor and the plan. An empty filter passes all.
+/// Returns whether the audit log has the user's `reason` in a record after the number `after`.
+pub async fn is_recorded(request: &PageRequest<'_>, cluster: &str, after: u64, reason: &str) -> bool {
+    let path = format!("/v1/audit?cluster={cluster}&after={after}&limit=1000");
+    // The command has succeeded, so a failed read must not look as if it had not.
+    let Ok(records) = request.rest.get::<wire::Page<AuditView>>(&path).await else { return true };
+    records.items.iter().any(|record| record.by.is(&request.user.principal) && record.reason.as_deref() == Some(reason))
+}
+
+/// Returns whether `record` passes the filters on the cluster, the actor and the plan. An empty filter passes all,
+/// but the steps of a rollout are shown only with their plan.
 fn passes_filters(form: &Form, record: &AuditView) -> bool {
     let cluster = record.cluster.as_ref().map(ClusterName::as_str);
     form.text("cluster").is_none_or(|wanted| Some(wanted) == cluster)
         && form.text("actor").is_none_or(|wanted| is_named(&record.by, wanted))
-        && form.text("plan").is_none_or(|wanted| mentions_plan(record, wanted))
+        && form.text("plan").map_or(!record.is_rollout_step(), |wanted| mentions_plan(record, wanted))
 }
 
 /// In the record of a node change, `subject` is the node, and the plan's ID appears only in `events`.

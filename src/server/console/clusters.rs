@@ -5,14 +5,18 @@
 //! changes.
 
 use futures::future::try_join_all;
-use slotkeeper_core::wire::{self, ClusterView, NodeView, ShardView};
+use serde_json::json;
+use slotkeeper_core::wire::{self, ClusterView, NodeView, PlanResponse, ShardView};
 use slotkeeper_render::html::{ClusterPage, ClusterSummary, HotSlots, Overview, RenderedPage, ShardIndex};
 
-use super::{PageRequest, Reply, Result, encode};
+use super::{PageRequest, Reply, Result, not_found, unchanged};
 
-/// Gathers what both the overview and the cluster's own page show.
-async fn summarize(request: &PageRequest<'_>, cluster: ClusterView) -> Result<ClusterSummary> {
-    let plans = request.rest.list(&format!("/v1/clusters/{}/plans", cluster.name)).await?;
+/// Gathers what the pages say about the cluster as a whole.
+pub async fn summarize(request: &PageRequest<'_>, cluster: ClusterView) -> Result<ClusterSummary> {
+    let plans: Vec<wire::PlanItem> = request.rest.list(&format!("/v1/clusters/{}/plans", cluster.name)).await?;
+    let urgent = plans.iter().filter(|plan| ClusterSummary::awaits_urgent_review(plan));
+    let mut repairs = try_join_all(urgent.map(|plan| request.rest.read(&plan.href))).await?;
+    repairs.retain(ClusterSummary::is_repair);
     // This is a cached result of comparing the servers with the recorded topology.
     let health = request.console.health.get(&request.rest, &cluster).await;
     let mut failed_action = None;
@@ -20,7 +24,8 @@ async fn summarize(request: &PageRequest<'_>, cluster: ClusterView) -> Result<Cl
         let path = format!("/v1/clusters/{}/plans/{plan}/actions?state=failed&limit=1", cluster.name);
         failed_action = request.rest.read::<wire::Page<_>>(&path).await?.items.pop();
     }
-    Ok(ClusterSummary { cluster, plans, health, failed_action })
+    let (viewer, now) = (request.user.principal.clone(), request.console.app.controller.now());
+    Ok(ClusterSummary { cluster, plans, repairs, health, failed_action, viewer, now })
 }
 
 pub async fn overview(request: &PageRequest<'_>) -> Result<Reply> {
@@ -30,26 +35,44 @@ pub async fn overview(request: &PageRequest<'_>) -> Result<Reply> {
     Ok(Reply::Page(RenderedPage::new("Overview", &Overview { clusters, members }).live()))
 }
 
-pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
-    let PageRequest { rest, user, form, .. } = request;
+/// Shows the cluster. A POST comes from the button of a remedy, and leads to the plan that it proposes.
+pub async fn show(request: &mut PageRequest<'_>, name: &str) -> Result<Reply> {
+    if request.is_post {
+        let result = propose_remedy(request, name).await;
+        if let Some(page) = request.keep_error(result) {
+            return Ok(Reply::Redirect(format!("/ui/clusters/{name}{page}")));
+        }
+    }
+    let PageRequest { rest, user, form, .. } = &*request;
     let path = format!("/v1/clusters/{name}");
     let summary = summarize(request, rest.read(&path).await?).await?;
     let topology = &rest.topology(name).await?;
     let views: Vec<NodeView> = rest.list(&format!("{path}/nodes")).await?;
     let node_views = views.into_iter().map(|node| (node.id.clone(), node)).collect();
-    // The page has a form that finds the slot and the owner of a key.
-    let lookup = match form.get("key") {
-        "" => None,
-        key => Some(rest.read(&format!("{path}/keyslot?{}", encode("key", key).replace('+', "%20"))).await?),
-    };
-    // The index gives each shard its name and color. The parameter `shard` selects one to highlight.
-    let shards = ShardIndex::of_topology(topology, Some(form.get("shard")));
+    // The index gives each shard its name and color. The user can select one to highlight.
+    let shards = ShardIndex::of_topology(topology, Some(form.selection())).with_driver(summary.cluster.driver);
     let views: Vec<ShardView> = rest.list(&format!("{path}/shards")).await?;
     let shard_views = views.into_iter().map(|shard| (shard.id.clone(), shard)).collect();
     let history = rest.read(&format!("{path}/load")).await?;
     let now = request.console.app.controller.now();
-    let page = ClusterPage { summary, topology, node_views, shard_views, history, now, shards, lookup, user, form };
+    let page = ClusterPage { summary, topology, node_views, shard_views, history, now, shards, user, form };
     Ok(Reply::Page(RenderedPage::new(name, &page).under(&[]).live()))
+}
+
+/// Proposes the repair that the field `op` names. Returns the page to show next, relative to that of the cluster.
+async fn propose_remedy(request: &PageRequest<'_>, name: &str) -> Result<String> {
+    let body = match request.form.get("op") {
+        "repair" => json!({"repair": true}),
+        "discard-stray-keys" => json!({"repair": true, "discard_stray_keys": true}),
+        "give-up" => json!({"repair": true, "lost": true, "drain": request.form.all("lost")}),
+        _ => return Err(not_found()),
+    };
+    let response: PlanResponse = request.rest.post(&format!("/v1/clusters/{name}/plans"), body).await?;
+    match response.plan {
+        Some(plan) => Ok(format!("/plans/{}", plan.id)),
+        None if !response.changes.is_empty() => Ok("?saved=1".to_owned()),
+        None => Err(unchanged(response.no_plan_reason.unwrap_or_default())),
+    }
 }
 
 pub async fn hot_slots(request: &PageRequest<'_>, name: &str) -> Result<Reply> {

@@ -1,9 +1,10 @@
 //! Reads the form of a console request, and attaches errors to its fields.
 
 use axum::body::Body;
-use axum::http::Method;
 use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
 use slotkeeper_core::wire::Problem;
+use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::html::Form;
 
 use super::{PageRequest, Result, origin};
@@ -55,6 +56,15 @@ impl PageRequest<'_> {
         result.map_err(|problem| self.form.error = Some(problem)).ok()
     }
 
+    /// Replaces the IDs in the form's error with the addresses of the cluster's nodes.
+    pub(super) async fn name_nodes_in_error(&mut self, cluster: &str) {
+        if let Some(error) = &mut self.form.error
+            && let Ok(nodes) = self.rest.list(&format!("/v1/clusters/{cluster}/nodes")).await
+        {
+            error.detail = Addresses::of_nodes(&nodes).replace_ids(&error.detail);
+        }
+    }
+
     /// Maps the field path in an API error to a form field, so that the page can show the error there. For
     /// `add[0].zone`, it uses the form field `zone` if the user filled it in, and otherwise tries `add`.
     pub(super) fn locate_error(&self, mut problem: Box<Problem>) -> Box<Problem> {
@@ -76,4 +86,10 @@ impl PageRequest<'_> {
 
 pub(super) fn invalid(field: &str, value: &str, expected: &str) -> Box<Problem> {
     ApiError::invalid(field, &format!("invalid value {value:?}: expected {expected}")).into()
+}
+
+/// Returns the error for a form that had no effect, although the API would not call that a failure.
+pub(super) fn unchanged(detail: String) -> Box<Problem> {
+    let status = StatusCode::CONFLICT.as_u16();
+    Box::new(Problem { status, title: "Nothing was changed".to_owned(), detail, ..Problem::default() })
 }

@@ -1,8 +1,10 @@
 //! The web console under `/ui`.
 //!
 //! Pages call the REST API in-process with the session of the cookie, so they reuse its authorization and
-//! validation. Each form is posted to the page that contains it. On success the page redirects; on failure it is
-//! rendered again with the error.
+//! validation. Each form is posted to the page that contains it, which then redirects to a live page.
+//!
+//! The exceptions are the answers that no other member could show again: an error with the user's input, a preview and
+//! the secret of a new token. They are rendered in place, and `console.js` keeps the browser from posting them again.
 //!
 //! This file leads a request to the module of its page: `handle`, `respond`, `page` and `route`, in that order. Those
 //! modules gather the data, and the `slotkeeper-render` crate turns it into HTML.
@@ -17,10 +19,13 @@ mod maintenance;
 mod new_plan;
 mod nodes;
 mod origin;
+mod plan_commands;
+mod plan_records;
 mod plans;
 mod response;
 mod rest;
 mod session;
+mod slots;
 
 use std::sync::Arc;
 
@@ -34,7 +39,7 @@ use axum::routing::get;
 use slotkeeper_core::wire::{Problem, WhoAmI};
 use slotkeeper_render::html::{self, Form, PageLayout, RenderedPage};
 
-use self::form::{decode, encode, invalid};
+use self::form::{decode, encode, invalid, unchanged};
 use self::health::HealthCache;
 use self::local_sessions::LocalSessions;
 use self::response::render;
@@ -82,6 +87,7 @@ struct PageRequest<'a> {
     user: WhoAmI,
     /// The submitted fields and the query parameters.
     form: Form,
+    /// Whether the form is to be carried out. One with the field `show` only passes its input on to this page.
     is_post: bool,
 }
 
@@ -161,8 +167,12 @@ impl Console {
         }
         // The page reads this member's local state, so it still works without a leader.
         let has_leader = self.catch_up_with_leader().await;
-        let mut request = PageRequest { console: self, rest, user, form, is_post: parts.method == Method::POST };
+        let is_post = parts.method == Method::POST && form.text("show").is_none();
+        let mut request = PageRequest { console: self, rest, user, form, is_post };
         let reply = Box::pin(route(&mut request, path)).await;
+        if let ["clusters", cluster, ..] = path {
+            request.name_nodes_in_error(cluster).await;
+        }
         let PageRequest { user, form, .. } = &request;
         Ok(match reply {
             Ok(Reply::Page(page)) => {
@@ -187,6 +197,7 @@ async fn route(request: &mut PageRequest<'_>, path: &[&str]) -> Result<Reply> {
     match *path {
         [] | [""] => clusters::overview(request).await,
         ["clusters", cluster] => clusters::show(request, cluster).await,
+        ["clusters", cluster, "slot"] => slots::show(request, cluster).await,
         ["clusters", cluster, "hot-slots"] => clusters::hot_slots(request, cluster).await,
         ["clusters", cluster, "nodes", node] => nodes::show(request, cluster, node).await,
         ["clusters", cluster, "nodes", node, "remove"] => nodes::remove(request, cluster, node).await,

@@ -1,30 +1,21 @@
 //! The web console's form that previews and proposes a plan, such as adding or draining servers.
 //!
-//! This file converts the form's fields to the JSON request of `POST /v1/clusters/{cluster}/plans`. The form field `op`
-//! says which button was pressed:
-//!
-//! - `propose` stores the plan, and redirects to the page on which it is reviewed.
-//! - `repair` proposes a plan that brings the servers back in line with the recorded topology.
-//! - `discard-stray-keys` proposes a repair that deletes the keys which a server holds in slots that it does not own. A
-//!   plain repair moves them to the owner.
-//! - `give-up` proposes a repair that declares the nodes in the field `lost` dead, and gives up the keys that only they
-//!   have.
-//! - Any other value is a preview: a dry run whose plan is shown below the form and is not stored.
-//!
-//! The three kinds of repair are buttons of the cluster page, which post to this form.
+//! This file converts the form's fields to the JSON request of `POST /v1/clusters/{cluster}/plans`. The button with the
+//! `op` `propose` stores the plan, and redirects to the page on which it is reviewed. Any other asks for a preview: a
+//! dry run whose plan is shown beside the form.
 
 use serde_json::{Map, Value, json};
-use slotkeeper_core::domain::{Address, SlotRange, Tolerance};
-use slotkeeper_core::wire::PlanResponse;
+use slotkeeper_core::domain::{Address, DriverKind, SlotRange, Tolerance};
+use slotkeeper_core::wire::{ClusterView, PlanResponse};
 use slotkeeper_render::html::{Mode, NewPlan, RenderedPage, Review};
 
-use super::{PageRequest, Reply, Result, invalid};
+use super::{PageRequest, Reply, Result, invalid, unchanged};
 
-/// Shows the form, and on a POST also the result. A change that needs no plan, such as a new zone, has no review page,
-/// so its result is shown here too.
+/// Shows the form, and on a POST also the preview, or the reason why there is no plan.
 pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply> {
+    let view: ClusterView = request.rest.read(&format!("/v1/clusters/{cluster}")).await?;
     let topology = request.rest.topology(cluster).await?;
-    let dry_run = !matches!(request.form.get("op"), "propose" | "repair" | "discard-stray-keys" | "give-up");
+    let dry_run = request.form.get("op") != "propose";
     let mut response = None;
     if request.is_post {
         let result = propose(request, cluster, dry_run).await;
@@ -33,12 +24,19 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
     }
     let response = response.as_ref();
     let new_plan = response.and_then(|response| response.plan.as_ref());
-    if !dry_run && let Some(plan) = new_plan {
-        return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}/plans/{}", plan.id)));
+    if !dry_run && let Some(response) = response {
+        if let Some(plan) = new_plan {
+            return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}/plans/{}", plan.id)));
+        }
+        // A change that needs no plan, such as a new zone, has no review page.
+        if !response.changes.is_empty() && response.failures.is_empty() {
+            return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}?saved=1")));
+        }
     }
     // If the request needs no plan, `changes` lists what it changes at once, and `failures` lists why it is still not
     // fulfilled, such as a node that is down.
     let page = NewPlan {
+        is_plain: view.driver == DriverKind::None,
         notes: response.map_or(&[], |response| &response.notes),
         changes: response.map_or(&[], |response| &response.changes),
         failures: response.map_or(&[], |response| &response.failures),
@@ -53,14 +51,23 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
 
 async fn propose(request: &PageRequest<'_>, cluster: &str, dry_run: bool) -> Result<PlanResponse> {
     let path = format!("/v1/clusters/{cluster}/plans?dry_run={dry_run}");
-    request.rest.post(&path, body(request)?).await.map_err(|mut problem| {
+    let result = request.rest.post(&path, body(request)?).await;
+    let response: PlanResponse = result.map_err(|mut problem| {
         // The API sets no `field` for this error, which can come from only one form field.
         if problem.code == "already-exists" {
             problem.field = Some("add".to_owned());
         }
         // Translate the API's field path, such as `add[0].zone`, to the form field at which to show the error.
         request.locate_error(problem)
-    })
+    })?;
+    // A repeated request gets its existing plan, whatever the reason.
+    if let (false, Some(plan), Some(reason)) = (dry_run, &response.plan, request.form.text("reason"))
+        && plan.reason != reason
+    {
+        let advice = if plan.state.is_open() { "; to change that, withdraw the plan and propose it again" } else { "" };
+        return Err(unchanged(format!("plan {} already has this request, with another reason{advice}", plan.id)));
+    }
+    Ok(response)
 }
 
 /// Returns the nodes to add. Each address in the field `add` becomes the primary of a new shard, and the addresses in
@@ -103,12 +110,6 @@ fn list_new_nodes(request: &PageRequest<'_>) -> Result<Vec<Value>> {
 /// Converts the form to a `PlanRequest`.
 fn body(request: &PageRequest<'_>) -> Result<Value> {
     let form = &request.form;
-    match form.get("op") {
-        "repair" => return Ok(json!({"repair": true})),
-        "discard-stray-keys" => return Ok(json!({"repair": true, "discard_stray_keys": true})),
-        "give-up" => return Ok(json!({"repair": true, "lost": true, "drain": form.all("lost")})),
-        _ => {}
-    }
     let add = list_new_nodes(request)?;
     let mut reweight = Map::new();
     for text in form.list("reweight") {

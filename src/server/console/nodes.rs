@@ -5,22 +5,25 @@
 //! at once.
 
 use serde_json::json;
-use slotkeeper_core::wire::{ClusterView, NodeView, Page, PlanResponse};
-use slotkeeper_render::html::{Confirm, NodePage, RenderedPage};
+use slotkeeper_core::domain::Permission;
+use slotkeeper_core::wire::{ClusterView, NodeView, PlanResponse};
+use slotkeeper_render::html::{Confirm, NodePage, RenderedPage, ShardIndex};
 
+use super::clusters::summarize;
 use super::{PageRequest, Reply, Result};
 
 /// Shows `node`, which is an ID or an address, of the cluster `name`.
 pub async fn show(request: &PageRequest<'_>, name: &str, node: &str) -> Result<Reply> {
-    let PageRequest { rest, user, .. } = request;
+    let PageRequest { rest, user, form, .. } = request;
     let path = format!("/v1/clusters/{name}");
-    let cluster = rest.read(&path).await?;
     let node: NodeView = rest.read(&format!("{path}/nodes/{node}")).await?;
+    let summary = summarize(request, rest.read(&path).await?).await?;
     let shard = rest.read(&format!("{path}/shards/{}", node.shard)).await?;
     let history = rest.read(&format!("{path}/nodes/{}/load", node.id)).await?;
-    let proposed = rest.read::<Page<_>>(&format!("{path}/plans?state=proposed")).await?.items;
+    let topology = rest.topology(name).await?;
+    let shards = ShardIndex::of_topology(&topology, None).with_driver(summary.cluster.driver);
     let title = node.address.to_string();
-    let page = NodePage { cluster, node, shard, history, proposed, now: request.console.app.controller.now(), user };
+    let page = NodePage { summary, node, shard, history, shards, user, form };
     // `under` sets the breadcrumb links, and `live` makes the browser keep the page up to date.
     Ok(Reply::Page(RenderedPage::new(&title, &page).under(&[name]).live()))
 }
@@ -38,13 +41,16 @@ pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Re
         if let Some(removal) = request.keep_error(result) {
             // The console caches its last health check of the cluster's servers, which the removal may have outdated.
             request.console.health.forget(&cluster.id);
-            let page = removal.plan.map(|plan| format!("/plans/{}", plan.id)).unwrap_or_default();
+            let page = removal.plan.map_or_else(|| "?saved=1".to_owned(), |plan| format!("/plans/{}", plan.id));
             return Ok(Reply::Redirect(format!("/ui/clusters/{name}{page}")));
         }
     }
     let node: NodeView = request.rest.read(&format!("/v1{path}")).await?;
     let action = "Remove node";
     let page = Confirm {
+        user: &request.user,
+        permission: Permission::Operate,
+        review: None,
         form: &request.form,
         action,
         subject: format!("{} (cluster {name})", node.address),

@@ -7,15 +7,18 @@
 //! | an operation, such as `abort` | A confirmation of that operation |
 //! | `diff/{other}` | The difference from another plan |
 //!
-//! Each page reads its data from the REST API, and passes a submitted form on to it.
+//! Each page reads its data from the REST API. `plan_commands` passes a submitted form on to it.
 
-use serde_json::{Value, json};
-use slotkeeper_core::domain::{FindingCode, Rollback, SlotSet, SlotTable};
+use slotkeeper_core::domain::{DriverKind, FindingCode, Permission, Rollback, SlotSet, SlotTable};
 use slotkeeper_core::wire::plan::ActionKindView;
-use slotkeeper_core::wire::{ActionStatus, PlanView, Problem, RolloutAction, RolloutView};
-use slotkeeper_render::html::{Confirm, Diff, Mode, RenderedPage, Review, Reviewer, RolloutPage, ShardIndex};
+use slotkeeper_core::wire::{ActionStatus, ClusterView, PlanView, RolloutAction, RolloutView};
+use slotkeeper_render::html::{
+    Confirm, Diff, Mode, RenderedPage, Review, Reviewer, RolloutPage, ShardIndex, review_path,
+};
 
-use super::{PageRequest, Reply, Rest, Result, not_found};
+use super::clusters::summarize;
+use super::plan_commands::submit;
+use super::{PageRequest, Reply, Rest, Result, not_found, plan_records};
 
 /// Shows the review page or one of its subpages.
 pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpage: Option<&str>) -> Result<Reply> {
@@ -31,29 +34,38 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpag
         }
     }
     let PageRequest { rest, user, form, .. } = &*request;
-    let view = rest.read(&format!("/v1/clusters/{cluster}")).await?;
+    let view: ClusterView = rest.read(&format!("/v1/clusters/{cluster}")).await?;
     let plan: PlanView = rest.read(&format!("/v1{path}")).await?;
+    // The plan of a plain table runs at once, so there is no progress to show.
+    let has_no_progress = subpage == Some("rollout") && view.driver == DriverKind::None;
+    // Back leads here after a decision. A page with a person's text stays, so that the text is not lost.
+    let is_decided = matches!(subpage, Some("start" | "reject" | "withdraw"))
+        && !plan.state.is_open()
+        && form.text("reason").is_none();
+    if (has_no_progress || is_decided) && form.error.is_none() {
+        return Ok(Reply::Redirect(format!("/ui{path}")));
+    }
     let rollout: Option<RolloutView> = match subpage {
         Some("rollout" | "resume" | "abort" | "rollback") => Some(rest.read(&format!("/v1{path}/rollout")).await?),
         _ => None,
     };
     let table = &rest.topology(cluster).await?.table;
-    let reviewer = Reviewer { user, cluster: &view, form };
+    let records = &if rollout.is_none() { plan_records::find(request, cluster, &plan).await? } else { Vec::new() };
+    let nodes =
+        &if plan.freshness.fresh { Vec::new() } else { rest.list(&format!("/v1/clusters/{cluster}/nodes")).await? };
+    let reviewer = Reviewer { user, cluster: &view, form, records, nodes };
     let review = Review::new(&plan, Some(table), Mode::Interactive(reviewer));
     Ok(Reply::Page(match (subpage, &rollout) {
         (None, _) => RenderedPage::new(id, &review).under(&[cluster]).live(),
         (Some("rollout"), Some(rollout)) => {
             let now = request.console.app.controller.now();
             let moved = moved_slots(rest, &path, &plan, rollout, table).await?;
-            let health = request.console.health.get(rest, &view).await;
-            RenderedPage::new("Rollout", &RolloutPage { review, reviewer, rollout, health, moved, now })
+            let summary = &summarize(request, view.clone()).await?;
+            RenderedPage::new("Rollout", &RolloutPage { review, reviewer, rollout, summary, moved, now })
                 .under(&[cluster, id])
                 .live()
         }
-        (Some(op), _) => {
-            let subject = format!("{} (cluster {cluster})", review.title());
-            confirm(reviewer, op, subject, &path, plan.rollback, rollout.as_ref())?.under(&[cluster, id])
-        }
+        (Some(op), _) => confirm(reviewer, op, &review, &plan, rollout.as_ref())?.under(&[cluster, id]),
     }))
 }
 
@@ -84,7 +96,7 @@ async fn moved_slots(
 fn collect_moved_slots(actions: &[RolloutAction]) -> SlotSet {
     let mut slots = Vec::new();
     // A move that was stopped has moved only some of its slots.
-    for stopped in actions {
+    for stopped in actions.iter().filter(|action| action.state != ActionStatus::Reverted) {
         slots.extend(stopped.moved.iter().flat_map(|range| range.slots()));
     }
     for done in actions.iter().filter(|action| action.state == ActionStatus::Done) {
@@ -96,67 +108,19 @@ fn collect_moved_slots(actions: &[RolloutAction]) -> SlotSet {
     slots.into_iter().collect()
 }
 
-/// Sends the API request for the submitted operation `op`, such as `approve` or `pause`. Returns the path of the page
-/// to show next, relative to `/ui/clusters/{cluster}/plans/`.
-async fn submit(request: &PageRequest<'_>, cluster: &str, id: &str, op: &str) -> Result<String> {
-    let form = &request.form;
-    // `acks` can occur once per acknowledgement, whereas `ack` is one field with a list of them.
-    let acks = [form.all("acks"), form.list("ack")].concat();
-    let (endpoint, mut body) = match op {
-        "approve" => ("approvals".to_owned(), json!({"digest": form.get("digest"), "acks": acks})),
-        "reject" => ("rejection".to_owned(), json!({})),
-        "withdraw" => ("withdrawal".to_owned(), json!({})),
-        // A refresh plans the same request again. For an aborted plan, that proposes the unfinished rest.
-        "refresh" | "continue" => ("refresh".to_owned(), json!({})),
-        "start" => ("rollout".to_owned(), json!({})),
-        "pause" | "resume" | "abort" | "rollback" => (format!("rollout/{op}"), json!({"acks": acks})),
-        "throttle" => {
-            let rate: Option<u32> = request.parse("slots_per_second", "a positive integer")?;
-            ("rollout/throttle".to_owned(), json!({"slots_per_second": rate}))
-        }
-        _ => return Err(not_found()),
-    };
-    body["reason"] = form.text("reason").into();
-    let response: Value = request.rest.post(&format!("/v1/clusters/{cluster}/plans/{id}/{endpoint}"), body).await?;
-    choose_next_page(op, id, &response)
-}
-
-/// Returns the page to show after the API has answered `op` on the plan `id` with `response`.
-fn choose_next_page(op: &str, id: &str, response: &Value) -> Result<String> {
-    let new_plan = response["plan"]["id"].as_str();
-    match (op, new_plan) {
-        ("refresh", Some(new)) => Ok(format!("{id}/diff/{new}")),
-        // Nothing is left to do, so the plan has ended. Its page shows that.
-        ("refresh", None) if response["plan"].is_null() => Ok(id.to_owned()),
-        // A diff from the aborted plan would list only the moves that are already done.
-        ("continue", Some(new)) => Ok(new.to_owned()),
-        // An aborted plan has nothing left to do. That is not a failure, but the form's error is the way to show a
-        // message.
-        ("refresh" | "continue", None) => {
-            let detail = response["no_plan_reason"].as_str().unwrap_or_default().to_owned();
-            let title = "No new plan is needed".to_owned();
-            Err(Box::new(Problem { status: 200, title, detail, ..Problem::default() }))
-        }
-        // The response is a rollout.
-        _ if response["progress"].is_object() => Ok(format!("{id}/rollout")),
-        // The plan has not started, for example because another rollout is running.
-        _ => Ok(id.to_owned()),
-    }
-}
-
 /// Builds the page that explains the operation `op`, and asks the user to confirm it.
 fn confirm(
     reviewer: Reviewer<'_>,
     op: &str,
-    subject: String,
-    path: &str,
-    rollback: Rollback,
+    review: &Review<'_>,
+    plan: &PlanView,
     rollout: Option<&RolloutView>,
 ) -> Result<RenderedPage> {
     const CLOSES: &str = "The plan is closed permanently. The cluster stays as it is.";
     let (action, effect) = match op {
         "reject" => ("Reject plan", CLOSES),
         "withdraw" => ("Withdraw plan", CLOSES),
+        "start" if plan.driver == DriverKind::None => ("Start rollout", "The slot table changes at once."),
         "start" => ("Start rollout", "The actions begin. You can pause, throttle or abort the rollout at any time."),
         "resume" => ("Resume rollout", "Failed actions are retried, and the rollout continues."),
         "abort" => (
@@ -164,7 +128,7 @@ fn confirm(
             "The rollout ends once no action is in flight. Moved slots stay with their new owners. If a partly \
              migrated slot must return, its keys read as missing meanwhile. Continuing requires a new plan.",
         ),
-        "rollback" => ("Roll back", describe_rollback(rollback)),
+        "rollback" => ("Roll back", describe_rollback(plan.rollback)),
         _ => return Err(not_found()),
     };
     let mut acks = Vec::new();
@@ -181,13 +145,21 @@ fn confirm(
     {
         acks.push((name, "I acknowledge the reported data loss"));
     }
-    let back = &format!("/ui{path}{}", if rollout.is_some() { "/rollout" } else { "" });
-    let destructive = !matches!(op, "start" | "resume");
-    let cause = rollout.and_then(|rollout| rollout.cause.as_ref());
-    Ok(RenderedPage::new(
+    let Reviewer { user, cluster, form, .. } = reviewer;
+    let page = Confirm {
+        user,
+        permission: if op == "reject" { Permission::Review } else { Permission::Operate },
+        review: rollout.is_none().then_some(review),
+        form,
         action,
-        &Confirm { form: reviewer.form, action, subject, effect, destructive, acks, cause, back },
-    ))
+        subject: format!("{} (cluster {})", review.title(), cluster.name),
+        effect,
+        destructive: !matches!(op, "start" | "resume"),
+        acks,
+        cause: rollout.and_then(|rollout| rollout.cause.as_ref()),
+        back: &(review_path(&cluster.name, &plan.id) + if rollout.is_some() { "/rollout" } else { "" }),
+    };
+    Ok(RenderedPage::new(action, &page))
 }
 
 const fn describe_rollback(rollback: Rollback) -> &'static str {

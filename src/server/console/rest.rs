@@ -31,6 +31,7 @@ pub struct Rest {
     forwarded_for: Option<HeaderValue>,
     /// A token that the user has entered in a form.
     token: Option<String>,
+    idempotency_key: Option<String>,
 }
 
 impl Rest {
@@ -39,14 +40,18 @@ impl Rest {
         // Take the last header, which comes from the nearest proxy. The client can forge the earlier ones.
         let forwarded_for = parts.headers.get_all(FORWARDED_FOR).iter().next_back().cloned();
         let context = parts.extensions.get::<Context>().cloned().unwrap_or_default();
-        let context = Context { session_kind: SessionKind::Console, cookie, ..context };
-        Self { api, context, forwarded_for, token: None }
+        let context = Context { session_kind: SessionKind::Console, cookie, outlet: None, ..context };
+        Self { api, context, forwarded_for, token: None, idempotency_key: None }
     }
 
     /// Returns a client that authenticates with `token` in place of the cookie.
     pub fn with_token(&self, token: &str) -> Self {
         let context = Context { cookie: None, ..self.context.clone() };
         Self { context, token: Some(token.to_owned()), ..self.clone() }
+    }
+
+    pub fn with_idempotency_key(self, key: Option<&str>) -> Self {
+        Self { idempotency_key: key.map(str::to_owned), ..self }
     }
 
     /// Sends a request to the API. If the status is not 2xx, returns the parsed error body as `Err`.
@@ -58,6 +63,9 @@ impl Rest {
         }
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
+        }
+        if let Some(key) = &self.idempotency_key {
+            request = request.header("idempotency-key", key);
         }
         let request = request.body(body.map_or_else(Body::empty, |body| body.to_string().into()));
         let request = request.map_err(|_| ApiError::malformed("the path or the token contains invalid characters"))?;

@@ -8,6 +8,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use serde::de::DeserializeOwned;
+use slotkeeper_cli::text_file;
 
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
@@ -79,13 +80,10 @@ pub(super) async fn read_payload<P: WriteBody>(parts: &Parts, body: Body) -> Res
 
 /// Reads a body within the size and time limits.
 pub async fn read(body: Body, max_bytes: usize) -> Result<Bytes, ApiError> {
-    let too_large = || {
-        let detail = format!("request body too large (limit {max_bytes} bytes)");
-        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", detail)
-    };
+    let too_long = || too_large(&format!("{max_bytes} bytes"));
     if body.size_hint().lower() > max_bytes as u64 {
         discard(body);
-        return Err(too_large());
+        return Err(too_long());
     }
     let collected = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, max_bytes).collect()).await;
     match collected {
@@ -94,9 +92,19 @@ pub async fn read(body: Body, max_bytes: usize) -> Result<Bytes, ApiError> {
             Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "request-timeout", detail).close())
         }
         Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => Err(too_large().close()),
+        Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => Err(too_long().close()),
         Ok(Err(_)) => Err(ApiError::malformed("request body is truncated or incorrectly framed").close()),
     }
+}
+
+/// Returns a 413 error that names the `limit`.
+pub(super) fn too_large(limit: &str) -> ApiError {
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", format!("request body too large (limit {limit})"))
+}
+
+/// Returns the text of a body, which is often a file that a user has saved.
+pub fn decode(bytes: &[u8]) -> Result<String, ApiError> {
+    text_file::decode(bytes).map_err(|error| ApiError::malformed(format!("invalid body: {error}")))
 }
 
 /// Reads and discards the body of a rejected request in the background. Closing the socket while the client is still

@@ -6,15 +6,19 @@
 use serde::de::DeserializeOwned;
 
 use crate::server::error::ApiError;
+use crate::server::extract::body::{decode, too_large};
 
 /// Maximum nesting depth.
 const DEPTH_MAX: usize = 64;
+/// Maximum entries of one array or object. No list is longer than one with an entry for each slot.
+const ENTRIES_MAX: usize = 16_384;
+/// Maximum entries of all arrays and objects. A topology in which each slot moves alone has about 330,000.
+const TOTAL_ENTRIES_MAX: usize = 500_000;
 
 /// Parses a JSON object.
 pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
-    let text = std::str::from_utf8(bytes)
-        .map_err(|error| ApiError::malformed(format!("the body is not UTF-8 after byte {}", error.valid_up_to())))?;
-    check_depth(text)?;
+    let text = &decode(bytes)?;
+    check_size(text.as_bytes())?;
     // Check the syntax first, so that an invalid field does not mask a later syntax error.
     if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
         return Err(ApiError::malformed(format!("the body is not JSON: {error}")));
@@ -73,23 +77,41 @@ fn without_position(message: &str) -> &str {
     message.rsplit_once(" at line ").map_or(message, |(message, _)| message)
 }
 
-/// Fails if arrays and objects nest deeper than `DEPTH_MAX`. Brackets inside strings do not count.
-fn check_depth(text: &str) -> Result<(), ApiError> {
-    let mut depth = 0_usize;
+/// Fails if arrays and objects nest too deeply or have too many entries. This precedes the parser, because an entry of
+/// three bytes, `{},`, can become a value of hundreds. Brackets and commas inside strings do not count.
+pub fn check_size(json: &[u8]) -> Result<(), ApiError> {
+    // The entries so far of each array and object that is open.
+    let mut open: Vec<usize> = Vec::new();
+    let mut total = 0;
     let mut in_string = false;
     let mut escaped = false;
-    for byte in text.bytes() {
+    for byte in json {
         match byte {
             _ if escaped => escaped = false,
             b'\\' if in_string => escaped = true,
             b'"' => in_string = !in_string,
-            b'[' | b'{' if !in_string => {
-                depth += 1;
-                if depth > DEPTH_MAX {
+            _ if in_string => {}
+            b'[' | b'{' => {
+                open.push(1);
+                total += 1;
+                if open.len() > DEPTH_MAX {
                     return Err(ApiError::malformed(format!("the body nests deeper than {DEPTH_MAX} levels")));
                 }
             }
-            b']' | b'}' if !in_string => depth = depth.saturating_sub(1),
+            b',' => {
+                let Some(entries) = open.last_mut() else { continue };
+                *entries += 1;
+                total += 1;
+                if *entries > ENTRIES_MAX {
+                    return Err(too_large(&format!("{ENTRIES_MAX} entries in an array or object")));
+                }
+                if total > TOTAL_ENTRIES_MAX {
+                    return Err(too_large(&format!("{TOTAL_ENTRIES_MAX} entries in all arrays and objects")));
+                }
+            }
+            b']' | b'}' => {
+                open.pop();
+            }
             _ => {}
         }
     }
@@ -118,7 +140,6 @@ mod tests {
             br#"{"host":"h","port":1} x"#,
             br#"{"host":"h","port":1}{"#,
             b"{\"host\":\"\xff\",\"port\":1}",
-            b"\xef\xbb\xbf{}",
             "[".repeat(100_000).as_bytes(),
             nested("[", 100_000).as_bytes(),
             nested("{\"a\":", 100_000).as_bytes(),
@@ -131,6 +152,27 @@ mod tests {
                 String::from_utf8_lossy(&body[..body.len().min(60)])
             );
         }
+    }
+
+    #[test]
+    fn saved_file_is_a_valid_body() {
+        let text = "\u{feff}{\r\n\"drain\": [\"a\"]}\r\n";
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for body in [text.as_bytes(), &utf16] {
+            assert_eq!(read::<PlanRequest>(body).unwrap(), read(br#"{"drain":["a"]}"#).unwrap());
+        }
+    }
+
+    #[test]
+    fn too_many_entries_return_413() {
+        let list = |entry: &str, count: usize| format!("[{}]", vec![entry; count].join(","));
+        let add = |count| format!(r#"{{"add":{}}}"#, list("{}", count));
+        assert_eq!(read::<PlanRequest>(add(16_384).as_bytes()).unwrap().add.len(), 16_384);
+        let shard = format!(r#"{{"nodes":{}}}"#, list("\"a:1\"", 1000));
+        for body in [add(16_385), format!(r#"{{"desired":{{"shards":{}}}}}"#, list(&shard, 501))] {
+            assert_eq!(parse_error::<PlanRequest>(body.as_bytes()), (413, None));
+        }
+        assert!(check_size(format!(r#"["\"{}"]"#, ",[".repeat(20_000)).as_bytes()).is_ok());
     }
 
     #[test]

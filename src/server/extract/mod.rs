@@ -4,7 +4,7 @@
 
 pub mod accept;
 pub mod body;
-mod json;
+pub mod json;
 pub mod pagination;
 pub mod query;
 pub mod scope;

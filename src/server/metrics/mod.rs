@@ -143,18 +143,17 @@ impl Metrics {
             _ => MethodLabel::Other,
         };
         let cached = self.routes.get(route).unwrap_or_else(|| &self.routes["none"]);
-        let route = Arc::clone(&cached.label);
-        let labels = || RouteLabels { route: Arc::clone(&route) };
+        let labels = || RouteLabels { route: Arc::clone(&cached.label) };
         let duration = cached.duration.get_or_init(|| self.duration.get_or_create_owned(&labels()));
         duration.observe(elapsed.as_secs_f64());
-        let labels = RequestLabels { method, route, status: status.as_u16() };
+        let labels = || RequestLabels { method, route: Arc::clone(&cached.label), status: status.as_u16() };
         // Nearly all requests are successful reads, so only their counter is cached.
         match (method, status) {
             (MethodLabel::Get, StatusCode::OK) => {
-                cached.get_ok.get_or_init(|| self.requests.get_or_create_owned(&labels)).inc();
+                cached.get_ok.get_or_init(|| self.requests.get_or_create_owned(&labels())).inc();
             }
             _ => {
-                self.requests.get_or_create(&labels).inc();
+                self.requests.get_or_create(&labels()).inc();
             }
         }
     }

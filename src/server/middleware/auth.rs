@@ -51,7 +51,7 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Option<&'static Api
 
 /// Returns the error for a method that `routes::ROUTES` does not list for `path`. No handler runs, even if there is one.
 fn refuse_unlisted(path: &str) -> ApiError {
-    let methods = [Method::GET, Method::HEAD, Method::POST, Method::PATCH, Method::DELETE];
+    let methods = [Method::GET, Method::HEAD, Method::OPTIONS, Method::POST, Method::PATCH, Method::DELETE];
     let allowed: Vec<&str> = methods.iter().filter(|method| find(method, path).is_some()).map(Method::as_str).collect();
     if allowed.is_empty() { missing_route_error(path) } else { ApiError::method_not_allowed(&allowed) }
 }
@@ -94,6 +94,9 @@ fn authenticate(app: &App, request: &Request) -> Result<AuthenticatedCaller, Api
     let value = values.next();
     let another = values.next();
     let bearer = match (value, another) {
+        (Some(value), None) if !value.as_bytes().is_ascii() => {
+            return reject("the token has a character that is not ASCII, such as the byte order mark of its file");
+        }
         (Some(value), None) => cached_bearer(request, value),
         (Some(_), Some(_)) => return reject("duplicate Authorization header"),
         (None, _) => match cookie(request) {

@@ -10,11 +10,12 @@ use std::time::Instant;
 use axum::body::Body;
 use axum::extract::{MatchedPath, Request};
 use axum::http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE};
-use axum::http::{HeaderValue, Method};
+use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use tracing::{Span, debug, info_span};
 
 use crate::server::App;
+use crate::server::conn::context::Context;
 use crate::server::error::{ApiError, PROBLEM_JSON, PendingProblem};
 use crate::server::request_id::{self, REQUEST_ID};
 
@@ -27,15 +28,12 @@ pub struct RequestTelemetry {
 }
 
 impl RequestTelemetry {
-    /// Starts timing a request.
-    pub fn begin(request: &Request) -> Self {
+    /// Starts timing a request, and stores its ID in its context.
+    pub fn begin(request: &mut Request) -> Self {
         let path = request.extensions().get::<MatchedPath>().cloned();
-        Self {
-            started: Instant::now(),
-            id: request_id::from_headers(request.headers()),
-            method: request.method().clone(),
-            path,
-        }
+        let id = request_id::from_headers(request.headers());
+        request.extensions_mut().get_or_insert_default::<Context>().request_id = Some(id.clone());
+        Self { started: Instant::now(), id, method: request.method().clone(), path }
     }
 
     /// Creates the request's span. It has the route's pattern instead of the URL, whose query can hold a secret.
@@ -46,7 +44,7 @@ impl RequestTelemetry {
 
     /// Finalizes the response and records its metrics. A panic becomes a 500.
     pub fn finish(self, app: &App, result: thread::Result<Response>) -> Response {
-        let Self { started, id, method, path } = self;
+        let id = &self.id;
         let mut response = result.unwrap_or_else(|panic| {
             app.metrics.record_panic();
             let panic_message =
@@ -55,14 +53,19 @@ impl RequestTelemetry {
             let detail = "internal server error; search the server log for the request ID";
             ApiError::internal(detail).into_response()
         });
-        write_problem(&mut response, &id, method == Method::HEAD);
-        response.headers_mut().insert(REQUEST_ID, id);
+        write_problem(&mut response, id, self.method == Method::HEAD);
+        response.headers_mut().insert(REQUEST_ID, id.clone());
         // Without `Cache-Control`, a proxy may store the response and serve it to a client that has no token.
         response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
-        let route = path.as_ref().map_or("none", MatchedPath::as_str);
-        app.metrics.record_request(&method, route, response.status(), started.elapsed());
-        debug!(status = response.status().as_u16(), elapsed = ?started.elapsed(), "answered request");
+        self.record(app, response.status());
         response
+    }
+
+    /// Records the metrics of a request that has been answered.
+    pub fn record(&self, app: &App, status: StatusCode) {
+        let (route, elapsed) = (self.path.as_ref().map_or("none", MatchedPath::as_str), self.started.elapsed());
+        app.metrics.record_request(&self.method, route, status, elapsed);
+        debug!(status = status.as_u16(), ?elapsed, "answered request");
     }
 }
 

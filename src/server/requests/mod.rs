@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
-use slotkeeper_core::domain::{Goal, Limits, NodeRef, ShardRef, Statistics, hex};
+use slotkeeper_core::domain::{Goal, Limits, NODES_MAX, NodeRef, ShardRef, Statistics, hex};
 use slotkeeper_core::wire::{
     BoundsPatch, DesiredState, FieldError, NodeSpec, PlanRequest, StatisticsView, SwitchoverRequest,
 };
@@ -24,6 +24,10 @@ pub use self::show::show;
 
 /// Validates a request body and converts it. The limits in the body override `policy_limits`.
 pub fn read(body: &PlanRequest, policy_limits: &Limits) -> Result<Submission<UnresolvedRequest>, FieldError> {
+    // The controller would look up every server before it finds that they do not fit.
+    if body.add.len() > NODES_MAX {
+        return Err(FieldError::new("add", format!("has {} nodes, but the limit is {NODES_MAX}", body.add.len())));
+    }
     body.validate()?;
     let kind = read_kind(body)?;
     if let Some(patch) = &body.limits {

@@ -24,6 +24,7 @@ async fn invalid_values_return_422_with_the_field() {
     let server = Server::start().await;
     server.import_two().await;
     let zero_weights = format!(r#"{{"reweight":{{"{}":0,"{}":0}}}}"#, "a".repeat(40), "b".repeat(40));
+    let too_many = format!(r#"{{"add":[{}"h:1"]}}"#, r#""h:1","#.repeat(8192));
     let oversized_move = r#"{"add":[{"host":"h","port":1}],"limits":{"slots_per_move":16384}}"#;
     for (method, path, body, field) in [
         ("POST", "/v1/clusters", r#"{"name":"a b","driver":"cache"}"#, "name"),
@@ -38,6 +39,7 @@ async fn invalid_values_return_422_with_the_field() {
         ("POST", "/v1/clusters/default/plans", r#"{"rebalance":{"tolerance_ppm":1000001}}"#, "rebalance.tolerance_ppm"),
         ("POST", "/v1/clusters/default/plans", r#"{"limits":{"slots_per_move":0}}"#, "limits.slots_per_move"),
         ("POST", "/v1/clusters/default/plans", &zero_weights, "reweight"),
+        ("POST", "/v1/clusters/default/plans", &too_many, "add"),
         ("POST", "/v1/clusters/default/plans", oversized_move, "limits.slots_per_move"),
         ("POST", "/v1/clusters/default/plans", r#"{"reweight":{"x":1e999}}"#, "reweight.x"),
         ("POST", "/v1/clusters/default/plans", r#"{"reweight":{"x":-1}}"#, "reweight.x"),
@@ -191,6 +193,26 @@ async fn revisions_are_compared_if_present() {
     assert_eq!(200, deleted.status);
     assert!(deleted.json()["generation"].as_u64().unwrap() > 0);
     assert_eq!("not-found", server.get(path).await.problem(404));
+}
+
+#[tokio::test]
+async fn saved_node_dump_is_adopted_and_a_marked_token_is_named() {
+    let server = Server::start().await;
+    let path = "/v1/clusters/default/adopt";
+    let plain = ["content-type: text/plain"];
+    let huge = format!(r#"{{"unassigned":[{}[1,1]]}}"#, "[1,1],".repeat(16_384));
+    assert_eq!("too-large", server.send(Role::Admin, "POST", path, &plain, huge.as_bytes()).await.problem(413));
+    let text = format!("\u{feff}  {}", include_str!("two.nodes.txt").replace('\n', "\r\n  "));
+    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert_eq!(200, server.send(Role::Admin, "POST", path, &plain, &utf16).await.status);
+
+    let token = server.token(Role::Admin);
+    let request = format!(
+        "GET /v1/whoami HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer \u{feff}{token}\r\n\r\n"
+    );
+    let response = server.raw(request.as_bytes()).await;
+    assert_eq!("unauthenticated", response.problem(401));
+    assert!(response.json()["detail"].as_str().unwrap().contains("byte order mark"));
 }
 
 #[tokio::test]
@@ -424,6 +446,19 @@ async fn query_errors_name_the_parameter() {
     }
     let response = server.get("/v1/clusters/default/keyslot?key=a&kez=b").await;
     assert_eq!("kez", response.json()["field"], "{}", response.json());
+}
+
+#[tokio::test]
+async fn health_checks_answer_options_as_they_answer_get() {
+    let server = Server::start().await;
+    let check = async |path: &str| {
+        let received = server.exchange(format!("OPTIONS {path} HTTP/1.0\r\n\r\n").as_bytes()).await;
+        super::fixture::TestResponse::parse(&received).status
+    };
+    assert_eq!((200, 200, 200), (check("/livez").await, check("/readyz/read").await, check("/readyz").await));
+    assert_eq!(405, check("/v1/clusters").await);
+    server.group.set_leading(None);
+    assert_eq!((200, 200, 503), (check("/livez").await, check("/readyz/read").await, check("/readyz").await));
 }
 
 #[tokio::test]

@@ -89,8 +89,9 @@ async fn plan_is_proposed_approved_and_executed_by_a_mover() {
     assert_eq!(json!(slots), shard["slots"]);
     let audit = server.get("/v1/audit?limit=1000").await.json();
     let by_mover = audit["items"].as_array().unwrap().iter().filter(|record| record["by"]["name"] == "mover");
-    let by_mover: Vec<_> = by_mover.map(|record| &record["action"]).collect();
-    assert_eq!(by_mover, ["action.fail"], "the audit log has the failure, and no routine step");
+    let has_move = |record: &&serde_json::Value| record["events"][1]["event"] == "slots_moved";
+    let by_mover: Vec<_> = by_mover.filter(|record| !has_move(record)).map(|record| &record["action"]).collect();
+    assert_eq!(by_mover, ["action.fail"], "the audit log has the moves and the failure, and no other step");
 }
 
 #[tokio::test]

@@ -2,6 +2,8 @@
 
 mod access;
 mod bad_inputs;
+mod deferred;
+mod fan_out;
 mod openapi;
 mod fixture;
 mod flow;

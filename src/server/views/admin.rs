@@ -1,8 +1,10 @@
 //! The views of tokens, audit records and the members of the controller's group.
 
-use slotkeeper_core::wire::{AuditView, MemberRole, MemberView, TokenView};
+use slotkeeper_core::domain::{ClusterId, Slot};
+use slotkeeper_core::wire::{AuditView, MemberRole, MemberView, SlotMoveView, TokenView};
+use slotkeeper_render::addresses::Addresses;
 
-use crate::controller::{AuditRecord, Member, Membership, Status, Token};
+use crate::controller::{AuditRecord, Member, Membership, MoveCause, Status, Token};
 
 pub fn token(token: &Token) -> TokenView {
     TokenView {
@@ -16,9 +18,12 @@ pub fn token(token: &Token) -> TokenView {
 }
 
 pub fn audit(record: AuditRecord) -> AuditView {
+    // Some events quote a message, which can have further IDs.
+    let names = record.names();
+    let summary = Addresses::of_ids(&names.nodes, &names.shards).replace_ids(&record.summary());
     AuditView {
         seq: record.seq,
-        summary: record.summary(),
+        summary,
         events: record.events_json(),
         at: record.at.into(),
         by: record.by.principal,
@@ -33,6 +38,36 @@ pub fn audit(record: AuditRecord) -> AuditView {
         previous: record.previous,
         hash: record.hash,
     }
+}
+
+/// Returns the moves in `history`, which has the records about `slot`, newest first.
+pub fn slot_moves(history: &[AuditRecord], cluster: &ClusterId, slot: Slot) -> Vec<SlotMoveView> {
+    let mut moves = Vec::new();
+    for (index, record) in history.iter().enumerate() {
+        let Some((route, plan)) = record.find_move(cluster, slot) else { continue };
+        let (author, approvers) = match plan {
+            // The plan's author and approvers have not chosen its rollback.
+            Some(plan) if route.cause == MoveCause::Rollback => {
+                let request = history[index..].iter().find(|record| record.rolls_back(&plan.id));
+                (&request.unwrap_or(record).by.principal, Vec::new())
+            }
+            Some(plan) => (&plan.author, plan.approvers.clone()),
+            None => (&record.by.principal, Vec::new()),
+        };
+        let reason = plan.map_or(record.reason.as_ref(), |plan| Some(&plan.reason));
+        moves.push(SlotMoveView {
+            at: record.at.into(),
+            from: route.from.clone(),
+            to: route.to.clone(),
+            cause: route.cause.as_str().to_owned(),
+            plan: plan.map(|plan| plan.id.clone()),
+            author: author.clone(),
+            approvers,
+            reason: reason.filter(|reason| !reason.is_empty()).cloned(),
+            seq: record.seq,
+        });
+    }
+    moves
 }
 
 /// Lists the members of the controller's Raft group from local state, without replication progress.

@@ -12,18 +12,26 @@ mod plans;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Address, Maintenance, MaintenanceKey, MaintenanceState, Moving, Shard, Slot, SlotRange, Version,
+    Address, Maintenance, MaintenanceKey, MaintenanceState, Moving, PlanId, Shard, Slot, SlotRange, Version,
 };
 use slotkeeper_core::wire::{ClusterView, MaintenanceView, MovingBody, NodeAddress, Revision, SlotView};
+use slotkeeper_render::addresses::Addresses;
 
 use self::health::cluster_health;
 use crate::controller::{Cluster, CommandReceipt, Versioned};
 use crate::server::findings::Findings;
 
-pub use self::admin::{audit, known_members, member, token};
+pub use self::admin::{audit, known_members, member, slot_moves, token};
 pub use self::drift::{drift_summary, unhealthy_nodes};
 pub use self::nodes::{node, node_with_status, shard_with_status};
 pub use self::plans::{describe_edits, failures, plan, plan_item, plan_path, rollout};
+
+/// Returns the addresses of the cluster's nodes, also those that have not joined yet, and of the others that `plan` has.
+pub fn addresses(cluster: &Cluster, plan: Option<&PlanId>) -> Addresses {
+    let planned = plan.and_then(|id| cluster.plans.get(id)).map(|record| Addresses::of_stored_plan(&record.plan));
+    let present = Addresses::of_topology(&cluster.planned_topology()).with_driver(cluster.driver);
+    planned.unwrap_or_default().merge(present)
+}
 
 pub fn cluster(cluster: &Cluster) -> ClusterView {
     // An urgent plan can interrupt a rollout, so there can be several. The first is the one that acts now or next.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
     Activity, Address, ClusterName, FindingCode, Instant, NodeId, Plan, PlanId, PlanState, Rollout, ShardId, Shortfall,
-    WaitKind, is_redis_id,
+    WaitKind, is_generated_id,
 };
 use slotkeeper_core::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::{
@@ -164,10 +164,10 @@ pub fn describe_edits(cluster: &Cluster, edits: &[Edit]) -> Vec<String> {
     edits.iter().map(|edit| edit.describe(name_node, name_shard)).collect()
 }
 
-/// Describes changes. Names Redis servers and their shards by the addresses that they had at planning time.
+/// Describes changes. Names nodes and shards with generated IDs by the addresses that they had at planning time.
 fn describe_changes(plan: &Plan, changes: &[Edit]) -> Vec<String> {
     let name = |id: &str, address: Option<&Address>| match address {
-        Some(address) if is_redis_id(id) => address.to_string(),
+        Some(address) if is_generated_id(id) => address.to_string(),
         _ => id.to_owned(),
     };
     let addresses: BTreeMap<_, _> = plan.nodes.values().flatten().map(|node| (&node.id, &node.address)).collect();

@@ -1,4 +1,4 @@
-//! Records the leader's copying of values between the servers of a cache, and the restarts and returns of memcached
+//! Records the leader's copying of values between the servers of a cache, and the returns of memcached
 //! servers in a shard with replicas. See decision 0020.
 //!
 //! In a cache, a slot changes its owner at once, without its values. The leader copies values in two cases:
@@ -15,23 +15,16 @@
 //! memcached does not replicate, so clients write to every node of a shard. A change of roles thus needs no command to
 //! a server, and loses nothing.
 //!
-//! A server that restarts is healthy again at once, but empty. The leader's health checks therefore read a *run ID*,
-//! which identifies the server's process, and report it with `Op::ReportRunIds`. If it has changed:
-//!
-//! - A replica is filled again.
-//! - A primary gives its role to a replica that still has the values.
-//!
 //! A lost replica that replies again returns to service. It has missed writes, so it gets a new ownership number, and
 //! its old values are never read.
 
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, Address, FillState, HealingMode, HealthStatus, Moving, NodeId, NodeState, PlanId, Rejection,
-    Shard, ShardId, SlotRange, SlotSet, ranges_of,
+    ActionId, ActionKind, FillState, HealingMode, HealthStatus, Moving, NodeId, NodeState, PlanId, Rejection, Shard,
+    ShardId, SlotRange, SlotSet, ranges_of,
 };
 
-use super::action_outcomes::promote;
 use super::active::{active_rollout, active_rollout_mut, end_when_idle};
 use super::nodes::set_node_state;
 use super::{Context, Outcome, actions};
@@ -132,12 +125,6 @@ pub(super) fn end_fill(cluster: &mut Cluster, node: &NodeId, number: u64, is_com
 }
 
 impl Cluster {
-    /// Returns the process that last replied for `node`. Only a memcached server has one on record.
-    #[must_use]
-    pub fn run_id(&self, node: &NodeId) -> Option<&str> {
-        self.health.get(node)?.run_id.as_deref()
-    }
-
     /// Returns the lost replicas that are healthy again, and can return to service at once. Those are memcached
     /// servers, which the leader fills, and from command `version` 18 on also workers, which have no data.
     #[must_use]
@@ -153,7 +140,7 @@ impl Cluster {
             let may_return = if has_workers {
                 (health.has_stopped || self.policy.healing != HealingMode::Report) && !health.has_unreviewed_share
             } else {
-                health.run_id.is_some()
+                self.is_memcached(id)
             };
             let has_recovered = health.ejected && health.status == HealthStatus::Healthy && may_return;
             // The replica needs a primary in service, from which it is filled. It also waits while the running plan has
@@ -173,54 +160,6 @@ impl Cluster {
         };
         shard.replicas.iter().filter(is_ready).min_by_key(|id| self.is_drained(id))
     }
-}
-
-/// Records the run IDs of the servers, and replaces each primary that has restarted. `Cluster::update_ownership` later
-/// sees the changed run ID of a replica, and has it filled again.
-pub(super) fn report_run_ids(cluster: &mut Cluster, context: &Context<'_>, run_ids: &[(Address, String)]) -> Outcome {
-    let mut audit = Vec::new();
-    let mut restarted = Vec::new();
-    for (address, run_id) in run_ids {
-        let Some(node) = cluster.find_at(address).cloned() else { continue };
-        // A node gets its health record with its first reported status. Until then, its run ID is not stored.
-        let Some(health) = cluster.health.get_mut(&node) else { continue };
-        match health.run_id.replace(run_id.clone()) {
-            None => audit.push(AuditEvent::RunIdRecorded { node }),
-            Some(earlier) if earlier != *run_id => {
-                audit.push(AuditEvent::NodeRestarted { node: node.clone() });
-                restarted.push(node);
-            }
-            Some(_) => {}
-        }
-    }
-    // A client does not ask the replicas after a miss on the primary, so an empty primary would hide their values.
-    for node in &restarted {
-        let mut shard = cluster.shard_of(node).expect("every node is in a shard").value.clone();
-        if shard.primary != *node {
-            continue;
-        }
-        // A replica that has restarted too is as empty as the primary.
-        shard.replicas.retain(|replica| !restarted.contains(replica));
-        if let Some(successor) = find_successor(cluster, &shard) {
-            promote(cluster, &shard.id, node, successor, Some(context.now));
-            let (from, to) = (node.clone(), successor.clone());
-            audit.push(AuditEvent::FailoverObserved { shard: shard.id.clone(), from, to });
-        }
-    }
-    Outcome { audit, ..Outcome::default() }
-}
-
-/// Chooses the replica of `shard` that takes over from its empty primary.
-fn find_successor<'a>(cluster: &Cluster, shard: &'a Shard) -> Option<&'a NodeId> {
-    if let Some(full) = cluster.find_full_replica(shard) {
-        return Some(full);
-    }
-    // No replica is known to be complete, but any to which clients write has more values than the empty primary.
-    // `fill_state` is `Some` for exactly those.
-    let is_written = |id: &&NodeId| cluster.fill_state(id).is_some() && !cluster.is_reserved(id);
-    // Prefer a replica whose fill has ended, for which `find_fill` returns `None`, the lowest key. For the others it
-    // returns the ownership number. Those numbers only rise, so the lowest belongs to the fill that began first.
-    shard.replicas.iter().filter(is_written).min_by_key(|id| cluster.find_fill(id))
 }
 
 /// Returns the nodes of [`Cluster::list_recovered_replicas`] to service.

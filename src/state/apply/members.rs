@@ -207,7 +207,8 @@ mod tests {
         assert_eq!(change(&mut state, add(1, 3)), Ok(4));
         let members = [1, 4].into();
         let source = RestoreSource::Snapshot { group: "old".to_owned(), index: 1 };
-        let restoration = Restoration { at: Instant(9), by: &by, reason: "", source, members: &members };
+        let restoration =
+            Restoration { at: Instant(9), by: &by, reason: "", source, members: &members, keeps_cache_values: false };
         state.restore(&restoration);
         assert!(state.members.invited.is_empty() && state.tokens.is_empty(), "member 4 has joined");
         for (member, audited) in [(1, true), (2, false), (4, true), (4, false)] {

@@ -37,6 +37,7 @@ mod propose;
 mod queue;
 mod releases;
 mod remainder;
+mod restarts;
 mod review;
 mod roles;
 mod rollout;
@@ -56,7 +57,7 @@ use slotkeeper_core::domain::{Actor, ClusterName, Instant, NodeId, PlanId, Rejec
 
 use super::{
     Applied, AuditEvent, AuditRecord, BASE_VERSION, COMMAND_VERSION, Change, Cluster, Command, CommandReceipt, Event,
-    Op, PlanRecord, State, StateVersion, VERSION_18, invariants,
+    Names, Op, PlanRecord, State, StateVersion, VERSION_18, invariants,
 };
 
 /// Maximum length in bytes of a command's reason or an error message. A longer reason is rejected. A longer error
@@ -271,12 +272,21 @@ impl State {
         // slot that has a new owner. The order matters: the numbers depend on the health records, and the epoch depends
         // on the numbers.
         after.prune_health(before);
+        after.prune_processes(before);
         after.update_ownership(before);
+        // A state of that version is in a group whose members all have its rules, whatever the command's version.
+        let has_rules_of_18 = context.version.max(self.version.0) >= VERSION_18;
         if !after.hands_slots_over() {
             after.releases.clear();
-        } else if context.version.max(self.version.0) >= VERSION_18 {
-            // A state of that version is in a group whose members all have this rule, whatever the command's version.
+        } else if has_rules_of_18 {
             after.add_releases(before);
+        }
+        if has_rules_of_18 {
+            let moves = after.list_moves_since(before);
+            // Mere progress gets no record, so it needs no names.
+            let has_record = !moves.is_empty() || !outcome.audit.iter().all(AuditEvent::is_progress);
+            let names = if has_record { Names::of(&outcome.audit, before, &after) } else { None };
+            outcome.audit.extend(moves.into_iter().chain(names.map(AuditEvent::Names)));
         }
         after.bump_plan_revisions(before);
         // The handler could not put the plan's new revision into the receipt, because it is known only now.
@@ -364,7 +374,8 @@ fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) ->
         Op::ObserveMigrations { migrations, .. } => observe::record_migrations(cluster, migrations),
         Op::ObserveAddresses { addresses, .. } => observe::record_addresses(cluster, context, addresses),
         Op::ReportElection { failover, .. } => election::record(cluster, context, failover),
-        Op::ReportRunIds { run_ids, .. } => Ok(cache_values::report_run_ids(cluster, context, run_ids)),
+        Op::ReportProcesses { processes, .. } => Ok(restarts::report_processes(cluster, context, processes)),
+        Op::ReportRunIds { run_ids, .. } => Ok(restarts::report_run_ids(cluster, context, run_ids)),
         Op::ReportHealth { reports, .. } => probes_and_failover::report_health(cluster, context, reports),
         Op::ReportStopping { workers, .. } => Ok(releases::report_stopping(cluster, context, workers)),
         Op::ReportProblems { found, ended, .. } => problems::report_problems(cluster, context, found, ended),

@@ -69,12 +69,10 @@ fn role_change_blocker(
 fn promotion_blocker(cluster: &Cluster, shard: &ShardId, from: &NodeId, to: &NodeId) -> Option<String> {
     let current = &cluster.shards[shard].value;
     let is_redis_cluster = cluster.driver.capabilities().observes_nodes;
-    // Only memcached servers have a run ID on record.
-    let is_memcached = cluster.run_id(to).is_some();
     // Redis fails over on its own, and a replica takes over from a memcached primary that has restarted. The action may
     // then begin, and leaves the topology as it is.
     let has_happened = current.primary == *to && current.replicas.contains(from);
-    if has_happened && (is_redis_cluster || is_memcached) {
+    if has_happened && (is_redis_cluster || cluster.is_memcached(to)) {
         return None;
     }
     if current.primary != *from {

@@ -11,14 +11,9 @@
 use slotkeeper_core::domain::{ClusterName, Generation, Preparation, Rejection};
 
 use super::{Context, Outcome, change};
+use crate::state::ownership::SKIPPED_NUMBERS;
 use crate::state::{AuditEvent, Change, Cluster, Predecessor, State};
 
-/// The new generation is this far above both the Unix time and the highest exported number.
-///
-/// The predecessor may have used more ownership numbers after the export. Its numbers start at the Unix time of its
-/// creation, and normally grow more slowly than the clock, so the present time is above all of them. The margin covers
-/// a predecessor that was created only moments ago, and a small difference between the clocks of the groups.
-const SKIPPED_NUMBERS: u64 = 100;
 /// How far an exported number may be ahead of this group's clock. An absurd number would have a lasting effect, because
 /// every cluster that the group creates later gets a higher generation than the imported one.
 const LEAD_MAX_SECONDS: u64 = 24 * 3600;

@@ -18,12 +18,13 @@ use slotkeeper_core::domain::{
     TargetMemory, Version, Weight, Zone,
 };
 
+use super::{Moves, Names};
 use crate::state::{Edit, ShardSettings, Source, SteerVerb};
 
 /// Maximum number of action IDs that an [`ActionBatch`] lists.
 const BATCH_IDS_MAX: usize = 16;
 
-/// One effect of a command. The `Display` implementation renders it for operators.
+/// One effect of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "event")]
 pub enum AuditEvent {
@@ -172,13 +173,18 @@ pub enum AuditEvent {
     GenerationRaised { cluster: ClusterName, from: Generation, to: Generation },
     RolloutSuspended { cluster: ClusterName, plan: PlanId },
 
+    // These two are derived from what the command has changed, and come last.
+    SlotsMoved(Moves),
+    Names(Names),
+
     // Stands for the events that `Self::limit` has cut off.
     Omitted { count: usize },
 }
 
 impl AuditEvent {
     /// Returns whether the event is a routine step, instead of a decision or an outcome. A command with only such
-    /// events gets no audit record, because the log is bounded and they would push the decisions out of it.
+    /// events gets no audit record, because the log is bounded and they would push the decisions out of it. A step
+    /// that changes the owner of a slot has a record all the same, because of its [`Self::SlotsMoved`].
     pub(in crate::state) const fn is_progress(&self) -> bool {
         matches!(
             self,
@@ -201,13 +207,16 @@ impl AuditEvent {
         )
     }
 
-    /// Keeps the first `max` events and replaces the rest with [`Self::Omitted`].
-    pub(in crate::state) fn limit(mut events: Vec<Self>, max: usize) -> Vec<Self> {
+    /// Keeps the first `max` events and the derived ones, and replaces the rest with [`Self::Omitted`].
+    pub(in crate::state) fn limit(events: Vec<Self>, max: usize) -> Vec<Self> {
+        let (derived, mut events): (Vec<_>, Vec<_>) =
+            events.into_iter().partition(|event| matches!(event, Self::SlotsMoved(_) | Self::Names(_)));
         if events.len() > max {
             let count = events.len() - max;
             events.truncate(max);
             events.push(Self::Omitted { count });
         }
+        events.extend(derived);
         events
     }
 }

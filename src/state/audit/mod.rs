@@ -4,9 +4,13 @@
 //! Records contain typed events. Text is rendered when they are read, so rewording a message does not change any hash.
 
 mod event;
+mod moves;
+mod names;
 mod render;
 
 pub use event::{ActionBatch, AuditEvent, ProposedPlan, RestoreSource, SettingChange};
+pub use moves::{MoveCause, MovedSlots, Moves, MovingPlan};
+pub use names::Names;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{Actor, ClusterName, Instant, TokenId, Version, hex};
@@ -102,7 +106,19 @@ impl AuditRecord {
     /// Renders the events as one line of text. The wording may change between versions.
     #[must_use]
     pub fn summary(&self) -> String {
-        self.events.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+        let names = self.names();
+        let effects = self.events.iter().filter(|event| !matches!(event, AuditEvent::Names(_)));
+        effects.map(|event| event.describe(&names)).collect::<Vec<_>>().join("; ")
+    }
+
+    /// Returns the addresses that the record has for its IDs. One from before command version 18 has none.
+    #[must_use]
+    pub fn names(&self) -> Names {
+        let names = self.events.iter().find_map(|event| match event {
+            AuditEvent::Names(names) => Some(names.clone()),
+            _ => None,
+        });
+        names.unwrap_or_default()
     }
 
     /// Returns the events as a JSON array with sorted object keys.

@@ -3,17 +3,30 @@
 //! The log stores only the typed events, and their text is rendered on each read. It can therefore be changed freely,
 //! without breaking the hashes that chain the records.
 
-use std::fmt::{self, Display, Formatter};
+use std::fmt::{self, Display, Formatter, Write as _};
 
 use serde_json::Value;
-use slotkeeper_core::domain::{NodeId, NodeState, SLOT_COUNT, ShardId, Zone, plural};
+use slotkeeper_core::domain::{Address, NodeId, NodeState, SLOT_COUNT, ShardId, Zone, is_generated_id, plural};
 
-use super::{ActionBatch, AuditEvent, ProposedPlan, RestoreSource, SettingChange};
+use super::{ActionBatch, AuditEvent, MovedSlots, Moves, Names, ProposedPlan, RestoreSource, SettingChange};
 use crate::state::{Edit, SteerVerb};
 
-impl Display for AuditEvent {
+/// Maximum number of routes that the message of a move lists.
+const ROUTES_SHOWN: usize = 3;
+/// Maximum number of ranges that it lists for each route.
+const RANGES_SHOWN: usize = 3;
+
+impl AuditEvent {
+    /// Returns the message, which calls nodes and shards by their `names`.
+    pub(super) fn describe(&self, names: &Names) -> String {
+        let mut text = String::new();
+        self.write(&mut text, names).expect("a string accepts all text");
+        text
+    }
+
     #[expect(clippy::too_many_lines, reason = "one match arm per event")]
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+    fn write(&self, f: &mut String, names: &Names) -> fmt::Result {
+        let describe = |change: &Edit| change.describe(|id| names.node(id), |id| names.shard(id));
         match self {
             Self::ClusterCreated { driver, generation } => {
                 write!(f, "created with driver {}, generation {generation}", driver.as_str())
@@ -32,51 +45,64 @@ impl Display for AuditEvent {
             }
 
             Self::NodeAdded { node, address, shard, new_shard_weight } => {
-                write!(f, "node {node} at {address} added as ")?;
+                write!(f, "node {} added ", label(node, address))?;
                 match new_shard_weight {
-                    Some(weight) => write!(f, "primary of the new shard {shard} with weight {}", weight.get()),
-                    None => write!(f, "replica of shard {shard}"),
+                    Some(weight) => write!(f, "with weight {}", weight.get()),
+                    None => write!(f, "as a replica of {}", names.shard(shard)),
                 }
             }
-            Self::NodeMoved { node, from, to } => write!(f, "the address of node {node} changed from {from} to {to}"),
-            Self::NodeAnnounced { node, address } => write!(f, "node {node} announces {address} to clients"),
-            Self::NodeUpdated { node, address, zone } => {
-                write!(f, "node {node} is at {address}, zone {}", zone.as_ref().map_or("none", Zone::as_str))
+            Self::NodeMoved { node, from, to } => write!(f, "node {} has the new address {to}", label(node, from)),
+            Self::NodeAnnounced { node, address } => {
+                write!(f, "node {} announces {address} to clients", names.node(node))
             }
-            Self::NodeStateChanged { node, shard, state } => {
-                write!(f, "node {node} of shard {shard} marked {}", state_name(*state))
+            Self::NodeUpdated { node, address, zone } => {
+                write!(f, "node {} is in zone {}", label(node, address), zone.as_ref().map_or("none", Zone::as_str))
+            }
+            Self::NodeStateChanged { node, state, .. } => {
+                write!(f, "node {} marked {}", names.node(node), state_name(*state))
             }
             Self::NodeHealthChanged { node, status, error } => {
-                write!(f, "node {node} is {}", status.as_str())?;
+                write!(f, "node {} is {}", names.node(node), status.as_str())?;
                 error.as_ref().map_or(Ok(()), |error| write!(f, ": {error}"))
             }
-            Self::RunIdRecorded { node } => write!(f, "the process of node {node} was recorded"),
-            Self::NodeRestarted { node } => write!(f, "node {node} restarted"),
-            Self::ReplicaFilled { node, is_complete: true } => write!(f, "replica {node} has its shard's values"),
-            Self::ReplicaFilled { node, is_complete: false } => write!(f, "replica {node} could not be filled"),
+            Self::RunIdRecorded { node } => write!(f, "the process of node {} was recorded", names.node(node)),
+            Self::NodeRestarted { node } => write!(f, "node {} restarted", names.node(node)),
+            Self::ReplicaFilled { node, is_complete: true } => {
+                write!(f, "replica {} has its shard's values", names.node(node))
+            }
+            Self::ReplicaFilled { node, is_complete: false } => {
+                write!(f, "replica {} could not be filled", names.node(node))
+            }
             Self::MaintenanceRefilling { target } => write!(f, "{target} is back in service and is being filled"),
             Self::ValuesMoved { slots, left_slots } => {
                 write!(f, "the values of {} moved, and those of {left_slots} were left", plural(*slots, "slot"))
             }
-            Self::NodeFlushed { node } => write!(f, "node {node} flushed"),
-            Self::NodeRecovered { node } => write!(f, "node {node} is no longer marked lost"),
-            Self::NodeJoined { node, address } => write!(f, "node {node} at {address} joined the cluster"),
-            Self::NodeLeft { node, address } => write!(f, "node {node} at {address} left the cluster"),
-            Self::NodeRemoved { node, shard, shard_removed: true } => {
-                write!(f, "node {node} and its empty shard {shard} removed")
+            Self::NodeFlushed { node } => write!(f, "node {} flushed", names.node(node)),
+            Self::NodeRecovered { node } => write!(f, "node {} is no longer marked lost", names.node(node)),
+            Self::NodeJoined { node, address } => write!(f, "node {} joined the cluster", label(node, address)),
+            Self::NodeLeft { node, address } => write!(f, "node {} left the cluster", label(node, address)),
+            Self::NodeRemoved { node, shard_removed: true, .. } => {
+                write!(f, "node {} removed", names.node(node))
             }
-            Self::NodeRemoved { node, shard, .. } => write!(f, "replica {node} removed from shard {shard}"),
+            Self::NodeRemoved { node, shard, .. } => {
+                write!(f, "replica {} removed from shard {}", names.node(node), names.shard(shard))
+            }
 
-            Self::ShardConfigured { shard, changes } if changes.is_empty() => write!(f, "shard {shard}: unchanged"),
-            Self::ShardConfigured { shard, changes } => write!(f, "shard {shard}: {}", join(changes, ", ")),
+            Self::ShardConfigured { shard, changes } if changes.is_empty() => {
+                write!(f, "{}: unchanged", names.shard(shard))
+            }
+            Self::ShardConfigured { shard, changes } => write!(f, "{}: {}", names.shard(shard), join(changes, ", ")),
             Self::ShardDraining { shard, slots } => {
-                write!(f, "shard {shard} is draining ({})", plural(*slots, "slot"))
+                write!(f, "{} is draining ({})", names.shard(shard), plural(*slots, "slot"))
             }
-            Self::ShardReactivated { shard } => write!(f, "shard {shard} is active again"),
+            Self::ShardReactivated { shard } => write!(f, "{} is active again", names.shard(shard)),
             Self::MigrationObserved { node, from, to } => {
-                write!(f, "replica {node} migrated from shard {from} to shard {to}")
+                let [from, to] = [from, to].map(|shard| names.shard(shard));
+                write!(f, "replica {} migrated from shard {from} to shard {to}", names.node(node))
             }
-            Self::FailoverObserved { shard, from, to } => write!(f, "shard {shard} failed over from {from} to {to}"),
+            Self::FailoverObserved { from, to, .. } => {
+                write!(f, "failover from {} to {}", names.node(from), names.node(to))
+            }
 
             Self::MaintenanceRequested { target } => write!(f, "maintenance of {target} requested"),
             Self::MaintenanceGranted { target } => write!(f, "maintenance of {target} granted"),
@@ -84,7 +110,7 @@ impl Display for AuditEvent {
                 write!(f, "maintenance of {target} ended{}", if *forced { " without a check" } else { "" })
             }
 
-            Self::PlanProposed(plan) => plan.fmt(f),
+            Self::PlanProposed(plan) => write!(f, "{plan}"),
             Self::PlanApproved { approvals, required, acks, digest } => {
                 write!(f, "approval {approvals} of {required}")?;
                 if !acks.is_empty() {
@@ -105,14 +131,16 @@ impl Display for AuditEvent {
             Self::LeaderApproved => f.write_str("approved by the leader"),
             Self::ProblemBegan { finding } => write!(f, "problem began: {finding}"),
             Self::KeysCounted => f.write_str("the keys of the primaries were counted"),
-            Self::KeysLost { shard } => write!(f, "the primary of shard {shard} has none of the shard's keys"),
+            Self::KeysLost { shard } => {
+                write!(f, "the primary of shard {} has none of the shard's keys", names.shard(shard))
+            }
             Self::ProblemChanged => f.write_str("the finding of a problem changed"),
             Self::ProblemEnded { finding } => write!(f, "problem ended: {finding}"),
             Self::ApprovalsCarriedOver { reviewed } => write!(f, "keeps the approvals of plan {reviewed}"),
             Self::RequestFulfilled => f.write_str("the request is fulfilled"),
             Self::RequestUnfulfilled { reason } => write!(f, "the request is not fulfilled: {reason}"),
-            Self::ChangeRequested { change } => write!(f, "requested: {change}"),
-            Self::ChangeDiscarded { change } => write!(f, "discarded: {change}"),
+            Self::ChangeRequested { change } => write!(f, "requested: {}", describe(change)),
+            Self::ChangeDiscarded { change } => write!(f, "discarded: {}", describe(change)),
 
             Self::RolloutStarted { actions, slots } => {
                 write!(f, "rollout started: {}, {}", plural(*actions, "action"), plural(*slots, "slot"))
@@ -120,8 +148,10 @@ impl Display for AuditEvent {
             Self::RolloutInterrupted { plan } => write!(f, "the rollout of plan {plan} yields to urgent work"),
             Self::RolloutContinued { plan } => write!(f, "the rollout of plan {plan} continues"),
             Self::RiskAcknowledged { ack } => write!(f, "{ack} acknowledged"),
-            Self::ValueLossAcknowledged { node } => write!(f, "loss of conflicting values on {node} acknowledged"),
-            Self::NodeLossAcknowledged { node } => write!(f, "loss of node {node} acknowledged"),
+            Self::ValueLossAcknowledged { node } => {
+                write!(f, "loss of conflicting values on {} acknowledged", names.node(node))
+            }
+            Self::NodeLossAcknowledged { node } => write!(f, "loss of node {} acknowledged", names.node(node)),
             Self::RolloutControlled { command, in_flight } => {
                 let state = match command {
                     SteerVerb::Pause => "paused",
@@ -135,13 +165,13 @@ impl Display for AuditEvent {
             Self::RolloutWaiting { cause: Some(cause) } => write!(f, "rollout waiting: {cause}"),
             Self::RolloutWaiting { cause: None } => f.write_str("rollout no longer waiting"),
             Self::RolloutWarning { warning } => write!(f, "warning: {warning}"),
-            Self::CheckpointAdded { shard, node } => write!(f, "recorded a checkpoint of shard {shard} on {node}"),
+            Self::CheckpointAdded { node, .. } => write!(f, "recorded a checkpoint on {}", names.node(node)),
             // The event records that the target of a Redis move is about to claim these slots.
             Self::SlotsClaimed { action, slots } if slots.is_empty() => write!(f, "action {action} withdrew its claim"),
             Self::SlotsClaimed { action, slots } => write!(f, "action {action} hands over slots {slots}"),
-            Self::MemoryMeasured { shard, .. } => write!(f, "measured the memory of shard {shard}"),
+            Self::MemoryMeasured { shard, .. } => write!(f, "measured the memory of shard {}", names.shard(shard)),
             Self::KeysMigrated { keys, bytes } => write!(f, "moved {} ({bytes} bytes) so far", plural(*keys, "key")),
-            Self::DataLossReported { report } => report.fmt(f),
+            Self::DataLossReported { report } => write!(f, "{report}"),
             Self::RolloutCompleted { actions, data_loss } => {
                 let loss = if *data_loss { " with data loss" } else { "" };
                 write!(f, "rollout complete{loss}: {}", plural(*actions, "action"))
@@ -155,7 +185,7 @@ impl Display for AuditEvent {
                 Some(mover) => write!(f, "the lease of {mover} on {action} expired"),
                 None => write!(f, "the lease on {action} expired"),
             },
-            Self::NodeStopping { node } => write!(f, "node {node} is stopping"),
+            Self::NodeStopping { node } => write!(f, "node {} is stopping", names.node(node)),
             Self::SlotsReleased { slots } => write!(f, "{} released", plural(*slots, "slot")),
             Self::ReleaseFailed { worker, slots } => {
                 write!(f, "{worker} has failed before it released {}", plural(*slots, "slot"))
@@ -206,12 +236,41 @@ impl Display for AuditEvent {
             Self::BackupRequested => f.write_str("backup requested"),
             Self::TimeSetBack { by_ms } => write!(f, "group time set back by {} s", by_ms / 1000),
 
-            Self::GroupRestored { source } => source.fmt(f),
+            Self::GroupRestored { source } => write!(f, "{source}"),
             Self::GenerationRaised { cluster, from, to } => write!(f, "{cluster}: generation {from} to {to}"),
             Self::RolloutSuspended { cluster, plan } => write!(f, "{cluster}: rollout of {plan} paused"),
 
+            Self::SlotsMoved(moves) => write!(f, "{moves}"),
+            Self::Names(_) => Ok(()),
             Self::Omitted { count } => write!(f, "and {count} more"),
         }
+    }
+}
+
+impl Display for Moves {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        write!(f, "moved {}", join(self.routes.iter().take(ROUTES_SHOWN), ", "))?;
+        let rest = self.routes.iter().skip(ROUTES_SHOWN).flat_map(|route| &route.ranges);
+        match rest.map(|range| range.count()).sum::<usize>() {
+            0 => Ok(()),
+            slots => write!(f, ", and {}", plural(slots, "other slot")),
+        }
+    }
+}
+
+impl Display for MovedSlots {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&join(self.ranges.iter().take(RANGES_SHOWN), ","))?;
+        if self.ranges.len() > RANGES_SHOWN {
+            f.write_str(",…")?;
+        }
+        if let Some(from) = &self.from {
+            write!(f, " from {from}")?;
+        }
+        if let Some(to) = &self.to {
+            write!(f, " to {to}")?;
+        }
+        write!(f, " ({})", self.cause.as_str())
     }
 }
 
@@ -248,13 +307,13 @@ impl Edit {
     pub fn describe(&self, name_node: impl Fn(&NodeId) -> String, name_shard: impl Fn(&ShardId) -> String) -> String {
         match self {
             Self::AddNode { node, address, shard } => {
-                let name = name_node(node);
-                let place = if name == address.to_string() { String::new() } else { format!(" at {address}") };
+                let name = label(node, address);
+                let shard_name = name_shard(shard);
                 // A shard that is named after the node needs no mention.
-                if node.as_str() == shard.as_str() {
-                    format!("add node {name}{place}")
+                if node.as_str() == shard.as_str() || shard_name == address.to_string() {
+                    format!("add node {name}")
                 } else {
-                    format!("add node {name}{place} to shard {}", name_shard(shard))
+                    format!("add node {name} to shard {shard_name}")
                 }
             }
             Self::SetState { node, to: NodeState::Active, .. } => format!("undrain node {}", name_node(node)),
@@ -262,10 +321,13 @@ impl Edit {
             Self::SetState { node, to: NodeState::Lost, .. } => format!("mark node {} as lost", name_node(node)),
             Self::SetZone { node, to: Some(zone) } => format!("set the zone of node {} to {zone}", name_node(node)),
             Self::SetZone { node, to: None } => format!("clear the zone of node {}", name_node(node)),
-            Self::SetAddress { node, to } => format!("set the address of node {node} to {to}"),
+            Self::SetAddress { node, to } => match name_node(node) {
+                name if name == to.to_string() => format!("set the address of a node to {to}"),
+                name => format!("set the address of node {name} to {to}"),
+            },
             Self::RemoveNode { address, .. } => format!("remove node {address}"),
             Self::SetShard { shard, from, to } => {
-                format!("set shard {}: {}", name_shard(shard), join(SettingChange::between(from, to), ", "))
+                format!("set {}: {}", name_shard(shard), join(SettingChange::between(from, to), ", "))
             }
         }
     }
@@ -286,6 +348,11 @@ impl Display for RestoreSource {
             }
         }
     }
+}
+
+/// Returns the address of a node, after its ID if a person has chosen that.
+fn label(node: &NodeId, address: &Address) -> String {
+    if is_generated_id(node.as_str()) { address.to_string() } else { format!("{node} at {address}") }
 }
 
 fn format_value(value: &Value) -> String {

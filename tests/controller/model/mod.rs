@@ -390,6 +390,10 @@ impl Model {
         }
     }
 
+    pub fn has_any_server_stopped(&self) -> bool {
+        self.servers.iter().any(|server| server.power_since != self.started)
+    }
+
     pub fn stop(&mut self, number: ServerNumber, power: Power) {
         self.workers.exit(number);
         let server = &mut self.servers[number - 1];

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
-use slotkeeper_core::domain::{Address, ClusterId, HealthPolicy, Node, SlotSet, Version};
+use slotkeeper_core::domain::{Address, CacheProcess, ClusterId, HealthPolicy, Node, SlotSet, Version};
 use slotkeeper_driver::cache::{Protocol, Remainder, ValueError, ValueJob, ValueMover};
 use slotkeeper_driver::health::{CacheServer, ProbeError, Prober, ReplicationSource, WorkerReply, WriteAccess};
 use tokio::time::timeout;
@@ -76,12 +76,12 @@ impl Prober for Servers {
         })
     }
 
-    fn read_run_id<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Option<String>> {
+    fn read_process<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Option<CacheProcess>> {
         Box::pin(async move {
             self.probe(policy, node).await.ok()?;
             let model = self.read();
             let server = model.find_at(&node.into()).filter(|server| server.power == Power::Running)?;
-            Some(model.name_process(server))
+            Some(CacheProcess::Memcached(model.name_process(server)))
         })
     }
 
@@ -149,12 +149,5 @@ impl ValueMover for Servers {
         replica: &'a Address,
     ) -> BoxFuture<'a, Result<Option<String>, ValueError>> {
         Box::pin(async move { self.run_job(job, &[primary, replica]).await.map(|()| None) })
-    }
-
-    fn has_restarted<'a>(&'a self, address: &'a Address, period: Duration) -> BoxFuture<'a, Result<bool, ValueError>> {
-        let model = self.read();
-        let server = model.find_at(address).filter(|server| server.power == Power::Running);
-        let has_restarted = server.map(|server| server.power_since.elapsed() < period);
-        Box::pin(ready(has_restarted.ok_or_else(|| ValueError::Unavailable(format!("{address} does not reply")))))
     }
 }

@@ -35,6 +35,7 @@ pub struct Announcements {
     last_review: Option<(String, u64)>,
     /// The last plans of the requests that have ended, until that has been announced.
     ended: BTreeSet<String>,
+    has_had_lost_node: bool,
     is_view_partial: bool,
     /// When the leader last lost or regained a majority of the primaries.
     view_changed_s: Option<u64>,
@@ -102,6 +103,18 @@ impl Announcements {
     }
 
     /// Notes the end of a request, and the slots whose loss a plan or its rollout reports.
+    /// Checks that a cache loses no values in a move, unless a server has stopped or a person has given one up.
+    fn judge_cache_values(&mut self, world: &World, record: &PlanRecord) {
+        self.has_had_lost_node |= world.records().nodes.iter().any(|node| node.state == "lost");
+        let mut warnings = record.rollout.iter().flat_map(|rollout| &rollout.warnings);
+        if let Some(warning) = warnings.find(|warning| warning.code == "values-left")
+            && !self.has_had_lost_node
+            && !world.servers.read().has_any_server_stopped()
+        {
+            world.report(Breach::ProblemWithoutFault, &warning.code, &warning.message);
+        }
+    }
+
     pub fn note_plan(&mut self, world: &World, record: &PlanRecord) {
         if record.is_newest() && record.outcome.is_final() {
             self.ended.insert(record.plan.id.clone());
@@ -109,6 +122,7 @@ impl Announcements {
         for report in record.rollout.iter().flat_map(|rollout| &rollout.data_loss) {
             self.reported.insert_all(&report.slots);
         }
+        self.judge_cache_values(world, record);
         let plan = &record.plan;
         for check in plan.checks.iter().filter(|check| LOSS_ACKS.contains(&check.code.as_str()) && check.level != "ok")
         {

@@ -31,6 +31,7 @@ pub enum Breach {
     RetryIsAppliedAgain,
 
     InvalidTopology,
+    HistoryIsWrong,
     SlotHasTwoWorkers,
     TopologyFloods,
     FenceDoesNotRise,
@@ -85,6 +86,7 @@ impl Breach {
             Self::KeysLostWithoutReport => 4,
             Self::RepeatedRequestIsAnother | Self::RetryGetsOtherResult | Self::RetryIsAppliedAgain => 5,
             Self::InvalidTopology
+            | Self::HistoryIsWrong
             | Self::SlotHasTwoWorkers
             | Self::TopologyFloods
             | Self::FenceDoesNotRise

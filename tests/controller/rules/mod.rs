@@ -7,7 +7,7 @@
 //! | 3 | After `done`, the request holds. A failure has a cause, and a rollback leaves nothing | `results` |
 //! | 4 | No key disappears without a report that names its shard or its slots | `announcements` |
 //! | 5 | A request in another order is the same request, and a retry is applied once | `World::repeat`, `retries` |
-//! | 6 | Topologies are valid and rare, numbers only rise, a slot has one worker, and nothing panics | `topology`, `leases`, `movers`, `hand_overs` |
+//! | 6 | Topologies are valid and rare, numbers only rise, a slot has one worker and a true history, and nothing panics | `topology`, `history`, `leases`, `movers`, `hand_overs` |
 //! | 7 | What a request waits for exists and can move. A needed person is told | `waits`, `leases`, `hand_overs` |
 //! | 8 | An outage and the loss of a last replica are announced in 90 s, and nothing twice | `announcements` |
 //! | 9 | A problem gets its plan in two minutes, and a plan that ends an outage starts in 30 s | `healing` |
@@ -24,6 +24,7 @@ mod copies;
 mod exemptions;
 mod hand_overs;
 mod healing;
+mod history;
 mod leases;
 mod limits;
 mod results;
@@ -149,6 +150,10 @@ impl Rules {
 
     pub fn judge_end(world: &World) {
         healing::judge_end(world);
+    }
+
+    pub async fn judge_history(world: &World) {
+        history::judge(world).await;
     }
 }
 

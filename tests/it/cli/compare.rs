@@ -42,6 +42,23 @@ fn recommendation_is_independent_of_the_sample() {
 }
 
 #[test]
+fn nodes_can_be_addresses() {
+    let nodes = "10.0.0.1:11211, Cache-B:11211 = 2, [::1]:11211";
+    let args = ["compare", "--nodes", nodes, "--drain", "cache-b:11211", "--family", "Slots, Ketama", "-o", "JSON"];
+    let comparison = json(&run(&[&args[..], &["--sample", "4000"]].concat()));
+    assert_eq!(comparison["event"], "3 -> 2 nodes; drain cache-b:11211");
+    assert_eq!(comparison["least_keys"], 2000, "the drained node has half of the weight");
+    assert!(comparison["families"].as_array().unwrap().iter().all(|family| family["metrics"].is_object()));
+}
+
+#[test]
+fn variables_ignore_case_and_spaces_as_flags_do() {
+    let mut compare = command(&["compare", "--nodes", "2", "--to", "3", "--sample", "100"]);
+    compare.env("SLOTKEEPER_OUTPUT", "JSON\r").env("SLOTKEEPER_TIMEOUT", " 5 S");
+    assert_eq!(json(&finish(compare.output().unwrap()))["keys"], 100);
+}
+
+#[test]
 fn anchor_reports_exceeded_capacity() {
     let rejected = run(&["compare", "--nodes", "10", "--to", "100", "--sample", "500", "--family", "anchor"]);
     assert!(rejected.stdout.contains("anchor supports at most 64 nodes, got 100"), "{}", rejected.stdout);

@@ -13,7 +13,7 @@ fn invalid_files_exit_with_2() {
     let huge = vec![b'x'; (8 << 20) + 1];
     let texts: [(&str, Vec<u8>, &str); 12] = [
         ("gzip", b"\x1f\x8b\x08\0\0".to_vec(), "compressed with gzip"),
-        ("UTF-16", b"\xff\xfea\0".to_vec(), "UTF-16"),
+        ("UTF-16", b"a\0b\0c\0".to_vec(), "UTF-16"),
         ("empty", Vec::new(), "empty"),
         ("short line", format!("{complete}abc\n").into(), "line 2"),
         ("slot 16384", primary('a', 1, "16384").into(), "16384"),
@@ -82,7 +82,7 @@ fn invalid_arguments_exit_with_2() {
         vec!["plan", "approve", "p-1"],
         vec!["plan", "approve", "p-1", "--digest", "sha256:12"],
         vec!["plan", "show", "bad id"],
-        vec!["plan", "create", "--add", "10.0.0.1"],
+        vec!["plan", "create", "--add", "3"],
         vec!["plan", "create", "--add", "10.0.0.1:0"],
         vec!["plan", "create", "--add", "10.0.0.1:6379,weight=-1"],
         vec!["plan", "create", "--add", "10.0.0.1:6379", "--reason", "\u{202e}"],

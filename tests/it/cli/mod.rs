@@ -4,6 +4,7 @@ mod compare;
 mod help;
 mod offline;
 mod invalid_input;
+mod saved_files;
 mod serve_options;
 mod settings;
 

@@ -19,8 +19,15 @@ fn serve(flags: &[&str], variable: Option<(&str, &str)>, file: &str) -> Run {
 #[test]
 fn every_option_has_three_sources_in_order_of_precedence() {
     // Each option uses the first pair of values that its parser accepts.
-    let samples =
-        [["1", "2"], ["true", "false"], ["json", "text"], ["warn", "info"], ["1s", "2s"], ["https://a", "https://b"]];
+    let samples = [
+        ["/a", "/b"],
+        ["1", "2"],
+        ["true", "false"],
+        ["json", "text"],
+        ["warn", "info"],
+        ["1s", "2s"],
+        ["https://a", "https://b"],
+    ];
     let options = listed_options();
     assert!(options.len() >= 23, "{options:?}");
     for option in options.iter().filter(|option| !["config", "print-config"].contains(&option.as_str())) {

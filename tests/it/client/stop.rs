@@ -33,8 +33,9 @@ impl SlotCallbacks for Store {
 
 #[tokio::test]
 async fn stop_fails_only_if_a_release_is_given_up() {
-    let lost = "the worker has stopped without saving 16384 slots: the release has failed: disk full at attempt 10";
-    for (failures, expected) in [(9, Ok(false)), (10, Err(lost.to_owned()))] {
+    let lost = "the worker has stopped without saving 16384 slots: the release has failed: disk full at attempt 145";
+    // The first round is one call, and each further one has 16.
+    for (failures, expected) in [(1 + 8 * 16, Ok(false)), (1 + 9 * 16, Err(lost.to_owned()))] {
         let (worker, _controller, _poll) = start_with(OWN_PORT, Store::failing(failures)).await;
         drop(worker.guard(b"key").await.unwrap());
         tokio::time::pause();

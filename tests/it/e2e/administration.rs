@@ -124,7 +124,8 @@ async fn pruned_audit_chain_survives_backup_and_restore() {
     let mut retained = write_pruned_backup(&file).await;
     let by =
         Actor { principal: Principal::program(PrincipalName::new("alice").unwrap()), role: Role::Admin, token: None };
-    let context = RestoreContext { by, at: Instant(1_800_000_000_000), reason: "moved".into() };
+    let context =
+        RestoreContext { by, at: Instant(1_800_000_000_000), reason: "moved".into(), keeps_cache_values: false };
     let members = BTreeMap::from([(1, "127.0.0.1:0".to_owned())]);
     slotkeeper::raft::restore(&file, &dir, 1, &members, &context).unwrap();
     let member = Member::serve(&dir, &[], Vec::new());

@@ -71,6 +71,7 @@ async fn peers_may_resolve_late_and_change_their_ip_address() {
         let variables = [
             ("LD_PRELOAD", shim.to_str().unwrap()),
             ("DNS_SHIM_DIR", dir.to_str().unwrap()),
+            ("DNS_SHIM_SLOW", "1"),
             ("SLOTKEEPER_MEMBER_ID", &host),
             ("SLOTKEEPER_PEER_LISTEN", &listen),
             ("SLOTKEEPER_INITIAL_MEMBERS", &members),

@@ -177,8 +177,14 @@ async fn cluster_member_token_and_config_commands_work() {
     let nights = ["cluster", "set", "other", "--approvals", "1", "--window", "mon-fri 22:00-06:00"];
     let stdout = assert_prints(m, &nights, &["1 approval,", "mon-fri 22:00-06:00 (UTC)"]);
     assert!(!stdout.contains("1 approvals"), "{stdout}");
-    assert_exit(m, &["cluster", "set", "other", "--window", "22:00-06:00"], 2);
+    let typed = ["cluster", "set", "other", "--window", "Sat, Sun 2:00 - 5:00 UTC", "--window", "22:00-23:00"];
+    assert_prints(m, &typed, &["sat 02:00-05:00", "sun 02:00-05:00", "mon-sun 22:00-23:00"]);
+    assert_exit(m, &["cluster", "set", "other", "--window", "22:00-06:00 CET"], 2);
     assert_prints(m, &["cluster", "set", "other", "--window", "none"], &["any time"]);
+    for command in [&["plan", "create"][..], &["apply"]] {
+        let add = [command, &["--cluster", "other", "--add", "10.0.0.9"]].concat();
+        assert!(assert_exit(m, &add, 2).contains("10.0.0.9 needs a port"));
+    }
     assert_exit(m, &["cluster", "show", "missing"], 5);
     assert_exit(m, &["--cluster", "other", "check"], 3);
 
@@ -256,7 +262,8 @@ async fn node_and_shard_commands_change_desired_state() {
     assert_eq!(cli_json(m, &["node", "show", "new-2"])["shard"], "new-1");
     assert!(assert_exit(m, &["plan", "create", "--add", "127.0.0.1:21003,name=other"], 3).contains("21003"));
     assert_eq!(cli_json(m, &["node", "list"]).as_array().unwrap().len(), 8);
-    assert_prints(m, &["node", "list"], &["NODE", "new-1", &FIRST[..8]]);
+    assert_prints(m, &["node", "list"], &["NODE", "new-1", "127.0.0.1:21000"]);
+    assert_prints(m, &["node", "list", "-o", "wide"], &[FIRST]);
     assert_prints(m, &["node", "set", "new-1", "--zone", "b"], &[" updated."]);
     // Nodes can be selected by name, address or ID prefix.
     assert_eq!(cli_json(m, &["node", "show", "new-1"])["zone"], "b");
@@ -288,7 +295,8 @@ async fn node_and_shard_commands_change_desired_state() {
     assert_eq!(cli_json(m, &["node", "show", LAST])["state"], "active");
 
     assert_eq!(cli_json(m, &["shard", "list"]).as_array().unwrap().len(), 4);
-    assert_prints(m, &["shard", "list"], &["WEIGHT", &LAST[..8], "4096"]);
+    assert_prints(m, &["shard", "list"], &["WEIGHT", "127.0.0.1:21000", "4096"]);
+    assert_prints(m, &["shard", "list", "-o", "wide"], &[LAST]);
     assert_eq!(find_shard(m, FIRST)["slots"], 4096);
     let set = cli_json(m, &["shard", "set", FIRST, "--weight", "2", "--max-slots", "8000", "--pin", "0-9"]);
     assert_eq!(find_shard(m, FIRST)["weight"], 1);
@@ -299,16 +307,16 @@ async fn node_and_shard_commands_change_desired_state() {
     assert!(!stdout.contains(FIRST), "{stdout}");
     assert_exit(m, &["shard", "set", "missing", "--weight", "2"], 5);
 
-    // IDs are abbreviated except in wide and JSON output.
+    // Only wide and JSON output have IDs.
     assert_prints(m, &["slot", "show", "5", "-o", "wide"], &[FIRST]);
     assert_eq!(cli_json(m, &["slot", "show", "5"])["shard"], FIRST);
-    let explained = assert_prints(m, &["slot", "show", "5"], &["slot 5: 127.0.0.1:21000", "pinned"]);
+    let explained = assert_prints(m, &["slot", "show", "5"], &["slot 5 is on 127.0.0.1:21000", "pinned"]);
     assert!(!explained.contains(FIRST), "{explained}");
     assert_eq!(m.cli_ok(&["slot", "of-key", "foo"]).trim(), "12182");
     let audit = assert_prints(m, &["audit", "list", "--action", "plan.propose"], &[" | more"]);
     assert!(!audit.contains(LAST), "{audit}");
     assert!(audit.lines().all(|line| line.chars().count() <= 94), "{audit}");
-    assert_prints(m, &["audit", "list", "--action", "node.undrain"], &[&LAST[..8]]);
+    assert_prints(m, &["audit", "list", "--action", "node.undrain"], &["127.0.0.1:21002"]);
     assert_prints(m, &["audit", "list", "--action", "node.undrain", "-o", "wide"], &[LAST]);
     assert_eq!(names(&cli_json(m, &["audit", "list", "--action", "node.undrain"]), "subject"), [LAST]);
     assert_prints(m, &["audit", "list", "-o", "wide"], &["new-2 removed"]);
@@ -410,7 +418,7 @@ async fn rollouts_are_watched_and_controlled() {
     assert!(assert_exit(m, &["plan", "start", id], 8).contains("--yes"));
     assert_prints(m, &["plan", "start", id, "--yes"], &["is running", "rollout watch"]);
     topology.wait_for_line("slots moving");
-    topology.wait_for_line("new-1:");
+    topology.wait_for_line("new-1=");
     drop(topology);
 
     let mut watch = BackgroundCommand::start(m, &["rollout", "watch"]);

@@ -108,7 +108,12 @@ async fn read_through_example_uses_the_previous_owner() {
         assert_eq!(get_hot(&routes, "key", leaf, || "third load".to_owned()).await.unwrap(), "origin");
     }
     invalidate(&routes, "key").await.unwrap();
-    let copies: Vec<String> = query(previous, cmd("KEYS").arg("*")).await.unwrap();
+    let copies: Vec<String> = query(previous, cmd("KEYS").arg("*key")).await.unwrap();
     assert_eq!(copies, ["hot:2:6:key"]);
     assert!(query::<i64>(previous, cmd("PTTL").arg(&copies)).await.is_ok_and(|ms| (0..=2000).contains(&ms)));
+
+    // Another client has used a newer topology.
+    query::<()>(owner, cmd("SET").arg("slotkeeper:version:c").arg("1.2 all")).await.unwrap();
+    assert!(invalidate(&routes, "key").await.is_err());
+    assert!(get(&routes, "key", || "origin".to_owned()).await.is_err());
 }

@@ -174,3 +174,24 @@ async fn clean_stop_leaves_no_entry_to_apply_again() {
     }
     assert!(snapshot_indexes.iter().any(|index| *index >= applied), "{snapshot_indexes:?}, applied {applied}");
 }
+
+#[tokio::test]
+async fn relative_data_dir_does_not_leave_a_member_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::dev(dir.path());
+    member.ready().await;
+    member.terminate();
+    let data_dir = member.data_dir();
+    let home = data_dir.parent().unwrap();
+    fs::create_dir(home.join("etc")).unwrap();
+    let resolve = |config: &str| {
+        fs::write(home.join(config), format!("data_dir = '{}'", data_dir.file_name().unwrap().display())).unwrap();
+        let mut serve = Command::new(BINARY);
+        serve.args(["serve", "--print-config", "--config", config]).current_dir(home).output().unwrap()
+    };
+    assert!(resolve("c.toml").status.success(), "both meanings are the same directory");
+    let refused = resolve("etc/c.toml");
+    let message = String::from_utf8(refused.stderr).unwrap();
+    assert_eq!(refused.status.code(), Some(2), "{message}");
+    assert!(message.contains(&format!("{} has the data of a controller", data_dir.display())), "{message}");
+}

@@ -2,8 +2,9 @@
 
 use super::*;
 
-const FIRST: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
-const LAST: &str = "3ff99ba2b5e26e3974d67804ec06fc2106c86fea";
+const FIRST: &str = "127.0.0.1:21000";
+const LAST: &str = "127.0.0.1:21002";
+const LAST_ID: &str = "3ff99ba2b5e26e3974d67804ec06fc2106c86fea";
 
 /// Slots 0 to 9 have a hundred times the operations and a hundredth of the bytes of any other.
 fn statistics() -> String {
@@ -53,7 +54,7 @@ async fn http_and_cli_explain_load_and_slot_plans_identically() {
     let bound = lines.last().unwrap();
     let slots = plan["summary"]["slots"].as_u64().unwrap();
     assert!(bound.starts_with(&format!("{slots} slots move in total; no plan for ")), "{lines:#?}");
-    let lines = explain(m, id, "shard", LAST).await;
+    let lines = explain(m, id, "shard", LAST_ID).await;
     assert_eq!(lines[0], format!("{LAST} has weight 1: its band is 57335..=58492 of 173740 ops"));
     let lines = explain(m, id, "slot", "16383").await;
     assert_eq!(lines[0], format!("slot 16383 stays with {LAST}"));

@@ -308,7 +308,8 @@ async fn rollout_runs_each_action_once_across_leader_changes() {
     let audit = verify_audit_log(&group.members[0]).await;
     assert_actions_ran_once(&group.members[0], &plan).await;
     let is_step = |record: &&Value| record["action"] == "action.begin" || record["action"] == "action.finish";
-    assert_eq!(audit.iter().find(is_step), None, "the audit log omits progress");
+    let moves_slots = |record: &Value| record["events"].as_array().unwrap().iter().any(|e| e["event"] == "slots_moved");
+    assert_eq!(audit.iter().filter(is_step).find(|record| !moves_slots(record)), None, "the audit log omits progress");
 }
 
 /// Asserts that each action of the plan has begun once and is done.

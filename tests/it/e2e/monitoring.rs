@@ -47,7 +47,10 @@ fn payload(request: &PendingRequest) -> Value {
     assert!(timestamp.abs_diff(std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()) < 300, "{timestamp}");
     let signatures = SECRETS.map(|secret| SigningKey::parse(secret).unwrap().sign(id, timestamp, body));
     assert_eq!(request.header("webhook-signature"), signatures.join(" "));
-    serde_json::from_str(body).unwrap()
+    let payload: Value = serde_json::from_str(body).unwrap();
+    // Mattermost's `HandleIncomingWebhook` ignores `type` only if there is an attachment, and refuses ours otherwise.
+    assert!(payload["type"].is_string() && payload["attachments"][0]["text"].is_string(), "{payload}");
+    payload
 }
 
 /// Accepts notifications until one of type `last`, and returns them without repetitions.
@@ -228,6 +231,21 @@ async fn notification_is_dropped_after_the_retry_period() {
     let mut receiver = MockServer::at(&address).await;
     approve_and_start(&member, &member, &plan).await;
     assert_eq!(accept_until(&mut receiver, "request.finished").await.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retry_waits_as_long_as_the_receiver_asks_but_not_past_the_retry_period() {
+    let (dir, mut receiver) = (tempfile::tempdir().unwrap(), MockServer::start().await);
+    let env = webhook_env(dir.path(), &receiver.address);
+    let member = Member::serve(&dir.path().join("data"), &["--webhook-retry-period", "12s"], env);
+    propose_growth(&member, "cache").await;
+    let first = receiver.next_request().await;
+    let refused_at = std::time::Instant::now();
+    first.reply_with_header(429, "retry-after", "3");
+    let second = receiver.next_request().await;
+    assert!(refused_at.elapsed().as_secs() >= 3, "{:?}", refused_at.elapsed());
+    second.reply_with_header(503, "retry-after", "86400");
+    assert_eq!(payload(&receiver.next_request().await)["type"], "plan.awaiting_review");
 }
 
 #[tokio::test(flavor = "multi_thread")]

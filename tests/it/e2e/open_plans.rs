@@ -61,7 +61,7 @@ async fn rejected_drain_is_not_in_the_next_plan() {
     let member = start(dir.path()).await;
     reject(&member, &drain(&member).await).await;
     let plan = show(&member, &add(&member, 1).await).await;
-    assert_eq!(plan["changes"], json!(["add node node-1 at cache:1 to shard shard-1"]));
+    assert_eq!(plan["changes"], json!(["add node cache:1"]));
     assert_eq!(target_counts(&plan).into_values().collect::<Vec<_>>(), [4096; 4]);
 }
 
@@ -160,7 +160,7 @@ async fn amendment_replaces_the_whole_request() {
     let both = show(&member, &both).await;
     assert_eq!(both["state_reason"], "superseded");
     let rest = show(&member, &json!({"id": both["next"]})).await;
-    assert_eq!(rest["changes"], json!(["add node node-1 at cache:1 to shard shard-1"]));
+    assert_eq!(rest["changes"], json!(["add node cache:1"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

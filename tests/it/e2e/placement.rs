@@ -55,7 +55,7 @@ async fn list_spreads_replicas_over_the_recorded_zones() {
     let explanation = m.get(&path).await.expect(200)["explanation"].clone();
     let explanation: Vec<&str> = explanation.as_array().unwrap().iter().map(|line| line.as_str().unwrap()).collect();
     assert!(
-        explanation.iter().any(|line| line.contains("becomes a replica of") && line.contains(&shard)),
+        explanation.iter().any(|line| line.contains("10.0.0.3:7003 becomes a replica of 10.0.0.1:7000")),
         "{explanation:#?}"
     );
     let stdout = m.cli_ok(&["plan", "show", plan_id, "--shard", &shard]);

@@ -156,14 +156,15 @@ async fn repeating_an_aborted_addition_plans_the_rest() {
 }
 
 #[tokio::test]
-async fn second_name_of_a_server_is_refused() {
+async fn second_name_of_a_server_adds_no_node() {
     let fleet = Fleet::start().await;
-    fleet.run("apply --add localhost:2 --yes", 3);
+    fleet.run("apply --add localhost:2 --yes --detailed-exitcode", 0);
     fleet.run("apply --add localhost:3 --yes", 0);
-    for add in [json!(["localhost:1"]), json!(["127.0.0.1:3"]), json!(["localhost:4", "127.0.0.1:4"])] {
-        let problem = fleet.member.post(PLANS, json!({"add": add})).await.expect(409);
-        assert_eq!(problem["code"], "conflict", "{add}");
+    for add in ["localhost:1", "127.0.0.1:3"] {
+        let response = fleet.member.post(PLANS, json!({"add": [add]})).await.expect(200);
+        assert!(response["plan"].is_null(), "{add}: {response}");
     }
+    fleet.member.post(PLANS, json!({"add": ["localhost:4", "127.0.0.1:4"]})).await.expect(409);
     fleet.run("node set 127.0.0.1:1 --host localhost --port 2", 3);
     fleet.run("node set 127.0.0.1:1 --host localhost", 0);
     assert_eq!(fleet.member.get(NODES).await.expect(200)["items"].as_array().unwrap().len(), 3);

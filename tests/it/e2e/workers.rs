@@ -226,6 +226,10 @@ async fn stopping_worker_hands_over_and_returns_without_a_person() {
     fleet.wait_for_share(&restarted, 8192).await;
     let node = fleet.member.get(&format!("{CLUSTER}/nodes/{}", restarted.address)).await.expect(200);
     assert_eq!((&node["health"]["outages"], fleet.ledger.list_shared()), (&json!(0), Vec::new()));
+    let audit = fleet.member.cli_ok(&["audit", "list", "-o", "wide"]);
+    let (there, back) = (&restarted.address, &staying.address);
+    assert!(audit.contains(&format!("from {there} to {back} (failover)")), "{audit}");
+    assert!(audit.contains(&format!("from {back} to {there} (addition)")), "{audit}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -269,14 +273,16 @@ async fn last_worker_releases_its_slots_before_it_exits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_callbacks_are_repeated_although_nobody_waits() {
-    struct FailsEveryOtherTime(Mutex<Vec<&'static str>>);
-    impl FailsEveryOtherTime {
+    struct FailsTheFirstTime(Mutex<Vec<&'static str>>);
+    impl FailsTheFirstTime {
         fn note(&self, call: &'static str) -> Result<(), CallbackError> {
-            self.0.lock().push(call);
-            if self.0.lock().len().is_multiple_of(2) { Ok(()) } else { Err("the database is down".into()) }
+            let mut calls = self.0.lock();
+            let is_repeated = calls.contains(&call);
+            calls.push(call);
+            if is_repeated { Ok(()) } else { Err("the database is down".into()) }
         }
     }
-    impl SlotCallbacks for FailsEveryOtherTime {
+    impl SlotCallbacks for FailsTheFirstTime {
         async fn acquire(&self, _: &[WorkerRange]) -> Result<(), CallbackError> {
             self.note("acquire")
         }
@@ -287,13 +293,13 @@ async fn failed_callbacks_are_repeated_although_nobody_waits() {
 
     let fleet = Fleet::new(json!({})).await;
     let last = fleet.start(Style::OnlyChecksHealth).await;
-    let calls = Arc::new(FailsEveryOtherTime(Mutex::default()));
+    let calls = Arc::new(FailsTheFirstTime(Mutex::default()));
     let worker = last.worker.clone().with_callbacks(Arc::clone(&calls));
     fleet.list(&[&last]).await;
     worker.wait_for_version(fleet.topology().await["version"].as_str().unwrap().parse().unwrap()).await;
     drop(worker.guard(KEY).await.unwrap());
     assert!(!worker.stop(Duration::ZERO).await.unwrap());
-    assert_eq!(*calls.0.lock(), ["acquire", "acquire", "release", "release"]);
+    assert_eq!(*calls.0.lock(), [["acquire"; 1 + 16], ["release"; 1 + 16]].concat());
 }
 
 #[tokio::test(flavor = "multi_thread")]

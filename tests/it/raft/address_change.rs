@@ -98,8 +98,12 @@ async fn restored_member_uses_listed_address_only_if_it_has_none() {
     must_submit(&member.raft, &create("a")).await;
     member.raft.take_snapshot().await.unwrap();
     member.stop().await;
-    let context =
-        RestoreContext { by: Actor::system("test"), at: Instant(1_700_000_000_000), reason: "fire".to_owned() };
+    let context = RestoreContext {
+        by: Actor::system("test"),
+        at: Instant(1_700_000_000_000),
+        reason: "fire".to_owned(),
+        keeps_cache_values: false,
+    };
     // `snapshot restore` uses this placeholder without `--initial-members`.
     let alone = BTreeMap::from([(1, "127.0.0.1:0".to_owned())]);
     restore(&old.path().join("snapshot-0000000000000001.jsonl"), new.path(), 1, &alone, &context).unwrap();

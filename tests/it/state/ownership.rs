@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
-use slotkeeper::state::{Cluster, State};
+use slotkeeper::state::{Cluster, Restoration, RestoreSource, State};
 use slotkeeper_client::{Location, Routes, ServerKind};
-use slotkeeper_core::domain::{Activity, Address, ClusterName, Instant, NodeId, PlanState, Slot, SlotSet, Topology};
+use slotkeeper_core::domain::{
+    Activity, Actor, Address, ClusterName, Instant, NodeId, PlanState, Slot, SlotSet, Topology,
+};
 use slotkeeper_core::wire::{TopologyBody, TopologyDelta};
 
 use super::script_parser::{command, id};
@@ -39,6 +41,13 @@ impl Controller {
         for line in lines {
             self.try_run(line).unwrap();
         }
+    }
+
+    fn restore(&mut self, backup: &State, at: Instant, keeps_cache_values: bool) {
+        self.state = backup.clone();
+        let (by, members) = (&Actor::system("test"), &[1].into());
+        let source = RestoreSource::Snapshot { group: "old".to_owned(), index: 1 };
+        self.state.restore(&Restoration { at, by, reason: "", source, members, keeps_cache_values });
     }
 
     fn cluster(&self) -> &Cluster {
@@ -100,6 +109,8 @@ impl Controller {
 #[derive(Default)]
 struct Fleet {
     stored: BTreeMap<(Address, Vec<u8>), u32>,
+    /// What each Redis server loads when it restarts.
+    snapshots: BTreeMap<(Address, Vec<u8>), u32>,
     current: [u32; KEYS.len()],
     /// A Redis server stops replicating when it becomes a primary.
     primaries: BTreeSet<NodeId>,
@@ -108,6 +119,13 @@ struct Fleet {
 }
 
 impl Fleet {
+    /// Redis loads its snapshot, and memcached starts empty.
+    fn restart(&mut self, address: &Address, kind: ServerKind) {
+        self.stored.retain(|(server, _), _| server != address);
+        let saved = self.snapshots.iter().filter(|((server, _), _)| server == address && kind == ServerKind::Redis);
+        self.stored.extend(saved.map(|(at, version)| (at.clone(), *version)));
+    }
+
     /// Reads each key from every place that a client may use, and sometimes writes it.
     fn access(&mut self, routes: &Routes, kind: ServerKind, rng: &mut StdRng) {
         self.primaries.extend(routes.topology().shards.iter().map(|shard| shard.primary.id.clone()));
@@ -162,6 +180,143 @@ fn no_location_has_an_outdated_value() {
         }
         assert!((0..8).any(|seed| count_hits(seed, kind, true).1 > 0), "the model must find the fault of plain keys");
     }
+}
+
+/// Runs random commands between restarts of servers and restores of the controller. Returns the same as `count_hits`.
+fn count_hits_after_disasters(seed: u64, kind: ServerKind, keeps_cache_values: bool) -> (u32, u32) {
+    let probe = if kind == ServerKind::Redis { "redis" } else { "memcached" };
+    let create = format!("create main approvals=0 overlap=20000 probe={probe}");
+    let mut controller = Controller::new(&[&create, "change main import a=0-99 b=100-199 c=200-16383"]);
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut fleet = Fleet::default();
+    let mut backup = controller.state.clone();
+    let mut starts = BTreeMap::<Address, u32>::new();
+    for _ in 0..400 {
+        let nodes: Vec<_> = controller.cluster().nodes.values().map(|node| node.value.clone()).collect();
+        match rng.random_range(0..40) {
+            0 => backup = controller.state.clone(),
+            1 => controller.restore(&backup, Instant(controller.seconds * 1000), keeps_cache_values),
+            2..6 => fleet.snapshots = fleet.stored.clone(),
+            6..9 => {
+                let address = Address::from(nodes.choose(&mut rng).unwrap());
+                fleet.restart(&address, kind);
+                *starts.entry(address).or_default() += 1;
+            }
+            _ => {
+                let mut line = controller.choose_command(&mut rng);
+                if let Some(record) = controller.cluster().active_plan().filter(|record| record.state().is_restored()) {
+                    line = format!("resume main {}", record.plan.id);
+                }
+                // The command `process` cannot name another port.
+                if !line.contains("port=") {
+                    _ = controller.try_run(&line);
+                }
+            }
+        }
+        for node in &nodes {
+            let run_id = starts.get(&node.into()).copied().unwrap_or(0);
+            let line = format!("process main {} {probe}={run_id}", node.id);
+            controller.state.apply(&command(&controller.state, &line, Instant(0))).outcome.unwrap();
+        }
+        fleet.access(&Routes::new(controller.cluster().topology()), kind, &mut rng);
+    }
+    (fleet.hits, fleet.stale_hits)
+}
+
+#[test]
+fn no_outdated_value_returns_after_a_restart_or_a_restore() {
+    for kind in [ServerKind::Memcached, ServerKind::Redis] {
+        for seed in 0..slotkeeper_test_support::cases(8).into() {
+            let (hits, stale_hits) = count_hits_after_disasters(seed, kind, false);
+            assert!(hits > 0 && stale_hits == 0, "{kind:?}, seed {seed}: {stale_hits} of {hits} hits are stale");
+        }
+        let finds_fault = (0..8).any(|seed| count_hits_after_disasters(seed, kind, true).1 > 0);
+        assert!(finds_fault, "the model must find the fault of a restore that keeps the values");
+    }
+}
+
+fn begin_two_moves(kind: &str) -> Controller {
+    let mut controller = Controller::new(&[
+        "create main approvals=0 overlap=60000 probe=auto",
+        "change main import a=0-15 b=16-16383 c=",
+    ]);
+    for node in ["node-a", "node-b", "node-c"] {
+        controller.run(&[&format!("process main {node} {kind}=first")]);
+    }
+    controller.run(&["plan main p-1 a>c:8-15 b>c:16-23", "start main p-1", "begin main p-1 1,2"]);
+    controller
+}
+
+#[test]
+fn restart_of_a_previous_owner_is_one_new_topology() {
+    for (kind, is_redis) in [("redis", true), ("memcached", false)] {
+        let mut controller = begin_two_moves(kind);
+        let before = controller.cluster().topology();
+        controller.run(&[&format!("process main node-a {kind}=second")]);
+        let after = controller.cluster().topology();
+        assert_eq!(after.version.epoch.0, before.version.epoch.0 + 1);
+        assert_eq!(controller.overlaps(), ["16-23 b>c"]);
+        let is_renewed = |slot| after.keys.numbers.get(Slot::at(slot)) > before.keys.numbers.get(Slot::at(slot));
+        assert_eq!([0, 8, 16, 24].map(is_renewed), [is_redis, false, false, false], "{kind}");
+        let warnings = &controller.cluster().active_plan().unwrap().rollout.as_ref().unwrap().warnings;
+        assert!(matches!(&warnings[..], [warning] if warning.message.contains("restarted during the rollout")));
+
+        let body = TopologyBody::from(&after);
+        assert_eq!(body.shards[0].primary.run_id.as_deref(), is_redis.then_some("second"));
+        assert_eq!(Topology::try_from(body).unwrap(), after);
+        let slots = SlotSet::from_ranges([id("0-7")]).unwrap();
+        let delta = TopologyDelta::new(before.version.epoch, &after, &slots, &[id("a")].into());
+        assert_eq!(delta.apply(&before).unwrap(), after);
+    }
+}
+
+#[test]
+fn run_id_is_published_only_while_the_leader_reads_it() {
+    for (line, is_renewed) in [
+        ("configure main probe=tcp", false),
+        ("change main node node-a port=6380", true),
+        // The server no longer tells its run ID, so it may have restarted.
+        ("process main node-a", true),
+    ] {
+        let mut controller = Controller::new(&["create main probe=auto", "change main import a=0-16383"]);
+        let number = controller.number();
+        controller.run(&["process main node-a redis=first", "configure main probe=redis"]);
+        assert_eq!((controller.cluster().topology().keys.run_ids.len(), controller.number()), (1, number));
+        controller.run(&[line]);
+        assert_eq!(controller.cluster().topology().keys.run_ids.len(), 0, "{line}");
+        assert_eq!(controller.number() > number, is_renewed, "{line}");
+    }
+}
+
+#[test]
+fn restarted_redis_primary_keeps_its_role() {
+    for (kind, primary) in [("redis", "node-a"), ("memcached", "r1")] {
+        let mut controller = Controller::new(&["create main probe=auto", "change main import a=0-16383+r1"]);
+        for run_id in ["first", "second"] {
+            controller.run(&["health main r1 healthy", &format!("process main node-a {kind}={run_id}")]);
+        }
+        assert_eq!(controller.cluster().topology().shards[0].primary.id, id::<NodeId>(primary));
+    }
+}
+
+#[test]
+fn restore_renews_the_numbers_of_a_young_cache_unless_it_keeps_the_values() {
+    let mut controller = begin_two_moves("memcached");
+    let (backup, saved) = (controller.state.clone(), controller.cluster().topology());
+    let at = Instant(controller.seconds * 1000);
+    controller.restore(&backup, at, true);
+    assert_eq!((controller.cluster().topology().keys, controller.overlaps().len()), (saved.keys, 2));
+
+    // Twenty numbers are lost before each restore, and both restores use the same backup.
+    let mut highest = controller.number();
+    for seconds in [0, 30] {
+        controller.restore(&backup, Instant(at.0 + seconds * 1000), false);
+        assert_eq!(controller.overlaps(), [""; 0]);
+        assert!(controller.cluster().topology().keys.numbers.runs().all(|(_, number)| number > highest + 20));
+        highest = controller.number();
+    }
+    controller.run(&["abort main p-1", "finish main p-1 1,2", "create other"]);
+    assert!(controller.state.clusters[&id::<ClusterName>("other")].ownership.latest > highest);
 }
 
 #[test]
@@ -264,9 +419,6 @@ fn rollback_during_the_overlap_keeps_the_values_that_have_not_moved() {
 
 #[test]
 fn workers_number_rises_with_each_owner_also_across_restores() {
-    use slotkeeper::state::{Restoration, RestoreSource};
-    use slotkeeper_core::domain::Actor;
-
     let observe = |controller: &Controller| {
         let routes = Routes::new(controller.cluster().topology());
         (routes.node(Slot::FIRST).map(|node| node.client_address()), controller.number())
@@ -288,10 +440,7 @@ fn workers_number_rises_with_each_owner_also_across_restores() {
 
         // With a clock that has not advanced, the restore raises the generation only by one.
         let number = controller.number();
-        controller.state = backup;
-        let by = Actor::system("test");
-        let source = RestoreSource::Snapshot { group: "old".to_owned(), index: 1 };
-        controller.state.restore(&Restoration { at: Instant(0), by: &by, reason: "", source, members: &[1].into() });
+        controller.restore(&backup, Instant(0), false);
         let restored = controller.number();
         assert!(restored > number, "seed {seed}");
         controller.run(&["delete main", create]);

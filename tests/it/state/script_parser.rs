@@ -12,10 +12,11 @@ use slotkeeper::state::{
     RequestKind, State, SteerVerb, Switchover,
 };
 use slotkeeper_core::domain::{
-    Ack, Action, ActionId, ActionKind, Actor, Address, Base, Cause, CauseCode, Certificate, Check, CheckLevel,
-    ClusterName, ClusterScope, DriverKind, Epoch, Goal, HealthPolicy, Host, Instant, Intent, Limits, MaintenanceKey,
-    Migrated, Node, NodeState, Plan, PlanBody, PlanId, PlanMetrics, Policy, Principal, PrincipalName, Quota, Role,
-    Shard, ShardBounds, ShardChange, ShardId, SlotSet, SlotTable, Summary, Tolerance, Version, Weight, WorkerCount,
+    Ack, Action, ActionId, ActionKind, Actor, Address, Base, CacheProcess, Cause, CauseCode, Certificate, Check,
+    CheckLevel, ClusterName, ClusterScope, DriverKind, Epoch, Goal, HealthPolicy, Host, Instant, Intent, Limits,
+    MaintenanceKey, Migrated, Node, NodeState, Plan, PlanBody, PlanId, PlanMetrics, Policy, Principal, PrincipalName,
+    Quota, Role, Shard, ShardBounds, ShardChange, ShardId, SlotSet, SlotTable, Summary, Tolerance, Version, Weight,
+    WorkerCount,
 };
 
 /// A line split into positional words and `key=value` pairs.
@@ -83,6 +84,7 @@ pub fn command(state: &State, line: &str, at: Instant) -> Command {
             | "migrations"
             | "expire"
             | "health"
+            | "process"
             | "eject"
             | "readmit"
             | "end-overlaps"
@@ -235,7 +237,8 @@ fn release_report(state: &State, words: &Words<'_>) -> ReleaseReport {
     ReleaseReport { worker: Address::from(&node_at(words.word(2), None, None)), version, result }
 }
 
-/// `health C NODE STATUS`, `stopping C NODE`, `eject C NODE => P ACTION…`, `readmit C NODE [flushed] => P ACTION…`.
+/// `health C NODE STATUS`, `process C NODE [redis=RUN_ID|memcached=RUN_ID]`, `stopping C NODE`,
+/// `eject C NODE => P ACTION…`, `readmit C NODE [flushed] => P ACTION…`.
 fn health_op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
     let (cluster, node) = (id(words.word(1)), node_at(words.word(2), None, None));
     let nodes = vec![node.id.clone()];
@@ -249,6 +252,14 @@ fn health_op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         "health" => {
             let (address, status) = ((&node).into(), variant(words.word(3).to_owned()));
             Op::ReportHealth { cluster, reports: vec![HealthReport { node: node.id, address, status, error: None }] }
+        }
+        "process" => {
+            let redis = words.get("redis").map(CacheProcess::Redis);
+            let process = redis.or_else(|| words.get("memcached").map(CacheProcess::Memcached));
+            Op::ReportProcesses {
+                cluster,
+                processes: vec![((&node).into(), process.unwrap_or(CacheProcess::Unidentified))],
+            }
         }
         "stopping" => Op::ReportStopping { cluster, workers: vec![(&node).into()] },
         "released" => Op::EndReleases { cluster, reports: vec![release_report(state, words)] },

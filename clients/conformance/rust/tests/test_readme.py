@@ -114,7 +114,9 @@ class ReadmeTest(unittest.TestCase):
         process.terminate()
         self.assertEqual(process.wait(60), 1)
         self.assertIn("a callback of the worker has failed", self.read(owner))
-        self.assertIn("without saving 8192 slots: the release has failed: No such file", self.read(owner))
+        # Only the slot of the key "visits" has state to save.
+        self.assertRegex(self.read(owner), r"the state of these slots is lost .*\D12263\D")
+        self.assertIn("without saving 1 slot: the release has failed: No such file", self.read(owner))
 
     def test_stop_finishes_a_forwarded_request(self):
         _, _, other = self.start_pair()

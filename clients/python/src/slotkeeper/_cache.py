@@ -93,6 +93,11 @@ class _BaseCache:
         """Returns the primary for a key. Raises `NoRouteError` if there is none."""
         return (self._topology or self.topology).route(key)
 
+    @property
+    def _silence_max(self) -> float:
+        """The seconds after which the cache leaves a silent member."""
+        return self._wait + self._timeout
+
     def _newer_than(self, after: Version | None) -> Topology | None:
         topology = self._topology
         return topology if topology and (after is None or topology.version > after) else None
@@ -218,7 +223,7 @@ class _BaseCache:
         """Gets every change that was committed before this call, unless no member can confirm that."""
 
         def read(endpoint: Endpoint) -> None:
-            if body := endpoint.get(f"{self._path}?consistency=linearizable", self._wait + self._timeout):
+            if body := endpoint.get(f"{self._path}?consistency=linearizable", self._silence_max):
                 self._receive(endpoint, Topology(body), None, time.monotonic())
 
         self._ask_any_member(read)
@@ -249,9 +254,7 @@ class _BaseCache:
         # A proxy may refuse or buffer the stream. Polls then continue until the next shuffle.
         self._may_stream = is_open = False
         try:
-            with closing(
-                endpoint.stream(f"{self._path}/events?{urlencode(query)}", self._wait + self._timeout)
-            ) as events:
+            with closing(endpoint.stream(f"{self._path}/events?{urlencode(query)}", self._silence_max)) as events:
                 next(events)
                 is_open = True
                 for body in events:

@@ -8,10 +8,13 @@ from enum import Enum
 from math import inf
 from typing import NamedTuple
 
+from ._rounds import Rounds
 from ._topology import SLOTS, Node, Topology
 
 # All times are in seconds.
 RETRY_DELAYS = 0.1, 0.2, 0.5, 1.0, 2.0
+# The pause after a round in which a call has succeeded, which rules out an outage.
+PROGRESS_DELAY = 0.05
 # A release is tried this often even if no other worker waits for it, because giving up loses the state.
 RELEASE_ATTEMPTS_MIN = 10
 # A set of slots, with one bit for each. A change can then move thousands of slots without a loop over them.
@@ -40,13 +43,13 @@ class Batch(NamedTuple):
     slots: dict[int, int]
     mask: Mask
     failures: int
+    rounds: Rounds
 
 
 class _Retry(NamedTuple):
     due: float
     action: Action
     mask: Mask
-    failures: int
 
 
 class HandOver:
@@ -75,7 +78,7 @@ class HandOver:
         self._served: Mask = 0
         # The served slots on which new work may start.
         self._open: Mask = 0
-        self._retries: list[_Retry] = []
+        self._retries: dict[Rounds, _Retry] = {}
         # The slots whose release was given up since `forget_losses`.
         self._lost: Mask = 0
         self._jobs: dict[int, int] = {}
@@ -92,7 +95,7 @@ class HandOver:
 
     def is_due(self, now: float) -> bool:
         """Returns whether `update` has something to do although nothing but the time has changed."""
-        return now >= self._wanted_changes_at or any(now >= retry.due for retry in self._retries)
+        return now >= self._wanted_changes_at or any(now >= retry.due for retry in self._retries.values())
 
     def finish(self, batch: Batch, has_succeeded: bool, now: float) -> list[Batch]:
         if batch.action is Action.RELEASE:
@@ -101,9 +104,13 @@ class HandOver:
             self._served |= batch.mask
         elif has_succeeded:
             self._working &= ~batch.mask
-        elif mask := self._keep_needed(batch.action, batch.mask, batch.failures + 1):
-            delay = RETRY_DELAYS[min(batch.failures, len(RETRY_DELAYS) - 1)]
-            self._retries.append(_Retry(now + delay, batch.action, mask, batch.failures + 1))
+        rounds = batch.rounds
+        rounds.finish(has_succeeded)
+        failed = 0 if has_succeeded else batch.mask
+        if earlier := self._retries.pop(rounds, None):
+            failed |= earlier.mask
+        if mask := self._keep_needed(batch.action, failed, rounds.failures):
+            self._schedule(rounds, _Retry(now + _choose_delay(rounds), batch.action, mask))
         return self._reconcile(batch.mask)
 
     def find_served(self, slot: int) -> int | None:
@@ -164,15 +171,25 @@ class HandOver:
                     self._wanted &= ~blocked
                     self._wanted_changes_at = min(self._wanted_changes_at, at + timeout)
 
+    def _schedule(self, rounds: Rounds, retry: _Retry) -> None:
+        """Slots that pause at the same time share their next round, so that many batches do not multiply the calls."""
+        for other, waiting in list(self._retries.items()):
+            if waiting.action is retry.action and not (rounds.running or other.running):
+                del self._retries[other]
+                rounds.absorb(other)
+                retry = _Retry(min(retry.due, waiting.due), retry.action, retry.mask | waiting.mask)
+        self._retries[rounds] = retry
+
     def _review_retries(self, now: float) -> list[Batch]:
-        retries, self._retries = self._retries, []
+        retries, self._retries = self._retries, {}
         batches = []
-        for retry in retries:
-            if mask := self._keep_needed(retry.action, retry.mask, retry.failures):
+        for rounds, retry in retries.items():
+            if mask := self._keep_needed(retry.action, retry.mask, rounds.failures):
                 if now >= retry.due:
-                    batches += self._start(retry.action, mask, retry.failures)
+                    for part in rounds.cut([slot for slots in _list_ranges(mask) for slot in slots]):
+                        batches += self._start(retry.action, _unite(1 << slot for slot in part), rounds)
                 else:
-                    self._retries.append(retry._replace(mask=mask))
+                    self._retries[rounds] = retry._replace(mask=mask)
         return batches
 
     def _keep_needed(self, action: Action, failed: Mask, failures: int) -> Mask:
@@ -206,7 +223,7 @@ class HandOver:
         self._served &= ~mask
         return self._start(Action.RELEASE, mask)
 
-    def _start(self, action: Action, mask: Mask, failures: int = 0) -> list[Batch]:
+    def _start(self, action: Action, mask: Mask, rounds: Rounds | None = None) -> list[Batch]:
         if not mask:
             return []
         if action is Action.RELEASE:
@@ -214,7 +231,14 @@ class HandOver:
         numbers: dict[int, int] = {}
         for slots in _list_ranges(mask):
             numbers.update(enumerate(self._numbers[slots.start : slots.stop], slots.start))
-        return [Batch(action, numbers, mask, failures)]
+        rounds = rounds or Rounds()
+        return [Batch(action, numbers, mask, rounds.failures, rounds)]
+
+
+def _choose_delay(rounds: Rounds) -> float:
+    if rounds.running:
+        return inf
+    return RETRY_DELAYS[min(rounds.failures, len(RETRY_DELAYS)) - 1] if rounds.failures else PROGRESS_DELAY
 
 
 def _unite(masks: Iterable[Mask]) -> Mask:

@@ -102,6 +102,11 @@ def replaces_value(name: str, args: Sequence[Any]) -> bool:
     return name in ("DEL", "MSET", "PSETEX", "SETEX", "UNLINK")
 
 
+def only_sets_ttl(name: str, args: Sequence[Any]) -> bool:
+    """Returns whether the command changes nothing but a TTL, and does so without a condition."""
+    return name in ("EXPIRE", "EXPIREAT", "PEXPIRE", "PEXPIREAT") and len(args) == 3
+
+
 def build_miss(name: str, args: Sequence[Any]) -> Any:
     """Returns what redis-py returns for a read whose keys are missing, without decoding it."""
     if name in _MISSES_PER_ARGUMENT:

@@ -1,21 +1,19 @@
-"""The cache protocol for Redis (docs/reference/cache-protocol.md). Performs no I/O.
-
-An operation is a generator that yields a list of calls and receives their replies in the same order. The reply to a
-failed call is its exception. Calls to one server run in order and in one round trip. An empty list requests a pause.
-"""
+"""The cache protocol for Redis (docs/reference/cache-protocol.md). Performs no I/O."""
 
 import secrets
 import time
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from enum import Enum
+from typing import Any, NamedTuple
 
 import redis
-from redis.client import NEVER_DECODE
 
-from ._adapter import LOCK_TTL_SECONDS, LOCK_USABLE_SECONDS, plan_passes
+from ._adapter import plan_passes
 from ._cache import log
 from ._errors import NoRouteError
+from ._markers import ATTEMPTS_MAX, Attempt, Fate, Markers, OvertakenError, TopologySource
+from ._redis_calls import RAW, SERVER_FAILURES, Call, Operation, build_call, check_replies, first_error, is_unreachable
 from ._redis_commands import (
     BROADCAST,
     FLUSHES,
@@ -25,18 +23,14 @@ from ._redis_commands import (
     compile_glob,
     find_keys,
     normalize_word,
+    only_sets_ttl,
     replaces_value,
 )
+from ._redis_markers import RedisMarkers, ServerState
+from ._redis_move import move_values
 from ._topology import Location, Node, Placement, ServerKind, Topology
 
 SCAN_COUNT = 1000
-SERVER_FAILURES = (redis.ConnectionError, redis.TimeoutError)
-# These are connection errors in redis-py, although the server is up. Older versions lack some of them.
-_CLIENT_FAULTS = tuple(
-    getattr(redis.exceptions, name, redis.AuthenticationError)
-    for name in ("AuthenticationError", "AuthorizationError", "ExternalAuthProviderError", "MaxConnectionsError")
-)
-_RAW: dict[str, Any] = {NEVER_DECODE: True}
 
 
 class Command(NamedTuple):
@@ -46,17 +40,27 @@ class Command(NamedTuple):
     options: dict[str, Any]
 
 
-class Call(NamedTuple):
-    """A command with stored keys for one server. `atomic` calls to a server form one transaction."""
+class _Access(Enum):
+    """How the commands of a batch use a key. All but `OTHER` are safe to repeat."""
 
-    node: Node
-    args: Sequence[Any]
-    options: dict[str, Any] = {}
-    atomic: bool = False
+    READ = "they read it"
+    TOUCH = "they set its TTL, and may read it"
+    REPLACE = "the first one replaces or deletes it"
+    OTHER = "they depend on its old value"
 
+    @classmethod
+    def of(cls, command: Command) -> "_Access":
+        name = normalize_word(command.args[0])
+        if name in READS:
+            return cls.READ
+        if only_sets_ttl(name, command.args):
+            return cls.TOUCH
+        return cls.REPLACE if replaces_value(name, command.args) else cls.OTHER
 
-T = TypeVar("T")
-Operation = Generator[list[Call], list[Any], T]
+    def then(self, later: "_Access") -> "_Access":
+        if self in (_Access.REPLACE, later):
+            return self
+        return _Access.TOUCH if {self, later} == {_Access.READ, _Access.TOUCH} else _Access.OTHER
 
 
 @dataclass
@@ -70,17 +74,11 @@ class _Part:
     reply: Any = None
 
 
-class _FailedMove(NamedTuple):
-    error: Exception
-    holder: Location | None = None
-    """The source that still has the value, if one is known."""
-
-
 @dataclass
 class Router:
     """Turns commands into operations. An operation returns or raises what redis-py would."""
 
-    read_topology: Callable[[], Topology]
+    source: TopologySource
     encoder: Any
     lock_wait_seconds: float
     read_previous: bool
@@ -90,7 +88,13 @@ class Router:
     adopt: Callable[[Any], tuple[str, int]] | None
     is_down: Callable[[Node], bool]
     """Returns whether the last request to a server failed."""
+    read_state: Callable[[Node], ServerState]
+    database: int
     _adopted_nodes: set[Node] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self._servers = RedisMarkers(self.read_state, self.database)
+        self._markers = Markers(self.source, ServerKind.REDIS, self._servers.raise_markers, redis.ConnectionError)
 
     def execute(self, command: Command) -> Operation[Any]:
         try:
@@ -105,7 +109,7 @@ class Router:
     ) -> Operation[list[Any]]:
         """If `transaction` is `None`, the pipeline is a transaction if all keys are in one slot."""
         try:
-            return (yield from self._execute_batch(self.read_topology(), commands, transaction, raise_on_error))
+            return (yield from self._execute_batch(commands, transaction, raise_on_error))
         except Exception as error:
             if not self._ignores(error):
                 raise
@@ -134,21 +138,111 @@ class Router:
             return (yield from self._scan(["MATCH", command.args[1]]))
         if name == "SCAN":
             return 0, (yield from self._scan(command.args[2:]))
-        topology = self.read_topology()
         if name in BROADCAST:
-            replies = yield [Call(node, *command) for node in (yield from self._list_nodes(topology))]
-            return _check(replies)[0] if replies else None
+            replies = yield [Call(node, *command) for node in (yield from self._list_nodes(self.source.topology))]
+            return check_replies(replies)[0] if replies else None
         if name == "GET" and self.hot and self.hot(command.args[1]):
-            return (yield from self._get_hot(topology, command.args[1]))
-        return (yield from self._execute_batch(topology, [command], transaction=False))[0]
+            return (yield from self._get_hot(self.source.topology, command.args[1]))
+        return (yield from self._execute_batch([command], transaction=False))[0]
 
     def _execute_batch(
-        self, topology: Topology, commands: list[Command], transaction: bool | None, raise_on_error: bool = True
+        self, commands: list[Command], transaction: bool | None, raise_on_error: bool = True
     ) -> Operation[list[Any]]:
+        """Runs commands, and repeats those that have met a newer version and are safe to repeat."""
         names = [normalize_word(command.args[0]) for command in commands]
+        replies: list[Any] = [None] * len(commands)
+        due = list(range(len(commands)))
+        lost: list[int] = []
+        for _ in range(ATTEMPTS_MAX):
+            attempt = yield from self._markers.begin()
+            try:
+                batch = self._try_batch(attempt, [names[i] for i in due], [commands[i] for i in due], transaction)
+                results = yield from batch
+            except OvertakenError:
+                yield from self._markers.confirm(attempt)
+                continue
+            for index, reply in zip(due, results, strict=True):
+                # The first run of a repeated deletion has already removed some keys.
+                is_count = type(reply) is int and type(replies[index]) is int and names[index] not in READS
+                replies[index] = max(reply, replies[index]) if is_count else reply
+            if not self._markers.needs_confirmation(attempt) or (yield from self._markers.confirm(attempt)):
+                break
+            due, unsafe = yield from self._list_affected(attempt, {i: commands[i] for i in due}, transaction)
+            lost += unsafe
+            if not due:
+                break
+            # What is left of a pipeline may be in one slot, but is no transaction.
+            transaction = transaction if len(due) == len(commands) else False
+        else:
+            lost += due
+        for index in lost:
+            error = self._markers.describe_loss(_list_keys(names[index], commands[index])[0])
+            replies[index] = self._replace_error(commands[index].args, error) if self._ignores(error) else error
+        return check_replies(replies) if raise_on_error else replies
+
+    def _list_affected(
+        self, attempt: Attempt, commands: dict[int, Command], transaction: bool | None
+    ) -> Operation[tuple[list[int], list[int]]]:
+        """Returns the commands of an outdated attempt that must be repeated, and those that must fail instead."""
+        keys: dict[int, set[bytes]] = {}
+        accesses: dict[bytes, _Access] = {}
+        originals: dict[bytes, Any] = {}
+        for index, command in commands.items():
+            named = {self._encode(key): key for key in _list_keys(normalize_word(command.args[0]), command)}
+            keys[index], access = set(named), _Access.of(command)
+            originals |= named
+            accesses |= {key: accesses.get(key, access).then(access) for key in named}
+        is_atomic = transaction is not False and self._share_slot(attempt.topology, accesses)
+        if is_atomic and _Access.OTHER in accesses.values():
+            accesses = dict.fromkeys(accesses, _Access.OTHER)
+        moved = yield from self._list_moved(attempt, [(originals[key], access) for key, access in accesses.items()])
+        safe = {index for index in commands if all(accesses[key] is not _Access.OTHER for key in keys[index])}
+        # The commands on a key are repeated together, from the first one.
+        while others := {key for index in safe if keys[index] & moved for key in keys[index]} - moved:
+            moved |= others
+        affected = [index for index in commands if keys[index] & moved]
+        return [index for index in affected if index in safe], [index for index in affected if index not in safe]
+
+    def _list_moved(self, attempt: Attempt, keys: list[tuple[Any, _Access]]) -> Operation[set[bytes]]:
+        """Waits for a newer topology, and returns the keys for which the replies of an outdated attempt do not hold."""
+        check = yield from self._markers.begin()
+        latest = check.topology
+        moved: set[bytes] = set()
+        unsettled: dict[bytes, Location] = {}
+        for key, access in keys:
+            old, new = self._locate(attempt.topology, key), self._locate(latest, key)
+            fate = attempt.find_fate(old, latest, new)
+            is_read = access is _Access.READ
+            if fate is Fate.MOVED or (fate is Fate.MOVING and access is not _Access.OTHER) or (is_read and old != new):
+                moved.add(self._encode(key))
+            if fate is not Fate.KEPT and not is_read:
+                unsettled[self._encode(key)] = new.copies[0]
+        # A move in flight may have read the value before the write. A write on the previous owner holds unless the key
+        # has left it.
+        deadline = time.monotonic() + self.lock_wait_seconds
+        while unsettled:
+            locks = [latest._locate_lock(key, ServerKind.REDIS) for key in unsettled]
+            calls = [build_call("EXISTS", location) for location in [*locks, *unsettled.values()]]
+            replies = check_replies((yield from self._servers.exchange(check, calls)))
+            for key, is_locked, has_arrived in zip(list(unsettled), replies, replies[len(locks) :], strict=False):
+                if not is_locked:
+                    del unsettled[key]
+                    if has_arrived or check.is_outdated:
+                        moved.add(key)
+                elif time.monotonic() > deadline:
+                    raise self._markers.describe_loss(key)
+            if unsettled:
+                yield []
+        return moved
+
+    def _try_batch(
+        self, attempt: Attempt, names: list[str], commands: list[Command], transaction: bool | None
+    ) -> Operation[list[Any]]:
+        """Raises `OvertakenError` if a server shows a newer version before any of the commands that write is sent."""
+        topology = attempt.topology
         atomic = False
         if transaction is not False:
-            keys = [args[i] for name, (args, _) in zip(names, commands, strict=True) for i in find_keys(name, args)]
+            keys = [key for pair in zip(names, commands, strict=True) for key in _list_keys(*pair)]
             atomic = self._share_slot(topology, keys)
             if transaction and not atomic:
                 raise redis.DataError("cannot route the transaction: its keys are in different slots")
@@ -161,14 +255,22 @@ class Router:
             for part in parts:
                 for argument in part.call.args:
                     self.encoder.encode(argument)
+        if atomic and parts:
+            # A marker that the user may not read would abort the transaction.
+            yield from self._markers.raise_once(attempt, [parts[0].call.node])
         if not any(part.moving for part in parts):
-            yield from _send(parts)
+            yield from self._send(attempt, parts)
         elif all(name in READS for name in names) and not atomic:
-            yield from self._read_then_move(parts)
+            yield from self._read_then_move(attempt, parts)
         else:
-            yield from self._move_then_send(parts)
-        replies = [self._join(*pair) for pair in zip(names, splits, strict=True)]
-        return _check(replies) if raise_on_error else replies
+            yield from self._move_then_send(attempt, parts)
+        return [self._join(*pair) for pair in zip(names, splits, strict=True)]
+
+    def _send(self, attempt: Attempt, parts: list[_Part]) -> Operation[None]:
+        if parts:
+            replies = yield from self._servers.exchange(attempt, [part.call for part in parts])
+            for part, reply in zip(parts, replies, strict=True):
+                part.reply = reply
 
     def _join(self, name: str, parts: list[_Part]) -> Any:
         """Returns the reply to a command from the replies to its parts."""
@@ -178,7 +280,7 @@ class Router:
         replies = [part.reply for part in parts]
         if name not in SPLITTABLE:
             return replies[0]
-        if error := _first_error(replies):
+        if error := first_error(replies):
             return error
         if name == "MGET":
             values: dict[int, Any] = {}
@@ -246,22 +348,26 @@ class Router:
                 part.call = part.call._replace(args=[args[0], *share])
         return list(parts.values())
 
-    def _read_then_move(self, parts: list[_Part]) -> Operation[None]:
+    def _read_then_move(self, attempt: Attempt, parts: list[_Part]) -> Operation[None]:
         # The replies to most reads do not tell a missing key from a missing field or an empty range.
         placements = _moving(parts)
-        probes = [_call("EXISTS", placement.copies[0]) for placement in placements]
-        replies = yield probes + [part.call for part in parts]
+        probes = [build_call("EXISTS", placement.copies[0]) for placement in placements]
+        replies = yield from self._servers.exchange(attempt, probes + [part.call for part in parts])
         missing = {placement for placement, exists in zip(placements, replies, strict=False) if exists == 0}
         for part, reply in zip(parts, replies[len(probes) :], strict=True):
             part.reply = reply
             part.moving = [placement for placement in part.moving if placement in missing]
         if missing:
             # The read is repeated even if no source has the key, because another client may just have moved it.
-            yield from self._move_then_send([part for part in parts if part.moving])
+            yield from self._move_then_send(attempt, [part for part in parts if part.moving])
 
-    def _move_then_send(self, parts: list[_Part]) -> Operation[None]:
+    def _move_then_send(self, attempt: Attempt, parts: list[_Part]) -> Operation[None]:
         placements = _moving(parts)
-        results = yield from _gather([self._move(placement) for placement in placements])
+        sources = dict.fromkeys(source.node for placement in placements for source in placement.sources)
+        yield from self._markers.raise_once(attempt, sources)
+        results = yield from move_values(self._servers, attempt, placements, self.lock_wait_seconds)
+        if attempt.is_outdated:
+            raise OvertakenError
         failures = {placement: failure for placement, failure in zip(placements, results, strict=True) if failure}
         runnable: list[_Part] = []
         source_reads: list[_Part] = []
@@ -292,40 +398,15 @@ class Router:
             # A transaction cannot span servers.
             raise source_error
         # These reads precede every command that replaces their keys.
-        yield from _send(source_reads)
-        deletions = (yield [_call("DEL", source) for _, source in discards]) if discards else []
-        yield from _send(runnable)
+        yield from self._send(attempt, source_reads)
+        calls = [build_call("DEL", source) for _, source in discards]
+        deletions = (yield from self._servers.exchange(attempt, calls)) if calls else []
+        yield from self._send(attempt, runnable)
         for (part, _), deleted in zip(discards, deletions, strict=True):
             if isinstance(deleted, Exception):
                 part.reply = deleted
             elif part.name in ("DEL", "UNLINK") and part.reply == 0:
                 part.reply = deleted
-
-    def _move(self, placement: Placement) -> Operation[_FailedMove | None]:
-        """Takes the move lock and moves the value to its owner, if a source has it."""
-        owner = placement.copies[0]
-        deadline = time.monotonic() + self.lock_wait_seconds
-        while True:
-            replies = yield [_call("EXISTS", source) for source in placement.sources]
-            holders = [source for source, exists in zip(placement.sources, replies, strict=True) if exists == 1]
-            if error := _first_error(replies):
-                return _FailedMove(error, *holders[:1])
-            if not holders:
-                return None
-            locked_at = time.monotonic()
-            (locked,) = yield [Call(owner.node, ["SET", placement.lock, 1, "NX", "EX", LOCK_TTL_SECONDS])]
-            if isinstance(locked, Exception):
-                return _FailedMove(locked, holders[0])
-            if locked:
-                break
-            if time.monotonic() > deadline:
-                reason = _describe(holders[0], owner, "another client has the move lock")
-                return _FailedMove(redis.TimeoutError(reason), holders[0])
-            yield []
-        failure = yield from _transfer(holders, owner, locked_at)
-        if _holds_lock(locked_at):
-            yield [Call(owner.node, ["DEL", placement.lock])]
-        return failure
 
     def _get_hot(self, topology: Topology, key: Any) -> Operation[Any]:
         path = topology.locate_hot_copies(
@@ -335,34 +416,36 @@ class Router:
         # PTTL precedes GET, so that an old value never gets the TTL of a newer one.
         for copy in path:
             read_at = time.monotonic()
-            ttl_ms, value = yield [_call("PTTL", copy), Call(copy.node, ["GET", copy.key], _RAW)]
-            if _first_error([ttl_ms, value]):
+            ttl_ms, value = yield [build_call("PTTL", copy), Call(copy.node, ["GET", copy.key], RAW)]
+            if first_error([ttl_ms, value]):
                 continue
             if value is not None:
                 break
             missed.append(copy)
         else:
             read_at = time.monotonic()
-            commands = [Command(["PTTL", key], {}), Command(["GET", key], _RAW)]
-            ttl_ms, value = yield from self._execute_batch(topology, commands, transaction=False)
+            commands = [Command(["PTTL", key], {}), Command(["GET", key], RAW)]
+            ttl_ms, value = yield from self._execute_batch(commands, transaction=False)
         limit_ms = self.hot_ttl_seconds * 1000
         remaining_ms = limit_ms if ttl_ms == -1 else min(ttl_ms, limit_ms)
         remaining_ms = int(remaining_ms - (time.monotonic() - read_at) * 1000)
         if missed and value is not None and remaining_ms > 0:
-            yield [_call("SET", copy, value, "PX", remaining_ms) for copy in missed]
+            yield [build_call("SET", copy, value, "PX", remaining_ms) for copy in missed]
         return self.encoder.decode(value)
 
     def _flush(self, command: Command) -> Operation[Any]:
         replies = []
-        for topology in plan_passes(self.read_topology, is_flush=True, adopts=self.adopt is not None):
+        begin_pass = plan_passes(self._markers, is_flush=True, adopts=self.adopt is not None)
+        while topology := (yield from begin_pass()):
             nodes = yield from self._list_nodes(topology)
             replies += yield [Call(node, *command) for node in nodes]
-        return _check(replies)[0] if replies else None
+        return check_replies(replies)[0] if replies else None
 
     def _scan(self, arguments: Sequence[Any]) -> Operation[list[Any]]:
         """Returns the application's keys that match the options of `SCAN`, from all servers."""
         found: set[bytes] = set()
-        for topology in plan_passes(self.read_topology, is_flush=False, adopts=self.adopt is not None):
+        begin_pass = plan_passes(self._markers, is_flush=False, adopts=self.adopt is not None)
+        while topology := (yield from begin_pass()):
             found |= yield from self._scan_servers(topology, arguments)
         return [self.encoder.decode(key) for key in found]
 
@@ -375,9 +458,9 @@ class Router:
         found: set[bytes] = set()
         cursors = dict.fromkeys((yield from self._list_nodes(topology)), 0)
         while cursors:
-            replies = yield [Call(node, ["SCAN", cursor, *words], _RAW) for node, cursor in cursors.items()]
+            replies = yield [Call(node, ["SCAN", cursor, *words], RAW) for node, cursor in cursors.items()]
             replies = [self._replace_error(["SCAN"], reply) if self._ignores(reply) else reply for reply in replies]
-            pages = dict(zip(cursors, _check(replies), strict=True))
+            pages = dict(zip(cursors, check_replies(replies), strict=True))
             cursors = {node: cursor for node, (cursor, _) in pages.items() if cursor}
             for node, (_, stored_keys) in pages.items():
                 for stored in stored_keys:
@@ -388,7 +471,7 @@ class Router:
 
     def _is_current(self, topology: Topology, key: bytes, location: Location) -> bool:
         """Returns whether reads of the key use the location, unlike a lock or a value from an earlier ownership."""
-        if topology.node(topology.slot_of(key)) is None:
+        if topology.node(topology.slot_of(key)) is None or location.key == topology._marker_key:
             return False
         try:
             placement = self._locate(topology, key.decode(self.encoder.encoding))
@@ -397,98 +480,9 @@ class Router:
         return location in placement.copies + placement.sources
 
 
-def is_unreachable(reply: object) -> bool:
-    """Returns whether a reply is the error of a server that did not respond."""
-    return isinstance(reply, SERVER_FAILURES) and not isinstance(reply, _CLIENT_FAULTS)
-
-
-def _transfer(holders: list[Location], owner: Location, locked_at: float) -> Operation[_FailedMove | None]:
-    """Stores the value of the first holder on the owner, and then deletes it on all holders. Needs the move lock."""
-    source = holders[0]
-    rejections: list[Exception] = []
-    # RESTORE rejects the payloads of newer servers, and an ACL can forbid it. GET and SET can still move a string.
-    for read in "DUMP", "GET":
-        # redis-py's own transactions would decode the value if `decode_responses` is set.
-        begin, end = Call(source.node, ["MULTI"]), Call(source.node, ["EXEC"], _RAW)
-        replies = yield [begin, Call(source.node, [read, source.key], _RAW), _call("PTTL", source), end]
-        if error := _first_error(replies):
-            if isinstance(error, SERVER_FAILURES):
-                return _FailedMove(error, source)
-            rejections.append(error)
-            continue
-        value, ttl_ms = replies[-1]
-        if value is None:
-            return (yield from _transfer(holders[1:], owner, locked_at)) if holders[1:] else None
-        if isinstance(value, Exception):
-            rejections.append(value)
-            continue
-        if time.monotonic() > locked_at + LOCK_USABLE_SECONDS:
-            return _FailedMove(redis.TimeoutError(_describe(source, owner, "the move lock is too old")), source)
-        ttl_ms = 0 if ttl_ms == -1 else max(ttl_ms, 1)
-        if read == "DUMP":
-            (stored,) = yield [_call("RESTORE", owner, ttl_ms, value)]
-        else:
-            (stored,) = yield [_call("SET", owner, value, "NX", *(["PX", ttl_ms] if ttl_ms else []))]
-        if isinstance(stored, SERVER_FAILURES):
-            return _FailedMove(stored, source)
-        if isinstance(stored, Exception) and not str(stored).startswith("BUSYKEY"):
-            rejections.append(stored)
-            continue
-        deletions = yield [_call("DEL", holder) for holder in holders]
-        is_stored = stored is not None and not isinstance(stored, Exception)
-        if is_stored and deletions[0] == 0 and _holds_lock(locked_at):
-            # A writer that did not get the lock has invalidated the value since it was read.
-            deletions += yield [_call("DEL", owner)]
-        error = _first_error(deletions)
-        return _FailedMove(error) if error else None
-    return _FailedMove(redis.ResponseError(_describe(source, owner, rejections[0])), source)
-
-
-def _holds_lock(locked_at: float) -> bool:
-    return time.monotonic() < locked_at + LOCK_TTL_SECONDS
-
-
-def _describe(source: Location, owner: Location, reason: object) -> str:
-    return f"cannot move key {source.key!r} from {source.node} to {owner.node}: {reason}"
-
-
-def _call(name: str, location: Location, *arguments: Any) -> Call:
-    return Call(location.node, [name, location.key, *arguments])
+def _list_keys(name: str, command: Command) -> list[Any]:
+    return [command.args[index] for index in find_keys(name, command.args)]
 
 
 def _moving(parts: list[_Part]) -> list[Placement]:
     return list(dict.fromkeys(placement for part in parts for placement in part.moving))
-
-
-def _send(parts: list[_Part]) -> Operation[None]:
-    if parts:
-        replies = yield [part.call for part in parts]
-        for part, reply in zip(parts, replies, strict=True):
-            part.reply = reply
-
-
-def _gather(operations: list[Operation[T]]) -> Operation[list[T]]:
-    """Runs operations in lockstep, so that they share their round trips."""
-    results: dict[int, T] = {}
-    inputs: dict[int, Any] = dict.fromkeys(range(len(operations)))
-    while True:
-        steps: dict[int, list[Call]] = {}
-        for index, received in inputs.items():
-            try:
-                steps[index] = operations[index].send(received)
-            except StopIteration as stop:
-                results[index] = stop.value
-        if not steps:
-            return [results[index] for index in sorted(results)]
-        replies = iter((yield [call for calls in steps.values() for call in calls]))
-        inputs = {index: [next(replies) for _ in calls] for index, calls in steps.items()}
-
-
-def _first_error(replies: list[Any]) -> Exception | None:
-    return next((reply for reply in replies if isinstance(reply, Exception)), None)
-
-
-def _check(replies: list[Any]) -> list[Any]:
-    if error := _first_error(replies):
-        raise error
-    return replies

@@ -106,6 +106,7 @@ class Topology:
 
     `document` is the parsed JSON of a full topology, `primaries` maps shard IDs to nodes, and `nodes` also has the
     replicas. `idle_nodes` has those that neither own a slot nor are a previous owner, such as an ejected node.
+    `run_ids` identifies the process of each Redis primary of a cache, if the controller knows it.
     The constructor raises `InvalidTopologyError` if the document is invalid.
     """
 
@@ -118,10 +119,14 @@ class Topology:
             self.document = document
             self.cluster_id = _string(document["cluster_id"])
             self.version = Version(_integer(document["generation"]), _integer(document["epoch"]))
+            self._marker_key = f"slotkeeper:version:{self.cluster_id}".encode()
+            self._final_marker = b"%d.%d all" % self.version
             self._hash_tags = bool(hash_tag)
             self._copies = {_string(shard["id"]): _preference_list(shard) for shard in document["shards"]}
             _require(len(self._copies) == len(document["shards"]), "a shard is listed twice")
             self.primaries = {shard: copies[0].node for shard, copies in self._copies.items()}
+            bodies = [shard["primary"] for shard in document["shards"]]
+            self.run_ids = {_node(body): _string(body["run_id"]) for body in bodies if "run_id" in body}
             self.nodes = frozenset(copy.node for copies in self._copies.values() for copy in copies)
             self._owners = _owners(document)
             self._nodes = list(map(self.primaries.get, self._owners))  # type: ignore[arg-type]
@@ -153,8 +158,12 @@ class Topology:
             sources += (_locate_copy(*previous, key, kind),)
         if adopted and adopted not in copies + sources and not _STORED_KEY_PREFIX.match(adopted.key):
             sources += (adopted,)
-        lock = _prefix_key(b"lock:%d" % ownership, key, kind) if sources else None
-        return Placement(copies, sources, lock)
+        return Placement(copies, sources, self._locate_lock(key, kind).key if sources else None)
+
+    def _locate_lock(self, key: bytes, kind: ServerKind) -> Location:
+        """Returns the move lock of a key. A move can hold it beyond the end of its overlap."""
+        slot = self.slot_of(key)
+        return Location(self.primaries[self._shard(slot)], _prefix_key(b"lock:%d" % self._ownership[slot], key, kind))
 
     def locate_hot_copies(self, key: Key, kind: ServerKind, ttl_seconds: int, draw: int) -> list[Location]:
         """Returns the copies of a hot key to read before its owner. The random number `draw` selects the first one.

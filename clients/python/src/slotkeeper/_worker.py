@@ -56,10 +56,11 @@ class Worker(BaseWorker):
         cache: The topology of the cluster. A `client` token is enough.
         address: The host and port of this process, written as in the topology.
         acquire: Loads the state of slots, which it gets with their ownership numbers. After an exception, it is called
-            again for those that the worker still wants, and `release` is not called for the others.
-        release: Saves and drops the state of slots whose work has ended. After an exception, it is called up to
-            ten times in all, and beyond that while the controller waits. Then the state is lost. Each call of either
-            callback has its own thread, and calls that run at the same time share no slot.
+            again with parts of those that the worker still wants, and `release` is not called for the others.
+        release: Saves and drops the state of slots whose work has ended. After an exception, it is called again with
+            parts of them. A slot that keeps failing is tried ten times, and beyond that while the controller waits.
+            Then its state is lost. Each call of either callback has its own thread, and calls that run at the same
+            time share no slot.
         release_after: Let go of the slots after this many seconds without a current topology, until there is one again.
             By default, the worker keeps serving while the controllers are unreachable.
 

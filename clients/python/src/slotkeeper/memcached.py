@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial as bind
 from hashlib import sha256
 from typing import Any
 
@@ -13,9 +14,11 @@ from ._adapter import DEFAULT_TIMEOUT_SECONDS, check_hot_ttl, check_options, pla
 from ._cache import TopologyCache, log
 from ._errors import NoRouteError
 from ._fork import reset_after_fork
-from ._memcached_server import NO_RESPONSE, Entry, Item, Server
-from ._memcached_store import SERVER_ERRORS, Store
-from ._topology import MEMCACHED_KEY_MAX_BYTES, Key, Location, Node, Placement, ServerKind, Topology
+from ._markers import Marker, Markers, Reply, Steps
+from ._memcached_runner import ROUTING_ERRORS, Runner
+from ._memcached_server import NO_RESPONSE, Entry, Item, Link, Server
+from ._memcached_store import SERVER_ERRORS, Placements, Store, finish
+from ._topology import MEMCACHED_KEY_MAX_BYTES, Key, Location, Node, ServerKind, Topology
 
 _CAS_RANGE = 2**64
 # The topology and the circuit breakers replace these arguments of HashClient. A pool has at most one connection per
@@ -79,6 +82,8 @@ class MemcachedClient:
         Server(Node("unused", 1), self._options)
         self._servers: dict[Node, Server] = {}
         self._adopted_nodes: set[Node] = set()
+        self._markers = Markers(cache, ServerKind.MEMCACHED, self._raise_markers, ConnectionError)
+        self._runner = Runner(self._markers, self._server, self._locate, self._check_key, self._timeout)
         reset_after_fork(self)
 
     def get(self, key: Key, default: Any = None) -> Any:
@@ -106,32 +111,37 @@ class MemcachedClient:
     ) -> list[Key]:
         """Stores values and returns the keys that were not stored. Tries every server before it raises an error."""
         items = {key: self._serialize(key, value, flags) for key, value in values.items()}
-        store = self._create_store()
-        declined = store.set(self._locate(values, store), items, expire)
-        self._raise_first(store.errors.values())
-        return [key for key in values if key in store.errors or key in declined]
+        declined: dict[Key, bool] = {}
+
+        def store_items(store: Store, placements: Placements) -> None:
+            refused = store.set(placements, items, expire)
+            declined.update({key: key in refused for key in placements})
+
+        errors = self._runner.repeat(values, store_items, self._timeout)
+        self._raise_first(errors.values())
+        return [key for key in values if key in errors or declined[key]]
 
     def add(self, key: Key, value: Any, expire: int = 0, noreply: bool | None = None, flags: int | None = None) -> Any:
         """Stores a value if the key is missing. Returns whether it was stored."""
-        return self._store_if(PooledClient.add, key, value, expire, flags)
+        return self._store_if(Client.add, key, value, expire, flags)
 
     def replace(
         self, key: Key, value: Any, expire: int = 0, noreply: bool | None = None, flags: int | None = None
     ) -> Any:
         """Stores a value if the key exists. Returns whether it was stored."""
-        return self._store_if(PooledClient.replace, key, value, expire, flags)
+        return self._store_if(Client.replace, key, value, expire, flags)
 
     def append(
         self, key: Key, value: Any, expire: int = 0, noreply: bool | None = None, flags: int | None = None
     ) -> Any:
         """Adds bytes to the end of a value. Returns whether the key exists."""
-        return self._store_if(PooledClient.append, key, value, expire, flags)
+        return self._store_if(Client.append, key, value, expire, flags)
 
     def prepend(
         self, key: Key, value: Any, expire: int = 0, noreply: bool | None = None, flags: int | None = None
     ) -> Any:
         """Adds bytes to the start of a value. Returns whether the key exists."""
-        return self._store_if(PooledClient.prepend, key, value, expire, flags)
+        return self._store_if(Client.prepend, key, value, expire, flags)
 
     def cas(
         self,
@@ -155,38 +165,39 @@ class MemcachedClient:
         origin, unique = divmod(int(cas), _CAS_RANGE)
         item = self._serialize(key, value, flags)
 
-        def compare_and_set(server: Server, stored: bytes) -> Any:
+        def compare_and_set(server: Link, stored: bytes) -> Any:
             # No server counts up to the last CAS value, so it yields the result for a changed or missing key.
             expected = unique if origin == _identify(server.node, stored) else _CAS_RANGE - 1
-            return server.call(PooledClient.cas, stored, item, expected, expire)
+            return server.call(Client.cas, stored, item, expected, expire)
 
         return self._update(key, compare_and_set)
 
     def incr(self, key: Key, value: int, noreply: bool | None = False) -> Any:
         """Adds to a counter. Returns its new value, or `None` if the key is missing."""
-        return self._update(key, lambda server, stored: server.call(PooledClient.incr, stored, value))
+        return self._update(key, lambda server, stored: server.call(Client.incr, stored, value))
 
     def decr(self, key: Key, value: int, noreply: bool | None = False) -> Any:
         """Subtracts from a counter, down to zero. Returns its new value, or `None` if the key is missing."""
-        return self._update(key, lambda server, stored: server.call(PooledClient.decr, stored, value))
+        return self._update(key, lambda server, stored: server.call(Client.decr, stored, value))
 
     def touch(self, key: Key, expire: int = 0, noreply: bool | None = None) -> Any:
         """Sets the TTL of a key. Returns whether the key exists."""
-        return self._update(key, lambda server, stored: server.call(PooledClient.touch, stored, expire))
+        return self._update(key, lambda server, stored: server.call(Client.touch, stored, expire), may_repeat=True)
 
     def delete(self, key: Key, noreply: bool | None = None) -> bool:
         """Deletes a key. Returns whether it existed."""
-        store = self._create_store()
-        existed = store.delete(self._locate([key], store))
-        self._raise_first(store.errors.values())
-        return existed and not store.errors
+        existed: list[bool] = []
+        errors = self._runner.repeat(
+            [key], lambda store, placements: existed.append(store.delete(placements)), self._timeout
+        )
+        self._raise_first(errors.values())
+        return any(existed) and not errors
 
     def delete_many(self, keys: Iterable[Key], noreply: bool | None = None) -> bool:
         """Deletes keys and returns `True`. Tries every server before it raises an error."""
-        store = self._create_store()
-        store.delete(self._locate(keys, store))
-        self._raise_first(store.errors.values())
-        return not store.errors
+        errors = self._runner.repeat(keys, Store.delete, self._timeout)
+        self._raise_first(errors.values())
+        return not errors
 
     def flush_all(self, delay: int = 0, noreply: bool | None = None) -> bool:
         """Empties every server of the cluster and of an adopted `HashClient`, and returns `True`.
@@ -197,10 +208,11 @@ class MemcachedClient:
         if isinstance(self._adopt, HashClient):
             self._adopted_nodes.update(_to_node(client.server) for client in self._adopt.clients.values())
         errors: list[Exception] = []
+        begin_pass = plan_passes(self._markers, is_flush=True, adopts=self._adopt is not None)
         try:
-            for topology in plan_passes(lambda: self._cache.topology, is_flush=True, adopts=self._adopt is not None):
+            while topology := finish(begin_pass()):
                 errors += self._flush_servers(topology, delay)
-        except NoRouteError as error:
+        except ROUTING_ERRORS as error:
             errors.append(error)
         self._raise_first(errors)
         return not errors
@@ -220,7 +232,7 @@ class MemcachedClient:
         nodes = {node for node in self._adopted_nodes | topology.idle_nodes if not self._is_down(node)}
         for node in nodes | (topology.nodes - topology.idle_nodes):
             try:
-                self._server(node).call(PooledClient.flush_all, delay)
+                self._server(node).call(Client.flush_all, delay)
             except SERVER_ERRORS as error:
                 # No read goes to an idle node, so it may be down.
                 if node not in topology.idle_nodes or node in self._adopted_nodes:
@@ -229,45 +241,49 @@ class MemcachedClient:
 
     def _get(self, keys: Iterable[Key], partial: bool) -> dict[Key, Any]:
         # A read does not wait for a move lock, because the previous owner's value is current.
-        store = Store(self._server, lock_wait_seconds=0)
-        keys = list(keys)
-        hot = dict.fromkeys(filter(self._hot, keys)) if self._hot else {}
-        found = self._read(store, [key for key in keys if key not in hot])
-        for key in hot:
-            if entry := self._read_hot(store, key):
-                found[key] = entry
-        return self._deserialize(found, store, partial)
+        return self._deserialize(*self._read(keys, self._hot, lock_wait_seconds=0), partial)
 
     def _gets(self, keys: Iterable[Key], partial: bool) -> dict[Key, tuple[Any, Any]]:
-        store = self._create_store()
-        found = self._read(store, keys)
-        return {key: (value, _cas_token(found[key])) for key, value in self._deserialize(found, store, partial).items()}
+        found, errors = self._read(keys, None, self._timeout)
+        values = self._deserialize(found, errors, partial)
+        return {key: (value, _cas_token(found[key])) for key, value in values.items()}
 
-    def _read(self, store: Store, keys: Iterable[Key]) -> dict[Key, Entry]:
-        placements = self._locate(keys, store)
-        return store.read_and_move(placements) if self._read_previous else store.read(placements)
+    def _read(
+        self, keys: Iterable[Key], is_hot: Callable[[Any], bool] | None, lock_wait_seconds: float
+    ) -> tuple[dict[Key, Entry], dict[Key, Exception]]:
+        found: dict[Key, Entry] = {}
 
-    def _read_hot(self, store: Store, key: Key) -> Entry | None:
-        prefixed, draw = self._check_key(key), _random.getrandbits(32)
-        try:
-            path = self._cache.topology.locate_hot_copies(prefixed, ServerKind.MEMCACHED, self._hot_ttl, draw)
-        except NoRouteError:
-            path = []
-        return store.read_hot(path, self._hot_ttl, lambda: self._read(store, [key]).get(key))
+        def read(store: Store, placements: Placements) -> None:
+            if found:
+                for key in placements:
+                    found.pop(key, None)
+            read_copies = store.read_and_move if self._read_previous else store.read
+            hot = dict.fromkeys(filter(is_hot, placements)) if is_hot else {}
+            found.update(read_copies({k: v for k, v in placements.items() if k not in hot} if hot else placements))
+            for key in hot:
+                path = self._locate_hot_copies(store.attempt.topology, key)
+                if entry := store.read_hot(path, self._hot_ttl, bind(read_copies, {key: placements[key]})):
+                    found[key] = entry
+
+        errors = self._runner.repeat(keys, read, lock_wait_seconds, writes=False)
+        return {key: entry for key, entry in found.items() if key not in errors} if errors else found, errors
+
+    def _locate_hot_copies(self, topology: Topology, key: Key) -> list[Location]:
+        draw = _random.getrandbits(32)
+        return topology.locate_hot_copies(self._check_key(key), ServerKind.MEMCACHED, self._hot_ttl, draw)
 
     def _store_if(self, command: Callable[..., Any], key: Key, value: Any, expire: int, flags: int | None) -> Any:
         item = self._serialize(key, value, flags)
         return self._update(key, lambda server, stored: server.call(command, stored, item, expire))
 
-    def _update(self, key: Key, command: Callable[[Server, bytes], Any]) -> Any:
-        store = self._create_store()
-        placement = self._locate([key], store).get(key)
-        result = store.update(key, placement, command) if placement else None
-        self._raise_first(store.errors.values())
-        return False if store.errors else result
+    def _update(self, key: Key, command: Callable[[Link, bytes], Any], may_repeat: bool = False) -> Any:
+        result, errors = self._runner.update(key, command, may_repeat)
+        self._raise_first(errors)
+        return False if errors else result
 
-    def _create_store(self) -> Store:
-        return Store(self._server, lock_wait_seconds=self._timeout)
+    def _raise_markers(self, key: bytes, marker: Marker, nodes: list[Node]) -> Steps[list[Reply]]:
+        yield from ()
+        return [self._server(node).raise_marker(key, marker) for node in nodes]
 
     def _raise_first(self, errors: Iterable[Exception]) -> None:
         for error in errors:
@@ -287,10 +303,9 @@ class MemcachedClient:
                 raise MemcacheIllegalInputError(f"cannot encode the value of {key!r}: {error}") from error
         return Item(data, serde_flags if flags is None else flags)
 
-    def _deserialize(self, found: dict[Key, Entry], store: Store, partial: bool) -> dict[Key, Any]:
-        if store.errors:
-            errors = [error for key, error in store.errors.items() if key not in found]
-            self._raise_first(error for error in errors if not partial or not isinstance(error, NO_RESPONSE))
+    def _deserialize(self, found: dict[Key, Entry], errors: dict[Key, Exception], partial: bool) -> dict[Key, Any]:
+        if errors:
+            self._raise_first(error for error in errors.values() if not partial or not isinstance(error, NO_RESPONSE))
         values = {}
         for key, entry in found.items():
             try:
@@ -300,13 +315,13 @@ class MemcachedClient:
                 log.debug("cannot deserialize the value of %r: %r", key, error)
         return values
 
-    def _locate(self, keys: Iterable[Key], store: Store) -> dict[Key, Placement]:
+    def _locate(self, keys: Iterable[Key], store: Store) -> Placements:
         placements = {}
         for key in keys:
             prefixed = self._check_key(key)
             adopted = self._locate_adopted(key, prefixed)
             try:
-                placements[key] = self._cache.topology.locate(prefixed, ServerKind.MEMCACHED, adopted)
+                placements[key] = store.attempt.topology.locate(prefixed, ServerKind.MEMCACHED, adopted)
             except NoRouteError as error:
                 store.errors[key] = error
         return placements

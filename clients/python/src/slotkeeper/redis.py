@@ -1,11 +1,12 @@
 """The redis-py adapters. Install them with the `redis` extra."""
 
 import asyncio
+import inspect
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property
-from typing import Any, Literal, NoReturn, Protocol, TypeVar
+from functools import cached_property, partial
+from typing import Any, Literal, NoReturn, TypeVar
 
 import redis
 import redis.asyncio
@@ -16,10 +17,14 @@ from redis.commands.core import AsyncCoreCommands, CoreCommands
 
 from ._adapter import DEFAULT_TIMEOUT_SECONDS, LOCK_POLL_SECONDS, check_hot_ttl, check_options
 from ._breaker import Breaker
+from ._cache import log
 from ._errors import NoRouteError
 from ._fork import reset_after_fork
-from ._redis_router import SERVER_FAILURES, Call, Command, Operation, Router, is_unreachable
-from ._topology import Node, Topology
+from ._markers import TopologySource
+from ._redis_calls import SERVER_FAILURES, Call, Operation, is_unreachable
+from ._redis_markers import INFO_SECTIONS, ServerState
+from ._redis_router import Command, Router
+from ._topology import Node
 
 __all__ = ["AsyncPipeline", "AsyncRedisClient", "Pipeline", "RedisClient"]
 
@@ -32,16 +37,11 @@ _POOL_ERRORS = getattr(redis.exceptions, "MaxConnectionsError", ())
 T = TypeVar("T")
 
 
-class _TopologySource(Protocol):
-    @property
-    def topology(self) -> Topology: ...
-
-
 class _Server:
     """The redis-py client and the circuit breaker of one server."""
 
-    def __init__(self, node: Node, client: Any) -> None:
-        self.client = client
+    def __init__(self, node: Node, client: Any, state: ServerState) -> None:
+        self.client, self.state = client, state
         self._node = node
         self.breaker = Breaker()
         self._last_failure = ""
@@ -68,6 +68,7 @@ class _Server:
         except (*SERVER_FAILURES, redis.ResponseError) as error:
             if is_unreachable(error):
                 self._last_failure = str(error)
+                self.state.refuses_connections = isinstance(error.__context__, ConnectionRefusedError)
                 self.breaker.record_failure(time.monotonic() - started_at)
             else:
                 self.breaker.record_success()
@@ -103,10 +104,11 @@ class _Client(_Commands):
 
     _client_class: Any
     _retry_class: Any
+    _set_up_connection: Any
 
     def __init__(
         self,
-        cache: _TopologySource,
+        cache: TopologySource,
         *,
         read_previous: bool = True,
         ignore_exc: bool = False,
@@ -132,7 +134,7 @@ class _Client(_Commands):
         # redis-py connects lazily, so this only validates the options.
         encoder = self._client_class(**self._options).get_encoder()
         self._router = Router(
-            lambda: cache.topology,
+            cache,
             encoder,
             timeout_seconds,
             read_previous,
@@ -141,10 +143,13 @@ class _Client(_Commands):
             hot_ttl,
             adopt,
             self._is_down,
+            lambda node: self._server(node).state,
+            int(options.get("db") or 0),
         )
         self._nodes: frozenset[Node] = frozenset()
         self._servers: dict[Node, _Server] = {}
         self._inherited: list[object] = []
+        self._has_warned_of_info = False
         reset_after_fork(self)
 
     def get_encoder(self) -> Any:
@@ -153,8 +158,16 @@ class _Client(_Commands):
     def _server(self, node: Node) -> _Server:
         if server := self._servers.get(node):
             return server
-        client = self._client_class(host=node.host, port=node.port, **self._options)
-        return self._servers.setdefault(node, _Server(node, client))
+        state = ServerState()
+        options = self._options | {"redis_connect_func": partial(self._set_up_connection, state)}
+        client = self._client_class(host=node.host, port=node.port, **options)
+        return self._servers.setdefault(node, _Server(node, client, state))
+
+    def _note_process(self, state: ServerState, info: bytes) -> None:
+        state.note_process(info)
+        if not info and not self._has_warned_of_info:
+            self._has_warned_of_info = True
+            log.warning("a cache server refuses INFO, which protects against old values after its restart")
 
     def _is_down(self, node: Node) -> bool:
         server = self._servers.get(node)
@@ -232,6 +245,15 @@ class RedisClient(_Client, CoreCommands):
             batches = _group(calls)
             replies = _ungroup(calls, batches, [self._send(node, batch) for node, batch in batches.items()])
 
+    def _set_up_connection(self, state: ServerState, connection: Any) -> None:
+        (self._options.get("redis_connect_func") or type(connection).on_connect)(connection)
+        info = b""
+        with suppress(redis.ResponseError):
+            for section in INFO_SECTIONS:
+                connection.send_command("INFO", section)
+                info += connection.read_response(disable_decoding=True)
+        self._note_process(state, info)
+
     def _send(self, node: Node, calls: list[Call]) -> Any:
         server = self._server(node)
         try:
@@ -295,6 +317,17 @@ class AsyncRedisClient(_Client, AsyncCoreCommands):  # type: ignore[misc]
             batches = _group(calls)
             sends = [self._send(node, batch) for node, batch in batches.items()]
             replies = _ungroup(calls, batches, [await sends[0]] if len(sends) == 1 else await asyncio.gather(*sends))
+
+    async def _set_up_connection(self, state: ServerState, connection: Any) -> None:
+        result = (self._options.get("redis_connect_func") or type(connection).on_connect)(connection)
+        if inspect.isawaitable(result):
+            await result
+        info = b""
+        with suppress(redis.ResponseError):
+            for section in INFO_SECTIONS:
+                await connection.send_command("INFO", section)
+                info += await connection.read_response(disable_decoding=True)
+        self._note_process(state, info)
 
     async def _send(self, node: Node, calls: list[Call]) -> Any:
         server = self._server(node)

@@ -2,12 +2,13 @@
 //!
 //! Records have consecutive sequence numbers, and each includes the hash of the previous one. The API pages forward
 //! only, so the command reads the whole log and keeps the latest matching records. *System records* are those that the
-//! controller writes by itself, such as one for each action of a rollout.
+//! controller writes by itself, such as one for each action of a rollout. Only their failovers are shown by default.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use serde_json::Value;
 use slotkeeper_core::domain::{ClusterName, Permission};
 use slotkeeper_core::wire::AuditView;
 use slotkeeper_render::short_ids::ShortIds;
@@ -36,7 +37,7 @@ pub struct AuditListArgs {
     /// Show only this action, such as plan.approve
     #[arg(long, value_name = "ACTION")]
     pub action: Option<String>,
-    /// Include system records, such as sign-ins (always included in JSON output)
+    /// Include routine records, such as sign-ins and steps of rollouts (always in JSON output)
     #[arg(long)]
     pub all: bool,
     /// Also print new records until Ctrl-C
@@ -50,9 +51,20 @@ impl AuditListArgs {
     fn matches(&self, record: &AuditView, is_human_readable: bool) -> bool {
         match &self.action {
             Some(action) => *action == record.action,
-            None => self.all || !is_human_readable || !record.by.is_system(),
+            None if self.all || !is_human_readable => true,
+            None => !record.is_rollout_step() && (!record.by.is_system() || is_failover(record)),
         }
     }
+}
+
+/// Returns whether a node has lost its slots or got them back without a person's request.
+fn is_failover(record: &AuditView) -> bool {
+    let has_failover = |event: &Value| {
+        let mut routes = event["routes"].as_array().into_iter().flatten();
+        event["event"] == "failover_observed" || routes.any(|route| route["cause"] == "failover")
+    };
+    matches!(record.action.as_str(), "node.eject" | "node.readmit")
+        || record.events.as_array().is_some_and(|events| events.iter().any(has_failover))
 }
 
 pub fn run(command: &AuditCommand, settings: &Settings) -> Result<(), CliError> {
@@ -79,7 +91,7 @@ pub fn run(command: &AuditCommand, settings: &Settings) -> Result<(), CliError> 
         note_expired_records(&reader, &api, settings)?;
     }
     if args.action.is_none() && reader.hidden > 0 {
-        let records = plural(reader.hidden, "system record");
+        let records = plural(reader.hidden, "routine record");
         settings.output.note(&format!("{records} hidden; pass --all to include them"));
     }
     print(&latest, settings)?;
@@ -144,11 +156,13 @@ fn print(records: &[AuditView], settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return records.iter().try_for_each(|record| settings.output.json(record));
     }
-    let lines: Vec<String> = records.iter().map(format_record).collect();
     let is_wide = settings.output.format == OutputFormat::Wide;
+    let lines: Vec<String> = records.iter().map(|record| format_record(record, is_wide)).collect();
     let names = if is_wide { ShortIds::full() } else { ShortIds::within(lines.iter().map(String::as_str)) };
-    for line in &lines {
-        let line = names.shorten(line);
+    for (record, line) in records.iter().zip(&lines) {
+        // A reason is a user's text, in which 40 hex digits need not be the ID of a node.
+        let reason = record.reason.as_ref().map(|reason| format!(" | {}", escape(reason))).unwrap_or_default();
+        let line = format!("{}{reason}", names.shorten(line));
         settings.output.text(&if is_wide { line } else { wrap_record(&line) })?;
     }
     Ok(())
@@ -164,13 +178,14 @@ fn wrap_record(line: &str) -> String {
     before.to_owned() + &wrap(text, WIDTH - INDENT).join(&format!("\n{:INDENT$}", ""))
 }
 
-fn format_record(record: &AuditView) -> String {
-    let target = [record.cluster.as_ref().map(ToString::to_string), record.subject.clone()];
+/// Formats a record without its reason.
+fn format_record(record: &AuditView, is_wide: bool) -> String {
+    let subject = if is_wide { record.subject.as_deref() } else { record.shown_subject() };
+    let target = [record.cluster.as_ref().map(ToString::to_string), subject.map(str::to_owned)];
     let target: Vec<String> = target.into_iter().flatten().collect();
-    let reason = record.reason.as_ref().map(|reason| format!(" | {reason}")).unwrap_or_default();
     let creator = record.by.creator().map(|creator| format!(", token created by {creator}")).unwrap_or_default();
     escape(&format!(
-        "{:>6}  {}  {} ({}{creator})  {}  {}  {}{reason}",
+        "{:>6}  {}  {} ({}{creator})  {}  {}  {}",
         record.seq,
         record.at,
         record.by,

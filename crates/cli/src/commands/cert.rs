@@ -16,6 +16,7 @@ use time::OffsetDateTime;
 
 use crate::error::CliError;
 use crate::settings::Settings;
+use crate::text_file;
 
 const CA_NAME: &str = "slotkeeper trial CA";
 const CA_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
@@ -101,8 +102,8 @@ fn read_ca_key(dir: &Path) -> Result<Option<KeyPair>, CliError> {
 /// Returns the key in `ca.key`, if it belongs to `ca.pem` and this command has created that CA. No other CA will do,
 /// because `generate` rebuilds the issuer from `CA_NAME` and the key.
 fn load_own_ca_key(dir: &Path) -> Option<KeyPair> {
-    let key = KeyPair::from_pem(&std::fs::read_to_string(dir.join("ca.key")).ok()?).ok()?;
-    let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(dir.join("ca.pem")).ok()?).ok()?;
+    let key = KeyPair::from_pem(&text_file::read(&dir.join("ca.key")).ok()?).ok()?;
+    let (_, pem) = x509_parser::pem::parse_x509_pem(text_file::read(&dir.join("ca.pem")).ok()?.as_bytes()).ok()?;
     let ca = pem.parse_x509().ok()?;
     let is_own = ca.subject().to_string() == format!("CN={CA_NAME}");
     let matches_key = *ca.public_key().subject_public_key.data == *key.public_key_raw();

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
-use slotkeeper_core::domain::{CauseCode, Condition, FindingCode, NodeId, Releasing, Remedy, Serving, Topology, Zone};
+use slotkeeper_core::domain::{
+    CauseCode, Condition, DriverKind, FindingCode, NodeId, Releasing, Remedy, Serving, Topology, Zone,
+};
 use slotkeeper_core::wire::{
     CauseView, ClusterView, DriftView, FindingView, NodeRole, NodeStatusView, NodeView, RolloutView,
 };
@@ -104,7 +106,7 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, settings: &Settings) 
     let mut text = format!(
         "cluster {}{epoch}: {}, {}, {} of 16384 slots assigned",
         settings.cluster,
-        plural(topology.shards.len() as u64, "shard"),
+        plural(topology.shards.len() as u64, if settings.addresses.has_shards() { "shard" } else { "node" }),
         plural(topology.table.range_count() as u64, "range"),
         16384 - topology.table.unassigned_count()
     );
@@ -177,8 +179,7 @@ pub struct HealthSummary {
     pub has_forgotten_replica: bool,
     /// The plan that is being executed. It is read only for a Redis cluster or one with movers.
     rollout: Option<RolloutView>,
-    /// Whether movers execute the actions of a plan.
-    has_movers: bool,
+    driver: DriverKind,
 }
 
 impl HealthSummary {
@@ -203,7 +204,7 @@ impl HealthSummary {
             probe_problems,
             has_forgotten_replica: false,
             rollout,
-            has_movers,
+            driver: cluster.driver,
         })
     }
 
@@ -268,7 +269,7 @@ impl HealthSummary {
         let is_obstacle = match cause.code {
             CauseCode::NoMover => true,
             // A mover reports a wait only when a step has failed, and then retries it without end.
-            CauseCode::ActionWaiting if self.has_movers => true,
+            CauseCode::ActionWaiting if self.driver.capabilities().external_movers => true,
             _ => rollout.state.is_blocked(),
         };
         is_obstacle.then_some(cause)
@@ -286,12 +287,15 @@ impl HealthSummary {
 
     /// Returns `settings` with which messages name the nodes and shards of this cluster by address instead of by ID.
     pub fn add_node_addresses(&self, settings: &Settings) -> Settings {
-        settings.with_addresses(Addresses::of_topology(&self.topology))
+        settings.with_addresses(Addresses::of_topology(&self.topology).with_driver(self.driver))
     }
 
     /// Returns a phrase such as `3 shards and 6 nodes`.
     pub fn size(&self) -> String {
         let (shards, nodes) = (self.topology.shards.len(), self.topology.nodes().count());
+        if self.driver.capabilities().runs_at_once && shards == nodes {
+            return plural(nodes as u64, "node");
+        }
         format!("{} and {}", plural(shards as u64, "shard"), plural(nodes as u64, "node"))
     }
 }

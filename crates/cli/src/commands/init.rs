@@ -32,7 +32,7 @@ const DATA_DIR: &str = "/var/lib/slotkeeper";
 #[derive(Args, Clone, Debug)]
 pub struct InitArgs {
     /// Output directory, which must not exist unless --certs-only is given
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::paths::directory_parser())]
     dir: PathBuf,
     /// Host name or IP address of each member, usually three
     #[arg(long, value_name = "HOST,…", value_delimiter = ',', required_unless_present = "certs_only")]
@@ -131,7 +131,7 @@ fn build_files(args: &InitArgs, hosts: &[Host], dir: &Path) -> Result<Vec<Output
 }
 
 fn read_password(path: &str) -> Result<String, CliError> {
-    let text = input::read_utf8(path)?;
+    let text = input::read(path)?;
     if text.trim_end_matches(['\r', '\n']).is_empty() {
         return Err(CliError::invalid(format!("--redis-password-file {path}: is empty")));
     }

@@ -7,13 +7,12 @@
 use std::num::NonZeroU16;
 
 use clap::{Args, Subcommand};
-use slotkeeper_core::domain::is_redis_id;
-use slotkeeper_core::domain::{FillState, Host, NodeState};
+use slotkeeper_core::domain::{FillState, Host, NodeState, is_generated_id};
 use slotkeeper_core::wire::{
     DrainRequest, NodeHealthView, NodePatch, NodeRole, NodeStatusView, NodeView, PlanRequest, ServerView,
 };
+use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::format::{duration, iec};
-use slotkeeper_render::short_ids::ShortIds;
 
 use crate::api::{Api, PLANNING, select_cluster};
 use crate::error::CliError;
@@ -89,7 +88,11 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
         NodeCommand::Show(args) => {
             let node = api.node(&args.node)?;
             let node = api.call(cluster.node(&node))?;
-            if settings.output.is_human_readable() { show(&node, settings) } else { settings.output.json(&node) }
+            if settings.output.is_human_readable() {
+                show(&node, &api.add_node_addresses(settings))
+            } else {
+                settings.output.json(&node)
+            }
         }
         NodeCommand::Set(args) => set(&args, &api, settings),
         NodeCommand::Remove(args) => remove(&args, &api, settings),
@@ -114,7 +117,7 @@ fn remove(args: &NodeRemoveArgs, api: &Api, settings: &Settings) -> Result<(), C
     let response = api.call_while(PLANNING, api.cluster.drain_node(&node.id, &request))?;
     let effect = match response.plan {
         Some(_) => format!("Node {} is removed", prompt_label(&node)),
-        None => format!("Node {} removed", node.id),
+        None => format!("Node {} removed", prompt_label(&node)),
     };
     proposal::print(&response, &effect, settings)
 }
@@ -122,7 +125,7 @@ fn remove(args: &NodeRemoveArgs, api: &Api, settings: &Settings) -> Result<(), C
 fn set(args: &NodeSetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     // In the patch, `None` keeps the zone and `Some(None)` clears it.
     let zone = match args.zone.as_deref() {
-        Some("none") => Some(None),
+        Some(zone) if zone.eq_ignore_ascii_case("none") => Some(None),
         other => parse_optional(other)?.map(Some),
     };
     let host = args.host.as_deref().map(Host::new).transpose()?;
@@ -148,7 +151,7 @@ fn describe_node(node: &NodeView, settings: &Settings) -> String {
 
 /// Formats a node for a prompt. Includes the address, and the id if it is a name.
 fn prompt_label(node: &NodeView) -> String {
-    if is_redis_id(node.id.as_str()) { node.address.to_string() } else { format!("{} ({})", node.id, node.address) }
+    if is_generated_id(node.id.as_str()) { node.address.to_string() } else { format!("{} ({})", node.id, node.address) }
 }
 
 /// Returns the `STATE` column. A node that is shown as `unjoined` is on record, but waits for a plan to join it to the
@@ -167,24 +170,33 @@ fn zone_name(node: &NodeView) -> String {
     node.zone.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string)
 }
 
+/// Returns whether the node's shard has a name that a person has chosen, and that is not the node's own.
+fn has_named_shard(node: &NodeView) -> bool {
+    !is_generated_id(node.shard.as_str()) && node.shard.as_str() != node.id.as_str()
+}
+
 fn list(nodes: &[NodeView], settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json_list(nodes);
     }
-    let ids = nodes.iter().flat_map(|node| [node.id.as_str(), node.shard.as_str()]);
     let is_wide = settings.output.format == OutputFormat::Wide;
-    let names = if is_wide { ShortIds::full() } else { ShortIds::of(ids) };
+    let addresses = if is_wide { Addresses::default() } else { Addresses::of_nodes(nodes) };
+    // A column is left out if it would only repeat the address.
+    let has_ids = is_wide || nodes.iter().any(|node| !is_generated_id(node.id.as_str()));
+    let has_shards = is_wide || nodes.iter().any(|node| node.role != NodeRole::Primary || has_named_shard(node));
     let has_health = nodes.iter().any(|node| node.health.is_some());
     let has_status = nodes.iter().any(|node| node.status.is_some());
     let row = |node: &NodeView| {
-        let mut cells = vec![
-            names.show(node.id.as_str()).to_owned(),
-            node.address.to_string(),
-            names.show(node.shard.as_str()).to_owned(),
-            node.role.as_str().to_owned(),
-            state_name(node).to_owned(),
-            zone_name(node),
-        ];
+        let mut cells = Vec::new();
+        if has_ids {
+            let is_shown = is_wide || !is_generated_id(node.id.as_str());
+            cells.push(if is_shown { node.id.as_str() } else { "-" }.to_owned());
+        }
+        cells.push(node.address.to_string());
+        if has_shards {
+            cells.extend([addresses.name_shard(node.shard.as_str()), node.role.as_str()].map(str::to_owned));
+        }
+        cells.extend([state_name(node).to_owned(), zone_name(node)]);
         if has_health {
             cells.push(node.health.as_ref().map_or_else(|| "-".to_owned(), describe_health));
         }
@@ -199,7 +211,11 @@ fn list(nodes: &[NodeView], settings: &Settings) -> Result<(), CliError> {
         }
         cells
     };
-    let mut columns = vec![left("NODE"), left("ADDRESS"), left("SHARD"), left("ROLE"), left("STATE"), left("ZONE")];
+    let mut columns = if has_ids { vec![left("NODE"), left("ADDRESS")] } else { vec![left("ADDRESS")] };
+    if has_shards {
+        columns.extend([left("SHARD"), left("ROLE")]);
+    }
+    columns.extend([left("STATE"), left("ZONE")]);
     if has_health {
         columns.push(left("HEALTH"));
     }
@@ -219,14 +235,12 @@ fn describe_server(server: &ServerView) -> String {
 }
 
 fn show(node: &NodeView, settings: &Settings) -> Result<(), CliError> {
-    let mut rows = vec![
-        ("node", node.id.to_string()),
-        ("address", node.address.to_string()),
-        ("shard", node.shard.to_string()),
-        ("role", node.role.as_str().to_owned()),
-        ("state", state_name(node).to_owned()),
-        ("zone", zone_name(node)),
-    ];
+    let mut rows = vec![("address", node.address.to_string()), ("id", node.id.to_string())];
+    if node.role != NodeRole::Primary || has_named_shard(node) || settings.output.format == OutputFormat::Wide {
+        rows.push(("shard", settings.addresses.name_shard(node.shard.as_str()).to_owned()));
+    }
+    rows.push(("role", node.role.as_str().to_owned()));
+    rows.extend([("state", state_name(node).to_owned()), ("zone", zone_name(node))]);
     let explain =
         |name: &str, detail: Option<&String>| detail.map_or_else(|| name.to_owned(), |why| format!("{name}: {why}"));
     if let Some(health) = &node.health {

@@ -5,10 +5,9 @@
 //! started. The same goes for a switchover.
 
 use clap::{Args, Subcommand};
-use slotkeeper_core::domain::{Condition, Exposure, ShardState, SlotRange};
+use slotkeeper_core::domain::{Condition, Exposure, ShardState, SlotRange, is_generated_id};
 use slotkeeper_core::wire::{BoundsPatch, PlanRequest, ShardView, SwitchoverRequest};
 use slotkeeper_render::addresses::Addresses;
-use slotkeeper_render::short_ids::ShortIds;
 
 use super::plan::{self, PlanCreateArgs};
 use crate::api::{Api, PLANNING, select_cluster};
@@ -136,20 +135,18 @@ fn parse_slot_bound(flag: &str, bound: Bound) -> Result<Option<u16>, CliError> {
 
 /// Renders the table of `shard list`. The load and note columns appear only if some shard has a value for them.
 fn list(shards: &[ShardView], addresses: &Addresses, wide: bool) -> String {
-    let ids = shards.iter().flat_map(|shard| [shard.id.as_str(), shard.primary.as_str()]);
-    let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
+    // Without a name of its own, a shard goes by the address of its primary.
+    let has_names = wide || shards.iter().any(|shard| !is_generated_id(shard.id.as_str()));
     let has_status = shards.iter().any(|shard| shard.status.is_some());
     let has_notes = shards.iter().any(|shard| !note(shard).is_empty());
     let row = |shard: &ShardView| {
         let state = if shard.state == ShardState::Draining { "draining" } else { "active" };
-        let mut cells = vec![
-            names.show(shard.id.as_str()).to_owned(),
-            shard.weight.get().to_string(),
-            state.to_owned(),
-            names.show(addresses.name_node(shard.primary.as_str())).to_owned(),
-            shard.replicas.len().to_string(),
-            shard.slots.to_string(),
-        ];
+        let name = addresses.name_shard(shard.id.as_str());
+        let mut cells = vec![name.to_owned(), shard.weight.get().to_string(), state.to_owned()];
+        if has_names {
+            cells.push(addresses.name_node(shard.primary.as_str()).to_owned());
+        }
+        cells.extend([shard.replicas.len().to_string(), shard.slots.to_string()]);
         if has_status {
             cells.extend(load::cells(shard.status.and_then(|status| status.load)));
         }
@@ -159,8 +156,11 @@ fn list(shards: &[ShardView], addresses: &Addresses, wide: bool) -> String {
         }
         cells
     };
-    let mut columns =
-        vec![left("SHARD"), right("WEIGHT"), left("STATE"), left("PRIMARY"), right("REPLICAS"), right("SLOTS")];
+    let mut columns = vec![left("SHARD"), right("WEIGHT"), left("STATE")];
+    if has_names {
+        columns.push(left("PRIMARY"));
+    }
+    columns.extend([right("REPLICAS"), right("SLOTS")]);
     if has_status {
         columns.extend(load::COLUMNS);
     }

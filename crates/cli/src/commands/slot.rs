@@ -1,26 +1,28 @@
 //! `slotkeeper slot`: looks up the 16,384 hash slots.
 //!
-//! `slot show` asks the controller which shard owns a slot, why, and what a pending plan would do with it. `slot
-//! of-key` computes the slots of keys as Redis Cluster does, and needs no controller.
+//! `slot show` asks the controller which node has a slot or a key, how it came there, and what a pending plan would do
+//! with it. `slot of-key` computes the slots of keys as Redis Cluster does, and needs no controller.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use slotkeeper_core::domain::{PlanId, Slot, hash_tag, hex};
-use slotkeeper_core::wire::SlotView;
-use slotkeeper_render::addresses::Addresses;
+use slotkeeper_core::wire::{ExplainView, SlotMoveView, SlotView};
+use slotkeeper_render::slot_moves::format_moves;
 
 use crate::api::{Api, select_cluster};
 use crate::error::CliError;
 use crate::settings::Settings;
-use crate::term::input;
-use crate::term::output::{Output, escape, format_explanation};
+use crate::shared::key_list;
+use crate::term::output::{Output, OutputFormat, escape, format_explanation};
+use crate::text_file::TEXT_MAX_BYTES;
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum SlotCommand {
-    /// Show a slot's owner, why it is there, and how the open plan affects it
+    /// Show the owner of a slot or key, its moves, and how the open plan affects it
     Show(SlotArgs),
     /// Compute the hash slots of keys (no controller needed)
     OfKey(SlotKeyArgs),
@@ -28,9 +30,12 @@ pub enum SlotCommand {
 
 #[derive(Args, Clone, Debug)]
 pub struct SlotArgs {
-    /// Slot number, 0..=16383
-    #[arg(value_name = "SLOT", value_parser = clap::value_parser!(u16).range(0..16384))]
-    pub slot: u16,
+    /// Slot number from 0 to 16383, or a key
+    #[arg(value_name = "SLOT")]
+    pub slot: OsString,
+    /// Take a number as a key
+    #[arg(long)]
+    pub as_key: bool,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -51,43 +56,60 @@ struct ExplainedSlot {
     /// The plan that the explanation refers to.
     plan: Option<PlanId>,
     explanation: Vec<String>,
+    moves: Vec<SlotMoveView>,
 }
 
 pub fn run(command: &SlotCommand, settings: &Settings) -> Result<(), CliError> {
     match command {
-        SlotCommand::Show(args) => show(Slot::new(args.slot)?, &select_cluster(settings)?),
+        SlotCommand::Show(args) => show(args, &select_cluster(settings)?),
         SlotCommand::OfKey(args) => hash_keys(args, settings.output),
     }
 }
 
-/// Prints the slot's owner and the controller's explanation. If the cluster has an open plan or a running one, the
-/// explanation says what that does with the slot.
-fn show(slot: Slot, settings: &Settings) -> Result<(), CliError> {
-    let output = settings.output;
-    let api = Api::open(settings)?;
-    let explained = api.call(api.cluster.explain(slot))?;
-    let slot = api.call(api.cluster.slot(slot))?;
-    if !output.is_human_readable() {
-        return output.json(&ExplainedSlot { slot, plan: explained.plan, explanation: explained.explanation });
+/// Returns the slot that the argument names, or `None` if it is a key.
+fn parse_slot(args: &SlotArgs) -> Result<Option<Slot>, CliError> {
+    let text = args.slot.to_str().unwrap_or_default().trim();
+    if args.as_key || text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Ok(None);
     }
-    let owner = slot.shard.as_ref().map_or("unassigned", |shard| shard.as_str());
-    let moving = slot.moving.as_ref().map(|moving| format!(", moving {} -> {}", moving.from, moving.to));
-    let mut lines = vec![format!("slot {}: {owner}{} (epoch {})", slot.slot, moving.unwrap_or_default(), slot.epoch)];
-    lines.extend(slot.primary.map(|node| format!("its primary is at {}", node.address)));
-    lines.extend(explained.explanation);
-    // The lines contain 40-digit Redis IDs, which the output replaces with addresses. Only the plan has the addresses
-    // of servers that it will add. If the plan cannot be read, those servers are shown by ID.
-    let plan = explained.plan.and_then(|id| api.call(api.cluster.plan(&id).show()).ok());
-    let with_planned = settings.with_addresses(plan.as_ref().map(Addresses::of_plan).unwrap_or_default());
-    // `add_node_addresses` adds the addresses of the cluster's current nodes.
-    output.text(&format_explanation(&lines, output, api.add_node_addresses(&with_planned).addresses))
+    let slot = text.parse().ok().and_then(|number| Slot::new(number).ok());
+    let message = format!("slot {text} is not from 0 to 16383; if it is a key, add --as-key");
+    slot.map(Some).ok_or_else(|| CliError::invalid(message))
+}
+
+/// Prints the slot's owner and its moves. If the cluster has an open plan or a running one, the explanation says what
+/// that does with the slot.
+fn show(args: &SlotArgs, settings: &Settings) -> Result<(), CliError> {
+    let output = settings.output;
+    let number = parse_slot(args)?;
+    let api = Api::open(settings)?;
+    let slot = match number {
+        Some(slot) => api.call(api.cluster.slot(slot))?,
+        // Only the controller knows whether the cluster uses hash tags.
+        None => api.call(api.cluster.key_slot(args.slot.as_bytes()))?.slot,
+    };
+    let explained = api.call(api.cluster.explain(slot.slot))?;
+    if !output.is_human_readable() {
+        let ExplainView { plan, explanation, moves, .. } = explained;
+        return output.json(&ExplainedSlot { slot, plan, explanation, moves });
+    }
+    let mut text = String::new();
+    if number.is_none() {
+        text = format!("key \"{}\" is in slot {}\n", escape_key(args.slot.as_bytes()), slot.slot);
+    }
+    if let (OutputFormat::Wide, Some(shard)) = (output.format, &slot.shard) {
+        text.extend(["shard ", shard.as_str(), "\n"]);
+    }
+    text += &format_explanation(&explained.explanation, output, Arc::default());
+    output.text(format!("{text}\n{}", format_moves(&explained)).trim_end())
 }
 
 /// Prints one line per key, with the slot and the key. For a single key argument, prints only the slot.
 fn hash_keys(args: &SlotKeyArgs, output: Output) -> Result<(), CliError> {
     let from_stdin = args.keys.len() == 1 && args.keys[0] == "-";
     let keys: Vec<Vec<u8>> = if from_stdin {
-        lines(&input::read("-")?, if args.null { 0 } else { b'\n' })
+        let limits = key_list::Limits { key_bytes: TEXT_MAX_BYTES, list_bytes: TEXT_MAX_BYTES };
+        key_list::read("-", args.null, limits, <[u8]>::to_vec)?
     } else {
         args.keys.iter().map(|key| key.as_bytes().to_vec()).collect()
     };
@@ -105,12 +127,6 @@ fn hash_keys(args: &SlotKeyArgs, output: Output) -> Result<(), CliError> {
         }
         keys => output.json_list(&keys.iter().map(|key| KeySlot::of(key)).collect::<Vec<_>>()),
     }
-}
-
-/// Splits at `terminator`. The final terminator is optional.
-fn lines(bytes: &[u8], terminator: u8) -> Vec<Vec<u8>> {
-    let trimmed = bytes.strip_suffix(&[terminator]).unwrap_or(bytes);
-    if bytes.is_empty() { Vec::new() } else { trimmed.split(|byte| *byte == terminator).map(<[u8]>::to_vec).collect() }
 }
 
 fn escape_key(key: &[u8]) -> String {

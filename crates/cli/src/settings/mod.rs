@@ -28,7 +28,7 @@ use self::token::read_token;
 use crate::error::CliError;
 use crate::term::input;
 use crate::term::output::{Color, Output, OutputFormat};
-use crate::toml_file;
+use crate::{paths, toml_file};
 
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:7373";
 const DEFAULT_CLUSTER: &str = "default";
@@ -396,9 +396,11 @@ fn read_file(explicit: Option<&Path>) -> Result<(Option<PathBuf>, ClientConfig),
         return Ok((None, ClientConfig::default()));
     };
     let file_name = path.display().to_string();
-    let bytes = input::read(&file_name)?;
-    let text = String::from_utf8(bytes).map_err(|_| CliError::invalid(format!("{file_name}: not UTF-8")))?;
-    let file = toml_file::parse(&text).map_err(|error| CliError::invalid(error.to_string()).context(&file_name))?;
+    let invalid = |reason: String| CliError::invalid(reason).context(&file_name);
+    let mut file: ClientConfig =
+        toml_file::parse(&input::read(&file_name)?).map_err(|error| invalid(error.to_string()))?;
+    let named = [&mut file.token_file, &mut file.cacert, &mut file.cert, &mut file.key];
+    paths::resolve_all(named.into_iter().flatten(), &path).map_err(invalid)?;
     Ok((Some(path), file))
 }
 
@@ -435,7 +437,10 @@ mod tests {
         assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
         assert_eq!(duration("1h30m"), Ok(Duration::from_secs(5400)));
         assert_eq!(duration("30d"), Ok(Duration::from_secs(2_592_000)));
-        for bad in ["", "s", "-1s", "5M", "1x", "36501d", "10 s", "99999999999999999999s", "18446744073709551615h"] {
+        assert_eq!(duration("10 S"), Ok(Duration::from_secs(10)));
+        assert_eq!(duration("1H 30Min"), Ok(Duration::from_secs(5400)));
+        assert!(duration("6M").unwrap_err().contains("M can also mean months"));
+        for bad in ["", "s", "-1s", "5M", "1x", "36501d", "1 0s", "99999999999999999999s", "18446744073709551615h"] {
             assert!(duration(bad).is_err(), "{bad}");
         }
     }

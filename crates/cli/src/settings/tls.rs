@@ -88,7 +88,7 @@ impl ClientTls {
 /// Returns a file's name and contents. Fails unless it contains a PEM block of the given type.
 fn pem(path: &Path, block: &str) -> Result<(String, String), CliError> {
     let name = path.display().to_string();
-    let text = String::from_utf8(input::read(&name)?).map_err(|_| CliError::invalid(format!("{name}: not UTF-8")))?;
+    let text = input::read(&name)?;
     let begins = |line: &str| line.starts_with("-----BEGIN ") && line.trim_end().ends_with(&format!("{block}-----"));
     if text.lines().any(begins) {
         Ok((name, text))

@@ -3,11 +3,12 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use secrecy::SecretString;
+use secrecy::{ExposeSecret as _, SecretString};
 
 use super::sessions;
 use crate::error::CliError;
 use crate::term::input;
+use crate::text_file;
 
 /// Returns the token that commands use, and the name of its source. A session of `slotkeeper login` takes precedence
 /// over the configuration file, but not over a flag or a variable.
@@ -43,16 +44,20 @@ impl TokenSource {
     }
 
     pub fn read(&self) -> Result<SecretString, CliError> {
-        let path = match self {
-            Self::Variable(token) => return Ok(token.clone()),
-            Self::GivenFile(path) | Self::ConfiguredFile(path) => path,
+        let text = match self {
+            // A variable that `$(cat FILE)` has set begins with the file's byte order mark.
+            Self::Variable(token) => text_file::decode(token.expose_secret().as_bytes())
+                .map_err(|error| CliError::invalid(error.to_string()).context(self))?,
+            Self::GivenFile(path) | Self::ConfiguredFile(path) => {
+                input::ensure_private(path)?;
+                input::read(&self.to_string())?
+            }
         };
-        input::ensure_private(path)?;
-        let text = String::from_utf8(input::read(&self.to_string())?)
-            .map_err(|_| CliError::invalid(format!("{self}: not UTF-8")))?;
         let token = text.trim();
-        if token.is_empty() || token.chars().any(|c| c.is_whitespace() || c.is_control()) {
-            return Err(CliError::invalid(format!("{self}: expected exactly one token")));
+        if token.is_empty() || !token.chars().all(|c| c.is_ascii_graphic() && !matches!(c, '"' | '\'' | '=')) {
+            return Err(CliError::invalid(format!(
+                "{self}: expected exactly one token, without a name, quotes or other text"
+            )));
         }
         Ok(token.into())
     }

@@ -4,14 +4,13 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use slotkeeper_core::domain::{
-    DriverKind, HealingMode, Invalid, Limits, Pace, ProbeKind, SlotRange, Window, WorkerCount,
-};
+use slotkeeper_core::domain::{DriverKind, HealingMode, Limits, Pace, ProbeKind, SlotRange, Window, WorkerCount};
 use slotkeeper_core::wire::{HealthPolicyPatch, LimitsPatch, PolicyPatch, ShardRef, SlotMoveRequest, Text};
 
 use crate::error::CliError;
 use crate::settings::duration;
 use crate::shared::byte_size::{parse_byte_rate, parse_bytes};
+use crate::shared::windows::{WindowArg, windows_or_none};
 
 const SERVER_LOAD: &str = "Server load (redis driver)";
 
@@ -46,7 +45,7 @@ impl MoveArgs {
 /// A value of `--driver`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum DriverArg {
-    /// Change ownership without moving data (for caches)
+    /// Move slots and their values between memcached or standalone Redis cache servers
     Cache,
     /// An external mover executes actions through the REST API
     Manual,
@@ -110,13 +109,9 @@ pub struct LimitArgs {
     #[arg(long = "overlap", value_name = "DURATION", value_parser = duration_ms)]
     pub overlap_ms: Option<u64>,
     /// Start actions only in this UTC window, such as "mon-fri 22:00-06:00" (repeatable); none allows any time
-    #[arg(long, value_name = "DAYS TIMES|none", value_parser = window_or_none)]
+    #[arg(long, value_name = "DAYS TIMES|none", value_parser = windows_or_none)]
     pub window: Vec<WindowArg>,
 }
-
-/// A maintenance window, or `None` for `--window none`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WindowArg(pub Option<Window>);
 
 impl LimitArgs {
     #[must_use]
@@ -156,7 +151,7 @@ impl LimitArgs {
     /// Returns `None` if `--window` is absent, and an empty list for `--window none`.
     #[must_use]
     pub fn windows(&self) -> Option<Vec<Window>> {
-        (!self.window.is_empty()).then(|| self.window.iter().filter_map(|window| window.0).collect())
+        (!self.window.is_empty()).then(|| self.window.iter().flat_map(|flag| flag.0.iter().copied()).collect())
     }
 }
 
@@ -186,13 +181,6 @@ fn parse_pace(text: &str) -> Result<Pace, &'static str> {
 
 fn byte_rate_or_none(text: &str) -> Result<Bound<u64>, &'static str> {
     if text == "none" { Ok(Bound(None)) } else { Ok(Bound(Some(parse_byte_rate(text)?))) }
-}
-
-fn window_or_none(text: &str) -> Result<WindowArg, String> {
-    if text == "none" {
-        return Ok(WindowArg(None));
-    }
-    text.parse().map(|window| WindowArg(Some(window))).map_err(|error: Invalid| error.reason)
 }
 
 // The flags that change the policy of a cluster. They become a patch, in which `None` keeps a setting. The flag value
@@ -337,7 +325,7 @@ pub fn bytes_or_none(text: &str) -> Result<Bound<u64>, &'static str> {
 }
 
 pub fn millis_or_none(text: &str) -> Result<Bound<u64>, String> {
-    if text == "none" { Ok(Bound(None)) } else { Ok(Bound(Some(duration_ms(text)?))) }
+    if text.eq_ignore_ascii_case("none") { Ok(Bound(None)) } else { Ok(Bound(Some(duration_ms(text)?))) }
 }
 
 pub fn number_or_none(text: &str) -> Result<Bound, String> {
@@ -354,7 +342,7 @@ fn worker_count_or_none(text: &str) -> Result<Bound<WorkerCount>, String> {
         return Ok(Bound(None));
     }
     let (min, max) = text.split_once('-').unwrap_or((text, text));
-    match (min.trim().parse(), max.trim().parse()) {
+    match (min.parse(), max.parse()) {
         (Ok(min), Ok(max)) => Ok(Bound(Some(WorkerCount { min, max }))),
         _ => Err(format!("expected a range within 1-65535, such as 4-30, or none, got {text:?}")),
     }

@@ -9,13 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use serde::Deserialize;
-use slotkeeper_core::domain::{Address, Node, NodeState, Topology, Weight, Zone};
-use slotkeeper_core::wire::{DESIRED_NODES_MAX, DesiredShard, DesiredState};
+use slotkeeper_core::domain::{Address, NODES_MAX, Node, NodeState, SHARDS_MAX, Topology, Weight, Zone};
+use slotkeeper_core::wire::{DesiredShard, DesiredState};
 use toml::Spanned;
 
 use crate::error::CliError;
 use crate::term::input;
-use crate::toml_file;
+use crate::{text_file, toml_file};
+
+/// Longer than any address, and short enough that all expansions of a pattern fit in memory.
+const PATTERN_MAX_BYTES: usize = 512;
 
 const EXPECTED_FORM: &str = r#"expected either one table per shard, or a list of servers with a replica count:
 
@@ -62,12 +65,12 @@ impl Mistake {
 /// # Errors
 /// An invalid file gives an error with the number of the line and the expected form.
 pub fn read(path: &str) -> Result<DesiredState, CliError> {
-    let text = input::read_utf8(path)?;
+    let text = input::read(path)?;
     parse(&text).map_err(|mistake| CliError::invalid(describe(&mistake, path, &text)))
 }
 
 fn describe(mistake: &Mistake, path: &str, text: &str) -> String {
-    let line = toml_file::find_line(text, mistake.offset);
+    let line = text_file::find_line(text.as_bytes(), mistake.offset);
     format!("{path}:{line}: {}\n{EXPECTED_FORM}", mistake.message)
 }
 
@@ -118,6 +121,9 @@ fn read_list(
     let nodes = expand(nodes, listed)?;
     let count = nodes.len();
     let shard_size = usize::from(*replicas.get_ref()) + 1;
+    if count > SHARDS_MAX * shard_size {
+        return Err(Mistake::at(replicas, describe_limits()));
+    }
     if !count.is_multiple_of(shard_size) {
         return Err(Mistake::at(replicas, format!("{count} nodes cannot form shards of {shard_size} nodes each")));
     }
@@ -125,6 +131,9 @@ fn read_list(
 }
 
 fn read_shard_tables(tables: &[ShardTable], listed: &mut BTreeSet<Address>) -> Result<DesiredState, Mistake> {
+    if let Some(table) = tables.get(SHARDS_MAX) {
+        return Err(Mistake::at(&table.nodes, describe_limits()));
+    }
     let mut shards = Vec::new();
     for table in tables {
         let weight = Some(table.weight.unwrap_or(Weight::ONE));
@@ -141,10 +150,17 @@ fn expand(patterns: &Patterns, seen: &mut BTreeSet<Address>) -> Result<Vec<Addre
             if !seen.insert(address.clone()) {
                 return Err(Mistake::at(pattern, format!("{address} is listed twice")));
             }
+            if seen.len() > NODES_MAX {
+                return Err(Mistake::at(pattern, describe_limits()));
+            }
             addresses.push(address);
         }
     }
     if addresses.is_empty() { Err(Mistake::at(patterns, "the list is empty")) } else { Ok(addresses) }
+}
+
+fn describe_limits() -> String {
+    format!("the file lists more than a cluster can have: {SHARDS_MAX} shards and {NODES_MAX} nodes")
 }
 
 /// Writes the file for the active nodes of `topology`. Sorts the nodes by address, so that a failover does not change
@@ -209,6 +225,9 @@ fn format_addresses(addresses: &BTreeSet<Address>) -> String {
 /// Returns the addresses that `text` stands for, in order. Expands each `{FIRST..LAST}` as a shell does: both ends are
 /// included, and a leading zero sets the width.
 fn expand_pattern(text: &str) -> Result<Vec<Address>, String> {
+    if text.len() > PATTERN_MAX_BYTES {
+        return Err(format!("the address is longer than {PATTERN_MAX_BYTES} bytes"));
+    }
     // `expanded` has every expansion of the text before `rest`.
     let mut expanded = vec![String::new()];
     let mut rest = text;
@@ -216,8 +235,8 @@ fn expand_pattern(text: &str) -> Result<Vec<Address>, String> {
         let invalid = || "invalid range: expected {FIRST..LAST}, such as {0..7}".to_owned();
         let (range, after) = after.split_once('}').ok_or_else(invalid)?;
         let (first, last, width) = parse_range(range).ok_or_else(invalid)?;
-        if expanded.len().saturating_mul(usize::from(last - first) + 1) > DESIRED_NODES_MAX {
-            return Err(format!("the pattern stands for more than {DESIRED_NODES_MAX} addresses"));
+        if expanded.len().saturating_mul(usize::from(last - first) + 1) > NODES_MAX {
+            return Err(describe_limits());
         }
         let extend = |start: String| (first..=last).map(move |number| format!("{start}{before}{number:0width$}"));
         expanded = expanded.into_iter().flat_map(extend).collect();
@@ -242,7 +261,8 @@ fn parse_range(text: &str) -> Option<(u16, u16, usize)> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
+    use serde_json::{Value, json};
+    use slotkeeper_core::wire::TopologyBody;
 
     use super::*;
 
@@ -298,6 +318,62 @@ mod tests {
         for bad in ["h{2..1}:1", "h{1..}:1", "h{1,2}:1", "h{1..2:1", "h}:1", "h{+1..2}:1", "h:{0..1}", "h{0..9}"] {
             assert!(expand(bad).is_err(), "{bad}");
         }
-        assert!(expand("h{0..65535}-{0..65535}:1").unwrap_err().contains("more than 4096"));
+        assert!(expand("h{0..65535}-{0..65535}:1").unwrap_err().contains("8192 nodes"));
+        assert!(expand(&format!("{}{{0..9}}:1", "h".repeat(600))).unwrap_err().contains("longer than 512 bytes"));
+    }
+
+    #[test]
+    fn whole_file_is_limited_to_the_largest_cluster() {
+        let tables = |count: usize, ports: &str| -> String {
+            (0..count).map(|shard| format!("[[shard]]\nnodes = ['h{shard}:{ports}']")).collect::<Vec<_>>().join("\n")
+        };
+        for largest in [tables(4096, "{1..2}"), "replicas = 1\nnodes = ['h{1..8192}:1']".to_owned()] {
+            let desired = parse(&largest).unwrap();
+            assert_eq!((desired.listed().count(), desired.validate().is_ok()), (8192, true));
+        }
+        for text in [
+            tables(4097, "1"),
+            tables(3, "{1..4096}"),
+            "replicas = 0\nnodes = ['h{1..4097}:1']".to_owned(),
+            "replicas = 2\nnodes = ['a{1..8192}:1', 'b:1']".to_owned(),
+        ] {
+            assert!(parse(&text).unwrap_err().message.ends_with("4096 shards and 8192 nodes"));
+        }
+    }
+
+    /// Returns a topology at every limit: the most shards, nodes and ranges, with the longest names.
+    fn build_largest_topology() -> TopologyBody {
+        let label = "h".repeat(61);
+        let node = |n: usize| {
+            let host = format!("n{n:04}.{label}.{label}.{label}.{label}");
+            json!({"id": format!("n{n:063}"), "host": host, "port": 65535, "zone": format!("z{n:063}")})
+        };
+        let shard = |n: usize| {
+            let ranges: Vec<_> = (n..16384).step_by(SHARDS_MAX).map(|slot| [slot, slot]).collect();
+            json!({"id": format!("s{n:063}"), "weight": 10000, "state": "active", "primary": node(2 * n),
+                "replicas": [node(2 * n + 1)], "ranges": ranges})
+        };
+        let shards: Vec<Value> = (0..SHARDS_MAX).map(shard).collect();
+        let ownership: Vec<_> = (0..16384_u64).map(|slot| [slot, slot, (1 << 52) + slot]).collect();
+        let body = json!({"kind": "full", "cluster_id": "c-1", "generation": 1, "epoch": 1, "slots": 16384,
+            "key_hash": "crc16-xmodem", "hash_tag": "{}", "shards": shards, "unassigned": [], "moving": [],
+            "ownership": ownership});
+        serde_json::from_value(body).unwrap()
+    }
+
+    #[test]
+    fn every_export_of_the_largest_cluster_can_be_read() {
+        let body = build_largest_topology();
+        let json = serde_json::to_string_pretty(&body).unwrap();
+        let topology = Topology::try_from(body).unwrap();
+        let (file, dump) = (write(&topology), slotkeeper_cluster_nodes::print(&topology));
+        let desired = parse(&file).unwrap();
+        assert_eq!((desired.listed().count(), desired.validate().is_ok()), (8192, true));
+        assert_eq!(slotkeeper_cluster_nodes::adopt(dump.as_bytes(), None).unwrap().nodes.len(), 8192);
+        // `cluster adopt` sends its file as a JSON string, and a request has the same limit as a file.
+        let requests = [serde_json::to_string(&desired), serde_json::to_string(&json), serde_json::to_string(&dump)];
+        for text in requests.map(Result::unwrap).into_iter().chain([file]) {
+            assert!(text.len() < text_file::TEXT_MAX_BYTES, "{} bytes: {text:.40}", text.len());
+        }
     }
 }

@@ -23,9 +23,15 @@ use crate::term::output::escape;
 /// pause. `cause` is the obstacle that the controller has found, such as an unreachable node. Escapes control
 /// characters. Returns `None` if neither is set.
 #[must_use]
-pub fn reason_and_cause(reason: Option<&str>, cause: Option<&CauseView>) -> Option<String> {
-    let parts: Vec<String> = reason.map(str::to_owned).into_iter().chain(cause.map(ToString::to_string)).collect();
-    (!parts.is_empty()).then(|| escape(&parts.join("; ")))
+pub fn reason_and_cause(reason: Option<&str>, cause: Option<&CauseView>) -> Option<HintedText> {
+    let cause = cause.map(|cause| escape(&cause.to_string()));
+    let parts = match (reason.map(escape), cause) {
+        (None, None) => return None,
+        (Some(reason), None) => vec![Part::Quote(reason)],
+        (None, Some(cause)) => vec![Part::Text(cause)],
+        (Some(reason), Some(cause)) => vec![Part::Quote(reason), Part::Text(format!("; {cause}"))],
+    };
+    Some(HintedText(parts))
 }
 
 /// Formats a remedy as an indented hint. Returns an empty string for `None`.
@@ -83,10 +89,13 @@ pub fn after_refusal(problem: &Problem) -> Option<String> {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HintedText(Vec<Part>);
 
-/// A piece of a `HintedText`. Only `Text` has its IDs shortened and its lines wrapped.
+/// A piece of a `HintedText`.
 #[derive(Debug, PartialEq, Eq)]
 enum Part {
+    /// The project's own words. Their IDs are shortened, and their lines wrapped.
     Text(String),
+    /// A user's words, in which `node-2` can mean something else. They are only wrapped.
+    Quote(String),
     Hint(String),
 }
 
@@ -94,7 +103,17 @@ impl HintedText {
     /// Creates a report of one line and its hint.
     #[must_use]
     pub fn entry(text: &str, remedy: Option<Remedy>, settings: &Settings) -> Self {
-        Self(vec![Part::Text(format!("{text}\n")), Part::Hint(line(remedy, settings))])
+        let mut entry = Self::default();
+        entry.push_str(text);
+        entry.with_hint(remedy, settings)
+    }
+
+    /// Ends the line, and adds its hint.
+    #[must_use]
+    pub fn with_hint(mut self, remedy: Option<Remedy>, settings: &Settings) -> Self {
+        self.push_str("\n");
+        self.0.push(Part::Hint(line(remedy, settings)));
+        self
     }
 
     pub fn push_str(&mut self, text: &str) {
@@ -119,13 +138,20 @@ impl HintedText {
     #[must_use]
     pub fn render_with(&self, settings: &Settings, layout: impl Fn(&str) -> String) -> String {
         // All parts take part in the choice of the prefix length, so that no two abbreviated IDs look alike.
-        let texts = self.0.iter().map(|(Part::Text(text) | Part::Hint(text))| text.as_str());
+        let texts = self.0.iter().map(|(Part::Text(text) | Part::Quote(text) | Part::Hint(text))| text.as_str());
         let ids = settings.output.names(texts, Arc::clone(&settings.addresses));
-        let parts = self.0.iter().map(|part| match part {
-            Part::Text(text) => layout(&ids.shorten(text)),
-            Part::Hint(hint) => hint.clone(),
-        });
-        parts.collect()
+        let (mut rendered, mut prose) = (String::new(), String::new());
+        for part in &self.0 {
+            match part {
+                Part::Text(text) => prose += &ids.shorten(text),
+                Part::Quote(text) => prose += text,
+                Part::Hint(hint) => rendered.extend([&layout(&std::mem::take(&mut prose)), hint.as_str()]),
+            }
+        }
+        if !prose.is_empty() {
+            rendered += &layout(&prose);
+        }
+        rendered
     }
 }
 
@@ -153,6 +179,17 @@ mod tests {
         let (settings, id) = (Settings::resolve_offline(&GlobalArgs::default()).unwrap(), "ab".repeat(20));
         let report = HintedText::entry(&format!("hint: {id}"), Some(Remedy::Newer(id.clone())), &settings);
         assert_eq!(report.render(&settings), format!("hint: abababab\n      hint: {id}\n"));
+    }
+
+    #[test]
+    fn reason_of_a_user_keeps_what_looks_like_an_id() {
+        let nodes = [("node-2".parse().unwrap(), "h:1".parse().unwrap())].into();
+        let addresses = slotkeeper_render::addresses::Addresses::of_ids(&nodes, &[].into());
+        let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap().with_addresses(addresses);
+        let reason = format!("node-2 gets commit {}", "ab".repeat(20));
+        let cause = from_value(json!({"code": "action-warning", "message": "node-2 is slow"})).unwrap();
+        let text = reason_and_cause(Some(&reason), Some(&cause)).unwrap();
+        assert_eq!(text.render(&settings), format!("{reason}; h:1 is slow"));
     }
 
     /// Returns the remedies that have steps, each with its number of choices.

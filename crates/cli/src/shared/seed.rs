@@ -1,5 +1,5 @@
-//! Parses `--seed`, the Redis server from which the rest of a cluster is found. The value is a host, an address or a
-//! Redis URL.
+//! Parses `--seed`, the Redis server from which the rest of a cluster is found, and the server of `--add`. The value is
+//! a host, an address or a Redis URL.
 //!
 //! No error quotes the input, because a URL may hold a password.
 
@@ -22,6 +22,8 @@ const INVALID_URL: &str = "expected redis://[[USER]:PASSWORD@]HOST[:PORT][/DATAB
 #[derive(Clone, Debug)]
 pub struct SeedArg {
     pub address: Address,
+    /// Whether the user gave only a host, so that the port is merely the usual one of Redis.
+    pub is_bare_host: bool,
     pub user: Option<String>,
     pub password: Option<SecretString>,
     pub tls: bool,
@@ -46,14 +48,17 @@ impl FromStr for SeedArg {
         }
         // The text has no port if it has no colon, or if it is an IPv6 address in brackets.
         let is_host = !text.contains(':') || text.ends_with(']');
-        let with_default_port = || format!("{text}:{DEFAULT_PORT}").parse().ok();
         // `::1:7000` is also an IPv6 address, but it means a host and a port, as it does in `CLUSTER NODES`.
-        let address = match text.parse() {
-            Ok(address) => Some(address),
-            Err(_) if is_host || text.parse::<Ipv6Addr>().is_ok() => with_default_port(),
-            Err(_) => None,
+        let (address, is_bare_host) = match text.parse() {
+            Ok(address) => (address, false),
+            // A number alone is a port or a count, but a resolver would take it for an IPv4 address.
+            Err(_) if text.bytes().all(|byte| byte.is_ascii_digit()) => return Err(INVALID_ADDRESS),
+            Err(_) if is_host || text.parse::<Ipv6Addr>().is_ok() => {
+                (format!("{text}:{DEFAULT_PORT}").parse().or(Err(INVALID_ADDRESS))?, true)
+            }
+            Err(_) => return Err(INVALID_ADDRESS),
         };
-        Ok(Self { address: address.ok_or(INVALID_ADDRESS)?, user: None, password: None, tls: false })
+        Ok(Self { address, is_bare_host, user: None, password: None, tls: false })
     }
 }
 
@@ -77,6 +82,7 @@ fn parse_url(text: &str) -> Option<SeedArg> {
     let password = percent_decode_str(password).decode_utf8().ok()?;
     Some(SeedArg {
         address,
+        is_bare_host: false,
         user: (!user.is_empty()).then(|| user.into_owned()),
         password: (!password.is_empty()).then(|| password.into_owned().into()),
         tls,
@@ -102,12 +108,12 @@ mod tests {
             ("valkey://:p@w@h", "h:6379 - p@w false"),
             ("rediss://ops:p%2Fw:+@[::1]:7000", "[::1]:7000 ops p/w:+ true"),
         ] {
-            let SeedArg { address, user, password, tls } = text.parse().expect(text);
+            let SeedArg { address, user, password, tls, .. } = text.parse().expect(text);
             let user = user.as_deref().unwrap_or("-");
             let password = password.as_ref().map_or("-", |password| password.expose_secret());
             assert_eq!(format!("{address} {user} {password} {tls}"), expected);
         }
-        for text in ["", "h:", "h:0", "pw@h", "http://h", "redis://", "redis://u:1/w@h", "redis://p#w@h"] {
+        for text in ["", "7000", "h:", "h:0", "pw@h", "http://h", "redis://", "redis://u:1/w@h", "redis://p#w@h"] {
             assert!(text.parse::<SeedArg>().is_err(), "{text}");
         }
     }

@@ -218,6 +218,7 @@ pub struct ServerArgs {
     insecure: bool,
     /// Directory for unfinished rollouts, weights and zones [default: ~/.local/state/slotkeeper]
     #[arg(long, value_name = "DIR", env = "SLOTKEEPER_STATE_DIR", hide_env_values = true)]
+    #[arg(value_parser = crate::paths::directory_parser())]
     state_dir: Option<PathBuf>,
 }
 

@@ -7,8 +7,12 @@ use clap::Args;
 use slotkeeper_core::domain::{Zone, ZonePattern, Zones};
 
 use crate::error::CliError;
+use crate::shared::csv_table;
 use crate::term::input;
 use crate::toml_file;
+
+/// What a header may call the column of the hosts, in order of precedence.
+const HOST_COLUMNS: [&str; 5] = ["host", "hostname", "address", "node", "server"];
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct ZoneArgs {
@@ -29,7 +33,7 @@ impl ZoneArgs {
     pub fn read(&self) -> Result<Zones, CliError> {
         let named = match &self.zones {
             None => BTreeMap::new(),
-            Some(file) => parse_zones(&input::read_utf8(file)?).map_err(|error| error.context(file))?,
+            Some(file) => parse_zones(&input::read(file)?).map_err(|error| error.context(input::name(file)))?,
         };
         Ok(Zones { named, pattern: self.zone_pattern.clone() })
     }
@@ -37,33 +41,42 @@ impl ZoneArgs {
 
 /// Parses TOML if any line has `=` outside a comment, and `HOST,ZONE` lines otherwise.
 fn parse_zones(text: &str) -> Result<BTreeMap<String, Zone>, CliError> {
-    let text = text.trim_start_matches('\u{feff}');
-    let is_toml = text.lines().any(|line| line.split('#').next().is_some_and(|line| line.contains('=')));
-    if is_toml { parse_toml(text) } else { parse_csv(text) }
+    let is_toml = text.lines().any(|line| csv_table::split_comment(line).0.contains('='));
+    if is_toml { parse_toml(text) } else { parse_csv(text).map_err(CliError::invalid) }
 }
 
 fn parse_toml(text: &str) -> Result<BTreeMap<String, Zone>, CliError> {
-    let zones: BTreeMap<String, String> =
-        toml_file::parse(text).map_err(|error| CliError::invalid(error.to_string()))?;
+    let zones: BTreeMap<String, String> = toml_file::parse(text)
+        .map_err(|error| CliError::invalid(format!("{error}; write \"HOST\" = \"ZONE\" or HOST,ZONE")))?;
     zones.into_iter().map(|(host, zone)| Ok((host, Zone::new(&zone)?))).collect()
 }
 
-fn parse_csv(text: &str) -> Result<BTreeMap<String, Zone>, CliError> {
+fn parse_csv(text: &str) -> Result<BTreeMap<String, Zone>, String> {
     let mut zones = BTreeMap::new();
-    for (number, line) in (1..).zip(text.lines()) {
-        let line = line.split('#').next().unwrap_or_default().trim();
-        let is_header = number == 1 && line.eq_ignore_ascii_case("host,zone");
-        if line.is_empty() || is_header {
-            continue;
+    let mut header = None;
+    csv_table::read(text, |cells| {
+        if let Some(columns) = find_columns(cells) {
+            header = Some(columns);
+            return Ok(());
         }
-        let error = |message: &str| CliError::invalid(format!("line {number}: {message}"));
-        let (host, zone) = line.split_once(',').ok_or_else(|| error("expected HOST,ZONE"))?;
-        let zone = Zone::new(zone.trim()).map_err(|invalid| error(&invalid.to_string()))?;
-        if zones.insert(host.trim().to_owned(), zone).is_some() {
-            return Err(error("duplicate host"));
+        let (host, zone) = match (header, cells) {
+            (Some((host, zone)), _) if host.max(zone) < cells.len() => (cells[host], cells[zone]),
+            (None, &[host, zone]) => (host, zone),
+            _ => return Err("expected HOST,ZONE, or a header with the columns host and zone".to_owned()),
+        };
+        let zone = Zone::new(zone).map_err(|invalid| invalid.to_string())?;
+        match zones.insert(host.to_owned(), zone) {
+            Some(_) => Err("duplicate host".to_owned()),
+            None => Ok(()),
         }
-    }
+    })?;
     Ok(zones)
+}
+
+/// Returns the positions of the host and the zone, if `cells` is a header.
+fn find_columns(cells: &[&str]) -> Option<(usize, usize)> {
+    let find = |name: &str| cells.iter().position(|cell| cell.eq_ignore_ascii_case(name));
+    Some((HOST_COLUMNS.into_iter().find_map(find)?, find("zone")?))
 }
 
 #[cfg(test)]
@@ -83,7 +96,9 @@ mod tests {
         let expected = vec![("10.0.0.1".to_owned(), "eu-1".to_owned()), ("b.test:7001".to_owned(), "eu-2".to_owned())];
         for text in [
             "host,zone\r\n10.0.0.1,eu-1\r\nb.test:7001, eu-2\r\n",
-            "\u{feff}# ours\n10.0.0.1,eu-1 # first\n\nb.test:7001,eu-2",
+            "\"Host\";\"Zone\"\n\"10.0.0.1\";\"eu-1\"\n\"b.test:7001\";\"eu-2\"\n",
+            "# ours\nzone\tnode\tremark\neu-1\t10.0.0.1\told\neu-2\tb.test:7001\t\n",
+            "# ours\n10.0.0.1,eu-1 # first\n\nb.test:7001,eu-2",
             "# ours\n\"10.0.0.1\" = \"eu-1\"\n\"b.test:7001\" = \"eu-2\"\n",
         ] {
             assert_eq!(read(text).unwrap(), expected, "{text}");

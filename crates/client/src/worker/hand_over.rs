@@ -6,18 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use slotkeeper_core::domain::{Address, Slot, SlotNumbers, SlotSet, Version};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::slots::{Admission, Slots};
+use super::rounds::{Callback, Retry, Round, Rounds};
+use super::slots::{Admission, Slots, select};
 use super::{EXPIRY_CHECK_INTERVAL, View, WorkerRange};
 use crate::Routes;
 
 /// The pause before a failed callback is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The pause after a round in which a call has succeeded, which rules out an outage.
+const PROGRESS_DELAY: Duration = Duration::from_millis(50);
 /// A release is tried this often even if no other worker waits for it, because giving up loses the state.
 const RELEASE_ATTEMPTS_MIN: u32 = 10;
 /// How long a worker that starts waits for a leader to confirm its first topology.
@@ -30,12 +34,12 @@ pub type CallbackError = Box<dyn Error + Send + Sync>;
 /// calls for one slot alternate.
 pub trait SlotCallbacks: Send + Sync + 'static {
     /// Loads the state of `slots`, whose previous owner has released them. Their work waits until this succeeds. A
-    /// failed call is logged with `tracing`, and repeated while the slots are the worker's.
+    /// failed call is logged with `tracing`, and repeated with parts of the slots while they are the worker's.
     fn acquire(&self, slots: &[WorkerRange]) -> impl Future<Output = Result<(), CallbackError>> + Send;
 
-    /// Saves the state of `slots`, on which no work is in progress any more. A failed call is logged, and tried ten
-    /// times or for as long as their next owner waits. After that, their state is lost, which makes a stop fail. A save
-    /// that fencing refuses is no failure.
+    /// Saves the state of `slots`, on which no work is in progress any more. A failed call is logged, and repeated with
+    /// parts of the slots. A slot that keeps failing is tried ten times or for as long as its next owner waits. After
+    /// that, its state is lost, which makes a stop fail. A save that fencing refuses is no failure.
     fn release(&self, slots: &[WorkerRange]) -> impl Future<Output = Result<(), CallbackError>> + Send;
 }
 
@@ -203,77 +207,121 @@ impl HandOver {
         }
         let callbacks = Arc::new(callbacks);
         let mut versions = self.view.cache.watch();
-        let mut calls = JoinSet::new();
+        let mut running = JoinSet::new();
+        let mut paused: Vec<Retry> = Vec::new();
         loop {
             let now = Instant::now();
+            for retry in paused.extract_if(.., |retry| retry.due <= now) {
+                if let Some(round) = self.resume(retry) {
+                    running.spawn(Arc::clone(&self).run_round(Arc::clone(&callbacks), round));
+                }
+            }
             let (work, next_timeout) = {
                 let mut state = self.lock();
                 (state.slots.take_work(now), state.slots.find_next_timeout())
             };
             for (callback, slots) in [(Callback::Release, work.release), (Callback::Acquire, work.acquire)] {
                 if !slots.is_empty() {
-                    calls.spawn(Arc::clone(&self).call(Arc::clone(&callbacks), callback, slots));
+                    let round = Round { callback, rounds: Rounds::new(), parts: vec![slots] };
+                    running.spawn(Arc::clone(&self).run_round(Arc::clone(&callbacks), round));
                 }
             }
             let expiry_check = self.view.release_after.map(|_| now + EXPIRY_CHECK_INTERVAL);
-            let wake_at = next_timeout.into_iter().chain(expiry_check).min();
+            let wake_at =
+                next_timeout.into_iter().chain(expiry_check).chain(paused.iter().map(|retry| retry.due)).min();
             tokio::select! {
                 _ = versions.changed() => {}
                 () = self.work_due.notified() => {}
-                Some(_) = calls.join_next() => {}
+                Some(ended) = running.join_next() => {
+                    if let Ok(Some(retry)) = ended {
+                        retry.join(&mut paused);
+                    }
+                }
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
             }
         }
     }
 
-    async fn call(self: Arc<Self>, callbacks: Arc<impl SlotCallbacks>, callback: Callback, slots: Vec<WorkerRange>) {
-        let mut attempts = 0;
-        let has_succeeded = loop {
-            let call = async {
-                match callback {
-                    Callback::Acquire => callbacks.acquire(&slots).await,
-                    Callback::Release => callbacks.release(&slots).await,
-                }
-            };
-            let result = AssertUnwindSafe(call).catch_unwind().await.unwrap_or_else(|_| Err("it has panicked".into()));
-            let Err(error) = result else { break true };
-            attempts += 1;
-            tracing::warn!(?callback, first = %slots[0].range, attempts, %error, "a callback of the worker has failed");
+    /// Makes the calls of `round` at the same time, and returns the slots of those that fail.
+    async fn run_round(self: Arc<Self>, callbacks: Arc<impl SlotCallbacks>, round: Round) -> Option<Retry> {
+        let Round { callback, mut rounds, parts } = round;
+        let attempt = rounds.failures + 1;
+        let results = join_all(parts.iter().map(|part| self.call(&*callbacks, callback, part, attempt))).await;
+        rounds.finish(results.iter().filter(|result| result.is_ok()).count());
+        let cause = results.iter().rev().find_map(|result| result.as_ref().err())?.to_string();
+        let failed = parts.into_iter().zip(&results).filter(|(_, result)| result.is_err());
+        let due = Instant::now() + if rounds.failures == 0 { PROGRESS_DELAY } else { RETRY_DELAY };
+        Some(Retry { callback, rounds, ranges: failed.flat_map(|(part, _)| part).collect(), due, cause })
+    }
+
+    /// Returns the next round for the slots of `retry` that are worth it. The others become idle.
+    fn resume(&self, retry: Retry) -> Option<Round> {
+        let Retry { callback, mut rounds, mut ranges, cause, .. } = retry;
+        ranges.sort_by_key(|part| part.range.first());
+        let mut failed: SlotSet = ranges.iter().flat_map(|part| part.range.slots()).collect();
+        let needless = self.list_needless(callback, &failed, rounds.failures);
+        if !needless.is_empty() {
             if callback == Callback::Release {
-                self.lock().failures.last_cause = Some(error.to_string());
+                self.give_up(&needless, cause);
             }
-            sleep(RETRY_DELAY).await;
-            // `take_work` repeats an acquisition, for those of its slots that are still wanted.
-            if callback == Callback::Acquire {
-                break false;
-            }
-            if attempts >= RELEASE_ATTEMPTS_MIN && !self.is_awaited(&slots) {
-                self.give_up(&slots, error.to_string());
-                break false;
+            self.finish(&select(&ranges, &needless), false);
+            failed.remove_all(&needless);
+        }
+        if failed.is_empty() {
+            return None;
+        }
+        let parts = rounds.cut(&failed).iter().map(|part| select(&ranges, part)).collect();
+        Some(Round { callback, rounds, parts })
+    }
+
+    async fn call(
+        &self,
+        callbacks: &impl SlotCallbacks,
+        callback: Callback,
+        ranges: &[WorkerRange],
+        attempt: u32,
+    ) -> Result<(), CallbackError> {
+        let call = async {
+            match callback {
+                Callback::Acquire => callbacks.acquire(ranges).await,
+                Callback::Release => callbacks.release(ranges).await,
             }
         };
-        self.lock().slots.finish(&slots, has_succeeded);
+        let result = AssertUnwindSafe(call).catch_unwind().await.unwrap_or_else(|_| Err("it has panicked".into()));
+        match &result {
+            Ok(()) => self.finish(ranges, true),
+            Err(error) => {
+                let first = ranges[0].range;
+                tracing::warn!(?callback, %first, attempt, %error, "a callback of the worker has failed");
+                if callback == Callback::Release {
+                    self.lock().failures.last_cause = Some(error.to_string());
+                }
+            }
+        }
+        result
+    }
+
+    fn finish(&self, ranges: &[WorkerRange], has_succeeded: bool) {
+        self.lock().slots.finish(ranges, has_succeeded);
+        self.work_due.notify_one();
         self.changed.send_replace(());
     }
 
-    fn give_up(&self, slots: &[WorkerRange], cause: String) {
-        let lost: SlotSet = slots.iter().flat_map(|part| part.range.slots()).collect();
-        tracing::error!(slots = %lost, %cause, "the worker has given up a release, so the state of these slots is lost");
-        let failures = &mut self.lock().failures;
-        failures.given_up.insert_all(&lost);
-        failures.last_cause = Some(cause);
-    }
-
-    /// Returns whether another worker waits for one of `slots`, and this one is not about to exit.
-    fn is_awaited(&self, slots: &[WorkerRange]) -> bool {
+    /// Returns those of the `failed` slots that are not worth a retry after `failures` rounds without a success.
+    fn list_needless(&self, callback: Callback, failed: &SlotSet, failures: u32) -> SlotSet {
         let state = self.lock();
         let awaited = state.list_awaited(&self.view.address);
-        !state.is_leaving && slots.iter().any(|part| awaited.overlaps(part.range))
+        let is_needed = |slot| match callback {
+            Callback::Acquire => state.slots.needs_acquisition(slot),
+            Callback::Release => failures < RELEASE_ATTEMPTS_MIN || (awaited.contains(slot) && !state.is_leaving),
+        };
+        failed.iter().filter(|slot| !is_needed(*slot)).collect()
     }
-}
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Callback {
-    Acquire,
-    Release,
+    fn give_up(&self, slots: &SlotSet, cause: String) {
+        tracing::error!(%slots, %cause, "the worker has given up a release, so the state of these slots is lost");
+        let failures = &mut self.lock().failures;
+        failures.given_up.insert_all(slots);
+        failures.last_cause = Some(cause);
+    }
 }

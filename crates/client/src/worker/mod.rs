@@ -12,6 +12,7 @@ mod forward;
 mod hand_over;
 mod peers;
 mod probe;
+mod rounds;
 mod slots;
 mod stop;
 

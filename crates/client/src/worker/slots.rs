@@ -131,6 +131,11 @@ impl Slots {
         }
     }
 
+    /// Returns whether the worker wants `slot` under the number with which it is acquiring it.
+    pub fn needs_acquisition(&self, slot: Slot) -> bool {
+        self.entries.get(&slot).is_some_and(|entry| entry.wanted().map(Phase::Acquiring) == Some(entry.phase))
+    }
+
     /// Begins a piece of work if the slot is served.
     pub fn enter(&mut self, slot: Slot) -> Admission {
         let Some(entry) = self.entries.get_mut(&slot).filter(|entry| entry.claim.is_some()) else {
@@ -171,6 +176,17 @@ impl Slots {
     pub fn is_empty(&self) -> bool {
         self.entries.values().all(|entry| entry.claim.is_none() && entry.phase == Phase::Idle)
     }
+}
+
+/// Returns the parts of the ascending `ranges` that are in `slots`.
+pub(super) fn select(ranges: &[WorkerRange], slots: &SlotSet) -> Vec<WorkerRange> {
+    let mut selected = Vec::new();
+    for WorkerRange { range, ownership } in ranges {
+        for slot in range.slots().filter(|slot| slots.contains(*slot)) {
+            push(&mut selected, slot, *ownership);
+        }
+    }
+    selected
 }
 
 /// Appends `slot`, which must be greater than those in `ranges`.
@@ -247,6 +263,15 @@ mod tests {
         slots.finish(&[range("0-1", 2)], true);
         apply(&mut slots, &[range("0-1", 2)], Some("1"), start + TIMEOUT * 2);
         assert_eq!(slots.find_served(Slot::at(1)), Some(2));
+    }
+
+    #[test]
+    fn acquisition_is_needless_once_the_slot_is_lost_or_has_a_new_number() {
+        let now = Instant::now();
+        let mut slots = Slots::default();
+        apply(&mut slots, &[range("0-2", 1)], None, now);
+        apply(&mut slots, &[range("0", 1), range("1", 3)], None, now);
+        assert_eq!([0, 1, 2].map(|slot| slots.needs_acquisition(Slot::at(slot))), [true, false, false]);
     }
 
     #[test]

@@ -8,7 +8,8 @@ use super::{Invalid, is_plain_number};
 const DURATION_MAX: Duration = Duration::from_secs(36_500 * 86_400);
 const TEXT_MAX_BYTES: usize = 24;
 
-/// Parses a duration such as `500ms`, `5s`, `1h30m` or `30d`. A number without a unit means seconds.
+/// Parses a duration such as `500ms`, `5s`, `1h30m` or `30d`. A number without a unit means seconds. Letter
+/// case and spaces around a unit are ignored.
 ///
 /// # Errors
 /// Returns [`Invalid`] for any other syntax and for durations above 100 years.
@@ -17,7 +18,11 @@ pub fn parse_duration(text: &str) -> Result<Duration, Invalid> {
         let excerpt: String = text.chars().take(40).collect();
         Invalid::new("duration", format!("expected a duration {expected}, got {excerpt:?}"))
     };
-    let duration = parse_unbounded(text).ok_or_else(|| invalid("such as 500ms, 5s, 2m, 12h or 30d"))?;
+    if text.split(|c: char| !c.is_ascii_alphabetic()).any(|unit| unit == "M") {
+        return Err(invalid("with m for minutes or d for days, because M can also mean months"));
+    }
+    let duration = parse_unbounded(&text.trim().to_ascii_lowercase())
+        .ok_or_else(|| invalid("such as 500ms, 5s, 2m, 12h or 30d"))?;
     if duration > DURATION_MAX {
         return Err(invalid("of at most 36500d"));
     }
@@ -30,8 +35,9 @@ fn parse_unbounded(text: &str) -> Option<Duration> {
     if text.len() > TEXT_MAX_BYTES || !is_plain_number(first_number) {
         return None;
     }
-    // Uppercase units are excluded because humantime reads `5M` as five months.
-    if !text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'z' | b'.')) {
+    // humantime would read `1 5s` as 15 s.
+    let has_split_number = text.split(char::is_alphabetic).any(|number| number.trim().contains(' '));
+    if has_split_number || !text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'z' | b'.' | b' ')) {
         return None;
     }
     let has_unit = text.bytes().any(|byte| byte.is_ascii_lowercase());

@@ -42,6 +42,13 @@ pub fn is_redis_id(id: &str) -> bool {
     id.len() == 40 && id.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Returns whether `id` is a Redis node ID, or has the form `node-N` or `shard-N` of an ID that the controller gives
+/// out. No person has chosen such an ID, so an address is shown in its place.
+#[must_use]
+pub fn is_generated_id(id: &str) -> bool {
+    is_redis_id(id) || id.strip_prefix("node-").or_else(|| id.strip_prefix("shard-")).is_some_and(is_plain_number)
+}
+
 macro_rules! name_type {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
         $(#[$doc])*

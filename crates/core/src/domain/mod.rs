@@ -33,7 +33,7 @@ pub use duration::{format_millis, parse_duration};
 pub use finding::*;
 pub use ids::{
     ActionId, ClusterId, ClusterName, MemberId, NAME_MAX_BYTES, NodeId, PlanId, PrincipalName, ShardId, TokenId, Zone,
-    is_peer_address, is_plain_number, is_redis_id,
+    is_generated_id, is_peer_address, is_plain_number, is_redis_id,
 };
 pub use instant::Instant;
 pub use invalid::Invalid;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::Timestamp;
 #[cfg(feature = "openapi")]
 use super::schema;
-use crate::domain::{ClusterName, Principal, Role, TokenId};
+use crate::domain::{ClusterName, Principal, Role, TokenId, is_generated_id};
 
 /// A record in the hash-chained audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,4 +50,22 @@ pub struct AuditView {
     pub previous: String,
     /// Hex SHA-256 of all other fields except `summary`.
     pub hash: String,
+}
+
+impl AuditView {
+    /// Returns whether the record is one of the many in which a rollout moves its slots.
+    #[must_use]
+    pub fn is_rollout_step(&self) -> bool {
+        let is_step = |event: &serde_json::Value| {
+            let steps = ["actions_started", "actions_finished", "action_stopped", "slots_moved", "names"];
+            steps.iter().any(|step| event["event"] == *step)
+        };
+        self.action.starts_with("action.") && self.events.as_array().is_some_and(|events| events.iter().all(is_step))
+    }
+
+    /// Returns the subject, unless it is the generated ID of a node or shard, whose address is in the summary.
+    #[must_use]
+    pub fn shown_subject(&self) -> Option<&str> {
+        self.subject.as_deref().filter(|subject| !is_generated_id(subject))
+    }
 }

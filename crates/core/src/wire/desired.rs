@@ -11,10 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::FieldError;
 #[cfg(feature = "openapi")]
 use super::schema;
-use crate::domain::{Address, Weight, Zone};
-
-/// Maximum number of addresses in each list of a desired state.
-pub const DESIRED_NODES_MAX: usize = 4096;
+use crate::domain::{Address, NODES_MAX, Weight, Zone};
 
 /// The servers that a cluster should have, by address. The controller derives the changes, so repeating
 /// the request changes nothing more.
@@ -28,7 +25,7 @@ pub struct DesiredState {
     pub shards: Vec<DesiredShard>,
     /// Servers, as `HOST:PORT`, that the controller groups into shards. Cannot be combined with `shards`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 4096))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 8192))]
     pub nodes: Vec<Address>,
     /// Number of replicas in each shard that is made of `nodes`. Defaults to 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -55,7 +52,7 @@ pub struct DesiredState {
 #[serde(deny_unknown_fields)]
 pub struct DesiredShard {
     /// The servers, as `HOST:PORT`. Their order matters only in a new shard, whose first server starts as the primary.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, min_items = 1, max_items = 4096))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, min_items = 1, max_items = 8192))]
     pub nodes: Vec<Address>,
     /// Weight of the shard. By default, an existing shard keeps its weight and a new one gets 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -84,8 +81,8 @@ impl DesiredState {
             return fail("shards", "a shard needs at least one node".to_owned());
         }
         let count = self.listed().count();
-        if count > DESIRED_NODES_MAX {
-            return fail(list_field, format!("has {count} addresses, but the limit is {DESIRED_NODES_MAX}"));
+        if count > NODES_MAX {
+            return fail(list_field, format!("has {count} addresses, but the limit is {NODES_MAX}"));
         }
         let shard_size = usize::from(self.replicas.unwrap_or(0)) + 1;
         if !self.nodes.len().is_multiple_of(shard_size) {

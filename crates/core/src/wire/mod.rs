@@ -50,7 +50,7 @@ pub use adopt::{AdoptRequest, AdoptResponse};
 pub use audit::AuditView;
 pub use cause::{CauseView, DataLossView};
 pub use cluster::{ClusterCreate, ClusterPatch, ClusterView, Receipt, RolloutBrief};
-pub use desired::{DESIRED_NODES_MAX, DesiredShard, DesiredState};
+pub use desired::{DesiredShard, DesiredState};
 pub use drift::DriftView;
 pub use finding::{FindingView, NodeNames};
 pub use health::{ClusterHealthView, HealthPolicyBody, HealthPolicyPatch, NodeHealthView};
@@ -78,7 +78,7 @@ pub use rollout::{
     RolloutAction, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
 };
 pub use shard::{BoundsPatch, ElectionReport, ShardView};
-pub use slot::{ExplainView, KeySlotView, NodeAddress, SlotView};
+pub use slot::{ExplainView, KeySlotView, NodeAddress, SlotMoveView, SlotView};
 pub use snapshot::{SnapshotSummary, SnapshotTaken};
 pub use statistics::{SlotStatistics, StatisticsFile, StatisticsView};
 pub use text::Text;

@@ -227,7 +227,7 @@ pub struct WeightNumber(#[expect(dead_code, reason = "only used to generate the 
 #[schema(rename_all = "snake_case")]
 #[schema(as = Driver)]
 pub enum DriverSchema {
-    /// Changes ownership without moving data. Intended for caches.
+    /// Changes the owner of slots on memcached or Redis cache servers. Clients and the leader then move the values.
     Cache,
     /// An external program (the mover) leases actions through the HTTP API, executes them and reports the results.
     Manual,

@@ -5,10 +5,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::MovingBody;
 #[cfg(feature = "openapi")]
 use super::schema;
-use crate::domain::{Address, Node, NodeId, PlanId, ShardId, Slot, Zone};
+use super::{MovingBody, Timestamp};
+use crate::domain::{Address, Node, NodeId, PlanId, Principal, ShardId, Slot, Zone};
 
 /// The address of a data node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +75,47 @@ pub struct ExplainView {
     pub plan: Option<PlanId>,
     /// The explanation, one sentence per entry.
     pub explanation: Vec<String>,
+    /// Up to 100 of the slot's latest moves that the audit log retains, newest first. Empty if the query has `plan`.
+    #[serde(default)]
+    pub moves: Vec<SlotMoveView>,
+}
+
+/// A change of the server that has a slot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SlotMoveView {
+    /// When the slot table changed.
+    pub at: Timestamp,
+    /// The primary that served the slot, or `null` if it was unassigned.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::AddressText>))]
+    pub from: Option<Address>,
+    /// The primary that served the slot afterwards, or `null` if it was unassigned.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::AddressText>))]
+    pub to: Option<Address>,
+    /// `assignment`, `adoption`, `addition`, `drain`, `rebalance`, `move`, `failover`, `switchover`, `readdress`,
+    /// `repair`, `rollback` or `revert`. A later release can add causes.
+    pub cause: String,
+    /// The plan that made the move, if any. The cluster keeps only its latest plans.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
+    pub plan: Option<PlanId>,
+    /// Who requested the plan or its rollback, or else the principal that recorded the change.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::PrincipalSchema))]
+    pub author: Principal,
+    /// Who approved the plan. Empty if there was no review.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::PrincipalSchema>))]
+    pub approvers: Vec<Principal>,
+    /// The reason given for the plan, its rollback or the change.
+    pub reason: Option<String>,
+    /// Sequence number of the audit record.
+    pub seq: u64,
+}
+
+impl ExplainView {
+    /// Returns whether `moves` goes back to a time at which the slot had no owner.
+    #[must_use]
+    pub fn has_all_moves(&self) -> bool {
+        self.moves.last().map_or(self.owner.is_none(), |oldest| oldest.from.is_none())
+    }
 }
 
 impl From<&Node> for NodeAddress {

@@ -14,6 +14,7 @@ use slotkeeper_client::{Routes, ServerKind};
 use slotkeeper_core::domain::Address;
 
 use super::job::{CacheAccess, Listing, Protocol, Selection, StoredKey, ValueJob, describe_skipped, parse_stored_key};
+use super::marker::Marker;
 use super::memcached::Memcached;
 use super::server::{CacheServer as _, Item, Storage, ValueError, Version};
 
@@ -44,11 +45,14 @@ pub(super) async fn fill_replica(
     let evictions = filler.target.count_evictions().await?;
     let mut skipped = 0;
     for _ in 0..SCANS_MAX {
+        let mut marker = Marker::new(job, primary);
+        marker.raise(&mut filler.source).await?;
         let mut listing = filler.scan().await?;
         skipped = listing.skipped;
         let mut copied = 0;
         while let Some(batch) = job.next_batch(&mut listing.keys).await? {
-            copied += filler.copy_batch(&batch.keys).await?;
+            let routes = marker.raise(&mut filler.source).await?;
+            copied += filler.copy_batch(&routes, &batch.keys).await?;
         }
         // The replica may have evicted only values with an old number. If it has evicted copies, to repeat them would
         // just displace others.
@@ -117,7 +121,7 @@ impl Filler<'_> {
         let mut total = 0;
         let mut kept = 0;
         while let Some(batch) = self.job.next_batch(&mut listing.keys).await? {
-            let pairs = self.pair_keys(&batch.keys);
+            let pairs = self.pair_keys(&self.job.latest_routes(), &batch.keys);
             let keys: Vec<&[u8]> = pairs.iter().map(|(_, key)| key.as_slice()).collect();
             total += keys.len();
             kept += self.target.read_versions(&keys).await?.iter().flatten().count();
@@ -129,18 +133,17 @@ impl Filler<'_> {
     }
 
     /// Returns each of the primary's stored `keys` that is still current, with its stored key on the replica.
-    fn pair_keys<'k>(&self, keys: &'k [Vec<u8>]) -> Vec<(&'k [u8], Vec<u8>)> {
-        let routes = self.job.latest_routes();
+    fn pair_keys<'k>(&self, routes: &Routes, keys: &'k [Vec<u8>]) -> Vec<(&'k [u8], Vec<u8>)> {
         let mut pairs = Vec::new();
         for stored in keys {
-            pairs.extend(locate(&routes, stored, self.primary, self.replica).map(|key| (stored.as_slice(), key)));
+            pairs.extend(locate(routes, stored, self.primary, self.replica).map(|key| (stored.as_slice(), key)));
         }
         pairs
     }
 
     /// Copies those of the primary's stored `keys` that the replica lacks. Returns how many it has confirmed.
-    async fn copy_batch(&mut self, keys: &[Vec<u8>]) -> Result<usize, ValueError> {
-        let pairs = self.pair_keys(keys);
+    async fn copy_batch(&mut self, routes: &Routes, keys: &[Vec<u8>]) -> Result<usize, ValueError> {
+        let pairs = self.pair_keys(routes, keys);
         let values = self.read_missing(&pairs).await?;
 
         // The order matters: store provisionally first, and only then read the primary again. A version is memcached's

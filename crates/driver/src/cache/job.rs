@@ -8,9 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use slotkeeper_client::{Routes, ServerKind};
+use slotkeeper_core::domain::{Address, CacheProcess};
 use tokio::sync::watch;
 
 use super::key_file::{Batch, KeyReader, KeyWriter};
+use super::memcached::Memcached;
+use super::redis::Redis;
 use super::server::{CALL_TIMEOUT, CacheServer, KeySink, VALUE_BYTES_MAX, ValueError};
 use crate::redis::{ByteRateLimiter, RedisSettings};
 use crate::{Lease, MigrationCounters, StopSignal};
@@ -65,6 +68,14 @@ impl CacheAccess {
         settings.reply_bytes = 4 * VALUE_BYTES_MAX;
         Self { protocol, settings }
     }
+
+    /// Identifies the process that replies at `address`.
+    pub(crate) async fn read_process(&self, address: &Address) -> Result<CacheProcess, ValueError> {
+        match self.protocol {
+            Protocol::Memcached => Memcached::open(&self.settings, address).await?.read_process().await,
+            Protocol::Redis => Redis::connect(&self.settings, address, 0).await?.read_process().await,
+        }
+    }
 }
 
 /// The inputs and limits of one move or fill.
@@ -114,14 +125,21 @@ impl ValueJob {
         let Some(batch) = keys.read_batch(BATCH_KEYS_MAX, batch_bytes.min(BATCH_BYTES_MAX)).await? else {
             return Ok(None);
         };
-        let ready = async {
-            self.limiter.take(batch.bytes, self.bytes_per_second).await;
-            self.lease.held().await;
-        };
+        self.wait_unless_stopped(self.limiter.take(batch.bytes, self.bytes_per_second)).await?;
+        self.wait_for_lease().await?;
+        Ok(Some(batch))
+    }
+
+    /// Waits until the leader lease is valid.
+    pub(super) async fn wait_for_lease(&self) -> Result<(), ValueError> {
+        self.wait_unless_stopped(self.lease.held()).await
+    }
+
+    async fn wait_unless_stopped(&self, event: impl Future) -> Result<(), ValueError> {
         tokio::select! {
             biased;
             () = self.stop.wait() => Err(ValueError::Stopped),
-            () = ready => Ok(Some(batch)),
+            _ = event => Ok(()),
         }
     }
 

@@ -12,11 +12,12 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use percent_encoding::percent_decode;
-use slotkeeper_core::domain::Address;
+use slotkeeper_core::domain::{Address, CacheProcess, Version as TopologyVersion};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
+use super::marker::parse_marker;
 use super::server::{
     CALL_TIMEOUT, CacheServer, Item, KeySink, LOCK_TTL, Storage, VALUE_BYTES_MAX, ValueError, Version, limit_time,
 };
@@ -29,6 +30,10 @@ const RELEASE_MIN: [u32; 3] = [1, 6, 10];
 const HASH_DUMP_RELEASE_MIN: [u32; 3] = [1, 6, 19];
 /// memcached interprets a TTL above this as a Unix time.
 const RELATIVE_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+/// memcached reads an expiry as a signed 32-bit number. It confirms a value with a later one, and drops it at once.
+const EXPIRY_MAX: u64 = (1 << 31) - 1;
+/// Each lost race means that a client has raised the marker, so the next attempt usually finds nothing to do.
+const MARKER_ATTEMPTS_MAX: usize = 8;
 const LINE_BYTES_MAX: u64 = 4096;
 const STATS_MAX: usize = 1000;
 const READ_BUFFER_BYTES: usize = 64 << 10;
@@ -61,14 +66,6 @@ pub(super) struct Memcached {
 }
 
 type Stats = BTreeMap<String, String>;
-
-/// Returns the process ID and the start time of the server at `address`.
-pub(crate) async fn read_run_id(settings: &RedisSettings, address: &Address) -> Option<String> {
-    let stats = Memcached::open(settings, address).await.ok()?.read_stats().await.ok()?;
-    // Both figures come from one reading of the server's own clock, so their difference is constant.
-    let started_at = find_number(&stats, "time")?.checked_sub(find_number(&stats, "uptime")?)?;
-    Some(format!("{}-{started_at}", find_number(&stats, "pid")?))
-}
 
 impl CacheServer for Memcached {
     async fn connect(settings: &RedisSettings, address: &Address, _database: u32) -> Result<Self, ValueError> {
@@ -106,16 +103,44 @@ impl CacheServer for Memcached {
         Ok(())
     }
 
-    async fn read_uptime(&mut self) -> Result<Duration, ValueError> {
+    async fn read_process(&mut self) -> Result<CacheProcess, ValueError> {
         let stats = self.read_stats().await?;
-        find_number(&stats, "uptime").map(Duration::from_secs).ok_or_else(|| self.invalid_reply("stats"))
+        name_process(&stats).map(CacheProcess::Memcached).ok_or_else(|| self.invalid_reply("stats"))
+    }
+
+    async fn raise_marker(
+        &mut self,
+        key: &[u8],
+        version: TopologyVersion,
+    ) -> Result<Option<TopologyVersion>, ValueError> {
+        let marker = Item::new(version.to_string().into_bytes(), None);
+        for _ in 0..MARKER_ATTEMPTS_MAX {
+            let old = self.read(&[key]).await?.pop().flatten();
+            let found = old.as_ref().and_then(|old| parse_marker(&old.data));
+            if found >= Some(version) {
+                return Ok(found);
+            }
+            let results = match &old {
+                Some(old) => self.replace(&[(key, &marker, old.version)]).await?,
+                None => self.add(&[(key, &marker)]).await?,
+            };
+            match results[0] {
+                Storage::Stored(_) => return Ok(found),
+                Storage::Superseded => {}
+                Storage::Rejected(_) => {
+                    // A full server that does not evict has room only in the place of the old marker.
+                    let Some(old) = old else { return Err(self.refuse("has no room for the version marker")) };
+                    self.delete(&[(key, old.version)]).await?;
+                }
+            }
+        }
+        Err(ValueError::Unavailable(format!("the version marker on {} keeps changing", self.address)))
     }
 
     async fn lock(&mut self, locks: &[&[u8]]) -> Result<Vec<Option<Version>>, ValueError> {
         // A move lock is stored only if it is absent, and expires by itself. The result is `None` for a lock that a
         // client already has.
-        let holder =
-            Item { data: b"1".to_vec(), is_dump: false, flags: 0, ttl: Some(LOCK_TTL), idle_seconds: None, version: 0 };
+        let holder = Item::new(b"1".to_vec(), Some(LOCK_TTL));
         let items: Vec<(&[u8], &Item)> = locks.iter().map(|lock| (*lock, &holder)).collect();
         let mut versions = Vec::new();
         for storage in self.add(&items).await? {
@@ -210,7 +235,7 @@ impl Memcached {
     }
 
     /// Connects without checking the server's release.
-    async fn open(settings: &RedisSettings, address: &Address) -> Result<Self, ValueError> {
+    pub async fn open(settings: &RedisSettings, address: &Address) -> Result<Self, ValueError> {
         let connected = tcp::connect(&settings.networks, &address.host, address.port).await;
         let (stream, _) = connected.map_err(|error| ValueError::Unavailable(error.to_string()))?;
         // A failure only makes the last segment of a pipeline wait.
@@ -367,16 +392,28 @@ fn format_reads(keys: &[&[u8]], flags: &str) -> Vec<u8> {
     request
 }
 
-/// Converts the flag `t` of a reply, which is -1 for a value that does not expire.
+/// Returns the process ID and the start time of a server.
+fn name_process(stats: &Stats) -> Option<String> {
+    // Both figures come from one reading of the server's own clock, so their difference is constant.
+    let started_at = find_number(stats, "time")?.checked_sub(find_number(stats, "uptime")?)?;
+    Some(format!("{}-{started_at}", find_number(stats, "pid")?))
+}
+
+/// Converts the flag `t` of a reply, which is -1 for a value that does not expire. The server subtracts unsigned
+/// numbers, so a value that has expired during the command can show a TTL that no value can have.
 fn parse_ttl(seconds: i64) -> Option<Duration> {
-    if seconds == -1 { None } else { Some(Duration::from_secs(seconds.max(0).unsigned_abs())) }
+    match u64::try_from(seconds) {
+        Ok(seconds) if seconds <= EXPIRY_MAX => Some(Duration::from_secs(seconds)),
+        _ if seconds == -1 => None,
+        _ => Some(Duration::ZERO),
+    }
 }
 
 /// Returns the flag `T` for a server whose clock shows `unix_time`. The value 0 means that the value does not expire.
 fn format_expiry(ttl: Option<Duration>, unix_time: u64) -> u64 {
     match ttl {
         None => 0,
-        Some(ttl) if ttl > RELATIVE_TTL_MAX => unix_time.saturating_add(ttl.as_secs()),
+        Some(ttl) if ttl > RELATIVE_TTL_MAX => unix_time.saturating_add(ttl.as_secs()).min(EXPIRY_MAX),
         Some(ttl) => ttl.as_secs().max(1),
     }
 }
@@ -421,6 +458,13 @@ mod tests {
         for (remaining, expected) in [(-1, 0), (0, 1), (-2, 1), (2_592_000, 2_592_000), (2_592_001, NOW + 2_592_001)] {
             assert_eq!(format_expiry(parse_ttl(remaining), NOW), expected, "{remaining}");
         }
+    }
+
+    #[test]
+    fn expiry_stays_within_what_memcached_accepts() {
+        // The target's clock is a second ahead of that of the source.
+        assert_eq!(format_expiry(parse_ttl(2_147_483_647 - 1_800_000_000), 1_800_000_001), 2_147_483_647);
+        assert_eq!(format_expiry(parse_ttl(4_294_967_295), 1_800_000_000), 1);
     }
 
     #[test]

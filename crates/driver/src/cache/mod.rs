@@ -8,35 +8,30 @@
 //! key looks like `7#9f86…`. A move lock is a short-lived key on a value's new owner. Jobs and clients both take it, so
 //! that only one of them moves or changes the value at a time.
 //!
-//! A cache server loses its values when it restarts, and two functions detect that. `has_restarted` compares the
-//! server's uptime with a given period. `read_run_id` returns the process ID and start time of a memcached server,
-//! which change with each restart.
-//!
 //! | Part | Module |
 //! |---|---|
 //! | Move the values of a previous owner | `moves`, `move_batch` |
 //! | Copy the values of a memcached primary to its replica | `fill` |
 //! | The limits and the topology of a job | `job` |
+//! | Tell clients that their topology is outdated | `marker` |
 //! | The commands that both need | `server`, implemented by `memcached` and `redis` |
 //! | The keys of a scan, on disk | `key_file` |
 
 mod fill;
 mod job;
 mod key_file;
+mod marker;
 mod memcached;
 mod move_batch;
 mod moves;
 mod redis;
 mod server;
 
-use std::time::Duration;
-
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{Address, SlotSet};
 
 pub(crate) use self::job::CacheAccess;
 pub use self::job::{Protocol, ValueJob};
-pub(crate) use self::memcached::read_run_id;
 pub use self::moves::Remainder;
 pub use self::server::ValueError;
 
@@ -60,10 +55,6 @@ pub trait ValueMover: Send + Sync {
         primary: &'a Address,
         replica: &'a Address,
     ) -> BoxFuture<'a, Result<Option<String>, ValueError>>;
-
-    /// Returns whether the server at `address` has certainly started within the last `period`. Fails if the server does
-    /// not report its uptime.
-    fn has_restarted<'a>(&'a self, address: &'a Address, period: Duration) -> BoxFuture<'a, Result<bool, ValueError>>;
 }
 
 impl ValueMover for CacheAccess {
@@ -83,9 +74,5 @@ impl ValueMover for CacheAccess {
         replica: &'a Address,
     ) -> BoxFuture<'a, Result<Option<String>, ValueError>> {
         Box::pin(fill::fill_replica(job, self, primary, replica))
-    }
-
-    fn has_restarted<'a>(&'a self, address: &'a Address, period: Duration) -> BoxFuture<'a, Result<bool, ValueError>> {
-        Box::pin(moves::has_restarted(self, address, period))
     }
 }

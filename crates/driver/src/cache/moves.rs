@@ -9,13 +9,13 @@
 //! A scan can miss a key, and a client can hold a key's lock. The job therefore scans until it finds nothing to move.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use slotkeeper_client::{Placement, Routes, ServerKind};
-use slotkeeper_core::domain::{Address, ShardId, SlotSet};
+use slotkeeper_core::domain::{Address, CacheProcess, ShardId, SlotSet};
 use tokio::time::timeout;
 
 use super::job::{CacheAccess, Protocol, Selection, StoredKey, ValueJob, describe_skipped, parse_stored_key};
+use super::marker::Marker;
 use super::memcached::Memcached;
 use super::move_batch::{Fault, Servers, Tally};
 use super::redis::Redis;
@@ -23,8 +23,6 @@ use super::server::{CacheServer, LOCK_TTL, ValueError};
 
 /// Two or three scans are usual. More find keys only if a client still writes to the previous owner.
 const SCANS_MAX: usize = 6;
-/// Servers report their uptime in whole seconds.
-const UPTIME_RESOLUTION: Duration = Duration::from_secs(1);
 
 /// Slots whose previous owner may still have values.
 #[derive(Debug)]
@@ -63,19 +61,6 @@ pub(super) async fn move_values(
     remainders
 }
 
-/// See [`super::ValueMover::has_restarted`].
-pub(super) async fn has_restarted(
-    access: &CacheAccess,
-    address: &Address,
-    period: Duration,
-) -> Result<bool, ValueError> {
-    let uptime = match access.protocol {
-        Protocol::Memcached => Memcached::connect(&access.settings, address, 0).await?.read_uptime().await?,
-        Protocol::Redis => Redis::connect(&access.settings, address, 0).await?.read_uptime().await?,
-    };
-    Ok(uptime + UPTIME_RESOLUTION < period)
-}
-
 /// One move from the previous owner `source`.
 struct Mover<'a> {
     job: &'a ValueJob,
@@ -90,7 +75,9 @@ impl Mover<'_> {
     /// Moves the values of every database. A skipped or rejected value fails the job only after all others have moved.
     async fn move_all<Server: CacheServer>(&mut self) -> Result<(), ValueError> {
         let settings = &self.access.settings;
-        let databases = Server::connect(settings, self.source, 0).await?.list_databases().await?;
+        // An empty server needs the marker too, because a client that lags could store its first value there.
+        let mut databases = BTreeSet::from([0]);
+        databases.extend(Server::connect(settings, self.source, 0).await?.list_databases().await?);
         let mut failure_reason = None;
         for database in databases {
             let source = Server::connect(settings, self.source, database).await?;
@@ -121,7 +108,10 @@ impl Mover<'_> {
 
     /// Scans the source once, and moves the values that it finds.
     async fn scan_and_move(&mut self, servers: &mut Servers<'_, impl CacheServer>) -> Result<Tally, ValueError> {
-        let routes = self.job.latest_routes();
+        let mut marker = Marker::new(self.job, self.source);
+        let routes = marker.raise(&mut servers.source).await?;
+        let process = servers.source.read_process().await?;
+        self.check_process(&routes, &process)?;
         let numbers = self.list_ownership_numbers(&routes);
         let select = |stored: &[u8]| match parse_stored_key(stored) {
             Some(StoredKey::Hashed(number)) if numbers.contains(&number) => Selection::Hashed,
@@ -133,7 +123,9 @@ impl Mover<'_> {
         let mut tally = Tally { skipped: listing.skipped, ..Tally::default() };
         while self.has_working_target(&routes) {
             let Some(batch) = self.job.next_batch(&mut listing.keys).await? else { break };
-            for (shard, placements) in self.group_by_target(&batch.keys) {
+            let latest = marker.raise(&mut servers.source).await?;
+            self.check_process(&latest, &process)?;
+            for (shard, placements) in self.group_by_target(&latest, &batch.keys) {
                 match servers.move_batch(self.job, &placements, &mut tally).await {
                     Ok(()) => {}
                     Err(Fault::Source(error)) => return Err(error),
@@ -146,6 +138,17 @@ impl Mover<'_> {
             return Ok(Tally::default());
         }
         Ok(tally)
+    }
+
+    /// Fails if the source is a Redis server that has restarted since `routes`. It may have loaded a snapshot with
+    /// values that clients have deleted.
+    fn check_process(&self, routes: &Routes, process: &CacheProcess) -> Result<(), ValueError> {
+        let source = self.slots.iter().find_map(|slot| routes.previous_node(slot));
+        let recorded = source.and_then(|node| routes.topology().keys.run_ids.get(&node.id));
+        if process.replaces(recorded.map(String::as_str)) {
+            return Err(ValueError::Unavailable(format!("{} has restarted", self.source)));
+        }
+        Ok(())
     }
 
     /// Returns whether a shard still accepts values.
@@ -188,12 +191,11 @@ impl Mover<'_> {
         is_current.then_some((owner, placement))
     }
 
-    /// Groups stored keys by their new owner in the latest topology. Drops those that no longer need to move.
-    fn group_by_target(&self, keys: &[Vec<u8>]) -> BTreeMap<ShardId, Vec<Placement>> {
-        let routes = self.job.latest_routes();
+    /// Groups stored keys by their new owner. Drops those that no longer need to move.
+    fn group_by_target(&self, routes: &Routes, keys: &[Vec<u8>]) -> BTreeMap<ShardId, Vec<Placement>> {
         let mut groups: BTreeMap<ShardId, Vec<Placement>> = BTreeMap::new();
         for stored in keys {
-            if let Some((owner, placement)) = self.locate(&routes, stored) {
+            if let Some((owner, placement)) = self.locate(routes, stored) {
                 groups.entry(owner.clone()).or_default().push(placement);
             }
         }

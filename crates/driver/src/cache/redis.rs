@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use crc::{CRC_64_REDIS, Crc};
 use redis::{Cmd, Value};
-use slotkeeper_core::domain::{Address, Condition};
+use slotkeeper_core::domain::{Address, CacheProcess, Condition, Version as TopologyVersion};
 use tokio::sync::watch;
 
+use super::marker::parse_marker;
 use super::server::{
     CALL_TIMEOUT, CacheServer, Item, KeySink, LOCK_TTL, Storage, VALUE_BYTES_MAX, ValueError, Version,
 };
@@ -27,6 +28,17 @@ use crate::redis::{Connection, ConnectionError, ErrorReply, RedisSettings, Reply
 const SCAN_COUNT: usize = 500;
 /// On memcached, a version is the CAS number of a write. Redis has nothing like that.
 const NO_VERSION: Version = 0;
+/// Redis has run IDs of 40 hexadecimal digits.
+const RUN_ID_BYTES_MAX: usize = 64;
+/// Raises a version marker, and returns its former value. `DEL` comes first, because a full server lets a script go on
+/// once it has written.
+const RAISE_MARKER: &str = r"local old = redis.call('GET', KEYS[1])
+local generation, epoch = string.match(string.gsub(old or '', ' all$', ''), '^(%d+)%.(%d+)$')
+if not generation or (tonumber(generation) - ARGV[1]) * 2^32 + (tonumber(epoch) - ARGV[2]) < 0 then
+  redis.call('DEL', KEYS[1])
+  redis.call('SET', KEYS[1], ARGV[1] .. '.' .. ARGV[2])
+end
+return old";
 /// The checksum at the end of a `RESTORE` payload.
 static PAYLOAD_CRC: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
@@ -79,8 +91,30 @@ impl CacheServer for Redis {
         }
     }
 
-    async fn read_uptime(&mut self) -> Result<Duration, ValueError> {
-        self.read_info_number("server", "uptime_in_seconds").await.map(Duration::from_secs)
+    async fn read_process(&mut self) -> Result<CacheProcess, ValueError> {
+        let info = match self.connection.request(&command(&["INFO", "server"]), CALL_TIMEOUT).await? {
+            Err(error) if is_command_withheld(&error) => return Ok(CacheProcess::Unidentified),
+            reply => self.check("INFO", reply)?,
+        };
+        // The topology shows the run ID, and must not quote whatever another service replies.
+        let is_plain = |run_id: &&str| {
+            (1..=RUN_ID_BYTES_MAX).contains(&run_id.len()) && run_id.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        };
+        let run_id = text(&info).and_then(|info| field(info, "run_id")).filter(is_plain);
+        Ok(run_id.map_or(CacheProcess::Unidentified, |run_id| CacheProcess::Redis(run_id.to_owned())))
+    }
+
+    async fn raise_marker(
+        &mut self,
+        key: &[u8],
+        version: TopologyVersion,
+    ) -> Result<Option<TopologyVersion>, ValueError> {
+        let mut script = with_key(&["EVAL", RAISE_MARKER, "1"], key);
+        script.arg(version.generation.0).arg(version.epoch.0);
+        match self.connection.request(&script, CALL_TIMEOUT).await? {
+            Err(error) if is_command_withheld(&error) => self.raise_marker_without_script(key, version).await,
+            reply => Ok(bytes(&self.check("EVAL", reply)?).and_then(parse_marker)),
+        }
     }
 
     /// Tries to create each of the keys `locks`. Returns `None` for a lock that another client holds.
@@ -101,43 +135,32 @@ impl CacheServer for Redis {
         Ok(versions)
     }
 
-    /// Reads each value together with its TTL. Returns `None` for a key that does not exist.
+    /// Reads each value, and then its TTL. Returns `None` for a key that does not exist.
     async fn read(&mut self, keys: &[&[u8]]) -> Result<Vec<Option<Item>>, ValueError> {
         let reads = self.choose_reads(keys).await?;
         // This comes before the read, which resets the idle time.
         let idle_times = self.read_idle_times(keys).await?;
-        // One transaction per key lets the server's other clients run in between.
+        // There is no `MULTI`, because a full server up to 7.2 refuses to queue even a read.
         let mut commands = Vec::new();
         for (key, read) in keys.iter().zip(&reads) {
-            commands.extend([
-                command(&["MULTI"]),
-                with_key(&[read], key),
-                with_key(&["PTTL"], key),
-                command(&["EXEC"]),
-            ]);
+            commands.extend([with_key(&[read], key), with_key(&["PTTL"], key)]);
         }
         let mut replies = self.send(commands).await?.into_iter();
         let mut items = Vec::new();
         for (read, idle_seconds) in reads.into_iter().zip(idle_times) {
-            // The first three replies are `OK` and `QUEUED`. The last, that of `EXEC`, has the value and the TTL.
-            let mut last = Value::Nil;
-            for (name, reply) in ["MULTI", read, "PTTL", "EXEC"].into_iter().zip(&mut replies) {
-                last = self.check(name, reply)?;
-            }
-            items.push(match list(&last) {
-                Some([Value::Nil, _]) => None,
-                Some([Value::BulkString(data), Value::Int(ttl_ms)]) => {
+            let (Some(value), Some(ttl)) = (replies.next(), replies.next()) else {
+                return Err(self.invalid_reply(read));
+            };
+            items.push(match (self.check(read, value)?, self.check("PTTL", ttl)?) {
+                // `PTTL` is -2 if the key has expired or was deleted after the read.
+                (Value::Nil, _) | (_, Value::Int(-2)) => None,
+                (Value::BulkString(data), Value::Int(ttl_ms)) => {
                     // `PTTL` is -1 for a value that does not expire. A TTL of 0 becomes 1 ms, because `RESTORE` takes 0
-                    // to mean no expiry. Only memcached has `flags`.
-                    let ttl = (*ttl_ms != -1).then(|| Duration::from_millis((*ttl_ms).max(1).unsigned_abs()));
-                    let is_dump = read == "DUMP";
-                    Some(Item { data: data.clone(), is_dump, flags: 0, ttl, idle_seconds, version: NO_VERSION })
+                    // to mean no expiry.
+                    let ttl = (ttl_ms != -1).then(|| Duration::from_millis(ttl_ms.max(1).unsigned_abs()));
+                    Some(Item { is_dump: read == "DUMP", idle_seconds, ..Item::new(data, ttl) })
                 }
-                // The read has failed, for example because a client that ignores the lock has changed the key's type
-                // since `choose_reads`.
-                _ => {
-                    return Err(ValueError::Unavailable(format!("{} failed to run {read}", self.connection.address())));
-                }
+                _ => return Err(self.invalid_reply(read)),
             });
         }
         Ok(items)
@@ -197,8 +220,9 @@ impl Redis {
     fn describe_error(&self, name: &str, error: &ErrorReply) -> ValueError {
         let message = format!("{} refuses {name} ({})", self.connection.address(), error.code());
         // `Unavailable` is for errors that can pass. `READONLY` is one: the topology may already name a replica as the
-        // new primary, while the leader's `REPLICAOF NO ONE` has not reached it yet.
-        if error.is_transient() || error.code() == "READONLY" {
+        // new primary, while the leader's `REPLICAOF NO ONE` has not reached it yet. `WRONGTYPE` is
+        // another: a client that ignores the lock has changed a key's type since `choose_reads`.
+        if error.is_transient() || matches!(error.code(), "READONLY" | "WRONGTYPE") {
             ValueError::Unavailable(message)
         } else {
             ValueError::Refused(message)
@@ -214,10 +238,19 @@ impl Redis {
         Ok(text(&reply).ok_or_else(|| self.invalid_reply("INFO"))?.to_owned())
     }
 
-    /// Returns the numeric field `name` of an `INFO` section.
-    async fn read_info_number(&self, section: &str, name: &str) -> Result<u64, ValueError> {
-        let info = self.read_info(section).await?;
-        field(&info, name).and_then(|figure| figure.parse().ok()).ok_or_else(|| self.invalid_reply("INFO"))
+    /// This can lower a marker that a client raises between the two commands, and fails on a full server.
+    async fn raise_marker_without_script(
+        &self,
+        key: &[u8],
+        version: TopologyVersion,
+    ) -> Result<Option<TopologyVersion>, ValueError> {
+        let found = bytes(&self.call("GET", &with_key(&["GET"], key)).await?).and_then(parse_marker);
+        if found < Some(version) {
+            let mut set = with_key(&["SET"], key);
+            set.arg(version.to_string());
+            self.call("both EVAL and SET for the version marker", &set).await?;
+        }
+        Ok(found)
     }
 
     /// Returns the command that reads each key. A string is read with `GET`, because an older server could not restore
@@ -303,6 +336,11 @@ impl From<ConnectionError> for ValueError {
             _ => Self::Unavailable(error.to_string()),
         }
     }
+}
+
+/// Returns whether the server does not know a command, or does not permit it or a command of its script to this user.
+fn is_command_withheld(error: &ErrorReply) -> bool {
+    matches!(error.code(), "ERR" | "NOPERM") && !error.is_transient()
 }
 
 /// Returns the command that stores `item` unless the key exists.

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use slotkeeper_core::domain::Address;
+use slotkeeper_core::domain::{Address, CacheProcess, Version as TopologyVersion};
 use tokio::time::timeout;
 
 use crate::redis::RedisSettings;
@@ -48,6 +48,13 @@ pub(super) struct Item {
     pub version: Version,
 }
 
+impl Item {
+    /// Returns a string without flags.
+    pub const fn new(data: Vec<u8>, ttl: Option<Duration>) -> Self {
+        Self { data, is_dump: false, flags: 0, ttl, idle_seconds: None, version: 0 }
+    }
+}
+
 /// Identifies one write of a key. It is the CAS value on memcached, and always 0 on Redis.
 pub(super) type Version = u64;
 
@@ -86,13 +93,20 @@ pub(super) trait CacheServer: Sized + Send {
     /// Lists the keys. A key can be listed twice.
     fn scan(&mut self, sink: &mut impl KeySink) -> impl Future<Output = Result<(), ValueError>> + Send;
 
-    /// Returns the time since the server started, in whole seconds.
-    fn read_uptime(&mut self) -> impl Future<Output = Result<Duration, ValueError>> + Send;
+    /// Identifies the process at the other end of this connection.
+    fn read_process(&mut self) -> impl Future<Output = Result<CacheProcess, ValueError>> + Send;
+
+    /// Stores `version` under `key`, unless a higher or equal one is there. Returns the version that it has found.
+    fn raise_marker(
+        &mut self,
+        key: &[u8],
+        version: TopologyVersion,
+    ) -> impl Future<Output = Result<Option<TopologyVersion>, ValueError>> + Send;
 
     /// Takes the move locks that no client has. Returns the version of each lock that it has taken.
     fn lock(&mut self, locks: &[&[u8]]) -> impl Future<Output = Result<Vec<Option<Version>>, ValueError>> + Send;
 
-    /// Reads each value with its flags and its remaining TTL in one atomic step.
+    /// Reads each value with its flags and its remaining TTL.
     fn read(&mut self, keys: &[&[u8]]) -> impl Future<Output = Result<Vec<Option<Item>>, ValueError>> + Send;
 
     /// Stores the values whose keys do not exist.

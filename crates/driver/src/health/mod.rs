@@ -15,7 +15,9 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use redis::Value;
-use slotkeeper_core::domain::{Address, ClusterId, ClusterName, Condition, HealthPolicy, Node, ProbeKind, Version};
+use slotkeeper_core::domain::{
+    Address, CacheProcess, ClusterId, ClusterName, Condition, HealthPolicy, Node, ProbeKind, Version,
+};
 use slotkeeper_core::wire::WorkerReport;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -24,7 +26,7 @@ use tokio::time::timeout;
 
 pub use self::replication::{ReplicationSource, contains_server, lookup_ips};
 pub use super::cache::Protocol;
-use super::cache::{CacheAccess, ValueMover, read_run_id};
+use super::cache::{CacheAccess, ValueMover};
 use super::redis::{Connection, ConnectionError, ErrorReply, RedisSettings, tcp};
 
 const LINE_BYTES_MAX: u64 = 1024;
@@ -147,9 +149,9 @@ pub trait Prober: Send + Sync {
         node: &'a Node,
     ) -> BoxFuture<'a, Result<Option<CacheServer>, ProbeError>>;
 
-    /// Returns a name for the process of a memcached server, which changes when the server restarts. Returns `None` if
-    /// the server does not reply in time, or is no memcached.
-    fn read_run_id<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Option<String>>;
+    /// Identifies the process of a cache server. Returns `None` if the server does not reply in time, or if the probe
+    /// sends no commands.
+    fn read_process<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Option<CacheProcess>>;
 
     /// Returns whether the host of `node` replies that nothing listens on its port. A stalled server does not.
     fn refuses_connections<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, bool>;
@@ -257,12 +259,17 @@ impl Prober for NetworkProber {
         })
     }
 
-    fn read_run_id<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Option<String>> {
-        Box::pin(async move {
-            let settings = self.settings();
-            let result = timeout(Duration::from_millis(policy.timeout_ms), read_run_id(&settings, &node.into())).await;
-            result.ok().flatten()
-        })
+    fn read_process<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, Option<CacheProcess>> {
+        let read = async move {
+            let protocol = match policy.probe {
+                ProbeKind::Auto => self.identify(node).await.ok()?.protocol,
+                ProbeKind::Memcached => Protocol::Memcached,
+                ProbeKind::Redis => Protocol::Redis,
+                ProbeKind::Off | ProbeKind::Tcp | ProbeKind::Http | ProbeKind::Https => return None,
+            };
+            self.access_cache(policy, protocol).read_process(&node.into()).await.ok()
+        };
+        Box::pin(async move { timeout(Duration::from_millis(policy.timeout_ms), read).await.ok().flatten() })
     }
 
     fn refuses_connections<'a>(&'a self, policy: &'a HealthPolicy, node: &'a Node) -> BoxFuture<'a, bool> {
@@ -288,13 +295,7 @@ impl Prober for NetworkProber {
             let Some(server) = self.probe_cache(policy, node).await? else {
                 return Err(ProbeError::Inconclusive(format!("the {} probe sends no commands", policy.probe.as_str())));
             };
-            let mut settings = Arc::unwrap_or_clone(self.settings());
-            if policy.probe == ProbeKind::Auto {
-                // Only the probe `redis` entrusts the servers with the controller's credentials.
-                // Keep just the list of the networks to which the controller may connect.
-                settings = RedisSettings { networks: settings.networks, ..RedisSettings::default() };
-            }
-            let access: Box<dyn ValueMover> = Box::new(CacheAccess::new(server.protocol, settings));
+            let access: Box<dyn ValueMover> = Box::new(self.access_cache(policy, server.protocol));
             Ok(access)
         })
     }
@@ -354,6 +355,16 @@ impl NetworkProber {
             Some(cluster) => Arc::new(all.for_cluster(cluster)),
             None => all,
         }
+    }
+
+    fn access_cache(&self, policy: &HealthPolicy, protocol: Protocol) -> CacheAccess {
+        let mut settings = Arc::unwrap_or_clone(self.settings());
+        if policy.probe == ProbeKind::Auto {
+            // Only the probe `redis` entrusts the servers with the controller's credentials.
+            // Keep just the list of the networks to which the controller may connect.
+            settings = RedisSettings { networks: settings.networks, ..RedisSettings::default() };
+        }
+        CacheAccess::new(protocol, settings)
     }
 
     async fn connect(&self, node: &Node) -> Result<TcpStream, ProbeError> {

@@ -1,13 +1,11 @@
 //! Jump consistent hash (Lamping and Veach 2014). Needs no table, but only the last bucket can be removed. Uses the
 //! paper's IEEE 754 arithmetic, so results match other implementations exactly.
 
-use slotkeeper_core::domain::NodeId;
-
-use crate::Family;
 use crate::error::HashingError;
 use crate::key::Key;
 use crate::ownership::KeySpaceOwners;
 use crate::placement::{ComparedNode, KeyMapping, bytes_of, require_equal_weights};
+use crate::{Family, NodeName};
 
 /// Returns the bucket of `key` in `0..buckets`. This is figure 1 of the paper, with its constants.
 ///
@@ -36,7 +34,7 @@ const fn truncate(number: f64) -> u32 {
 #[derive(Clone, Debug)]
 pub struct Jump {
     nodes: Vec<u16>,
-    names: Vec<NodeId>,
+    names: Vec<NodeName>,
 }
 
 impl Jump {

@@ -3,10 +3,11 @@
 //! The simulation has no replicas in its shards: each node of the comparison (a `Member`) becomes one shard of the same
 //! name. Its id is the small number by which the comparison refers to it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use md5::{Digest as _, Md5};
 use slotkeeper_core::domain::{
-    DriverKind, Goal, NodeId, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotTable, Tolerance, Weight,
+    DriverKind, Goal, NodeId, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotTable, Tolerance, Weight, hex,
 };
 use slotkeeper_planner::{Input, plan};
 
@@ -41,12 +42,14 @@ impl Slots {
         let mut after = table.clone();
         let mut shards = Vec::new();
         for member in members {
-            let id = ShardId::new(member.name())?;
+            let id = shard_id(member);
             after.insert_shard(id.clone());
-            shards.push(Shard::new(id, NodeId::new(member.name())?, Weight::new(member.node.weight)?));
+            let primary = NodeId::new(id.as_str())?;
+            shards.push(Shard::new(id, primary, Weight::new(member.node.weight)?));
         }
+        let staying: BTreeSet<ShardId> = members.iter().map(shard_id).collect();
         // A node that has left still owns slots. The planner empties its shard if that is draining.
-        for id in table.shards().iter().filter(|id| members.iter().all(|member| member.name() != id.as_str())) {
+        for id in table.shards().iter().filter(|id| !staying.contains(*id)) {
             let mut shard = Shard::new(id.clone(), NodeId::new(id.as_str())?, Weight::ONE);
             shard.state = ShardState::Draining;
             shards.push(shard);
@@ -82,13 +85,16 @@ impl Slots {
     }
 }
 
+/// Returns the name of `member`, or its hash if it is an address, which no shard ID can hold.
+fn shard_id(member: &ComparedNode) -> ShardId {
+    let name = member.name();
+    ShardId::new(name).or_else(|_| ShardId::new(&hex(&Md5::digest(name)))).expect("32 hex digits are a valid ID")
+}
+
 /// Returns the member id of each slot's owner.
 fn owner_ids(table: &SlotTable, members: &[ComparedNode]) -> Vec<u16> {
-    let number_of = |id: &ShardId| {
-        let member = members.iter().find(|member| member.name() == id.as_str());
-        member.expect("every shard in the slot table is named after a member").id
-    };
-    let by_index: Vec<u16> = table.shards().iter().map(number_of).collect();
+    let numbers: BTreeMap<ShardId, u16> = members.iter().map(|member| (shard_id(member), member.id)).collect();
+    let by_index: Vec<u16> = table.shards().iter().map(|id| numbers[id]).collect();
     table.owners().iter().map(|&owner| by_index[usize::from(owner)]).collect()
 }
 

@@ -184,7 +184,7 @@ fn invalid_input_is_named_in_the_error() {
     assert_eq!("nodes: node-1 is given twice", error(twice, nodes(2)));
     assert!(numbered(1025, 0).is_err());
     let event = |event: ScaleEvent| event.apply(&nodes(3)).unwrap_err().to_string();
-    let name = |text: &str| NodeId::new(text).unwrap();
+    let name = |text: &str| NodeName::new(text).unwrap();
     assert_eq!("drain: unknown node x", event(ScaleEvent { drain: vec![name("x")], ..ScaleEvent::default() }));
     let of_ten =
         ScaleEvent { drain: vec![name("node-3")], ..ScaleEvent::default() }.apply(&nodes(10)).unwrap_err().to_string();

@@ -6,17 +6,15 @@ mod semantics;
 mod takeover;
 mod trees;
 
-use slotkeeper_core::domain::NodeId;
-
 use super::{ComparedNode, FamilyTuning, Key, KeyMapping, build};
-use crate::{Family, PlacedNode};
+use crate::{Family, NodeName, PlacedNode};
 
 /// Builds members from names and weights. Names must be sorted.
 fn weighted(nodes: &[(&str, u32)]) -> Vec<ComparedNode> {
     assert!(nodes.is_sorted_by(|a, b| a.0 < b.0), "ids must follow name order");
     let member = |(id, &(name, weight)): (u16, &(&str, u32))| ComparedNode {
         id,
-        node: PlacedNode { name: NodeId::new(name).unwrap(), weight, zone: None },
+        node: PlacedNode { name: NodeName::new(name).unwrap(), weight, zone: None },
     };
     (0..).zip(nodes).map(member).collect()
 }

@@ -11,7 +11,7 @@ use crate::{Millionths, Options, Scenario, Takeover, numbered};
 
 fn scenario(nodes: Vec<PlacedNode>, options: Options, table: Option<SlotTable>) -> Scenario {
     let mut more = nodes.clone();
-    more.push(PlacedNode { name: NodeId::new("one-more").unwrap(), weight: 1, zone: None });
+    more.push(PlacedNode { name: NodeName::new("one-more").unwrap(), weight: 1, zone: None });
     Scenario::new(nodes, more, options, table).unwrap()
 }
 

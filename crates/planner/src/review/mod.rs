@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
     Address, Check, DriverKind, Finding, FindingCode, Goal, Limits, Name, Node, NodeId, PlanBody, ProbeKind, ShardId,
-    ValueHandling, is_redis_id,
+    ValueHandling, is_generated_id,
 };
 
 pub(crate) use self::balance::find_imbalance;
@@ -84,10 +84,10 @@ impl ReviewInput<'_> {
         self.name(id.as_str(), shard.map(|shard| &shard.primary))
     }
 
-    /// Returns the address of `node` if `id` is a random Redis node ID, and otherwise `id`.
+    /// Returns the address of `node` if `id` is generated, and otherwise `id`.
     fn name(&self, id: &str, node: Option<&NodeId>) -> Name {
         match node.and_then(|node| self.nodes.get(node)) {
-            Some(node) if is_redis_id(id) => Address::from(*node).to_string(),
+            Some(node) if is_generated_id(id) => Address::from(*node).to_string(),
             _ => id.to_owned(),
         }
     }

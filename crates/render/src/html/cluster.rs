@@ -1,39 +1,30 @@
-//! The web console's page of one cluster: its problems, load, slot map, plans and table of shards. The overview page
-//! shares its summary of the cluster.
+//! The web console's page of one cluster: its faults, load, slot map, plans and table of shards.
 //!
 //! The server fills in the struct from API responses. The template `cluster.html` calls the methods, and uses some of
-//! the imports. The query parameter `all` lifts the limits of lists. The page offers the remedy of drift as a button.
+//! the imports. The query parameter `all` lifts the limits of lists.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    Address, CheckLevel, Exposure, Instant, LoadFigures, Node, NodeId, NodeState, Permission, PlanState, Remedy,
-    RemedyStep, ShardId, ShardState, Slot, SlotRange, Topology, TopologyShard, WaitKind,
+    Exposure, Instant, LoadFigures, Node, NodeId, NodeState, Permission, ShardId, ShardState, Slot, SlotRange,
+    Topology, TopologyShard,
 };
-use slotkeeper_core::wire::{
-    ClusterView, FindingView, KeySlotView, LoadHistoryView, NodeView, PlanItem, RolloutAction, ShardView, Timestamp,
-    WhoAmI,
-};
+use slotkeeper_core::wire::{LoadHistoryView, NodeView, ShardView, WhoAmI};
 
+use super::faults::Faults;
 use super::form::{Button, Buttons};
 use super::health::ClusterCheck;
 use super::load::{LoadCharts, meter};
 use super::slot_map::{Cell, SlotMap};
+use super::summary::{ClusterSummary, Item};
 use super::text::{Markup, Number as _, ToHtml as _, Words as _};
-use super::{Form, ShardIndex, node, review_path};
+use super::{Form, ShardIndex, node};
 use crate::format::si;
-use crate::remedy::{DISCARD_LABEL, GIVE_UP_LABEL, REPAIR_LABEL, hint};
-
-/// The cluster page lists this many problems unless the user asks for all.
-const PROBLEMS_SHOWN: usize = 5;
 
 /// The top of the page has this many of the plans that need a person. The list of plans has all of them.
 const NEEDS_SHOWN: usize = 3;
-
-/// The cluster page lists this many plans unless the user asks for all.
-const PLANS_SHOWN: usize = 4;
 
 #[derive(Template)]
 #[template(path = "cluster.html")]
@@ -46,8 +37,6 @@ pub struct ClusterPage<'a> {
     pub history: LoadHistoryView,
     pub now: Instant,
     pub shards: ShardIndex<'a>,
-    /// The result of the form that finds a key's slot.
-    pub lookup: Option<KeySlotView>,
     pub user: &'a WhoAmI,
     pub form: &'a Form,
 }
@@ -72,22 +61,9 @@ impl ClusterPage<'_> {
         items
     }
 
-    fn has_urgent_review(&self) -> bool {
-        find_urgent_review(&self.summary.plans).is_some()
-    }
-
-    /// Returns whether the table of shards has links that propose changes.
+    /// Returns whether the table of shards has links that propose changes. They would compete with a proposed repair.
     fn offers_changes(&self) -> bool {
-        self.user.grants.may(Permission::Operate) && !self.has_urgent_review()
-    }
-
-    /// Returns the remedy to show for a finding. A remedy that proposes a plan would compete with an urgent review.
-    fn remedy_of(&self, finding: &FindingView) -> Option<Remedy> {
-        let remedy = finding.remedy()?;
-        let is_plan = |step: &RemedyStep| {
-            matches!(step, RemedyStep::Repair | RemedyStep::DiscardStrayKeys | RemedyStep::GiveUp { .. })
-        };
-        if self.has_urgent_review() && remedy.steps().iter().any(is_plan) { None } else { Some(remedy) }
+        self.user.grants.may(Permission::Operate) && self.summary.repairs.is_empty()
     }
 
     /// Returns the entries of the plan list.
@@ -116,203 +92,9 @@ impl ClusterPage<'_> {
         LoadCharts::new(loads.and_then(LoadFigures::total), &self.history, self.now)
     }
 
-    fn problems(&self) -> &[FindingView] {
-        let all = self.summary.health.drift();
-        if self.form.text("all").is_some() { all } else { &all[..all.len().min(PROBLEMS_SHOWN)] }
-    }
-
-    fn remedy_steps(&self) -> impl Iterator<Item = RemedyStep> {
-        let remedies = self.summary.health.drift().iter().filter_map(|item| item.remedy.as_ref()?.data.as_ref());
-        remedies.flat_map(Remedy::steps)
-    }
-
-    /// Returns the nodes that the remedies offer to give up.
-    fn lost_nodes(&self) -> BTreeSet<Address> {
-        let lists = self
-            .remedy_steps()
-            .filter_map(|step| if let RemedyStep::GiveUp { lost } = step { Some(lost) } else { None });
-        lists.flatten().collect()
-    }
-
-    /// Returns a button for each remedy that is a plan.
-    fn repair_buttons(&self) -> Option<Buttons> {
-        let offers = |wanted: RemedyStep| self.remedy_steps().any(|step| step == wanted);
-        let mut buttons = Vec::new();
-        if offers(RemedyStep::Repair) {
-            buttons.push(Button::new("repair", REPAIR_LABEL, ""));
-        }
-        if offers(RemedyStep::DiscardStrayKeys) {
-            buttons.push(Button::new("discard-stray-keys", DISCARD_LABEL, ""));
-        }
-        if !self.lost_nodes().is_empty() {
-            buttons.push(Button::new("give-up", GIVE_UP_LABEL, ""));
-        }
-        if buttons.is_empty() || self.has_urgent_review() {
-            return None;
-        }
-        let buttons = buttons.into_iter().map(|button| button.require(self.user, Permission::Operate));
-        Some(Buttons { buttons: buttons.collect() })
-    }
-}
-
-/// What both pages need to know about a cluster.
-pub struct ClusterSummary {
-    pub cluster: ClusterView,
-    /// The cluster's plans, newest first.
-    pub plans: Vec<PlanItem>,
-    pub health: ClusterCheck,
-    /// The first failed action of the active rollout. The rollout's state does not show the failure at first, because
-    /// it stays `running` until the other actions are done.
-    pub failed_action: Option<RolloutAction>,
-}
-
-/// An entry in a list of plans or problems.
-pub(super) struct Item {
-    /// The colored label.
-    pub badge: Markup,
-    pub priority: Priority,
-    pub title: String,
-    pub detail: String,
-    pub href: String,
-    pub created_at: Option<Timestamp>,
-}
-
-/// The order in which entries ask for attention.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Priority {
-    /// An approval would restore service or redundancy.
-    UrgentReview,
-    /// A rollout cannot go on without a person.
-    StoppedRollout,
-    /// A fault of the cluster, or one that a rollout works around.
-    Fault,
-    /// Any other plan that needs a person.
-    WaitingPlan,
-    Information,
-}
-
-impl Priority {
-    fn of(plan: &PlanItem) -> Self {
-        if !plan.needs_person {
-            if plan.state.is_blocked() { Self::Fault } else { Self::Information }
-        } else if plan.urgent && awaits_review(plan) {
-            Self::UrgentReview
-        } else if plan.state.is_rolling_out() {
-            Self::StoppedRollout
-        } else {
-            Self::WaitingPlan
-        }
-    }
-}
-
-fn awaits_review(plan: &PlanItem) -> bool {
-    plan.waiting_for.as_ref().is_some_and(|wait| wait.code == WaitKind::Review)
-}
-
-/// Returns the urgent plan that awaits review, if any. A page then leads to that plan, and does not offer to propose
-/// another for the same trouble.
-pub(super) fn find_urgent_review(plans: &[PlanItem]) -> Option<&PlanItem> {
-    plans.iter().find(|plan| plan.urgent && awaits_review(plan))
-}
-
-impl ClusterSummary {
-    /// Returns the entries of the plans that need a person, most pressing first.
-    fn list_plans_needing_person(&self) -> Vec<Item> {
-        let mut items: Vec<_> =
-            self.plans.iter().filter(|plan| plan.needs_person).map(|plan| self.item(plan)).collect();
-        items.sort_by_key(|item| (item.priority, item.created_at));
-        items
-    }
-    /// Returns the plans that the cluster page lists: all that have not ended, in the order in which they would run,
-    /// and then the newest ones.
-    #[must_use]
-    pub fn list_shown_plans(&self, form: &Form) -> Vec<&PlanItem> {
-        let limit = if form.text("all").is_some() { usize::MAX } else { PLANS_SHOWN };
-        let mut shown = Vec::new();
-        for (index, plan) in self.plans.iter().enumerate() {
-            if index < limit || !plan.state.is_final() {
-                shown.push(plan);
-            }
-        }
-        // The queue has the plans that have not ended. The sort is stable, so the others stay newest first.
-        let queue = &self.cluster.queue;
-        shown.sort_by_key(|plan| queue.iter().position(|id| *id == plan.id).unwrap_or(queue.len()));
-        shown
-    }
-
-    /// Returns the text of the cluster's badge. A cluster with healthy nodes can still be at risk, for example if a
-    /// replica is missing.
-    pub(super) fn state(&self) -> &'static str {
-        let state = self.health.state();
-        let has_risk = self.cluster.problems.iter().any(|problem| problem.level == CheckLevel::Warn);
-        if has_risk && state == "healthy" { "at risk" } else { state }
-    }
-
-    /// Returns the active rollout's state and the URL path of its page.
-    pub(super) fn rollout(&self) -> Option<(PlanState, String)> {
-        let path = review_path(&self.cluster.name, self.cluster.active_plan.as_ref()?);
-        Some((self.cluster.rollout.as_ref()?.state, path + "/rollout"))
-    }
-
-    /// Returns the list entry for `plan`. A running plan links to its rollout page, and any other to its review page.
-    pub(super) fn item(&self, plan: &PlanItem) -> Item {
-        let page = if plan.state.is_rolling_out() { "/rollout" } else { "" };
-        let urgency = if plan.urgent && !plan.state.is_final() { "Urgent · " } else { "" };
-        let wait = plan.waiting_for.as_ref().map(|wait| format!("Waits for {} · ", wait.message)).unwrap_or_default();
-        let reason = match plan.reason.trim() {
-            "" => String::new(),
-            reason => format!("{reason} · "),
-        };
-        let slots = plan.slots.counted("slot");
-        Item {
-            badge: plan.state.html(),
-            priority: Priority::of(plan),
-            title: plan.title.clone(),
-            detail: format!(
-                "{urgency}{wait}{reason}{} · {} · {slots} · by {}",
-                self.cluster.name, plan.id, plan.author
-            ),
-            created_at: Some(plan.created_at),
-            href: review_path(&self.cluster.name, &plan.id) + page,
-        }
-    }
-
-    /// Returns the overview's entry for a plan that needs a person, or whose rollout is in trouble.
-    pub(super) fn plan_needing_attention(&self, plan: &PlanItem) -> Option<Item> {
-        let name = &self.cluster.name;
-        // A rollout's `cause` says why it is stalled.
-        if self.cluster.active_plan.as_ref() != Some(&plan.id) {
-            return plan.needs_person.then(|| self.item(plan));
-        }
-        let item = self.item(plan);
-        if let Some(cause) = self.cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref()) {
-            return Some(Item { detail: format!("{name} · {cause}"), ..item });
-        }
-        if let Some(error) = self.failed_action.as_ref().and_then(|action| action.error.as_ref()) {
-            let detail = format!("{name} · An action has failed: {error}");
-            return Some(Item { priority: item.priority.min(Priority::Fault), detail, ..item });
-        }
-        plan.needs_person.then_some(item)
-    }
-
-    /// Returns the overview's entry for the cluster's most urgent problem, if it has one.
-    pub(super) fn most_urgent_problem(&self) -> Option<Item> {
-        let name = &self.cluster.name;
-        let (title, message) = if let ClusterCheck::Unknown(reason) = &self.health {
-            (format!("The node health of {name} is unknown"), reason)
-        } else if let Some(drift) = self.health.drift().first() {
-            let kind = if self.health.has_unhealthy_node() { "Unhealthy nodes" } else { "Topology drift" };
-            (format!("{kind} in {name}"), &drift.message)
-        } else if let Some(problem) = self.health.problems().first() {
-            (format!("Health checks fail in {name}"), problem)
-        } else {
-            let risk = self.health.list_nearly_full().chain(&self.cluster.problems).next()?;
-            (format!("Cluster {name} is at risk"), &risk.message)
-        };
-        let href = format!("/ui/clusters/{name}");
-        let is_fault = matches!(self.state(), "drift" | "unhealthy");
-        let priority = if is_fault { Priority::Fault } else { Priority::Information };
-        Some(Item { badge: self.state().badge(), priority, title, detail: message.sentence(), href, created_at: None })
+    fn faults(&self) -> Faults<'_> {
+        let findings = self.summary.health.drift().iter().collect();
+        Faults::new(&self.summary, findings, &self.shards, self.user, self.form)
     }
 }
 
@@ -387,7 +169,9 @@ impl<'a> ClusterPage<'a> {
         let badges = |node: &Node| {
             let mut badges = self.node_views.get(&node.id).map(node::badges).unwrap_or_default();
             // The row already says that the shard is draining.
-            badges.retain(|badge| *badge != "draining" || shard.state == ShardState::Active);
+            if !self.shards.is_plain() && shard.state == ShardState::Draining {
+                badges.retain(|badge| *badge != "draining");
+            }
             // Drift that has a condition, such as `unreachable`, is among the node's own badges already.
             let mut items = self.summary.health.drift().iter();
             if items.any(|item| item.condition.is_none() && item.nodes.contains(&node.id)) {

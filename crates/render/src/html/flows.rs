@@ -8,7 +8,7 @@
 //! pixels high, that of B 30, and that of C 120.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use askama::Template;
@@ -41,6 +41,8 @@ pub struct Flows {
 #[derive(Default)]
 struct Bar {
     label: String,
+    /// The label as it fits beside the bar.
+    short_label: String,
     class: &'static str,
     slots: u64,
     y: u64,
@@ -58,7 +60,7 @@ struct Ribbon {
 
 /// The left or the right side of the diagram.
 struct Side<'a> {
-    /// The shards that have a bar of their own, largest first. `None` stands for unassigned slots.
+    /// The shards that have a bar of their own: the selected one, then the largest. `None` stands for unassigned slots.
     shown: Vec<Option<&'a ShardId>>,
     /// A bar for each of `shown`, and then one for all other shards, if there are any.
     bars: Vec<Bar>,
@@ -96,6 +98,7 @@ impl Flows {
                 ribbon_width(slots),
             ));
         }
+        shorten_labels(sources.bars.iter_mut().chain(&mut targets.bars).collect());
         Self { height, sources: sources.bars, targets: targets.bars, ribbons }
     }
 }
@@ -114,7 +117,10 @@ impl<'a> Side<'a> {
             *slots_by_shard.entry(shard_of(entry)).or_default() += u64::from(entry.slots);
         }
         let mut shown: Vec<_> = slots_by_shard.keys().copied().collect();
-        shown.sort_by_cached_key(|id| (Reverse(slots_by_shard[id]), id.map(|id| shards.order(id))));
+        shown.sort_by_cached_key(|id| {
+            let is_selected = id.is_some_and(|id| shards.is_selected(id));
+            (Reverse((is_selected, slots_by_shard[id])), id.map(|id| shards.order(id)))
+        });
         if shown.len() > BARS_MAX {
             shown.truncate(BARS_MAX - 1);
         }
@@ -128,7 +134,7 @@ impl<'a> Side<'a> {
         }
         let other_count = slots_by_shard.len() - shown.len();
         if other_count > 0 {
-            bars.push(Bar::new(&other_count.counted("other shard"), others_class));
+            bars.push(Bar::new(&other_count.counted(&format!("other {}", shards.noun())), others_class));
         }
         Self { shown, bars }
     }
@@ -184,17 +190,46 @@ impl Bar {
         self.attached_height += ribbon_width;
         top..top + ribbon_width
     }
+}
 
-    /// Shortens a long address to its first DNS label and its port, then cuts from the left if it is still too long.
-    /// This keeps the parts that usually differ between the nodes of a cluster.
-    fn short_label(&self) -> String {
-        let label = match (self.label.split_once('.'), self.label.rsplit_once(':')) {
-            (Some((host, _)), Some((_, port))) if self.label.len() > LABEL_MAX => format!("{host}:{port}"),
-            _ => self.label.clone(),
+/// Shortens each long address to its first DNS label and its port, which usually tell the nodes of a cluster apart. If
+/// they do not, keeps the words in which the long addresses differ instead.
+fn shorten_labels(mut bars: Vec<&mut Bar>) {
+    let long: BTreeSet<String> =
+        bars.iter().map(|bar| bar.label.clone()).filter(|label| label.len() > LABEL_MAX).collect();
+    let keep_first_label = |address: &str| match (address.split_once('.'), address.rsplit_once(':')) {
+        (Some((host, _)), Some((_, port))) => cut_from_left(&format!("{host}:{port}")),
+        _ => cut_from_left(address),
+    };
+    let is_ambiguous = long.iter().map(|address| keep_first_label(address)).collect::<BTreeSet<_>>().len() < long.len();
+    for bar in &mut bars {
+        bar.short_label = if !long.contains(&bar.label) {
+            bar.label.clone()
+        } else if is_ambiguous {
+            cut_from_left(&keep_differences(&bar.label, &long))
+        } else {
+            keep_first_label(&bar.label)
         };
-        match label.len().saturating_sub(LABEL_MAX) {
-            0 => label,
-            excess => std::iter::once('…').chain(label.chars().skip(excess + 1)).collect(),
+    }
+}
+
+/// Replaces each run of words that all `addresses` have at the same position with an ellipsis.
+fn keep_differences(address: &str, addresses: &BTreeSet<String>) -> String {
+    const SEPARATORS: [char; 3] = ['.', '-', ':'];
+    let mut text = String::new();
+    for (index, word) in address.split_inclusive(SEPARATORS).enumerate() {
+        if addresses.iter().any(|other| other.split_inclusive(SEPARATORS).nth(index) != Some(word)) {
+            text += word;
+        } else if !text.ends_with('…') {
+            text = format!("{}…", text.trim_end_matches(SEPARATORS));
         }
+    }
+    text
+}
+
+fn cut_from_left(label: &str) -> String {
+    match label.chars().count().saturating_sub(LABEL_MAX) {
+        0 => label.to_owned(),
+        excess => std::iter::once('…').chain(label.chars().skip(excess + 1)).collect(),
     }
 }

@@ -47,6 +47,12 @@ impl Form {
         self.get(name).split(|c: char| c.is_whitespace() || c == ',').filter(|word| !word.is_empty()).collect()
     }
 
+    /// Returns what selects the shard to highlight: an address that the user has typed, or the ID of a clicked shard.
+    #[must_use]
+    pub fn selection(&self) -> &str {
+        self.text("find").unwrap_or(self.get("shard"))
+    }
+
     pub(super) fn has(&self, name: &str, value: &str) -> bool {
         self.all(name).contains(&value)
     }
@@ -124,7 +130,8 @@ impl Button {
         Self { href: Some(href), ..self }
     }
 
-    /// Passes the fields of the enclosing form to the page that the button opens.
+    /// Passes the fields of the enclosing form to the page that the button opens. They are posted, because a URL is too
+    /// short for them, and the field `show` tells the server to change nothing.
     pub fn forward_input(self) -> Self {
         Self { forwards_input: true, ..self }
     }
@@ -136,19 +143,31 @@ impl Button {
 
     /// Disables the button unless `user` has `permission`.
     pub fn require(self, user: &WhoAmI, permission: Permission) -> Self {
-        let task = match permission {
-            Permission::Review => "approve or reject plans",
-            Permission::Maintain => "begin or end maintenance",
-            _ => "propose or run plans",
-        };
-        let roles: Vec<&str> = user.grants.as_slice().iter().map(|grant| grant.role.as_str()).collect();
-        let noun = if roles.len() == 1 { "role" } else { "roles" };
-        self.disable_if(!user.grants.may(permission), &format!("The {} {noun} cannot {task}.", roles.join(" and ")))
+        match describe_denial(user, permission) {
+            Some(denial) => self.disable_if(true, &denial),
+            None => self,
+        }
     }
 
     pub const fn is_enabled(&self) -> bool {
         self.disabled.is_none()
     }
+}
+
+/// Says why `user` cannot do what needs `permission`, or returns `None` if they can.
+pub(super) fn describe_denial(user: &WhoAmI, permission: Permission) -> Option<String> {
+    if user.grants.may(permission) {
+        return None;
+    }
+    let task = match permission {
+        Permission::Review => "approve or reject plans",
+        Permission::Maintain => "begin or end maintenance",
+        Permission::Administer => "manage members or tokens",
+        _ => "propose or run plans",
+    };
+    let roles: Vec<&str> = user.grants.as_slice().iter().map(|grant| grant.role.as_str()).collect();
+    let noun = if roles.len() == 1 { "role" } else { "roles" };
+    Some(format!("The {} {noun} cannot {task}.", roles.join(" and ")))
 }
 
 /// A row of buttons, followed by the reasons why some are disabled.

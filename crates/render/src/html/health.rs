@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::FindingCode;
+use slotkeeper_core::domain::{FindingCode, NodeId};
 use slotkeeper_core::wire::{ClusterHealthView, DriftView, FindingView};
 
 /// The result of querying a cluster's nodes.
@@ -34,12 +34,6 @@ impl ClusterCheck {
         }
     }
 
-    /// Describes the most urgent problem, if there is one.
-    pub(super) fn first_problem(&self) -> Option<&str> {
-        let drift = self.drift().first().map(|item| &item.message);
-        drift.or(self.problems().first()).map(String::as_str)
-    }
-
     pub(super) fn drift(&self) -> &[FindingView] {
         if let Self::Checked(view) = self { &view.drift } else { &[] }
     }
@@ -55,6 +49,13 @@ impl ClusterCheck {
     /// Returns whether some drift is about a node's health. Only such drift has a `condition`, such as `unreachable`.
     pub(super) fn has_unhealthy_node(&self) -> bool {
         self.drift().iter().any(|item| item.condition.is_some())
+    }
+
+    /// Returns whether the server of `node` is gone, so that its keys cannot be moved.
+    pub(super) fn is_dead(&self, node: &NodeId) -> bool {
+        self.drift().iter().any(|item| {
+            matches!(item.code, FindingCode::Unreachable | FindingCode::OtherNode) && item.nodes.first() == Some(node)
+        })
     }
 
     /// Returns the warnings of the primaries that will soon refuse writes.

@@ -5,9 +5,12 @@
 
 mod action_text;
 mod cluster;
+mod decision;
+mod faults;
 mod flows;
 mod form;
 mod health;
+mod history;
 mod layout;
 mod load;
 mod maintenance;
@@ -17,11 +20,13 @@ mod pages;
 mod review;
 mod rollout;
 mod shards;
+mod slot;
 mod slot_map;
+mod summary;
 pub(crate) mod text;
 mod title;
 
-pub use cluster::{ClusterPage, ClusterSummary};
+pub use cluster::ClusterPage;
 pub use form::Form;
 pub use health::ClusterCheck;
 pub use layout::{PageLayout, RenderedPage};
@@ -33,6 +38,8 @@ pub use pages::{Admin, Audit, Confirm, Diff, ErrorPage, Export, NewPlan, SignIn}
 pub use review::{Mode, Review, Reviewer};
 pub use rollout::RolloutPage;
 pub use shards::ShardIndex;
+pub use slot::SlotPage;
+pub use summary::ClusterSummary;
 pub use title::stored_plan_title;
 
 /// The stylesheet of all pages.

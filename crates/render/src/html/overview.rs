@@ -3,9 +3,11 @@
 //! The template `overview.html` calls the methods, and uses some of the imports.
 
 use askama::Template;
+use slotkeeper_core::domain::DriverKind;
 use slotkeeper_core::wire::{MemberRole, MemberView};
 
-use super::cluster::{ClusterSummary, Item, Priority};
+use super::maintenance::awaits_continue;
+use super::summary::{ClusterSummary, Item, Priority};
 use super::text::{Number as _, ToHtml as _, Words as _};
 use crate::short_ids::ShortIds;
 
@@ -22,17 +24,22 @@ impl Overview {
         let mut items = Vec::new();
         for summary in &self.clusters {
             let name = &summary.cluster.name;
-            for plan in summary.plans.iter().filter(|plan| !plan.state.is_final()) {
-                items.extend(summary.plan_needing_attention(plan));
+            items.extend(summary.plans.iter().filter_map(|plan| summary.plan_needing_attention(plan)));
+            for maintenance in &summary.cluster.maintenance {
+                let (priority, wait) = if awaits_continue(maintenance, &summary.plans) {
+                    (Priority::WaitingPlan, "Waits for Continue · ")
+                } else {
+                    (Priority::Information, "")
+                };
+                items.push(Item {
+                    badge: maintenance.state.as_str().badge(),
+                    priority,
+                    title: format!("Maintenance of {}", maintenance.title()),
+                    detail: format!("{wait}{name} · by {}", maintenance.by),
+                    href: format!("/ui/clusters/{name}/maintenance"),
+                    created_at: Some(maintenance.began_at),
+                });
             }
-            items.extend(summary.cluster.maintenance.iter().map(|maintenance| Item {
-                badge: maintenance.state.as_str().badge(),
-                priority: Priority::Information,
-                title: format!("Maintenance of {}", maintenance.title()),
-                detail: format!("{name} · by {}", maintenance.by),
-                href: format!("/ui/clusters/{name}/maintenance"),
-                created_at: Some(maintenance.began_at),
-            }));
             items.extend(summary.most_urgent_problem());
         }
         for item in &mut items {

@@ -5,17 +5,16 @@
 use std::cmp::Reverse;
 
 use askama::Template;
-use slotkeeper_core::domain::{Ack, Permission, ShardId};
+use slotkeeper_core::domain::{Ack, Permission, ShardId, is_generated_id};
 use slotkeeper_core::wire::{
     AuditView, CauseView, FailureView, MemberRole, MemberView, PlanDiff, Problem, ShardCount, Timestamp, TokenCreated,
     TokenView, WhoAmI,
 };
 
-use super::form::{Button, Buttons};
+use super::form::{Button, Buttons, describe_denial};
 use super::text::{Number, ToHtml, Words};
 use super::{Form, Review, ShardIndex};
 use crate::remedy::hint;
-use crate::short_ids::ShortIds;
 
 /// The page on which people review a plan, as a self-contained file.
 #[derive(Template)]
@@ -30,6 +29,8 @@ pub struct Export<'a> {
 #[derive(Template)]
 #[template(path = "new_plan.html")]
 pub struct NewPlan<'a> {
+    /// Whether the cluster is a plain table, which has no replicas and moves no data.
+    pub is_plain: bool,
     pub user: &'a WhoAmI,
     pub form: &'a Form,
     /// The warnings about the request.
@@ -79,9 +80,14 @@ impl Diff<'_> {
         if self.second.contains(shard) { &self.second } else { &self.first }
     }
 
-    /// Abbreviates the Redis IDs and hashes in a field's name or value.
-    fn shorten(text: &str) -> String {
-        ShortIds::within([text]).shorten(text)
+    /// Names the nodes in a field's name or value by their addresses.
+    fn reword(&self, text: &str) -> String {
+        // The nodes of a shard are listed as "ID at ADDRESS".
+        let items = text.split(", ").map(|item| match item.split_once(" at ") {
+            Some((id, address)) if is_generated_id(id) => address,
+            _ => item,
+        });
+        self.second.reword(&self.first.replace_ids(&items.collect::<Vec<_>>().join(", ")))
     }
 
     /// Returns each shard's slot count under the two compared plans, starting with the shard that differs most.
@@ -115,12 +121,19 @@ pub struct Admin<'a> {
     /// Whether the user has signed in, and must therefore enter a token to create one. A development controller needs
     /// neither.
     pub has_session: bool,
+    /// The idempotency key of the form, so that a browser that sends it again creates no second token.
+    pub key: String,
 }
 
 /// States the effect of an action and asks for confirmation.
 #[derive(Template)]
 #[template(path = "confirm.html")]
 pub struct Confirm<'a> {
+    pub user: &'a WhoAmI,
+    /// What the action needs. Without it, the page has no form.
+    pub permission: Permission,
+    /// The plan that the action is about, if it has not started.
+    pub review: Option<&'a Review<'a>>,
     pub form: &'a Form,
     /// The heading and the label of the button.
     pub action: &'a str,
@@ -134,6 +147,12 @@ pub struct Confirm<'a> {
     pub cause: Option<&'a CauseView>,
     /// The URL path that the Cancel link opens.
     pub back: &'a str,
+}
+
+impl Confirm<'_> {
+    fn denial(&self) -> Option<String> {
+        describe_denial(self.user, self.permission)
+    }
 }
 
 #[derive(Template)]

@@ -1,7 +1,7 @@
 //! The page on which people review a plan.
 //!
-//! It shows the slot owners before and after, the moves, the plan's checks, and the buttons to approve, reject, refresh
-//! or start it.
+//! It shows the slot owners before and after, the moves and the plan's checks. `decision` has its buttons, and
+//! `history` says who has done what.
 //!
 //! The web console, its preview of a new plan, and `-o html` all use this page: see [`Mode`]. The template
 //! `review.html` calls most of the methods.
@@ -11,27 +11,34 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    Activity, CheckLevel, Closure, FindingCode, Ineligibility, NodeId, Permission, PlanId, PlanState, Rollback,
+    ActionId, Activity, CheckLevel, Closure, FindingCode, MaintenanceState, NodeId, PlanId, PlanState, Rollback,
     ShardId, ShardState, Slot, SlotTable,
 };
 use slotkeeper_core::wire::plan::{ActionKindView, MoveView, RebalanceView, ShardChangeView};
-use slotkeeper_core::wire::{ClusterView, FindingView, PlanView, WhoAmI};
+use slotkeeper_core::wire::{AuditView, ClusterView, FindingView, NodeView, PlanView, WhoAmI};
 
 use super::flows::Flows;
-use super::form::{Button, Buttons, ROWS_SHOWN};
+use super::form::ROWS_SHOWN;
 use super::load::meter;
 use super::slot_map::{Cell, SlotMap};
-use super::text::{Markup, Number, ToHtml, Words, code_spans, escape};
+use super::text::{Markup, Number, ToHtml, Words, code_spans, escape, plan_badge};
 use super::title::{describe_failover, plan_title};
-use super::{Form, ShardIndex, review_path};
+use super::{Form, ShardIndex};
 use crate::format::{describe_keys, duration, span};
 
-/// The signed-in user who views a stored plan.
+/// The page lists this many actions, and folds the rest away.
+const STEPS_SHOWN: usize = 8;
+
+/// The signed-in user who views a stored plan, and what only a controller knows about that plan.
 #[derive(Clone, Copy)]
 pub struct Reviewer<'a> {
     pub user: &'a WhoAmI,
     pub cluster: &'a ClusterView,
     pub form: &'a Form,
+    /// The audit records of the plan's proposal and approvals, as far as the log still has them.
+    pub records: &'a [AuditView],
+    /// The present nodes, if the plan is stale. The causes can mention nodes that the plan does not know.
+    pub nodes: &'a [NodeView],
 }
 
 #[derive(Clone, Copy)]
@@ -71,21 +78,28 @@ struct Row<'a> {
 }
 
 impl<'a> Review<'a> {
-    /// Creates the page. A plan records only the slots that it moves, so `table` supplies the owners of the other
-    /// slots. `table` is ignored if it does not match the plan's slot counts, which happens once a later plan has run.
+    /// Creates the page. A plan records only the slots that it moves, so the present `table` supplies the owners of the
+    /// other slots. It is ignored once the plan is stale or has ended, because other plans can have changed it.
     #[must_use]
     pub fn new(plan: &'a PlanView, table: Option<&'a SlotTable>, mode: Mode<'a>) -> Self {
-        let (selected, limit) = match mode {
-            Mode::Interactive(Reviewer { form, .. }) => (Some(form.get("shard")), form.row_limit()),
-            Mode::Preview => (None, ROWS_SHOWN),
-            Mode::Export => (None, usize::MAX),
+        let (shards, limit) = match mode {
+            Mode::Interactive(Reviewer { form, nodes, .. }) => {
+                (ShardIndex::of_plan(plan, Some(form.selection())).with_nodes(nodes), form.row_limit())
+            }
+            Mode::Preview => (ShardIndex::of_plan(plan, None), ROWS_SHOWN),
+            Mode::Export => (ShardIndex::of_plan(plan, None), usize::MAX),
         };
-        let review = Self { plan, shards: ShardIndex::of_plan(plan, selected), limit, table, mode };
-        if review.has_matching_table() { review } else { Self { table: None, ..review } }
+        let review = Self { plan, shards, limit, table, mode };
+        if review.is_current() && review.has_matching_table() { review } else { Self { table: None, ..review } }
+    }
+
+    /// Returns whether the plan is still about the present cluster.
+    const fn is_current(&self) -> bool {
+        self.plan.state.can_act() && self.plan.freshness.fresh
     }
 
     /// Returns whether the slot table, with the plan's moves undone, gives each shard as many slots as it had before
-    /// the plan.
+    /// the plan. It does not if the plan is made for the result of a running rollout.
     fn has_matching_table(&self) -> bool {
         let mut counts = BTreeMap::<_, usize>::new();
         for run in self.owners_before().chunk_by(PartialEq::eq) {
@@ -104,7 +118,7 @@ impl<'a> Review<'a> {
         if is_failover && let Some(title) = describe_failover(intent, actions, shard_name, node_name) {
             return title;
         }
-        plan_title(intent, reverts.as_ref(), actions, actions.is_empty(), shard_name, node_name)
+        plan_title(intent, reverts.as_ref(), actions, actions.is_empty(), *driver, shard_name, node_name)
     }
 
     /// Returns the owner of each slot before the plan, or `None` if it is unknown or the slot had none.
@@ -131,7 +145,7 @@ impl<'a> Review<'a> {
         cells
     }
 
-    fn before(&self) -> SlotMap {
+    pub(super) fn before(&self) -> SlotMap {
         let cells: Vec<_> = self.owners_before().into_iter().map(|owner| owner.map(Cell::bright)).collect();
         SlotMap::new("Slot owners before the plan", &cells, &self.shards)
     }
@@ -145,8 +159,12 @@ impl<'a> Review<'a> {
         Flows::new(&self.plan.moves, &self.shards)
     }
 
-    pub(super) fn moves(&self) -> &[MoveView] {
-        &self.plan.moves[..self.limit.min(self.plan.moves.len())]
+    /// Returns the rows of the table of moves: first those of the shard that the user has selected, then the largest.
+    pub(super) fn moves(&self) -> Vec<&'a MoveView> {
+        let mut moves: Vec<_> = self.plan.moves.iter().collect();
+        moves.sort_by_key(|entry| !entry.from.iter().chain([&entry.to]).any(|shard| self.shards.is_selected(shard)));
+        moves.truncate(self.limit);
+        moves
     }
 
     /// Returns the rows of the shard table: first the shard that the user has selected, then those that change most.
@@ -182,7 +200,7 @@ impl<'a> Review<'a> {
     }
 
     /// Renders the message of a check. Only the web console shows the text between backticks as code.
-    fn message(&self, check: &FindingView) -> Markup {
+    pub(super) fn message(&self, check: &FindingView) -> Markup {
         let text = self.shards.describe(&check.message);
         if self.reviewer().is_some() { code_spans(&text) } else { Markup(escape(text).to_string()) }
     }
@@ -192,7 +210,12 @@ impl<'a> Review<'a> {
         let mut seen = BTreeSet::new();
         let mut steps = Vec::new();
         for action in &self.plan.actions {
-            if matches!(action.kind, ActionKindView::MoveSlots { .. }) {
+            // An assignment is more than a move only if it leaves keys behind.
+            let is_move = match &action.kind {
+                ActionKindView::AssignSlots { from, .. } => from.is_none() || self.shards.is_plain(),
+                kind => matches!(kind, ActionKindView::MoveSlots { .. }),
+            };
+            if is_move {
                 continue;
             }
             // The assignments to one shard have the same description.
@@ -217,13 +240,53 @@ impl<'a> Review<'a> {
         checks
     }
 
-    /// Returns the checks that have passed. Those with the code `fault` are listed by `faults` instead.
+    /// Returns the checks that have passed. Those with the code `fault` are listed by `faults` instead, and a plan
+    /// without moves needs no proof that it has the fewest.
     fn passed(&self) -> Vec<&FindingView> {
-        self.plan
-            .checks
-            .iter()
-            .filter(|check| check.level == CheckLevel::Ok && check.code != FindingCode::Fault)
-            .collect()
+        let PlanView { checks, summary, .. } = self.plan;
+        let is_shown = |code| code != FindingCode::Fault && (code != FindingCode::Minimal || summary.slots > 0);
+        checks.iter().filter(|check| check.level == CheckLevel::Ok && is_shown(check.code)).collect()
+    }
+
+    /// Returns the warning about the keys that the plan gives up, unless it has ended without running.
+    pub(super) fn loss(&self) -> Option<&FindingView> {
+        let PlanView { checks, state, started_at, .. } = self.plan;
+        let has_effect = state.is_open() || started_at.is_some();
+        checks.iter().find(|check| has_effect && check.code == FindingCode::DataLoss && check.needs_ack)
+    }
+
+    /// Returns whether the summary has figures about data. They count only the keys that move.
+    fn moves_data(&self) -> bool {
+        let PlanView { summary, migrates_keys, .. } = self.plan;
+        !self.shards.is_plain() && summary.slots > 0 && (*migrates_keys || summary.keys_est != Some(0))
+    }
+
+    /// Returns the label and the value of the summary's first figure.
+    fn slots(&self) -> (&'static str, u32) {
+        let PlanView { summary, state, started_at, .. } = self.plan;
+        let (done, to_do, count) = match summary.assigned {
+            assigned @ 1.. if summary.slots == 0 => ("Slots assigned", "Slots to assign", assigned),
+            _ => ("Slots moved", "Slots to move", summary.slots),
+        };
+        if state.is_complete() && started_at.is_some() {
+            (done, count)
+        } else {
+            (if state.can_act() { to_do } else { "Slots planned" }, count)
+        }
+    }
+
+    /// Describes why the plan is stale. The controller has a cause for each action, which begins with the action's ID.
+    fn causes(&self) -> Vec<String> {
+        let mut causes = Vec::new();
+        for change in &self.plan.freshness.changes {
+            let cause = match change.split_once(": ") {
+                Some((id, cause)) if id.parse::<ActionId>().is_ok() => cause,
+                _ => change,
+            };
+            causes.push(self.shards.describe(cause));
+        }
+        causes.dedup();
+        causes
     }
 
     fn required_acks(&self) -> Vec<&FindingView> {
@@ -292,7 +355,7 @@ impl<'a> Review<'a> {
     }
 
     /// Returns the plan that has superseded this one.
-    fn successor(&self) -> Option<&PlanId> {
+    pub(super) fn successor(&self) -> Option<&PlanId> {
         if self.plan.state == PlanState::Closed(Closure::Superseded) { self.plan.next.as_ref() } else { None }
     }
 
@@ -307,7 +370,14 @@ impl<'a> Review<'a> {
         matches!(self.plan.state, PlanState::Running(Activity::Verifying))
     }
 
-    const fn is_open(&self) -> bool {
+    /// Returns whether the plan has made the switchovers of a maintenance that is not granted yet.
+    pub(super) fn awaits_continue(&self) -> bool {
+        let mut all = self.reviewer().into_iter().flat_map(|reviewer| &reviewer.cluster.maintenance);
+        self.plan.state.has_succeeded()
+            && all.any(|own| own.state == MaintenanceState::Requested && own.plan.as_ref() == Some(&self.plan.id))
+    }
+
+    pub(super) const fn is_open(&self) -> bool {
         self.plan.state.is_open()
     }
 
@@ -329,90 +399,4 @@ fn quota(shard: &ShardChangeView) -> u32 {
         numerator.parse::<u32>().ok()?.checked_add(denominator / 2)?.checked_div(denominator)
     };
     rounded().unwrap_or(shard.target)
-}
-
-/// The part of the page that lets the user act on the plan: a sentence on what happens next, and the buttons.
-impl Review<'_> {
-    /// Tells the reader what happens next.
-    const fn guidance(&self) -> &'static str {
-        match self.plan.state {
-            PlanState::Proposed if self.plan.starts_on_approval && self.plan.urgent => {
-                "The rollout starts as soon as this plan is approved. It goes before other rollouts and time windows."
-            }
-            PlanState::Proposed if self.plan.starts_on_approval => {
-                "The rollout starts as soon as this plan is approved and no other rollout runs."
-            }
-            PlanState::Approved if self.plan.starts_on_approval => {
-                "The plan is approved and waits in the queue. The rollout starts automatically."
-            }
-            PlanState::Proposed => "Nothing changes until the plan is approved and an operator starts it.",
-            PlanState::Approved => "The plan is approved. An operator can start the rollout.",
-            state if state.is_rolling_out() => "The rollout has started.",
-            PlanState::Closed(Closure::Superseded) => "A newer plan has replaced this one.",
-            PlanState::Aborted => "The rollout was aborted. A new plan can continue its changes.",
-            _ if self.plan.started_at.is_some() => "The rollout has ended.",
-            _ => "The plan has ended before any slot moved.",
-        }
-    }
-
-    pub(super) fn buttons(&self) -> Buttons {
-        let mut buttons = Vec::new();
-        let Some(Reviewer { user, cluster, .. }) = self.reviewer() else { return Buttons { buttons } };
-        let path = review_path(&cluster.name, &self.plan.id);
-        let operate = |op, label| Button::new(op, label, "primary").require(user, Permission::Operate);
-        match self.plan.state {
-            PlanState::Proposed => buttons.push(self.approve_button(user)),
-            PlanState::Approved if !self.plan.starts_on_approval => {
-                buttons.push(self.require_startable(operate("start", "Start rollout").page_of(&path)));
-            }
-            PlanState::Aborted => buttons.push(operate("continue", "Propose the rest")),
-            _ => {}
-        }
-        if self.is_open() {
-            if !self.plan.freshness.fresh || self.plan.has_failed_checks() {
-                buttons.push(operate("refresh", "Refresh plan"));
-            }
-            // These buttons open a confirmation page, and pass on the reason that the user has typed.
-            let close = |op, label, style| Button::new(op, label, style).page_of(&path).forward_input();
-            buttons.push(close("reject", "Reject", "danger").require(user, Permission::Review));
-            if user.grants.may(Permission::Operate) {
-                buttons.push(close("withdraw", "Withdraw", ""));
-            }
-        } else if self.plan.started_at.is_some() {
-            buttons.push(Button::new("rollout", "View rollout", "").page_of(&path));
-        }
-        Buttons { buttons }
-    }
-
-    fn can_approve(&self) -> bool {
-        self.plan.state == PlanState::Proposed
-            && self.reviewer().is_some_and(|reviewer| self.approve_button(reviewer.user).is_enabled())
-    }
-
-    /// Returns the Approve button, disabled with the reason if `user` cannot approve the plan.
-    fn approve_button(&self, user: &WhoAmI) -> Button {
-        let plan = self.plan;
-        let button =
-            self.require_startable(Button::new("approve", "Approve", "primary")).require(user, Permission::Review);
-        let earlier = plan.approvals.iter().map(|approval| &approval.by);
-        // The plan's rules say whether tokens and its author may approve it. No reviewer may approve it twice.
-        let Err(ineligibility) = plan.approval_rules().check(&user.principal, earlier) else { return button };
-        let reason = match ineligibility {
-            Ineligibility::Token => "A token cannot approve this plan. Sign in with the identity provider.",
-            Ineligibility::Author if user.principal.is(&plan.author) => {
-                "You are an author of this plan, so another user must approve it."
-            }
-            Ineligibility::Author => "A token counts as the person who created it, so you count as the author.",
-            Ineligibility::Repeated(other) if user.principal.is(other) => "You have already approved.",
-            Ineligibility::Repeated(_) => "A token counts as the person who created it, so you have already approved.",
-        };
-        button.disable_if(true, reason)
-    }
-
-    /// Disables `button` if the controller would refuse to start the plan.
-    fn require_startable(&self, button: Button) -> Button {
-        button
-            .disable_if(!self.plan.freshness.fresh, "The plan is stale and must be refreshed.")
-            .disable_if(self.plan.has_failed_checks(), "A check failed. Fix the cause, then refresh the plan.")
-    }
 }

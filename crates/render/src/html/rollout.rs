@@ -4,14 +4,14 @@
 //! It reuses the names and the slot map of the plan's review page. The template `rollout.html` calls the methods.
 
 use askama::Template;
-use slotkeeper_core::domain::{Instant, Permission, PlanVerb, SlotSet};
+use slotkeeper_core::domain::{Instant, Permission, PlanVerb, RolloutDirection, SlotSet};
 use slotkeeper_core::wire::RolloutView;
 use slotkeeper_core::wire::plan::MoveView;
 
 use super::form::{Button, Buttons};
 use super::slot_map::SlotMap;
 use super::text::{Number, ToHtml, Words};
-use super::{ClusterCheck, Review, Reviewer, review_path};
+use super::{ClusterSummary, Review, Reviewer, review_path};
 use crate::format::{duration, si, span};
 use crate::remedy::hint;
 
@@ -23,9 +23,9 @@ pub struct RolloutPage<'a> {
     /// The signed-in user who views the page, and the cluster.
     pub reviewer: Reviewer<'a>,
     pub rollout: &'a RolloutView,
-    /// The present health of the cluster.
-    pub health: ClusterCheck,
-    /// The slots that have reached their target.
+    /// The present state of the cluster.
+    pub summary: &'a ClusterSummary,
+    /// The slots that are at their target.
     pub moved: SlotSet,
     pub now: Instant,
 }
@@ -34,6 +34,29 @@ impl RolloutPage<'_> {
     /// Returns how many slots of `entry`, a move of the plan from one shard to another, have reached their target.
     fn moved(&self, entry: &MoveView) -> usize {
         entry.ranges.iter().flat_map(|range| range.slots()).filter(|slot| self.moved.contains(*slot)).count()
+    }
+
+    fn is_rollback(&self) -> bool {
+        self.rollout.direction == RolloutDirection::Rollback
+    }
+
+    /// Returns whether the plan's goal is still, or has been, that of the rollout.
+    const fn keeps_goal(&self) -> bool {
+        !self.rollout.is_ending()
+    }
+
+    /// Returns the command that `rollout.reason` was given with.
+    const fn command(&self) -> &'static str {
+        match self.rollout.direction {
+            RolloutDirection::Forward => "pause",
+            RolloutDirection::Abort => "abort",
+            RolloutDirection::Rollback => "rollback",
+        }
+    }
+
+    /// Returns the moves of which a rollback has slots left to return.
+    fn moves_to_undo(&self) -> Vec<&MoveView> {
+        self.review.plan.moves.iter().filter(|entry| self.moved(entry) > 0).take(self.review.limit).collect()
     }
 
     fn map(&self) -> SlotMap {

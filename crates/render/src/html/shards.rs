@@ -1,13 +1,13 @@
 //! The names and colours of the shards on one page of the web console, so that all its pictures and tables agree.
 //!
-//! A shard is named by the address of its primary.
+//! A shard is named by the address of its primary. A plain table has no shards for its users, so its pages say "node".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{NodeId, ShardId, ShardState, Topology};
-use slotkeeper_core::wire::PlanView;
+use slotkeeper_core::domain::{DriverKind, NodeId, ShardId, ShardState, Topology, is_generated_id};
 use slotkeeper_core::wire::plan::ActionView;
+use slotkeeper_core::wire::{NodeView, PlanView};
 
 use super::action_text::{Removals, describe_action};
 use super::text::{Markup, Words, escape};
@@ -33,6 +33,7 @@ pub struct ShardIndex<'a> {
     colouring: Colouring,
     selection: Selection<'a>,
     removals: Removals<'a>,
+    is_plain: bool,
 }
 
 /// What the colour of a shard shows.
@@ -52,21 +53,29 @@ enum Selection<'a> {
     #[default]
     Unsupported,
     Empty,
+    /// The user has searched for an address that no node has.
+    Unknown,
     Shard(&'a str),
 }
 
 impl<'a> Selection<'a> {
-    fn new(selected: Option<&'a str>) -> Self {
-        match selected {
-            None => Self::Unsupported,
-            Some("") => Self::Empty,
-            Some(id) => Self::Shard(id),
+    /// `nodes` has the address of each node, with its shard.
+    fn new(selected: Option<&str>, mut nodes: impl Iterator<Item = (&'a ShardId, String)>) -> Self {
+        let Some(text) = selected else { return Self::Unsupported };
+        if text.is_empty() {
+            return Self::Empty;
         }
+        let found = nodes.find(|(shard, address)| {
+            let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+            shard.as_str() == text || address.eq_ignore_ascii_case(text) || host.eq_ignore_ascii_case(text)
+        });
+        found.map_or(Self::Unknown, |(shard, _)| Self::Shard(shard.as_str()))
     }
 }
 
 impl<'a> ShardIndex<'a> {
-    /// `selected` is the ID of the shard to highlight, or an empty string. `None` turns selection off.
+    /// `selected` names the shard to highlight by its ID, or by the address or host of a node. It may be empty. `None`
+    /// turns selection off.
     #[must_use]
     pub fn of_plan(plan: &'a PlanView, selected: Option<&'a str>) -> Self {
         let sources: BTreeSet<_> = plan.moves.iter().filter_map(|entry| entry.from.as_ref()).collect();
@@ -81,12 +90,14 @@ impl<'a> ShardIndex<'a> {
             };
             classes.insert(shard.id.as_str(), role);
         }
+        let nodes = plan.shards.iter().flat_map(|shard| shard.addresses.iter().map(|at| (&shard.id, at.to_string())));
         let by_role = Self {
             addresses: Arc::new(Addresses::of_plan(plan)),
             classes,
             colouring: Colouring::ByRole(PLAN_ROLES),
-            selection: Selection::new(selected),
+            selection: Selection::new(selected, nodes),
             removals: Removals::of_plan(plan),
+            is_plain: plan.driver == DriverKind::None,
         };
         by_role.colour_by_shard_if_possible()
     }
@@ -99,14 +110,46 @@ impl<'a> ShardIndex<'a> {
             let role = if shard.state == ShardState::Draining { "source" } else { "active" };
             classes.insert(shard.id.as_str(), role);
         }
+        let nodes = topology.shards.iter().flat_map(|shard| {
+            std::iter::once(&shard.primary).chain(&shard.replicas).map(|node| (&shard.id, node.to_string()))
+        });
         let by_role = Self {
             addresses: Arc::new(Addresses::of_topology(topology)),
             classes,
             colouring: Colouring::ByRole(TOPOLOGY_ROLES),
-            selection: Selection::new(selected),
+            selection: Selection::new(selected, nodes),
             removals: Removals::default(),
+            is_plain: false,
         };
         by_role.colour_by_shard_if_possible()
+    }
+
+    /// Sets the driver, which a topology does not name.
+    #[must_use]
+    pub fn with_driver(self, driver: DriverKind) -> Self {
+        let addresses = Arc::new(Arc::unwrap_or_clone(self.addresses).with_driver(driver));
+        Self { addresses, is_plain: driver == DriverKind::None, ..self }
+    }
+
+    /// Also names those of `nodes` that are unknown so far, such as the ones that were added after a plan.
+    pub(super) fn with_nodes(self, nodes: &[NodeView]) -> Self {
+        Self { addresses: Arc::new(Addresses::of_nodes(nodes).merge(Arc::unwrap_or_clone(self.addresses))), ..self }
+    }
+
+    pub(super) const fn is_plain(&self) -> bool {
+        self.is_plain
+    }
+
+    pub(super) const fn noun(&self) -> &'static str {
+        if self.is_plain { "node" } else { "shard" }
+    }
+
+    pub(super) const fn heading(&self) -> &'static str {
+        if self.is_plain { "Nodes" } else { "Shards" }
+    }
+
+    pub(super) fn is_selection_unknown(&self) -> bool {
+        self.selection == Selection::Unknown
     }
 
     fn colour_by_shard_if_possible(mut self) -> Self {
@@ -159,18 +202,15 @@ impl<'a> ShardIndex<'a> {
     pub(super) fn chip(&self, id: &ShardId) -> Markup {
         let class = self.class(id);
         let name = escape(self.name(id));
-        let title = escape(id);
-        // Messages refer to shards by ID, so show the ID next to the address, unless the ID is too long.
-        let has_alias = id.as_str().len() <= 20 && self.name(id) != id.as_str();
-        let alias = if has_alias { format!(r#" <span class="muted wide">{title}</span>"#) } else { String::new() };
-        let attributes = format!(r#"class="chip" title="{title}""#);
+        // Messages keep an ID that a person has chosen, so it is shown next to the address, unless it is too long.
+        let has_alias = !is_generated_id(id.as_str()) && id.as_str().len() <= 20 && self.name(id) != id.as_str();
+        let alias =
+            if has_alias { format!(r#" <span class="muted wide">{}</span>"#, escape(id)) } else { String::new() };
         let content = format!(r#"<i class="swatch {class}"></i>{name}{alias}"#);
         Markup(match self.selection {
-            Selection::Unsupported => format!("<span {attributes}>{content}</span>"),
-            Selection::Shard(_) if self.is_selected(id) => format!(r#"<a href="?#map" {attributes}>{content}</a>"#),
-            Selection::Shard(_) | Selection::Empty => {
-                format!(r#"<a href="?shard={title}#map" {attributes}>{content}</a>"#)
-            }
+            Selection::Unsupported => format!(r#"<span class="chip">{content}</span>"#),
+            _ if self.is_selected(id) => format!(r#"<a href="?#map" class="chip">{content}</a>"#),
+            _ => format!(r#"<a href="?shard={}#map" class="chip">{content}</a>"#, escape(id)),
         })
     }
 
@@ -214,7 +254,17 @@ impl<'a> ShardIndex<'a> {
 
     /// Formats a message as a sentence that names servers by their address.
     pub(super) fn describe(&self, message: &str) -> String {
-        ShortIds::within([message]).with_addresses(Arc::clone(&self.addresses)).shorten(message).sentence()
+        self.reword(message).sentence()
+    }
+
+    /// Like [`Self::describe`], for a part of a sentence.
+    pub(super) fn reword(&self, message: &str) -> String {
+        ShortIds::within([message]).with_addresses(Arc::clone(&self.addresses)).shorten(message)
+    }
+
+    /// Replaces the known IDs in `text` with addresses, and leaves the others whole.
+    pub(super) fn replace_ids(&self, text: &str) -> String {
+        self.addresses.replace_ids(text)
     }
 
     /// Describes an action of a plan in one sentence.

@@ -123,6 +123,11 @@ impl ToHtml for PlanState {
     }
 }
 
+/// Renders the state of a plan. One that is done without a start has changed nothing itself.
+pub fn plan_badge(state: PlanState, started_at: Option<Timestamp>) -> Markup {
+    if state == PlanState::Done && started_at.is_none() { "no longer needed".badge() } else { state.html() }
+}
+
 impl ToHtml for Timestamp {
     fn html(&self) -> Markup {
         // The text is in RFC 3339 format, so the date and the minute have fixed positions.

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{NodeId, Plan, PlanId, ShardId};
+use slotkeeper_core::domain::{DriverKind, NodeId, Plan, PlanId, ShardId};
 use slotkeeper_core::wire::plan::{ActionKindView, ActionView, IntentView};
 
 use super::text::{Number, Words};
@@ -37,7 +37,7 @@ pub fn stored_plan_title(plan: &Plan) -> String {
         return title;
     }
     let is_empty = plan.body.actions.is_empty();
-    plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, is_empty, shard_name, node_name)
+    plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, is_empty, plan.driver, shard_name, node_name)
 }
 
 /// Describes a plan of the leader for caches or workers, unless it returns nodes to service.
@@ -71,11 +71,12 @@ pub(super) fn plan_title(
     reverts: Option<&PlanId>,
     actions: &[ActionView],
     is_empty: bool,
+    driver: DriverKind,
     shard_name: impl Fn(&ShardId) -> String,
     node_name: impl Fn(&NodeId) -> String,
 ) -> String {
     let mut parts: Vec<_> = reverts.iter().map(|plan| format!("revert {plan}")).collect();
-    parts.extend(describe_shard_changes(intent, &shard_name));
+    parts.extend(describe_shard_changes(intent, driver, &shard_name));
     // The nodes that join or leave, in three groups: "add node", "add replica" and "remove node".
     for (verb, noun, nodes) in membership_changes(intent, actions) {
         match nodes.as_slice() {
@@ -104,7 +105,12 @@ pub(super) fn plan_title(
 }
 
 /// Returns phrases such as "drain 2 shards".
-fn describe_shard_changes(intent: &IntentView, shard_name: &impl Fn(&ShardId) -> String) -> Vec<String> {
+fn describe_shard_changes(
+    intent: &IntentView,
+    driver: DriverKind,
+    shard_name: &impl Fn(&ShardId) -> String,
+) -> Vec<String> {
+    let noun = if driver == DriverKind::None { "node" } else { "shard" };
     let mut parts = Vec::new();
     let groups: [(&str, Vec<&ShardId>); 3] = [
         ("add", intent.add.iter().map(|entry| &entry.shard).collect()),
@@ -115,7 +121,7 @@ fn describe_shard_changes(intent: &IntentView, shard_name: &impl Fn(&ShardId) ->
         match ids.as_slice() {
             [] => {}
             [id] => parts.push(format!("{verb} {}", shard_name(id))),
-            _ => parts.push(format!("{verb} {}", ids.len().counted("shard"))),
+            _ => parts.push(format!("{verb} {}", ids.len().counted(noun))),
         }
     }
     parts

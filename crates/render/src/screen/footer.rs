@@ -55,7 +55,7 @@ impl Screen<'_> {
     /// Says what an abort and a rollback would do. By default, only a plan that cannot be fully undone says so.
     pub(super) fn undo(&self) -> Option<&'static str> {
         let plan = self.plan;
-        let applies = !plan.actions.is_empty() && plan.state.can_act();
+        let applies = !plan.actions.is_empty() && plan.state.can_act() && !self.runs_at_once();
         let is_shown = self.is_detailed() || plan.rollback != Rollback::Full;
         (applies && is_shown).then(|| describe_undo(plan.rollback))
     }

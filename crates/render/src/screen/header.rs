@@ -6,7 +6,7 @@ use slotkeeper_core::domain::{Closure, FindingCode, Instant, PlanState, StopReas
 use slotkeeper_core::wire::plan::PlanView;
 use slotkeeper_core::wire::timestamp::Timestamp;
 
-use super::title::title;
+use super::title::{describe_reason, title};
 use super::{Screen, fit};
 use crate::format::duration;
 use crate::short_ids::ShortIds;
@@ -30,7 +30,7 @@ impl Screen<'_> {
         text += &self.epoch_line();
         if !plan.intent.reason.is_empty() {
             // Reviewers need the full reason, so wrap it instead of truncating.
-            let reason = format!("reason: {}", names.shorten(&escape(&plan.intent.reason)));
+            let reason = format!("reason: {}", describe_reason(plan, names));
             let _ = writeln!(text, "{}", wrap(&reason, WIDTH).join("\n"));
         }
         for approval in &plan.approvals {

@@ -1,6 +1,6 @@
 //! Names shards and nodes in the text form of a plan.
 //!
-//! A server with a Redis ID is shown by its address alone. One with a name that a user has chosen is shown by both, as
+//! A server with a generated ID is shown by its address alone. One with a name that a user has chosen is shown by both, as
 //! in `cache-1 10.0.0.1:11211`, if there is room.
 
 use slotkeeper_core::domain::{NodeId, ShardId};

@@ -56,9 +56,10 @@ impl Screen<'_> {
     /// Renders each shard's slot count before and after the plan. Unless `full` is set, a long table keeps only the
     /// shards that change most.
     fn shard_table(&self, names: &ShortIds) -> String {
-        let mut text =
-            "\n## Shards\n\n| Shard | Weight | Before | After | Change | Note |\n|---|--:|--:|--:|--:|---|\n"
-                .to_owned();
+        let unit = self.unit();
+        let mut text = format!(
+            "\n## {unit}s\n\n| {unit} | Weight | Before | After | Change | Note |\n|---|--:|--:|--:|--:|---|\n"
+        );
         let labels = Labels::of(self.plan, names);
         let shown = self.shown_shards();
         for shard in &shown {

@@ -22,6 +22,7 @@ pub use next_command::{fails_node_check, next};
 use slotkeeper_core::domain::Instant;
 use slotkeeper_core::wire::plan::PlanView;
 
+use crate::addresses::Addresses;
 use crate::short_ids::ShortIds;
 use crate::text::{Style, WIDTH, wrap};
 
@@ -97,6 +98,16 @@ impl Screen<'_> {
     /// Returns whether to show the planner's own terms, such as epochs, waves and lower bounds.
     const fn is_detailed(&self) -> bool {
         self.full || self.wide
+    }
+
+    /// Returns whether the plan runs in one step, so that it has no waves, duration, data or rollback.
+    fn runs_at_once(&self) -> bool {
+        self.plan.driver.capabilities().runs_at_once && !self.plan.is_offline()
+    }
+
+    /// Returns what the rows of the plan's table are.
+    fn unit(&self) -> &'static str {
+        if self.runs_at_once() && !Addresses::of_plan(self.plan).has_shards() { "Node" } else { "Shard" }
     }
 
     /// Returns whether the reader uses the CLI, as opposed to the API.

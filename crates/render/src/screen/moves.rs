@@ -74,7 +74,7 @@ impl Screen<'_> {
         let plan = self.plan;
         let mut text = String::new();
         let shown = if self.is_detailed() { plan.moves.len() } else { plan.moves.len().min(MOVES_SHOWN) };
-        let lossy_pairs = list_lossy_pairs(plan);
+        let lossy_pairs = if self.runs_at_once() { BTreeSet::new() } else { list_lossy_pairs(plan) };
         // The moves are sorted by size, so the first has the widest count.
         let digits = plan.moves.first().map_or(0, |entry| entry.slots.to_string().len());
         // The labels of the source and the target share the width that the rest of the line leaves.

@@ -9,7 +9,7 @@ use slotkeeper_core::wire::plan::{ActionKindView, ShardChangeView};
 use super::labels::{Labels, fit_name};
 use super::{Screen, fit};
 use crate::format::{iec, signed, used_memory};
-use crate::short_ids::{ShortIds, has_redis_id};
+use crate::short_ids::{ShortIds, has_generated_id};
 use crate::text::WIDTH;
 
 /// Maximum number of shards listed without `--full`.
@@ -62,7 +62,8 @@ impl Screen<'_> {
         let note_head = if rows.iter().all(|row| row.note.is_empty()) { "" } else { "   NOTE" };
         let header = format!(
             "{:name_width$}     WEIGHT  BEFORE  AFTER  {:>delta_width$}{memory_head:memory_width$}{note_head}",
-            "SHARD", "DELTA"
+            self.unit().to_uppercase(),
+            "DELTA"
         );
         let mut text = format!("{}\n", header.trim_end());
         for (shard, Row { name, delta, memory, note }) in shown.iter().zip(rows) {
@@ -87,10 +88,10 @@ impl Screen<'_> {
     /// Returns the rows of the shard table. A long table keeps only the shards that change most.
     pub(super) fn shown_shards(&self) -> Vec<&ShardChangeView> {
         let mut shards: Vec<&ShardChangeView> = self.plan.shards.iter().collect();
-        // Redis IDs are random, and the table shows addresses in their place, so those shards are sorted by address.
+        // The table shows addresses in place of generated IDs, so those shards are sorted by address.
         // Shards with names follow, in the plan's order.
         shards.sort_by_key(|shard| {
-            let address = shard.addresses.first().filter(|_| has_redis_id(shard.id.as_str()));
+            let address = shard.addresses.first().filter(|_| has_generated_id(shard.id.as_str()));
             (address.is_none(), address)
         });
         if !self.is_detailed() && shards.len() > SHARDS_SHOWN {

@@ -95,6 +95,9 @@ impl Screen<'_> {
     /// Returns the estimates of the amount of data, of the waves and of the duration, as far as they are shown.
     fn list_estimates(&self) -> Vec<String> {
         let summary = &self.plan.summary;
+        if self.runs_at_once() {
+            return Vec::new();
+        }
         let mut sizes = Vec::new();
         sizes.extend(summary.keys_est.map(|keys| format!("~{} keys", si(keys))));
         sizes.extend(summary.bytes_est.map(|bytes| format!("~{}", iec(bytes))));

@@ -19,7 +19,7 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     }
     // A plan without actions has nothing else to be named after.
     if plan.actions.is_empty() && !plan.intent.reason.is_empty() {
-        return names.shorten(&escape(&plan.intent.reason));
+        return describe_reason(plan, names);
     }
     if only_edits_records(plan) {
         return "update the cluster without moving slots".to_owned();
@@ -35,6 +35,12 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
         return format!("assign {}", plural(u64::from(plan.summary.assigned), "slot"));
     }
     "rebalance".to_owned()
+}
+
+/// Returns the plan's reason. That of a user stays as it is, and only the leader's can have IDs.
+pub(super) fn describe_reason(plan: &PlanView, names: &ShortIds) -> String {
+    let reason = escape(&plan.intent.reason);
+    if plan.author.is_system() { names.shorten(&reason) } else { reason }
 }
 
 /// Returns one phrase for each kind of change that the plan makes to shards, nodes or named slots.

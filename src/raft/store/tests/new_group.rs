@@ -6,8 +6,12 @@ use super::*;
 use crate::raft::{RestoreContext, force_new_group};
 
 fn force(dir: &Path) -> Result<(), OpenError> {
-    let context =
-        RestoreContext { by: Actor::system("test"), at: Instant(1_000), reason: "the others are lost".to_owned() };
+    let context = RestoreContext {
+        by: Actor::system("test"),
+        at: Instant(1_000),
+        reason: "the others are lost".to_owned(),
+        keeps_cache_values: false,
+    };
     force_new_group(dir, Some("m1:1"), &context).map(drop)
 }
 

@@ -135,7 +135,8 @@ fn cluster(client: &Client) -> ClusterClient {
 fn assert_audit_matches<'a>(audit: &[Value], operations: impl Iterator<Item = &'a Operation>) {
     let mut written: BTreeMap<&str, usize> = BTreeMap::new();
     for record in audit.iter().filter(|record| record["cluster"] == CLUSTER) {
-        if let Some((_, zone)) = record["summary"].as_str().unwrap().rsplit_once(", zone ") {
+        let updates = record["events"].as_array().unwrap().iter().filter(|event| event["event"] == "node_updated");
+        for zone in updates.filter_map(|event| event["zone"].as_str()) {
             *written.entry(zone).or_default() += 1;
         }
     }

@@ -21,7 +21,7 @@ use slotkeeper_test_support::{Flavor, test_on, until};
 use tokio::time::sleep;
 
 use super::load::pipeline;
-use crate::plan_state::{has_succeeded, state_of};
+use crate::plan_state::{has_succeeded, is_in_progress, state_of};
 use crate::redis::client::{Client, Outcome, slot_of};
 use crate::redis::cluster::Cluster;
 use crate::redis::lifecycle::{CLUSTER, Fixture, controller};
@@ -175,6 +175,15 @@ impl Scenario {
                 }
             }
             drift.is_empty().then_some(())
+        })
+        .await;
+    }
+
+    /// Waits for the follow-ups of earlier requests. Until they have ended, an equal request gets one of them.
+    async fn wait_for_follow_ups(&self) {
+        eventually("no plan is in progress", || async {
+            let plans = self.fixture.member.get(&format!("{CLUSTER}/plans")).await.expect(200);
+            (!plans["items"].as_array().unwrap().iter().any(is_in_progress)).then_some(())
         })
         .await;
     }
@@ -380,6 +389,7 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
         failovers += u32::from(scenario.inject(&path, fault).await);
         let rollout = scenario.finish_rollout(&path).await;
         scenario.repair().await;
+        scenario.wait_for_follow_ups().await;
         scenario.assert_no_loss(fault, &rollout);
         assert!(writes.load(Ordering::Relaxed) > writes_before, "no write was acknowledged during the rollout");
         scenario.wait_for_replicas();

@@ -27,7 +27,12 @@ async fn observed_failover_increments_epoch_once() {
     let observed: Vec<_> = records.iter().filter(|record| record["action"] == "cluster.observe").collect();
     assert_eq!(observed.len(), 1, "{audit}");
     let summary = observed[0]["summary"].as_str().unwrap();
-    assert_eq!(summary, format!("shard {old} failed over from {old} to {new}"));
+    let [from, to] = [1, 4].map(|index| format!("127.0.0.1:{}", fixture.cluster.servers[index].port));
+    assert!(summary.starts_with(&format!("failover from {from} to {to}; moved ")), "{summary}");
+    assert!(fixture.member.cli_ok(&["audit", "list", "-o", "wide"]).contains(summary));
+    let history = fixture.member.cli_ok(&["slot", "show", "8000"]);
+    assert!(history.contains(&format!("failover  {from} -> {to}\n")), "{history}");
+    assert!(history.contains(&format!("adoption  (unassigned) -> {from}\n")), "{history}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -47,6 +52,8 @@ async fn open_and_uncovered_slots_are_reported_and_repaired() {
     let drift = fixture.wait_for_drift(&["uncovered", "open-slot", "open-slot"]).await;
     assert_eq!(drift[0]["ranges"], json!([[16000, 16002]]));
     assert_eq!((&drift[0]["shard"], &drift[1]["ranges"]), (&json!(ids[2]), &json!([[866, 866]])));
+    let shown = fixture.member.cli_ok(&["slot", "show", "hello"]);
+    assert!(shown.contains("the servers differ from this: slot 866"), "{shown}");
     let result = fixture.member.cli(&["check"]);
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
     assert_eq!(result.status.code(), Some(3), "{output}");

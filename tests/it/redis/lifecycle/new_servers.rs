@@ -170,6 +170,10 @@ async fn operator_changes_an_address_only_to_the_same_server() {
     impostor.restart();
     assert_eq!(impostor.id(), id);
 
+    let other = fixture.cluster.servers.iter().find(|server| server.id() != id).unwrap().port.to_string();
+    let refusal = fixture.member.cli(&["node", "set", &id, "--host", "localhost", "--port", &other]);
+    assert!(String::from_utf8_lossy(&refusal.stderr).contains("is the same server as"), "{refusal:?}");
+
     fixture.member.cli_ok(&["node", "set", &id, "--port", "1"]);
     let token = cli_json(&fixture.member, &["token", "create", "ops", "--role", "operator"]);
     fixture.member.token = token["secret"].as_str().unwrap().to_owned();

@@ -10,14 +10,14 @@ use slotkeeper_core::wire::{DesiredState, NodeRef, NodeSpec, NodeView, PlanReque
 use crate::error::CliError;
 use crate::shared::args::{LimitArgs, MoveArgs, ReasonArgs, limits_patch};
 use crate::shared::cluster_toml;
-use crate::shared::node_spec::parse_spec;
+use crate::shared::node_spec::{AddArg, parse_additions};
 use crate::shared::rebalance::Measure;
 use crate::shared::session::ServerArgs;
 
 #[expect(clippy::struct_excessive_bools, reason = "one field per command line flag")]
 #[derive(Args, Clone, Debug)]
 pub struct ApplyArgs {
-    /// Add a server: HOST:PORT[,replica-of=HOST:PORT][,weight=W][,zone=Z]
+    /// Add a server: HOST[:PORT] or URL, then [,replica-of=HOST:PORT][,weight=W][,zone=Z]
     #[arg(long, value_name = "SPEC", num_args = 1..)]
     add: Vec<String>,
     /// Drain and remove a node; a replica takes over if its shard has one
@@ -88,7 +88,7 @@ impl ApplyArgs {
     /// Reads the file, if there is one, and returns the plan request.
     pub fn request(&self) -> Result<PlanRequest, CliError> {
         let mut desired = self.read_file()?;
-        let add = self.parse_additions()?;
+        let add = self.list_added_nodes()?;
         // The controller takes an empty request for a rebalance. An empty desired state asks for no change instead.
         if self.asks_for_nothing() {
             desired = Some(DesiredState::default());
@@ -121,10 +121,13 @@ impl ApplyArgs {
         Ok(Some(desired))
     }
 
-    fn parse_additions(&self) -> Result<Vec<NodeSpec>, CliError> {
+    pub fn additions(&self) -> Result<Vec<AddArg>, CliError> {
+        parse_additions(&self.add)
+    }
+
+    fn list_added_nodes(&self) -> Result<Vec<NodeSpec>, CliError> {
         let mut add = Vec::new();
-        for text in &self.add {
-            let spec = parse_spec(text).map_err(|error| error.context("--add"))?;
+        for AddArg { spec, .. } in self.additions()? {
             // With `--repair`, the two flags can mean different servers: a lost node, and the one that has its address
             // now.
             if let Some(address) = &spec.address
@@ -183,7 +186,8 @@ impl ApplyArgs {
     /// Returns the flags that ask for the same change again, each after a space. Hints use them to suggest a command
     /// that continues an interrupted run.
     pub fn request_flags(&self) -> String {
-        let mut flags: Vec<String> = self.add.iter().map(|spec| format!(" --add {spec}")).collect();
+        let additions = self.additions().unwrap_or_default();
+        let mut flags: Vec<String> = additions.iter().map(|added| format!(" --add {}", added.text)).collect();
         flags.extend(self.drain.iter().map(|node| format!(" --drain {}", String::from(node.clone()))));
         flags.extend(self.drain_shard.iter().map(|address| format!(" --drain-shard {address}")));
         // The flags are pasted into a shell, so the path is quoted.
@@ -229,5 +233,9 @@ impl ApplyArgs {
 
 /// Parses `HOST:PORT` or a Redis node ID. Hints use the ID for a node whose address the cluster has forgotten.
 fn parse_node(text: &str) -> Result<NodeRef, Invalid> {
-    if is_redis_id(text) { text.parse().map(NodeRef::Id) } else { text.parse().map(NodeRef::Address) }
+    if is_redis_id(text) {
+        text.to_ascii_lowercase().parse().map(NodeRef::Id)
+    } else {
+        text.parse().map(NodeRef::Address)
+    }
 }

@@ -35,6 +35,7 @@ use crate::commands::rollout::{describe_failures, describe_running_servers};
 use crate::error::{CliError, Exit};
 use crate::local::StartLocal;
 use crate::settings::{EndpointSource, Settings};
+use crate::shared::node_spec::check_additions;
 use crate::shared::session::{Session, StateUse};
 use crate::term::output::OutputFormat;
 
@@ -84,6 +85,7 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
         return Err(CliError::invalid("JSON output needs --dry-run or --yes, because it shows no plan to confirm"));
     }
     let session = &open_session(args, &request, settings, start)?;
+    check_additions(&args.additions()?, &session.api, settings.output)?;
     // Fail early if another slotkeeper is changing the cluster.
     session.require_no_holder()?;
     let interrupts = Interrupts::listen()?;

@@ -93,10 +93,10 @@ impl Apply<'_> {
         };
         self.report.borrow_mut().rollout = Some(rollout.clone());
         if self.interrupts.is_received() || rollout.state.is_paused() {
-            let status = rollout::status_line(&rollout);
+            let status = rollout::status_line(&rollout).render(settings);
             let next =
                 if rollout.has_ended() { "" } else { "\n  run the same command to continue, abort or roll back" };
-            return Err(CliError::Exit(Exit::Interrupted, format!("{}{next}", settings.describe(&status))));
+            return Err(CliError::Exit(Exit::Interrupted, format!("{status}{next}")));
         }
         Ok(rollout)
     }
@@ -289,8 +289,8 @@ async fn wait_until_idle(handle: &PlanHandle, settings: &Settings) -> Result<Rol
             return Ok(rollout);
         }
         if shown_at.elapsed() >= PROGRESS_INTERVAL {
-            let status = rollout::status_line(&rollout);
-            settings.output.note(&format!("waiting for the moves in flight: {}", settings.describe(&status)));
+            let status = rollout::status_line(&rollout).render(settings);
+            settings.output.note(&format!("waiting for the moves in flight: {status}"));
             shown_at = Instant::now();
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -53,6 +53,7 @@ pub struct AdoptArgs {
     file: Option<String>,
     /// State of apply, whose weights and zones are kept [default: ~/.local/state/slotkeeper]
     #[arg(long, value_name = "DIR", env = "SLOTKEEPER_STATE_DIR", hide_env_values = true)]
+    #[arg(value_parser = crate::paths::directory_parser())]
     state_dir: Option<PathBuf>,
     #[command(flatten)]
     zones: ZoneArgs,
@@ -82,7 +83,7 @@ fn build_request(args: &AdoptArgs, settings: &Settings) -> Result<AdoptRequest, 
     let zones = args.zones.read()?;
     Ok(AdoptRequest {
         seed: args.seed.as_ref().map(|seed| seed.address_for_group(settings.output)),
-        nodes_text: args.nodes.as_deref().map(input::read_utf8).transpose()?,
+        nodes_text: args.nodes.as_deref().map(input::read).transpose()?,
         default_host: args.default_host.as_deref().map(Host::new).transpose()?,
         zones: zones.named,
         zone_pattern: zones.pattern,

@@ -10,7 +10,7 @@ use slotkeeper_core::domain::{ClusterName, DriverKind, NodeState, ProbeKind, Rem
 use slotkeeper_core::wire::{
     CauseView, ClusterCreate, ClusterPatch, ClusterView, HealthPolicyBody, NodeRole, NodeView, StatusView, TopologyBody,
 };
-use slotkeeper_render::short_ids::has_redis_id;
+use slotkeeper_render::short_ids::has_generated_id;
 
 use self::adopt::AdoptArgs;
 use self::stats::StatsArgs;
@@ -175,7 +175,7 @@ pub fn list(clusters: &[ClusterView], status: &StatusView, settings: &Settings) 
             cluster.driver.as_str().to_owned(),
             cluster.epoch.to_string(),
             cluster.nodes.to_string(),
-            cluster.shards.to_string(),
+            if has_shards(cluster) { cluster.shards.to_string() } else { "-".to_owned() },
             cluster.unassigned.to_string(),
             format_rollout(cluster).unwrap_or_else(|| "-".to_owned()),
         ]
@@ -184,6 +184,11 @@ pub fn list(clusters: &[ClusterView], status: &StatusView, settings: &Settings) 
         clusters.iter().map(|cluster| format_problems(cluster) + &format_stall(cluster, settings)).collect();
     let text = format_node_problems(status, settings) + &causes;
     render(&columns, &clusters.iter().map(row).collect::<Vec<_>>()) + &text
+}
+
+/// The shards of a plain table are single nodes, unless it has replicas.
+fn has_shards(cluster: &ClusterView) -> bool {
+    !cluster.driver.capabilities().runs_at_once || cluster.shards != cluster.nodes
 }
 
 /// Formats node problems with their hints.
@@ -224,7 +229,7 @@ fn format_stall(cluster: &ClusterView, settings: &Settings) -> String {
     };
     let settings = settings.for_cluster(&cluster.name);
     let state = rollout.state;
-    let mut text = format!("{}: {state}: {}\n", cluster.name, settings.describe(&detail));
+    let mut text = format!("{}: {state}: {}\n", cluster.name, detail.render(&settings));
     text += &hints::line(rollout.cause.as_ref().and_then(CauseView::remedy), &settings);
     text.extend(["      slotkeeper", &settings.global_flags(), " rollout show\n"]);
     text
@@ -237,7 +242,7 @@ pub fn add_node_addresses(api: &Api, clusters: &[ClusterView], settings: &Settin
     let mut settings = settings.clone();
     for cluster in clusters {
         let cause = cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref());
-        if cause.is_some_and(|cause| has_redis_id(&cause.message)) {
+        if cause.is_some_and(|cause| has_generated_id(&cause.message)) {
             settings = settings.with_addresses(api.addresses(&api.client.cluster(&cluster.name)));
         }
     }
@@ -251,17 +256,13 @@ fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), CliError> {
     }
     let policy = &cluster.policy;
     let limits = &cluster.policy.limits;
+    let shards = if has_shards(cluster) { format!(", {}", plural(cluster.shards, "shard")) } else { String::new() };
     let rows = [
         ("cluster", format!("{} (id {}, revision {})", cluster.name, cluster.id, cluster.revision)),
         ("version", format!("generation {}, epoch {}", cluster.generation, cluster.epoch)),
         (
             "size",
-            format!(
-                "{}, {}, {}",
-                plural(cluster.nodes, "node"),
-                plural(cluster.shards, "shard"),
-                plural(cluster.unassigned, "unassigned slot")
-            ),
+            format!("{}{shards}, {}", plural(cluster.nodes, "node"), plural(cluster.unassigned, "unassigned slot")),
         ),
         ("driver", cluster.driver.as_str().to_owned()),
         (

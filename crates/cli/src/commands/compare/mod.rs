@@ -24,7 +24,7 @@ use crate::settings::Settings;
 #[derive(Args, Clone, Debug)]
 #[command(after_long_help = output::LEGEND)]
 pub struct CompareArgs {
-    /// Nodes before the event: a count, or NAME[=WEIGHT][@ZONE],...
+    /// Nodes before the event: a count, or NAME[=WEIGHT][@ZONE],...; a name can be HOST:PORT
     #[arg(long, value_name = "N|LIST", required_unless_present = "current", conflicts_with = "current")]
     pub nodes: Option<String>,
     /// Start from the cluster's current shards and slots; draining shards leave (needs a controller)

@@ -220,7 +220,7 @@ pub fn comparison(comparison: &Comparison) -> Value {
 }
 
 fn node(node: &PlacedNode) -> Value {
-    let mut value = json!({"name": node.name, "weight": node.weight});
+    let mut value = json!({"name": node.name.as_str(), "weight": node.weight});
     if let Some(zone) = &node.zone {
         value["zone"] = json!(zone);
     }

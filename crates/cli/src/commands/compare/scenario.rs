@@ -1,9 +1,9 @@
 //! Turns the flags of `slotkeeper compare` into the scenario to simulate. For example, `--nodes a,b --add c` gives
 //! `a,b` before and `a,b,c` after.
 
-use slotkeeper_core::domain::{Invalid, NodeId, ShardState, SlotTable, Weight, Zone};
+use slotkeeper_core::domain::{Invalid, ShardState, SlotTable, Weight, Zone};
 use slotkeeper_hashing as hashing;
-use slotkeeper_hashing::{Family, FamilyTuning, Options, PlacedNode, ScaleEvent, Scenario};
+use slotkeeper_hashing::{Family, FamilyTuning, NodeName, Options, PlacedNode, ScaleEvent, Scenario};
 
 use super::CompareArgs;
 use crate::api::{Api, select_cluster};
@@ -58,11 +58,11 @@ fn parse_event(args: &CompareArgs) -> Result<ScaleEvent, CliError> {
     let reweight = |text: &String| {
         let (name, weight) =
             text.split_once('=').ok_or_else(|| CliError::invalid(format!("--weight {text:?}: expected NAME=W")))?;
-        let name = NodeId::new(name).map_err(|error| CliError::invalid(format!("--weight {text:?}: {error}")))?;
+        let name = NodeName::new(name).map_err(|error| CliError::invalid(format!("--weight {text:?}: {error}")))?;
         Ok((name, parse_weight("--weight", text, weight)?))
     };
     let drain =
-        |name: &String| NodeId::new(name).map_err(|error| CliError::invalid(format!("--drain {name:?}: {error}")));
+        |name: &String| NodeName::new(name).map_err(|error| CliError::invalid(format!("--drain {name:?}: {error}")));
     Ok(ScaleEvent {
         add: args.add.iter().map(parse_added_node).collect::<Result<_, CliError>>()?,
         drain: args.drain.iter().map(drain).collect::<Result<_, CliError>>()?,
@@ -111,7 +111,7 @@ fn parse_node(flag: &str, text: &str) -> Result<PlacedNode, CliError> {
     let (rest, zone) = text.split_once('@').map_or((text, None), |(rest, zone)| (rest, Some(zone)));
     let (name, weight) = rest.split_once('=').map_or((rest, None), |(name, weight)| (name, Some(weight)));
     Ok(PlacedNode {
-        name: NodeId::new(name).map_err(context)?,
+        name: NodeName::new(name).map_err(context)?,
         weight: weight.map_or(Ok(Weight::ONE), |weight| parse_weight(flag, text, weight))?.get(),
         zone: zone.map(Zone::new).transpose().map_err(context)?,
     })
@@ -138,7 +138,7 @@ fn read_current_cluster(settings: &Settings) -> Result<StartingPoint, CliError> 
             continue;
         }
         let node = PlacedNode {
-            name: NodeId::new(shard.id.as_str())?,
+            name: NodeName::new(shard.id.as_str())?,
             weight: shard.weight.get(),
             zone: shard.primary.zone.clone(),
         };
@@ -152,11 +152,11 @@ fn read_current_cluster(settings: &Settings) -> Result<StartingPoint, CliError> 
 
 /// Replaces the shard ID prefixes in `event` with full IDs. Ignores `--drain` for a shard that is already draining.
 fn resolve_prefixes(event: ScaleEvent, shards: &[PlacedNode], active: &[PlacedNode]) -> Result<ScaleEvent, CliError> {
-    let resolve = |name: &NodeId| -> Result<NodeId, CliError> {
+    let resolve = |name: &NodeName| -> Result<NodeName, CliError> {
         let names = shards.iter().map(|shard| shard.name.as_str());
-        Ok(NodeId::new(resolve_prefix("shard", name.as_str(), names, Exit::NotFound)?)?)
+        Ok(NodeName::new(resolve_prefix("shard", name.as_str(), names, Exit::NotFound)?)?)
     };
-    let mut drain: Vec<NodeId> = event.drain.iter().map(resolve).collect::<Result<_, CliError>>()?;
+    let mut drain: Vec<NodeName> = event.drain.iter().map(resolve).collect::<Result<_, CliError>>()?;
     drain.retain(|name| active.iter().any(|shard| shard.name == *name));
     let reweight = event.reweight.iter().map(|(name, weight)| Ok((resolve(name)?, *weight)));
     Ok(ScaleEvent { reweight: reweight.collect::<Result<_, CliError>>()?, drain, add: event.add })
@@ -181,8 +181,8 @@ mod tests {
     fn shard_prefixes_are_expanded() {
         let shards = parse_nodes("aaaa1=1,aaab2=1,bbbb3=1,cccc4=1", None).unwrap();
         let event = |drain: &[&str], heavier: &str| ScaleEvent {
-            drain: drain.iter().map(|text| NodeId::new(text).unwrap()).collect(),
-            reweight: vec![(NodeId::new(heavier).unwrap(), Weight::ONE)],
+            drain: drain.iter().map(|text| NodeName::new(text).unwrap()).collect(),
+            reweight: vec![(NodeName::new(heavier).unwrap(), Weight::ONE)],
             ..ScaleEvent::default()
         };
         let resolve = |event| resolve_prefixes(event, &shards, &shards[..3]).map_err(|error| format!("{error:?}"));

@@ -48,8 +48,8 @@ pub struct PlanCreateArgs {
     /// Plan without a controller from CLUSTER NODES output or topology JSON (- for stdin)
     #[arg(long, value_name = "FILE")]
     pub offline: Option<String>,
-    /// Add a node: HOST:PORT[,weight=W][,name=N][,zone=Z][,replica-of=S|HOST:PORT]; with --offline, a shard count or
-    /// NAME=WEIGHT
+    /// Add a node: HOST[:PORT] or URL, then [,weight=W][,name=N][,zone=Z][,replica-of=S|HOST:PORT]; with --offline, a
+    /// shard count or NAME=WEIGHT
     #[arg(long, value_name = "SPEC")]
     pub add: Vec<String>,
     /// Drain a node; no slots move if another node in its shard can take over

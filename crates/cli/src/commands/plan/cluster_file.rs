@@ -44,12 +44,10 @@ impl ClusterFile {
     /// conflict if any slot is migrating or importing.
     pub fn read(path: &str, zones: &ZoneArgs) -> Result<Self, CliError> {
         let zones = zones.read()?;
-        let bytes = input::read_text(path)?;
-        let name = if path == "-" { "stdin" } else { path };
-        let text = input::without_bom(&bytes);
-        let is_json = text.iter().find(|b| !b.is_ascii_whitespace()) == Some(&b'{');
-        let source = if is_json { Self::from_topology(text) } else { Self::from_nodes_text(&bytes) };
-        let mut source = source.map_err(|error| error.context(name))?;
+        let text = input::read(path)?;
+        let is_json = text.trim_start().starts_with('{');
+        let parse = if is_json { Self::from_topology } else { Self::from_nodes_text };
+        let mut source = parse(text.as_bytes()).map_err(|error| error.context(input::name(path)))?;
         source.notes.extend(zones.assign(&mut source.nodes, &source.names));
         Ok(source)
     }

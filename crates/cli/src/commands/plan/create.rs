@@ -16,7 +16,7 @@ use crate::error::CliError;
 use crate::settings::Settings;
 use crate::shared::args::{limits_patch, parse_reason};
 use crate::shared::hints;
-use crate::shared::node_spec::{parse_spec, parse_weight};
+use crate::shared::node_spec::{check_additions, parse_additions, parse_weight};
 use crate::shared::proposal::{describe_changes, require_approvable, review_url};
 use crate::term::output::escape;
 
@@ -31,10 +31,9 @@ pub fn create(args: &PlanCreateArgs, settings: &Settings) -> Result<(), CliError
     // The goal says how to rebalance all shards. It is `None` if no flag asks for a rebalance.
     let goal = offline::goal(args)?;
     let statistics = args.stats.as_deref().map(statistics::read).transpose()?;
-    let add = args.add.iter().map(|text| parse_spec(text).map_err(|error| error.context("--add")));
-    let add = add.collect::<Result<_, _>>()?;
+    let additions = parse_additions(&args.add)?;
     let mut body = PlanRequest {
-        add,
+        add: additions.iter().map(|added| added.spec.clone()).collect(),
         move_slots: args.moves.request()?,
         repair: args.repair,
         discard_stray_keys: args.discard_stray_keys,
@@ -52,6 +51,7 @@ pub fn create(args: &PlanCreateArgs, settings: &Settings) -> Result<(), CliError
     };
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
+    check_additions(&additions, &api, settings.output)?;
     expand_shard_prefixes(&mut body, &api);
     resolve_drains(&mut body, args, &api)?;
     body.reweight = parse_weights(&args.weight, &api)?;

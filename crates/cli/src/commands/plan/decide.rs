@@ -13,7 +13,7 @@ use crate::error::CliError;
 use crate::settings::Settings;
 use crate::shared::args::parse_reason;
 use crate::shared::prompt::{confirm, require_interactive};
-use crate::term::output::escape;
+use crate::term::output::{escape, plural};
 
 pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> {
     let digest: Digest = args.digest.parse().map_err(|error| CliError::from(error).context("--digest"))?;
@@ -72,8 +72,8 @@ pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
     if !settings.yes {
         let plan = api.call(handle.show())?;
         // Assigned slots had no owner, and get one without a migration.
-        let slots = plan.summary.slots + plan.summary.assigned;
-        confirm(settings, &format!("Start {} and move {slots} slots in cluster {}?", plan.id, settings.cluster))?;
+        let slots = plural(plan.summary.slots + plan.summary.assigned, "slot");
+        confirm(settings, &format!("Start {} and move {slots} in cluster {}?", plan.id, settings.cluster))?;
     }
     let response = api
         .try_while("checking the nodes and rehearsing the moves", handle.start(&body))

@@ -126,9 +126,8 @@ fn format_diff(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> 
     let short_ids = if wide { ShortIds::full() } else { ShortIds::of(ids) };
     let addresses =
         if wide { Addresses::default() } else { Addresses::of_plan(first).merge(Addresses::of_plan(second)) };
-    let by_address = short_ids.clone().with_addresses(addresses.into());
-    // The fields keep their IDs, because the difference may be that an ID has another address.
-    format_fields(diff, &short_ids, wide) + &format_moves(diff, &by_address) + &format_slot_counts(diff, &by_address)
+    let by_address = short_ids.with_addresses(addresses.into());
+    format_fields(diff, &by_address, wide) + &format_moves(diff, &by_address) + &format_slot_counts(diff, &by_address)
 }
 
 fn format_fields(diff: &PlanDiff, names: &ShortIds, wide: bool) -> String {
@@ -136,7 +135,11 @@ fn format_fields(diff: &PlanDiff, names: &ShortIds, wide: bool) -> String {
     for FieldDiff { field, first, second } in &diff.fields {
         let _ = writeln!(text, "{}", names.shorten(field));
         for (sign, value) in [('-', first), ('+', second)] {
-            let value = value.as_deref().map_or_else(|| "(none)".to_owned(), |value| names.shorten(&escape(value)));
+            let value = match value {
+                None => "(none)".to_owned(),
+                Some(value) if field == "reason" => escape(value),
+                Some(value) => names.shorten(&escape(value)),
+            };
             let lines = if wide { vec![value] } else { wrap(&value, WIDTH - 4) };
             let _ = writeln!(text, "  {sign} {}", lines.join("\n    "));
         }

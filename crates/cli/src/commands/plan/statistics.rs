@@ -10,10 +10,11 @@ use slotkeeper_core::domain::{Instant, Invalid, LoadMetric, Slot, Statistics};
 use slotkeeper_core::wire::{StatisticsFile, Timestamp};
 
 use crate::error::CliError;
+use crate::shared::csv_table;
 use crate::term::input;
 
 /// Prefix of the CSV comment that holds the collection time.
-const TAKEN_AT: &str = "# taken_at:";
+const TAKEN_AT: &str = "taken_at:";
 const HOUR_MS: u64 = 3_600_000;
 
 /// Reads per-slot statistics for planning. Fails if their collection time is more than 24 hours ago or in the future.
@@ -26,26 +27,21 @@ pub fn read(path: &str) -> Result<Statistics, CliError> {
     let hours = now.since_ms(taken_at) / HOUR_MS;
     if now.since_ms(taken_at) > Statistics::AGE_MAX_MS {
         let message = format!("the statistics are {hours} hours old (limit 24); collect them again");
-        return Err(CliError::invalid(message).context(display_name(path)));
+        return Err(CliError::invalid(message).context(input::name(path)));
     }
     if taken_at.since_ms(now) > Statistics::AHEAD_MAX_MS {
         let message = format!("the statistics have a timestamp in the future: {}", Timestamp(taken_at));
-        return Err(CliError::invalid(message).context(display_name(path)));
+        return Err(CliError::invalid(message).context(input::name(path)));
     }
     Ok(statistics)
 }
 
 /// Reads statistics without checking their age.
 fn read_any_age(path: &str) -> Result<Statistics, CliError> {
-    let bytes = input::read_text(path)?;
-    let text = input::without_bom(&bytes);
-    let is_json = matches!(text.iter().find(|b| !b.is_ascii_whitespace()), Some(b'{' | b'['));
-    let statistics = if is_json { from_json(text) } else { from_csv(text) };
-    statistics.map_err(|error| CliError::invalid(error).context(display_name(path)))
-}
-
-fn display_name(path: &str) -> &str {
-    if path == "-" { "stdin" } else { path }
+    let text = input::read(path)?;
+    let is_json = text.trim_start().starts_with(['{', '[']);
+    let statistics = if is_json { from_json(text.as_bytes()) } else { from_csv(&text) };
+    statistics.map_err(|error| CliError::invalid(error).context(input::name(path)))
 }
 
 fn modified(path: &str) -> Option<Instant> {
@@ -65,41 +61,35 @@ enum Column {
     Metric(LoadMetric),
 }
 
-fn from_csv(text: &[u8]) -> Result<Statistics, String> {
-    let text = std::str::from_utf8(text).map_err(|error| {
-        let line = text[..error.valid_up_to()].split(|b| *b == b'\n').count();
-        format!("line {line}: not UTF-8")
-    })?;
-    let mut taken_at = None;
+fn from_csv(text: &str) -> Result<Statistics, String> {
+    let taken_at = find_taken_at(text)?;
     // The columns and the rows so far, once the header has been read.
     let mut table: Option<(Vec<Column>, Statistics)> = None;
+    csv_table::read(text, |cells| {
+        if let Some((columns, statistics)) = &mut table {
+            let (slot, values) = parse_row(columns, cells)?;
+            return statistics.add(slot, &values).map_err(|error| error.to_string());
+        }
+        let columns = parse_header(cells)?;
+        let metrics: Vec<LoadMetric> = columns.iter().filter_map(|column| column.metric()).collect();
+        table = Some((columns, Statistics::new(&metrics, taken_at).map_err(|error| error.to_string())?));
+        Ok(())
+    })?;
+    let (_, statistics) = table.ok_or("line 1: missing header, such as slot,keys,bytes,ops")?;
+    Ok(statistics)
+}
+
+fn find_taken_at(text: &str) -> Result<Option<Instant>, String> {
+    let mut taken_at = None;
     for (number, line) in (1..).zip(text.lines()) {
-        let at_line = |message: &dyn std::fmt::Display| format!("line {number}: {message}");
-        let line = line.trim_end_matches('\r');
-        if let Some(time) = line.strip_prefix(TAKEN_AT) {
-            let time: Timestamp = time.trim().parse().map_err(|error: Invalid| at_line(&error))?;
+        if let Some(time) = csv_table::split_comment(line).1.strip_prefix(TAKEN_AT) {
+            let time: Timestamp = time.trim().parse().map_err(|error: Invalid| format!("line {number}: {error}"))?;
             if taken_at.replace(time.0).is_some() {
-                return Err(at_line(&"duplicate taken_at"));
+                return Err(format!("line {number}: duplicate taken_at"));
             }
         }
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-        if let Some((columns, statistics)) = &mut table {
-            let (slot, values) = parse_row(columns, line).map_err(|message| at_line(&message))?;
-            statistics.add(slot, &values).map_err(|error| at_line(&error))?;
-        } else {
-            let columns = parse_header(line).map_err(|message| at_line(&message))?;
-            let metrics: Vec<LoadMetric> = columns.iter().filter_map(|column| column.metric()).collect();
-            let statistics = Statistics::new(&metrics, None).map_err(|error| at_line(&error))?;
-            table = Some((columns, statistics));
-        }
     }
-    let (_, mut statistics) = table.ok_or("line 1: missing header, such as slot,keys,bytes,ops")?;
-    if let Some(at) = taken_at {
-        statistics.set_taken_at(at);
-    }
-    Ok(statistics)
+    Ok(taken_at)
 }
 
 impl Column {
@@ -111,9 +101,9 @@ impl Column {
     }
 }
 
-fn parse_header(line: &str) -> Result<Vec<Column>, String> {
+fn parse_header(cells: &[&str]) -> Result<Vec<Column>, String> {
     let mut columns = Vec::new();
-    for name in line.split(',').map(str::trim) {
+    for name in cells.iter().map(|name| name.to_ascii_lowercase()) {
         let metric_column = LoadMetric::ALL.into_iter().find(|metric| metric.unit() == name).map(Column::Metric);
         let column = if name == "slot" { Some(Column::Slot) } else { metric_column };
         let column = column.ok_or_else(|| {
@@ -132,10 +122,9 @@ fn parse_header(line: &str) -> Result<Vec<Column>, String> {
 }
 
 /// Returns the slot of a row, and its other values in the order of their columns.
-fn parse_row(columns: &[Column], line: &str) -> Result<(Slot, Vec<u64>), String> {
-    let cells: Vec<&str> = line.split(',').map(str::trim).collect();
+fn parse_row(columns: &[Column], cells: &[&str]) -> Result<(Slot, Vec<u64>), String> {
     if cells.len() != columns.len() {
-        return Err(format!("{} fields, but the header has {} columns", cells.len(), columns.len()));
+        return Err(format!("{} values, but the header has {} columns", cells.len(), columns.len()));
     }
     let mut slot = None;
     let mut values = Vec::with_capacity(columns.len());
@@ -171,12 +160,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn csv_columns_may_be_in_any_order() {
-        let text = "# taken_at: 2026-03-02T14:04:00Z\r\nbytes, slot\r\n\r\n7,3\r\n# more\n0,1\n";
-        let statistics = from_csv(text.as_bytes()).unwrap();
-        assert_eq!(statistics.of(LoadMetric::Bytes).unwrap()[3], 7);
-        assert_eq!(statistics.listed().len(), 2);
-        assert_eq!(statistics.taken_at(), Some(Instant(1_772_460_240_000)));
+    fn csv_may_have_any_order_of_columns_and_any_dialect() {
+        for text in [
+            "# taken_at: 2026-03-02T14:04:00Z\r\nbytes, slot\r\n\r\n7,3\r\n# more\n0,1\n",
+            "\"# taken_at: 2026-03-02T14:04:00Z\";\n\"Slot\";\"Bytes\"\n\"3\";\"7\"\n1;0\n",
+        ] {
+            let statistics = from_csv(text).unwrap();
+            assert_eq!(statistics.of(LoadMetric::Bytes).unwrap()[3], 7);
+            assert_eq!(statistics.listed().len(), 2);
+            assert_eq!(statistics.taken_at(), Some(Instant(1_772_460_240_000)));
+        }
     }
 
     #[test]
@@ -210,14 +203,16 @@ mod tests {
             ("slot,keys\n1,2.5\n", "line 2: keys \"2.5\" is not an integer"),
             ("slot,keys\n1,18446744073709551616\n", "line 2: keys \"18446744073709551616\" is not an integer"),
             ("slot,keys\n1,9007199254740991\n2,1\n", "line 3: keys: adds up to more than 9007199254740991"),
-            ("slot,keys\n1\n", "line 2: 1 fields, but the header has 2 columns"),
-            ("slot,keys\n1,2,3\n", "line 2: 3 fields, but the header has 2 columns"),
-            ("slot,keys\n1,\n", "line 2: keys \"\" is not an integer"),
+            ("slot,keys\n1\n", "line 2: 1 values, but the header has 2 columns"),
+            ("slot,keys\n1,2,3\n", "line 2: 3 values, but the header has 2 columns"),
+            ("slot,keys\n1,\n", "line 2: 1 values, but the header has 2 columns"),
+            ("keys,slot\n,1\n", "line 2: keys \"\" is not an integer"),
+            ("slot,keys\n#N/A,1\n", "line 2: slot \"#N/A\" is not an integer"),
+            ("slot;keys\n1;1.234\n", "line 2: keys \"1.234\" is not an integer"),
             ("# taken_at: noon\nslot,keys\n", "line 1: time: \"noon\" is not an RFC 3339 time"),
         ] {
-            let found = from_csv(text.as_bytes()).unwrap_err();
+            let found = from_csv(text).unwrap_err();
             assert!(found.starts_with(expected), "{found:?} for {text:?}");
         }
-        assert_eq!(from_csv(b"slot,keys\n1,\xff\n").unwrap_err(), "line 2: not UTF-8");
     }
 }

@@ -18,7 +18,7 @@ use slotkeeper_core::wire::RolloutView;
 
 use super::show::{
     ProgressCounts, action_line, describe_progress, find_wait_in_queue, format_warnings, has_stopped, is_failed,
-    status_line,
+    status_entry,
 };
 use crate::error::CliError;
 use crate::settings::Settings;
@@ -137,7 +137,7 @@ impl<'a> ProgressDisplay<'a> {
 
     fn print_status(&mut self, rollout: &RolloutView) -> Result<(), CliError> {
         self.printed_at = Some(Instant::now());
-        self.print(&HintedText::entry(&status_line(rollout), rollout.remedy(), self.settings))
+        self.print(&status_entry(rollout, self.settings))
     }
 
     /// Prints above the progress bar, or to stdout if there is none.
@@ -165,8 +165,7 @@ impl<'a> ProgressDisplay<'a> {
     pub(super) fn end(&self, rollout: &RolloutView) -> Result<(), CliError> {
         let Some(bar) = &self.bar else { return Ok(()) };
         bar.finish_and_clear();
-        self.output
-            .text(&HintedText::entry(&status_line(rollout), rollout.remedy(), self.settings).render(self.settings))
+        self.output.text(&status_entry(rollout, self.settings).render(self.settings))
     }
 }
 

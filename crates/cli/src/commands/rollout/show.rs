@@ -43,8 +43,9 @@ pub(super) fn print_response(rollout: &RolloutView, settings: &Settings) -> Resu
 
 /// Formats the output of `rollout show`.
 fn render(rollout: &RolloutView, detail: Detail, settings: &Settings) -> String {
-    let heading = format!("Rollout of {} in cluster {}: {}", rollout.plan, settings.cluster, status_line(rollout));
-    let mut text = HintedText::entry(&heading, rollout.remedy(), settings);
+    let mut text = HintedText::default();
+    let _ = write!(text, "Rollout of {} in cluster {}: ", rollout.plan, settings.cluster);
+    text.append(status_entry(rollout, settings));
     text.append(format_unhealthy_nodes(rollout, settings));
     let _ = writeln!(text, "started by {} {}", rollout.started_by.describe(), rollout.started_at);
     if let Some(ended) = rollout.ended_at {
@@ -133,7 +134,7 @@ fn format_action(action: &RolloutAction, rollout: &RolloutView, settings: &Setti
 
 /// Formats the rollout's state and progress, its failed actions and its warnings.
 pub fn render_status(rollout: &RolloutView, settings: &Settings) -> String {
-    let mut text = HintedText::entry(&status_line(rollout), rollout.remedy(), settings);
+    let mut text = status_entry(rollout, settings);
     for action in rollout.actions.iter().filter(|action| is_failed(action.state)).take(ACTIONS_SHOWN) {
         text.append(HintedText::entry(&action_line(action, &settings.addresses), None, settings));
     }
@@ -158,13 +159,20 @@ pub fn describe_running_servers(rollout: &RolloutView, settings: &Settings) -> S
 /// Formats a one-line summary of the rollout: its state, its progress and, if it is waiting or stopped, the reason.
 ///
 /// For example: `running, 960/4096 slots, 128 in flight, 100 slots/s`.
-pub fn status_line(rollout: &RolloutView) -> String {
+pub fn status_line(rollout: &RolloutView) -> HintedText {
     let ProgressCounts { unit, done, total, .. } = ProgressCounts::of(rollout);
-    let text = format!("{}, {done}/{total} {unit}{}", rollout.state, describe_progress(rollout));
-    match hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) {
-        Some(detail) => format!("{text}: {detail}"),
-        None => text,
+    let mut text = HintedText::default();
+    let _ = write!(text, "{}, {done}/{total} {unit}{}", rollout.state, describe_progress(rollout));
+    if let Some(detail) = hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) {
+        text.push_str(": ");
+        text.append(detail);
     }
+    text
+}
+
+/// Formats the status line with the rollout's hint.
+pub(super) fn status_entry(rollout: &RolloutView, settings: &Settings) -> HintedText {
+    status_line(rollout).with_hint(rollout.remedy(), settings)
 }
 
 /// How far a rollout has got.

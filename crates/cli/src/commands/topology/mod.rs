@@ -17,9 +17,9 @@ use clap::{Args, Subcommand};
 use slotkeeper_client::{
     CacheError, CacheOptions, ClientError, TopologyCache, read_topology_file, write_topology_file,
 };
-use slotkeeper_core::domain::{ShardId, ShardState, Topology};
+use slotkeeper_core::domain::{ShardState, Topology, is_generated_id};
 use slotkeeper_core::wire::TopologyBody;
-use slotkeeper_render::short_ids::ShortIds;
+use slotkeeper_render::addresses::Addresses;
 
 use crate::api::{Api, select_cluster};
 use crate::error::CliError;
@@ -198,9 +198,10 @@ fn print(topology: &Topology, settings: &Settings) -> Result<(), CliError> {
 
 fn format_summary(topology: &Topology) -> String {
     let slots_moving: usize = topology.moving.iter().map(|moving| moving.range.count()).sum();
-    let ids = ShortIds::of(topology.table.shards().iter().map(ShardId::as_str));
+    let addresses = Addresses::of_topology(topology);
     let counts = topology.table.shards().iter().zip(topology.table.counts());
-    let shards: Vec<String> = counts.map(|(shard, count)| format!("{}:{count}", ids.show(shard.as_str()))).collect();
+    let shards: Vec<String> =
+        counts.map(|(shard, count)| format!("{}={count}", addresses.name_shard(shard.as_str()))).collect();
     format!(
         "epoch {} generation {}  {} ranges  {slots_moving} slots moving  {}",
         topology.version.epoch,
@@ -211,26 +212,23 @@ fn format_summary(topology: &Topology) -> String {
 }
 
 fn format_table(topology: &Topology, wide: bool) -> String {
-    let ids = topology.shards.iter().map(|shard| shard.id.as_str());
-    let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
-    let counts = topology.table.counts();
-    let rows: Vec<Vec<String>> = topology
-        .shards
-        .iter()
-        .zip(counts)
-        .map(|(shard, count)| {
-            let state = if shard.state == ShardState::Draining { "draining" } else { "active" };
-            vec![
-                names.show(shard.id.as_str()).to_owned(),
-                state.to_owned(),
-                shard.primary.to_string(),
-                shard.replicas.len().to_string(),
-                count.to_string(),
-                format_ranges(&topology.table.ranges_of(&shard.id), wide),
-            ]
-        })
-        .collect();
-    let columns = [left("SHARD"), left("STATE"), left("PRIMARY"), right("REPLICAS"), right("SLOTS"), left("RANGES")];
+    // Without a name of its own, a shard goes by the address of its primary.
+    let has_names = wide || topology.shards.iter().any(|shard| !is_generated_id(shard.id.as_str()));
+    let has_replicas = topology.shards.iter().any(|shard| !shard.replicas.is_empty());
+    let addresses = if wide { Addresses::default() } else { Addresses::of_topology(topology) };
+    let mut rows = Vec::new();
+    for (shard, count) in topology.shards.iter().zip(topology.table.counts()) {
+        let state = if shard.state == ShardState::Draining { "draining" } else { "active" };
+        let mut cells = vec![addresses.name_shard(shard.id.as_str()).to_owned(), state.to_owned()];
+        cells.extend(has_names.then(|| shard.primary.to_string()));
+        cells.extend(has_replicas.then(|| shard.replicas.len().to_string()));
+        cells.extend([count.to_string(), format_ranges(&topology.table.ranges_of(&shard.id), wide)]);
+        rows.push(cells);
+    }
+    let mut columns = vec![left(if has_names || has_replicas { "SHARD" } else { "NODE" }), left("STATE")];
+    columns.extend(has_names.then(|| left("PRIMARY")));
+    columns.extend(has_replicas.then(|| right("REPLICAS")));
+    columns.extend([right("SLOTS"), left("RANGES")]);
     let mut text = format!(
         "cluster {} generation {} epoch {}\n",
         topology.cluster_id, topology.version.generation, topology.version.epoch
@@ -241,8 +239,8 @@ fn format_table(topology: &Topology, wide: bool) -> String {
         let _ = writeln!(text, "{} slots unassigned", unassigned.len());
     }
     for moving in &topology.moving {
-        let from = names.show(moving.from.as_str());
-        let to = names.show(moving.to.as_str());
+        let from = addresses.name_shard(moving.from.as_str());
+        let to = addresses.name_shard(moving.to.as_str());
         let _ = writeln!(text, "moving {} {from} -> {to}", moving.range);
     }
     for releasing in &topology.releasing {

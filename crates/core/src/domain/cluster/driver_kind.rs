@@ -13,7 +13,7 @@ use crate::domain::{ActionKind, Limits, Pace};
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum DriverKind {
-    /// Changes slot ownership without moving data. Intended for caches.
+    /// Changes the owner of slots on memcached or Redis cache servers. Clients and the leader then move the values.
     Cache,
     /// An external program, called a mover, leases actions through the REST API, moves the data and reports the
     /// results.

@@ -13,6 +13,7 @@ mod maintenance;
 mod memory;
 mod node;
 mod policy;
+mod process;
 mod sample;
 mod server_version;
 mod shard;
@@ -32,6 +33,7 @@ pub use maintenance::{Maintenance, MaintenanceKey, MaintenanceState, Maintenance
 pub use memory::{Growth, MemoryFacts, Payload, SlotCounts, TargetMemory};
 pub use node::{Host, Node, NodeState};
 pub use policy::{HealingMode, Policy, WorkerCount};
+pub use process::CacheProcess;
 pub use sample::{LargeKey, Sample, Unexplained};
 pub use server_version::{RdbVersion, ServerVersion};
 pub use shard::{Shard, ShardState, Weight};
@@ -39,3 +41,8 @@ pub use status::{LoadFigures, NodeStatus, ServerFigures};
 pub use topology::{KeyLayout, Moving, Releasing, Serving, Topology, TopologyShard};
 pub use value_handling::{FillState, ValueHandling};
 pub use zones::{ZonePattern, Zones};
+
+/// Maximum shards per cluster.
+pub const SHARDS_MAX: usize = 4096;
+/// Maximum nodes per cluster.
+pub const NODES_MAX: usize = 8192;

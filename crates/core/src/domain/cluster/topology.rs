@@ -60,6 +60,9 @@ pub struct KeyLayout {
     /// The ownership number of each cache node on which clients keep a copy of its shard. It rises when the node
     /// returns after an outage.
     pub nodes: BTreeMap<NodeId, u64>,
+    /// The run ID of each Redis server of a cache. A server with another one has restarted, and may have loaded
+    /// outdated values from a snapshot.
+    pub run_ids: BTreeMap<NodeId, String>,
 }
 
 impl KeyLayout {
@@ -78,6 +81,7 @@ impl Default for KeyLayout {
             numbers: SlotNumbers::default(),
             previous: SlotNumbers::default(),
             nodes: BTreeMap::new(),
+            run_ids: BTreeMap::new(),
         }
     }
 }

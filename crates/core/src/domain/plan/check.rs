@@ -152,6 +152,9 @@ impl fmt::Display for Ack {
 impl FromStr for Ack {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
+        // Letter case matters only in the node ID after the colon.
+        let (name, rest) = text.split_at(text.find(':').unwrap_or(text.len()));
+        let text = &(name.to_ascii_lowercase() + rest);
         if let Some(node) = text.strip_prefix(LOST_NODE_PREFIX) {
             return node.parse().map(Self::LostNode);
         }

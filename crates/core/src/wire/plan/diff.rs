@@ -15,7 +15,7 @@ use super::MoveView;
 use super::schema;
 use crate::domain::{
     ActionKind, Base, CheckLevel, Goal, Intent, Limits, NodeId, PairMove, Plan, PlanBody, PlanId, ShardId, ShardState,
-    SlotSet, Weight, format_millis, plural,
+    SlotSet, Weight, format_millis, is_generated_id, is_redis_id, plural,
 };
 
 /// The name of the field that says which earlier plan a plan replaces.
@@ -203,7 +203,11 @@ impl Fields {
         } = plan;
         let mut fields = Self::default();
         for (shard, nodes) in nodes {
-            let nodes = nodes.iter().map(|node| format!("{} at {}", node.id, node.address));
+            // Another Redis ID at the same address is another server, but the number in `node-N` means nothing.
+            let nodes = nodes.iter().map(|node| match node.id.as_str() {
+                id if is_generated_id(id) && !is_redis_id(id) => node.address.to_string(),
+                id => format!("{id} at {}", node.address),
+            });
             fields.add(Group::Nodes, format_args!("nodes of shard {shard}"), nodes);
         }
         fields.add_shards(body);

@@ -100,7 +100,11 @@ pub struct OwnedRange {
 
 impl ShardChangeBody {
     pub(super) fn new(shard: &TopologyShard, keys: &KeyLayout) -> Self {
-        let node = |node: &Node| TopologyNodeBody { ownership: keys.nodes.get(&node.id).copied(), ..node.into() };
+        let node = |node: &Node| TopologyNodeBody {
+            ownership: keys.nodes.get(&node.id).copied(),
+            run_id: keys.run_ids.get(&node.id).cloned(),
+            ..node.into()
+        };
         Self {
             id: shard.id.to_string(),
             weight: shard.weight.get(),
@@ -160,7 +164,7 @@ impl TopologyDelta {
             remove_shard(&mut topology, removed)?;
         }
         check_distinct_nodes(&topology.shards)?;
-        forget_numbers_of_removed_nodes(&mut topology);
+        forget_removed_nodes(&mut topology);
         topology.moving = parse_moving_ranges(self.moving, &topology.table, &mut topology.keys)?;
         topology.releasing = parse_releasing(self.releasing)?;
         Ok(topology)
@@ -212,7 +216,7 @@ fn set_ownership_numbers(keys: &mut KeyLayout, runs: &[[u64; 3]]) -> Result<(), 
 
 /// Adds a shard, or replaces the one with its ID.
 fn put_shard(topology: &mut Topology, change: ShardChangeBody) -> Result<(), Invalid> {
-    let shard = parse_shard(change, &mut topology.keys.nodes)?;
+    let shard = parse_shard(change, &mut topology.keys)?;
     match topology.shards.binary_search_by(|known| known.id.cmp(&shard.id)) {
         Ok(index) => topology.shards[index] = shard,
         Err(index) => {
@@ -236,7 +240,8 @@ fn remove_shard(topology: &mut Topology, id: &ShardId) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn forget_numbers_of_removed_nodes(topology: &mut Topology) {
+fn forget_removed_nodes(topology: &mut Topology) {
     let listed: BTreeSet<_> = topology.shards.iter().flat_map(TopologyShard::nodes).map(|node| &node.id).collect();
     topology.keys.nodes.retain(|id, _| listed.contains(id));
+    topology.keys.run_ids.retain(|id, _| listed.contains(id));
 }

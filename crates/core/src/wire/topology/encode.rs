@@ -54,6 +54,7 @@ impl From<&Node> for TopologyNodeBody {
             port: address.port,
             zone: node.zone.as_ref().map(Zone::to_string),
             ownership: None,
+            run_id: None,
         }
     }
 }

@@ -107,6 +107,11 @@ pub struct TopologyNodeBody {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub ownership: Option<u64>,
+    /// The `run_id` from `INFO server` of a Redis server in a `cache` cluster, once the controller has read it. A server
+    /// that reports another one has restarted, and may have outdated values.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub run_id: Option<String>,
 }
 
 /// A slot range being migrated.

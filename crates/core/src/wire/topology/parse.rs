@@ -9,7 +9,7 @@
 //!
 //! The module `delta` shares the parsers here.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use super::{
@@ -38,7 +38,7 @@ impl TryFrom<TopologyBody> for Topology {
             ranges.push(shard.ranges.iter().map(|&bounds| parse_range(bounds)).collect::<Result<Vec<_>, _>>()?);
             // `ShardChangeBody` is a shard without its slot ranges, which is the form that a delta has too.
             let TopologyShardBody { id, weight, state, primary, replicas, .. } = shard;
-            shards.push(parse_shard(ShardChangeBody { id, weight, state, primary, replicas }, &mut layout.nodes)?);
+            shards.push(parse_shard(ShardChangeBody { id, weight, state, primary, replicas }, &mut layout)?);
         }
         let unassigned = body.unassigned.iter().map(|&bounds| parse_range(bounds)).collect::<Result<Vec<_>, _>>()?;
         check_distinct_nodes(&shards)?;
@@ -85,17 +85,16 @@ pub(super) fn parse_range([first, last]: [u16; 2]) -> Result<SlotRange, Invalid>
     SlotRange::new(Slot::new(first)?, Slot::new(last)?)
 }
 
-/// Parses a shard, and records the ownership numbers of its nodes in `node_numbers`. With a delta, that map starts with
-/// the numbers of the earlier topology, so the entry of a node that no longer has a number is removed.
-pub(super) fn parse_shard(
-    body: ShardChangeBody,
-    node_numbers: &mut BTreeMap<NodeId, u64>,
-) -> Result<TopologyShard, Invalid> {
-    let mut parse = |body: TopologyNodeBody| {
-        let number = body.ownership;
+/// Parses a shard, and records the ownership numbers and run IDs of its nodes in `layout`. With a delta, that starts
+/// with those of the earlier topology, so what a node no longer has is removed.
+pub(super) fn parse_shard(body: ShardChangeBody, layout: &mut KeyLayout) -> Result<TopologyShard, Invalid> {
+    let mut parse = |mut body: TopologyNodeBody| {
+        let (number, run_id) = (body.ownership, body.run_id.take());
         let node = parse_node(body)?;
-        node_numbers.remove(&node.id);
-        node_numbers.extend(number.map(|number| (node.id.clone(), number)));
+        layout.nodes.remove(&node.id);
+        layout.nodes.extend(number.map(|number| (node.id.clone(), number)));
+        layout.run_ids.remove(&node.id);
+        layout.run_ids.extend(run_id.map(|run_id| (node.id.clone(), run_id)));
         Ok::<_, Invalid>(node)
     };
     Ok(TopologyShard {

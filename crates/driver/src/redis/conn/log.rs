@@ -5,8 +5,8 @@
 //! are logged with all arguments. If you send a new subcommand of these that takes a key or a secret, add an arm to
 //! `add`.
 //!
-//! A *notable* change, such as a failover, is logged at the level `info`. The commands that are sent for each slot or
-//! key are logged at `debug`. A Lua script is logged as the commands that it runs.
+//! A *notable* command administers a server, as a failover does, and is logged at the level `info`. All others, which
+//! are sent for each slot, key or probe, are logged at `debug`. A Lua script is logged as the commands that it runs.
 
 use std::borrow::Cow;
 
@@ -81,10 +81,8 @@ impl Changes {
             // The host and the port are followed by the password and the keys.
             [b"MIGRATE", ..] => (3, Level::DEBUG),
             [b"SCRIPT", ..] => (2, Level::DEBUG),
-            // Standalone Redis servers that serve as a cache have no slot migration, so the controller copies and
-            // deletes their keys itself, with `SET ... NX` as a lock. These commands are too frequent for `info`.
-            [b"UNLINK" | b"RESTORE" | b"RESTORE-ASKING", ..] | [b"SET", _, _, b"NX", ..] => (1, Level::DEBUG),
-            _ => (1, Level::INFO),
+            [b"REPLICAOF" | b"FLUSHALL" | b"SAVE" | b"BGSAVE" | b"BGREWRITEAOF", ..] => (1, Level::INFO),
+            _ => (1, Level::DEBUG),
         };
         let mut text: Vec<Cow<'_, str>> =
             words.iter().take(shown_words).map(|word| String::from_utf8_lossy(word)).collect();
@@ -142,7 +140,9 @@ fn is_read_only(words: &[&[u8]]) -> bool {
                 || matches!(*verb, b"NODES" | b"INFO" | b"MYID" | b"SLOTS" | b"LINKS" | b"SLOT-STATS" | b"HELP")
         }
         [b"INFO" | b"PING" | b"ROLE" | b"TIME" | b"DBSIZE" | b"DUMP" | b"PTTL" | b"COMMAND"
-        | b"ASKING" | b"READONLY" | b"GET" | b"TYPE" | b"SCAN" | b"SELECT" | b"MULTI" | b"EXEC", ..]
+        | b"ASKING" | b"READONLY" | b"GET" | b"TYPE" | b"SCAN" | b"SELECT" | b"MULTI" | b"EXEC"
+        | b"OBJECT" | b"HGET" | b"HGETALL" | b"LRANGE" | b"SISMEMBER" | b"SMEMBERS" | b"ZRANGE" | b"ZSCORE"
+        | b"XINFO" | b"XRANGE" | b"XREVRANGE", ..]
         | [b"ACL", b"DRYRUN" | b"USERS" | b"WHOAMI", ..]
         | [b"CLIENT", b"ID" | b"LIST" | b"SETNAME", ..]
         | [b"CONFIG", b"GET", ..]
@@ -169,12 +169,16 @@ mod tests {
             ("CLUSTER SETSLOT 5 STABLE|UNLINK key", "CLUSTER SETSLOT 5 STABLE; UNLINK [1 more]", false),
             ("CONFIG SET masterauth secret", "CONFIG SET masterauth [1 more]", true),
             ("MIGRATE h 1  0 9 AUTH2 user secret KEYS key", "MIGRATE h 1 [8 more]", false),
-            ("NEWCOMMAND secret", "NEWCOMMAND [1 more]", true),
+            ("NEWCOMMAND secret", "NEWCOMMAND [1 more]", false),
+            ("REPLICAOF NO ONE", "REPLICAOF [2 more]", true),
+            ("FLUSHALL ASYNC", "FLUSHALL [1 more]", true),
+            ("OBJECT IDLETIME key|HGETALL key", "", false),
+            ("EVAL redis.call('GET',k)redis.call('DEL',k)redis.call('SET',k,v) 1 marker", "DEL; SET", false),
             ("EVAL redis.pcall(unpack(ARGV,2)) 0 17 CLUSTER FAILOVER", "CLUSTER FAILOVER", true),
             ("EVAL redis.pcall(unpack(ARGV,4)) 0 5 ab  MIGRATE h 1 AUTH secret", "MIGRATE h 1 [2 more]", false),
             ("EVAL redis.call('CLUSTER','SETSLOT',ARGV[1],'STABLE') 0 5", "CLUSTER SETSLOT STABLE; ARGV 5", false),
-            ("EVAL redis.call('SET',KEYS[1],ARGV[1]) 1 key secret", "SET", true),
-            ("EVAL redis.call(name,ARGV[1]) 0 secret", "EVAL", true),
+            ("EVAL redis.call('SET',KEYS[1],ARGV[1]) 1 key secret", "SET", false),
+            ("EVAL redis.call(name,ARGV[1]) 0 secret", "EVAL", false),
         ] {
             let commands: Vec<_> =
                 pipeline.split('|').map(|line| command(&line.split(' ').collect::<Vec<_>>())).collect();

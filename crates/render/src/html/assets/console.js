@@ -10,6 +10,11 @@ let updatedAt = new Date();
 let outdated = true;
 let submitting = false;
 
+// A comment outlasts its form, for example if the plan is replaced while the user types.
+function discard(node) {
+  if (!(node.matches?.(".field") && node.querySelector("textarea")?.value)) node.remove();
+}
+
 // Updates `current` in place, so that focus, scroll positions, open sections and typed input survive.
 function merge(current, next) {
   if (current.nodeType !== Node.ELEMENT_NODE) {
@@ -31,11 +36,11 @@ function merge(current, next) {
     if (index < 0) {
       current.insertBefore(child, unmatched[0] ?? null);
     } else {
-      for (const node of unmatched.splice(0, index)) node.remove();
+      for (const node of unmatched.splice(0, index)) discard(node);
       merge(unmatched.shift(), child);
     }
   }
-  for (const node of unmatched) node.remove();
+  for (const node of unmatched) discard(node);
 }
 
 function showStatus(label, tone, problem) {
@@ -47,10 +52,11 @@ function showStatus(label, tone, problem) {
 }
 
 async function refresh() {
+  const url = location.href;
   try {
-    const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    const response = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS) });
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
-    if (submitting) return;
+    if (submitting || url !== location.href) return;
     if (response.redirected) {
       // The session has ended. Another refresh would restart a slow navigation.
       showStatus("Signed out", "bad", "The session has ended.");
@@ -100,22 +106,58 @@ async function eventLoop() {
   }
 }
 
+// Shows the page with another query, such as a selected shard, and keeps what the user has typed.
+async function showInPlace(href) {
+  history.replaceState(history.state, "", href);
+  await refresh();
+  document.getElementById(location.hash.slice(1))?.scrollIntoView();
+}
+
+const listFields = () => [...document.querySelectorAll(".field :is(input:not([type=password]), textarea, select)")];
+
+// Stores the input in the page's history entry, for Back and Reload. If the page answers a POST, this also turns the
+// entry into a GET, so that neither sends the form again.
+function rememberInput() {
+  history.replaceState(Object.fromEntries(listFields().map(({ id, value }) => [id, value])), "", location.href);
+}
+
+for (const field of listFields()) {
+  const value = history.state?.[field.id] ?? field.value;
+  if (value !== field.value) field.closest("details")?.setAttribute("open", "");
+  field.value = value;
+}
+rememberInput();
+document.addEventListener("change", rememberInput);
+
+// A preview is true only for the input that it was made for.
+document.addEventListener("input", () => document.getElementById("answer")?.replaceChildren());
+
 // Prevents double submission. The timer covers a navigation that the user cancels.
 document.addEventListener("submit", (event) => {
+  const form = event.target;
   if (submitting) return event.preventDefault();
+  rememberInput();
+  if ("inPlace" in form.dataset) {
+    event.preventDefault();
+    return showInPlace(`?${new URLSearchParams(new FormData(form))}${form.getAttribute("action")}`);
+  }
   submitting = true;
-  event.target.setAttribute("aria-busy", "true");
+  form.setAttribute("aria-busy", "true");
   const reset = () => {
     submitting = false;
-    event.target.removeAttribute("aria-busy");
+    form.removeAttribute("aria-busy");
   };
   setTimeout(reset, TIMEOUT_MS);
   addEventListener("pagehide", reset, { once: true });
 });
 
 if ("live" in document.body.dataset) {
-  document.addEventListener("click", ({ target }) => {
-    if (target.dataset.shard) location.assign(`?shard=${target.dataset.shard}#map`);
+  document.addEventListener("click", (event) => {
+    const { shard } = event.target.dataset;
+    const href = shard ? `?shard=${shard}#map` : event.target.closest("a[href^='?']")?.href;
+    if (!href || event.ctrlKey || event.metaKey || event.shiftKey) return;
+    event.preventDefault();
+    showInPlace(href);
   });
   refreshLoop();
   eventLoop();

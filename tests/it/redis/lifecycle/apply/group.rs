@@ -113,7 +113,9 @@ async fn named_cluster_is_never_reached_without_its_controller() {
     std::fs::write(user.home.path().join("unnamed.toml"), &endpoints).unwrap();
     std::fs::write(user.home.path().join("named.toml"), endpoints + "cluster = 'shop'").unwrap();
     let export = format!("cluster export --seed {seed} --client-config unnamed.toml");
-    let before = user.run(&export, 0);
+    // A slow export also prints its progress.
+    let read_export = || user.run(&export, 0).replace("reading the cluster...\n", "");
+    let before = read_export();
     for line in [
         format!("apply --drain {other}"),
         format!("maintenance begin --node {other}"),
@@ -133,7 +135,7 @@ async fn named_cluster_is_never_reached_without_its_controller() {
         }
     }
     assert_contains(&user.run(&format!("{export} shop"), 5), "is not a node of cluster shop");
-    assert_eq!(user.run(&export, 0), before);
+    assert_eq!(read_export(), before);
     assert!(!user.state_dir().exists());
 }
 

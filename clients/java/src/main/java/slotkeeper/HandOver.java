@@ -8,7 +8,9 @@ import java.util.List;
 import java.util.Map;
 import java.util.OptionalLong;
 import java.util.SortedMap;
+import java.util.SortedSet;
 import java.util.TreeMap;
+import java.util.TreeSet;
 
 /**
  * Decides which slots a worker acquires, serves and releases, by the worker protocol.
@@ -23,6 +25,8 @@ final class HandOver {
     private static final int RELEASE_ATTEMPTS_MIN = 10;
     private static final long RELEASE_RETRY_DELAY = 1000;
     private static final long[] ACQUIRE_RETRY_DELAYS = { 100, 200, 500, 1000, 2000 };
+    /** The pause after a round in which a call has succeeded, which rules out an outage. */
+    private static final long PROGRESS_DELAY = 50;
 
     enum Action {
         ACQUIRE,
@@ -37,10 +41,7 @@ final class HandOver {
     }
 
     /** One call of the application, with the ownership number of each slot. */
-    record Batch(Action action, int failures, SortedMap<Integer, Long> slots) {}
-
-    /** Retries get batches of their own, so that slots which fail do not hold new ones back. */
-    private record Attempt(Action action, int failures) {}
+    record Batch(Action action, int failures, SortedMap<Integer, Long> slots, Rounds rounds) {}
 
     private enum Phase {
         IDLE,
@@ -62,8 +63,8 @@ final class HandOver {
         private Phase phase = Phase.IDLE;
         private long number;
         private int jobs;
-        private int failures;
-        private long retryAt;
+        // Those of the callback that has last failed.
+        private Rounds rounds;
     }
 
     private final Node address;
@@ -94,19 +95,17 @@ final class HandOver {
         if (!isAcquisition) {
             runningReleases--;
         }
+        batch.rounds().finish(hasSucceeded, time);
         for (int index : batch.slots().keySet()) {
             Slot slot = slots[index];
-            slot.failures = hasSucceeded ? 0 : batch.failures() + 1;
             if (hasSucceeded) {
                 slot.phase = isAcquisition ? Phase.SERVED : Phase.IDLE;
-            } else if (isAcquisition) {
-                slot.phase = Phase.ACQUIRE_FAILED;
-                slot.retryAt = time + ACQUIRE_RETRY_DELAYS[Math.min(batch.failures(), ACQUIRE_RETRY_DELAYS.length - 1)];
             } else {
-                slot.phase = Phase.RELEASE_FAILED;
-                slot.retryAt = time + RELEASE_RETRY_DELAY;
+                slot.phase = isAcquisition ? Phase.ACQUIRE_FAILED : Phase.RELEASE_FAILED;
+                slot.rounds = batch.rounds();
             }
         }
+        mergePaused(isAcquisition ? Phase.ACQUIRE_FAILED : Phase.RELEASE_FAILED, batch.rounds());
         return advance(time);
     }
 
@@ -200,48 +199,84 @@ final class HandOver {
         }
     }
 
+    /** Slots that pause at the same time share their next round, so that many batches do not multiply the calls. */
+    private void mergePaused(Phase phase, Rounds rounds) {
+        List<Slot> paused = Arrays.stream(slots)
+            .filter(slot -> slot.phase == phase && !slot.rounds.isRunning())
+            .toList();
+        if (paused.stream().anyMatch(slot -> slot.rounds == rounds)) {
+            for (Slot slot : paused) {
+                rounds.absorb(slot.rounds);
+                slot.rounds = rounds;
+            }
+        }
+    }
+
     private List<Batch> advance(long time) {
         now = time;
         dueAt = NEVER;
-        Map<Attempt, SortedMap<Integer, Long>> started = new LinkedHashMap<>();
+        Map<Phase, List<Integer>> started = new LinkedHashMap<>();
+        Map<Rounds, SortedSet<Integer>> repeated = new LinkedHashMap<>();
         for (int index = 0; index < slots.length; index++) {
             Slot slot = slots[index];
             dropNeedlessRetry(slot);
+            boolean hasFailed = slot.phase == Phase.ACQUIRE_FAILED || slot.phase == Phase.RELEASE_FAILED;
             Phase next = nextPhase(slot);
             if (next != slot.phase) {
                 slot.phase = next;
-                Action action = next == Phase.ACQUIRING ? Action.ACQUIRE : Action.RELEASE;
-                if (action == Action.ACQUIRE) {
+                if (next == Phase.ACQUIRING) {
                     slot.number = slot.ownedNumber;
                 }
-                started
-                    .computeIfAbsent(new Attempt(action, slot.failures), key -> new TreeMap<>())
-                    .put(index, slot.number);
-            } else if (next == Phase.ACQUIRE_FAILED || next == Phase.RELEASE_FAILED) {
-                dueAt = Math.min(dueAt, slot.retryAt);
+                if (hasFailed) {
+                    repeated.computeIfAbsent(slot.rounds, key -> new TreeSet<>()).add(index);
+                } else {
+                    started.computeIfAbsent(next, key -> new ArrayList<>()).add(index);
+                }
+            } else if (hasFailed) {
+                dueAt = Math.min(dueAt, retryAt(slot));
             }
             if (slot.wantedFrom > now) {
                 dueAt = Math.min(dueAt, slot.wantedFrom);
             }
         }
         var batches = new ArrayList<Batch>();
-        started.forEach((attempt, numbers) -> {
-            runningReleases += attempt.action() == Action.RELEASE ? 1 : 0;
-            batches.add(new Batch(attempt.action(), attempt.failures(), Collections.unmodifiableSortedMap(numbers)));
-        });
+        started.values().forEach(part -> batches.add(start(part, new Rounds())));
+        repeated.forEach((rounds, failed) -> rounds.cut(failed).forEach(part -> batches.add(start(part, rounds))));
         return batches;
+    }
+
+    private Batch start(List<Integer> part, Rounds rounds) {
+        Action action = slots[part.get(0)].phase == Phase.ACQUIRING ? Action.ACQUIRE : Action.RELEASE;
+        runningReleases += action == Action.RELEASE ? 1 : 0;
+        var numbers = new TreeMap<Integer, Long>();
+        part.forEach(index -> numbers.put(index, slots[index].number));
+        return new Batch(action, rounds.failures(), Collections.unmodifiableSortedMap(numbers), rounds);
+    }
+
+    private static long retryAt(Slot slot) {
+        Rounds rounds = slot.rounds;
+        if (rounds.isRunning()) {
+            return NEVER;
+        }
+        if (rounds.failures() == 0) {
+            return rounds.endedAt() + PROGRESS_DELAY;
+        }
+        int step = Math.min(rounds.failures(), ACQUIRE_RETRY_DELAYS.length) - 1;
+        return (
+            rounds.endedAt() + (slot.phase == Phase.ACQUIRE_FAILED ? ACQUIRE_RETRY_DELAYS[step] : RELEASE_RETRY_DELAY)
+        );
     }
 
     private void dropNeedlessRetry(Slot slot) {
         boolean isNeedless = switch (slot.phase) {
             case ACQUIRE_FAILED -> !isStillWanted(slot);
-            case RELEASE_FAILED -> slot.failures >= RELEASE_ATTEMPTS_MIN && (!slot.isAwaited || intent == Intent.QUIT);
+            case RELEASE_FAILED -> slot.rounds.failures() >= RELEASE_ATTEMPTS_MIN &&
+                (!slot.isAwaited || intent == Intent.QUIT);
             default -> false;
         };
         if (isNeedless) {
             abandonedReleases += slot.phase == Phase.RELEASE_FAILED ? 1 : 0;
             slot.phase = Phase.IDLE;
-            slot.failures = 0;
         }
     }
 
@@ -249,9 +284,9 @@ final class HandOver {
     private Phase nextPhase(Slot slot) {
         return switch (slot.phase) {
             case IDLE -> isWanted(slot) ? Phase.ACQUIRING : slot.phase;
-            case ACQUIRE_FAILED -> now >= slot.retryAt ? Phase.ACQUIRING : slot.phase;
+            case ACQUIRE_FAILED -> now >= retryAt(slot) ? Phase.ACQUIRING : slot.phase;
             case SERVED -> slot.jobs == 0 && !isStillWanted(slot) ? Phase.RELEASING : slot.phase;
-            case RELEASE_FAILED -> now >= slot.retryAt ? Phase.RELEASING : slot.phase;
+            case RELEASE_FAILED -> now >= retryAt(slot) ? Phase.RELEASING : slot.phase;
             case ACQUIRING, RELEASING -> slot.phase;
         };
     }

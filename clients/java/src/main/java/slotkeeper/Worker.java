@@ -41,7 +41,7 @@ public final class Worker implements AutoCloseable {
     /** Loads or saves the state of some slots. Calls may block, and run concurrently, but never for the same slot. */
     @FunctionalInterface
     public interface Callback {
-        /** Gets the ownership number of each slot, in the order of the slots. It is repeated if it throws. */
+        /** Gets the ownership number of each slot, in their order. If it throws, it is repeated with parts of them. */
         void call(Map<Integer, Long> slots) throws Exception;
     }
 

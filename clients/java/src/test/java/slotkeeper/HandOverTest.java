@@ -7,6 +7,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import java.util.List;
 import java.util.Map;
 import java.util.OptionalLong;
+import java.util.function.Predicate;
 import org.junit.jupiter.api.Test;
 import slotkeeper.HandOver.Action;
 import slotkeeper.HandOver.Batch;
@@ -42,6 +43,18 @@ class HandOverTest {
 
     private List<Batch> tick(long now) {
         return apply(slots.topology(), now);
+    }
+
+    /** Expects a call for each of the two slots. */
+    private void failEach(List<Batch> batches, Action action, long now) {
+        assertEquals(2, batches.size(), batches::toString);
+        for (int slot : List.of(0, 1)) {
+            List<Batch> own = batches
+                .stream()
+                .filter(batch -> batch.slots().containsKey(slot))
+                .toList();
+            slots.finish(only(own, action, Map.of(slot, 7L)), false, now);
+        }
     }
 
     private void serveBoth() {
@@ -112,7 +125,7 @@ class HandOverTest {
         assertEquals(List.of(), slots.finish(apply(topology(SELF, 7, ""), 0).get(0), false, 0));
         long due = slots.dueAt();
         assertEquals(List.of(), tick(due - 1));
-        slots.finish(only(tick(due), Action.ACQUIRE, Map.of(0, 7L, 1, 7L)), false, due);
+        failEach(tick(due), Action.ACQUIRE, due);
         assertEquals(List.of(), apply(topology(OTHER, 8, ""), due));
         assertTrue(slots.isRelieved());
     }
@@ -121,16 +134,34 @@ class HandOverTest {
     void aReleaseIsTriedTenTimesAndThenWhileItIsAwaited() {
         serveBoth();
         List<Batch> batches = apply(topology(OTHER, 8, releasing(SELF, 1, 30_000)), 0);
-        for (int second = 0; second < 10; second++) {
-            slots.finish(only(batches, Action.RELEASE, Map.of(0, 7L, 1, 7L)), false, second * 1000);
-            batches = tick((second + 1) * 1000);
+        slots.finish(only(batches, Action.RELEASE, Map.of(0, 7L, 1, 7L)), false, 0);
+        for (int second = 1; second < 10; second++) {
+            failEach(tick(second * 1000), Action.RELEASE, second * 1000);
         }
-        slots.finish(only(batches, Action.RELEASE, Map.of(1, 7L)), false, 10_000);
+        slots.finish(only(tick(10_000), Action.RELEASE, Map.of(1, 7L)), false, 10_000);
         assertEquals(1, slots.abandonedReleases());
         assertEquals(List.of(), slots.update(slots.topology(), Intent.QUIT, 11_000));
         assertEquals(List.of(), slots.working());
         assertEquals(2, slots.abandonedReleases());
         assertFalse(slots.isRelieved());
+    }
+
+    @Test
+    void onlySlotsThatFailAreHeldUpAfterAnOutage() {
+        var all = new Topology(Json.parse(Fixtures.topology(1, SELF, 16383, 7, "")));
+        long outage = 20_000;
+        // These are more than the calls of a round.
+        Predicate<Integer> fails = slot -> slot % 500 == 0;
+        for (long now = 0; now < outage + 10_000; now = slots.dueAt()) {
+            List<Batch> batches = apply(all, now);
+            assertTrue(batches.size() <= 16);
+            for (Batch batch : batches) {
+                slots.finish(batch, now >= outage && batch.slots().keySet().stream().noneMatch(fails), now);
+            }
+        }
+        for (int slot = 0; slot < Topology.SLOTS; slot++) {
+            assertEquals(fails.test(slot), slots.beginJob(slot).isEmpty());
+        }
     }
 
     @Test
