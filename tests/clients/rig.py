@@ -153,7 +153,7 @@ class Rig(Deployment):
 
     def start(self, controllers=1, options=(), **policy):
         self.start_cluster("none", controllers, options, **policy)
-        self.token = self.call("POST", "/v1/tokens", {"name": "client", "role": "client"})
+        self.token = self.issue_token("client", "client")
 
     def start_for_workers(self, **health):
         """The timeout allows for a busy machine."""

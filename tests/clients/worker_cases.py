@@ -1,5 +1,6 @@
 """What a worker must do. See docs/reference/worker-protocol.md."""
 
+import itertools
 import json
 import threading
 import time
@@ -36,11 +37,14 @@ def test_work_in_progress_delays_only_its_own_slot(rig):
     with ThreadPoolExecutor() as pool:
         started = time.monotonic()
         job = pool.submit(old.count, busy, "a", "?hold_ms=8000")
-        time.sleep(1)
+        # The job has begun once the counter has an entry that this test has not seen.
+        markers = itertools.count(1)
+        last = eventually(lambda: (n := next(markers)) < (at := old.count(busy, f"m{n}")) and at, "the job's start")
         rig.move_all(new.address)
         assert new.count(idle, "b") == 1
         assert not job.done()
-        assert (new.count(busy, "c"), job.result()) == (2, 1)
+        assert new.count(busy, "c") == last + 1
+        assert job.result() == last - 1
     assert rig.store.find_call("release", old.address, find_slot(busy)).start >= started + 8
 
 

@@ -8,7 +8,6 @@ import ssl
 import subprocess
 import sys
 import tempfile
-from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -78,11 +77,10 @@ class Servers(Processes):
         self.api("/clusters", {"name": "default", "driver": "redis"})
 
     def read_admin_token(self):
-        """Returns the token once it is valid. If the first leader fails to commit it, the next replaces the file."""
-        with suppress(FileNotFoundError):
-            token = self.token_file.read_text().strip()
-            response = send(f"{self.url}/v1/whoami", headers={"Authorization": f"Bearer {token}"}, ca=self.ca)
-            return response.status == 200 and token
+        """Returns the token once the group has committed it."""
+        token = self.token_file.read_text()
+        response = send(f"{self.url}/v1/whoami", headers={"Authorization": f"Bearer {token}"}, ca=self.ca)
+        return response.status == 200 and token
 
     def start_redis(self):
         port, bus = free_port(), free_port()

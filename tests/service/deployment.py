@@ -144,7 +144,12 @@ class Deployment(Processes):
         return self.enter_context(closing(Link(targets)))
 
     def create_token(self, name, role):
-        return self.call("POST", "/v1/tokens", {"name": name, "role": role})["secret"]
+        return self.issue_token(name, role)["secret"]
+
+    def issue_token(self, name, role):
+        """A repeated request is refused if its first response, which had the secret, was lost in an election."""
+        body = {"name": name, "role": role}
+        return eventually(lambda: self.call("POST", "/v1/tokens", body), f"the token {name}", [RefusedError])
 
     def note(self, event, detail=""):
         self.counts[event] += 1

@@ -119,11 +119,14 @@ class Processes(ExitStack):
         secret = self.directory / "peer.secret"
         secret.touch(0o600)
         secret.write_text(secrets.token_hex(32))
+        # Members that generate the token cannot share its file: a deposed leader would overwrite its successor's.
+        self.token_file.touch(0o600)
+        self.token_file.write_text(f"sk_first_{secrets.token_hex(32)}")
         peers = {member: f"127.0.0.1:{free_port()}" for member in range(1, size + 1)}
         addresses = {member: f"127.0.0.1:{free_port()}" for member in peers}
         advertised = {member: proxy(member, peer) if proxy else peer for member, peer in peers.items()}
         options += ("--initial-members", ",".join(f"{member}={peer}" for member, peer in advertised.items()))
-        options += ("--peer-secret-file", secret, "--admin-token-file", self.token_file)
+        options += ("--peer-secret-file", secret, "--initial-admin-token-file", self.token_file)
         for member, peer in peers.items():
             identity = ["--data-dir", f"member-{member}", "--member-id", member, "--listen", addresses[member]]
             if has_public_url:

@@ -392,7 +392,8 @@ impl Group {
     pub async fn start_with(temp_dir: &Path, order: &[usize], config: &GroupConfig) -> Self {
         let list = config.advertised.iter().enumerate();
         let list: Vec<String> = list.map(|(index, peer)| format!("{}=127.0.0.1:{peer}", index + 1)).collect();
-        let token_file = temp_dir.join("admin.token");
+        // With one file for all, a deposed leader would overwrite the token that its successor has committed.
+        let token_file = |index: usize| temp_dir.join(format!("member-{}.token", index + 1));
         let mut members: Vec<Option<Member>> = order.iter().map(|_| None).collect();
         for &index in order {
             let (listen, peer) = (free_port(), config.peers[index]);
@@ -408,14 +409,23 @@ impl Group {
                 [&list.join(","), "--admin-token-file"],
             ];
             let mut args: Vec<String> = args.concat().into_iter().map(str::to_owned).collect();
-            args.push(token_file.to_str().unwrap().to_owned());
+            args.push(token_file(index).to_str().unwrap().to_owned());
             let log = temp_dir.join(format!("member-{id}.log"));
             let env = config.env.iter().map(|(name, value)| (name.clone(), value.replace("{id}", &id))).collect();
             members[index] = Some(Member::spawn(args, env, log, format!("http://{listen}")));
         }
         let mut group = Self { members: members.into_iter().map(Option::unwrap).collect() };
         let token = eventually("the first admin token", || async {
-            std::fs::read_to_string(&token_file).ok().filter(|token| !token.trim().is_empty())
+            for (index, member) in group.members.iter().enumerate() {
+                let Ok(token) = std::fs::read_to_string(token_file(index)) else { continue };
+                let bearer = format!("Bearer {}", token.trim());
+                let headers = [("authorization", bearer.as_str())];
+                let response = member.request_with(Method::GET, "/v1/whoami", None, &headers).await;
+                if response.is_ok_and(|response| response.status.is_success()) {
+                    return Some(token);
+                }
+            }
+            None
         })
         .await;
         for member in &mut group.members {
