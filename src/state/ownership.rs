@@ -80,6 +80,12 @@ struct NodeOwnership {
     fill: FillState,
 }
 
+impl NodeOwnership {
+    fn is_that_of_primary(&self) -> bool {
+        self.number.is_some() && self.has_been_primary && self.fill == FillState::Complete
+    }
+}
+
 /// The overlap of a move that an abort, a rollback or a failover finished early.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overlap {
@@ -237,14 +243,21 @@ struct PrimaryChanges {
 }
 
 impl Cluster {
-    /// Rebuilds the records of all nodes, and returns how the primaries have changed. A node keeps its number while
+    /// Updates the records of all nodes, and returns how the primaries have changed. A node keeps its number while
     /// clients write to it without a break. It gets a new one if they begin or resume writing to it.
     fn number_nodes(&mut self, before: &Self) -> PrimaryChanges {
         // This exceeds the number of every slot, so it changes all keys on a memcached node that gets it.
         let fresh = self.ownership.latest + 1;
         let mut changes = PrimaryChanges::default();
-        let mut nodes = SharedMap::new();
+        let mut nodes = before.ownership.nodes.clone();
+        for id in self.list_touched_nodes(before) {
+            nodes.remove(id);
+        }
         for shard in self.shards.values().map(|shard| &shard.value) {
+            // Most shards of a large cluster are one untouched primary, which would only get the same record again.
+            if shard.replicas.is_empty() && nodes.get(&shard.primary).is_some_and(NodeOwnership::is_that_of_primary) {
+                continue;
+            }
             for id in shard.nodes().filter(|id| self.has_joined(id)) {
                 let old = self.carry_over_record(before, shard, id);
                 let new = if shard.primary == *id {
@@ -265,6 +278,18 @@ impl Cluster {
         }
         self.ownership.nodes = nodes;
         changes
+    }
+
+    /// Returns the nodes whose entry, shard, visibility or process is not the same as `before`, some of them repeatedly.
+    fn list_touched_nodes<'a>(&'a self, before: &'a Self) -> Vec<&'a NodeId> {
+        let mut touched: Vec<_> = before.nodes.differences(&self.nodes, Arc::ptr_eq).map(|(id, ..)| id).collect();
+        for (_, old, new) in before.shards.differences(&self.shards, Arc::ptr_eq) {
+            touched.extend(old.into_iter().chain(new).flat_map(|shard| shard.value.nodes()));
+        }
+        touched.extend(before.unjoined.differences(&self.unjoined, PartialEq::eq).map(|(id, ..)| id));
+        let processes = before.ownership.processes.differences(&self.ownership.processes, PartialEq::eq);
+        touched.extend(processes.map(|(id, ..)| id));
+        touched
     }
 
     /// Returns the record that the node had `before`. At another address or in another shard, the node does not have

@@ -18,7 +18,7 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{DriverKind, Finding, Node, NodeId};
+use slotkeeper_core::domain::{DriverKind, Finding, Node, NodeId, ShardId};
 
 use super::ReviewInput;
 use super::layout::{Layout, describe_start, predict_result};
@@ -32,7 +32,12 @@ pub(super) fn find_new_risks(review: &ReviewInput<'_>) -> Vec<Finding> {
     let no_facts = BTreeMap::new();
     let facts = review.facts.map_or(&no_facts, |facts| &facts.nodes);
     let rules = RiskRules::new(review.nodes, facts, before.values().chain(after.values()));
-    let comparison = Comparison { review, rules, before, after };
+    let is_unchanged = |former: &ShardLayout<'_>, shard: &ShardLayout<'_>| {
+        former.primary == shard.primary && former.copies == shard.copies
+    };
+    let mut changed: Vec<_> = after.iter().map(|(id, shard)| (*id, before.get(id), shard)).collect();
+    changed.retain(|(_, former, shard)| !former.is_some_and(|former| is_unchanged(former, shard)));
+    let comparison = Comparison { review, rules, before, after, changed };
     let mut findings: Vec<Finding> = ShardRisk::ALL.into_iter().flat_map(|risk| comparison.find_new(risk)).collect();
     findings.extend(comparison.find_new_concentration());
     findings
@@ -44,12 +49,14 @@ struct Comparison<'a> {
     rules: RiskRules<'a>,
     before: &'a Layout<'a>,
     after: &'a Layout<'a>,
+    /// The shards that get their first slots or other nodes, before and after. Only these can have a new risk.
+    changed: Vec<(&'a ShardId, Option<&'a ShardLayout<'a>>, &'a ShardLayout<'a>)>,
 }
 
 impl<'a> Comparison<'a> {
     /// Reports the shards that have `risk` only after the plan.
     fn find_new(&self, risk: ShardRisk) -> Vec<Finding> {
-        let Self { review, rules, before, after } = self;
+        let Self { review, rules, before, after, changed } = self;
         // Only a driver that copies keys (`moves_data`) has data that a missing replica puts at risk. A cache does not.
         if risk == ShardRisk::NoReplica && !review.driver.capabilities().moves_data {
             return Vec::new();
@@ -58,8 +65,7 @@ impl<'a> Comparison<'a> {
         let usual_layout = if before.is_empty() { after } else { before };
         let is_usual = self.is_by_design(risk, usual_layout.values());
         let mut affected = BTreeMap::new();
-        for (id, shard) in *after {
-            let former = before.get(id);
+        for &(id, former, shard) in changed {
             // A shard that gets its first slots has no former state. Its risk is not new if all existing shards have
             // it.
             let is_known = former.map_or(is_usual, |former| rules.has(risk, former));
@@ -67,9 +73,12 @@ impl<'a> Comparison<'a> {
                 affected.insert(id, shard);
             }
         }
+        if affected.is_empty() {
+            return Vec::new();
+        }
         // No acknowledgement is needed if the affected shards only become like all others. In a cluster without
         // replicas, for example, a shard has one only while its node is being replaced.
-        let others = before.iter().filter(|(id, _)| !affected.contains_key(id));
+        let others = before.iter().filter(|(id, _)| !affected.contains_key(*id));
         let others: Vec<_> = others.map(|(_, shard)| shard).collect();
         // If several shards lose their last replica, each of them has another with a replica beside it.
         let is_exception = risk != ShardRisk::NoReplica || affected.len() == 1;
