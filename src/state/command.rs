@@ -1035,7 +1035,7 @@ impl Op {
             | Self::ObserveAddresses { .. }
             | Self::ReportElection { .. }
             | Self::ImportTopology { .. } => VERSION_18,
-            Self::Change { changes, .. } if changes.iter().any(Change::can_move_slots) => VERSION_18,
+            Self::Change { changes, .. } if changes.iter().any(Change::has_new_rule_in_18) => VERSION_18,
             _ => BASE_VERSION,
         }
     }
@@ -1308,8 +1308,14 @@ impl Op {
 }
 
 impl Change {
-    const fn can_move_slots(&self) -> bool {
-        matches!(self, Self::Import { .. } | Self::SetNode { host: Some(_), .. } | Self::SetNode { port: Some(_), .. })
+    const fn has_new_rule_in_18(&self) -> bool {
+        match self {
+            // This can give slots another server, which the audit log records.
+            Self::SetNode { host, port, .. } => host.is_some() || port.is_some(),
+            // These can reach the limits of a cluster's size. An import can move slots too.
+            Self::Import { .. } | Self::AddNode { .. } => true,
+            _ => false,
+        }
     }
 
     /// Returns the nodes that the change adds.

@@ -14,9 +14,10 @@
 
 use slotkeeper_core::domain::{NodeId, Permission, Rejection, SLOT_COUNT, Shard, ShardId, ShardState};
 
-use super::{ChangeLog, Context, Outcome, actions, import, nodes, probes_and_failover, remainder, review, rollout};
-use crate::state::cluster::{NODES_MAX, SHARDS_MAX};
-use crate::state::{Change, Closing, Cluster, CommandReceipt, PlanRecord, UndoLog};
+use super::{
+    ChangeLog, Context, Outcome, actions, import, nodes, probes_and_failover, remainder, review, rollout, size,
+};
+use crate::state::{Change, Closing, Cluster, CommandReceipt, PlanRecord, UndoLog, VERSION_18};
 
 /// Applies `changes` that need no plan.
 pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Change]) -> Result<Outcome, Rejection> {
@@ -40,7 +41,7 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
 
     // The changes are final. If they entered the rollout's log of replaced values, its rollback would undo them.
     let undo = std::mem::take(&mut cluster.undo);
-    let log = apply_changes(cluster, changes)?;
+    let log = apply_changes(cluster, changes, context.version >= VERSION_18)?;
     // This reads the fresh undo log, so it must come before the old one is put back. It is true if a whole shard was
     // added, drained or resized. That changes how many slots each shard should own, on which a rollout's plan is based.
     if cluster.changes_shares() {
@@ -165,8 +166,13 @@ impl Cluster {
     /// # Errors
     /// Fails if the changes do not apply.
     pub fn with_changes(&self, changes: &[Change]) -> Result<Self, Rejection> {
+        self.with_changes_by_rules(changes, true)
+    }
+
+    /// Like [`Self::with_changes`], for the state machine, in which an old plan keeps the rules of its version.
+    pub(super) fn with_changes_by_rules(&self, changes: &[Change], has_rules_of_18: bool) -> Result<Self, Rejection> {
         let mut after = self.at_interruption();
-        apply_changes(&mut after, changes)?;
+        apply_changes(&mut after, changes, has_rules_of_18)?;
         Ok(after)
     }
 
@@ -209,12 +215,17 @@ impl Cluster {
 /// and the caller must discard it.
 ///
 /// The undo log serves an abort or a rollback of the plan. The returned `ChangeLog` has the events for the audit log.
-pub(super) fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog, Rejection> {
+pub(super) fn apply_changes(
+    cluster: &mut Cluster,
+    changes: &[Change],
+    has_rules_of_18: bool,
+) -> Result<ChangeLog, Rejection> {
     let mut log = ChangeLog::default();
     if changes.is_empty() {
         return Ok(log);
     }
-    let mut before = cluster.clone();
+    let initial = cluster.clone();
+    let mut imported = None;
     for change in changes {
         match change {
             Change::Import { nodes, shards, table, replaces } => {
@@ -222,7 +233,7 @@ pub(super) fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result
                 // An import replaces all nodes, shards and slot owners, and cannot be undone. Only the changes after it
                 // go into the undo log.
                 cluster.undo = UndoLog::default();
-                before.clone_from(cluster);
+                imported = Some(cluster.clone());
             }
             Change::AddNode { node, place } => {
                 nodes::add(cluster, node, place, &mut log)?;
@@ -254,22 +265,10 @@ pub(super) fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result
             Change::UndrainShard { shard } => nodes::undrain_shard(cluster, shard, &mut log)?,
         }
     }
-    cluster.record_undo(&before);
-    check_size_limits(cluster)?;
+    cluster.record_undo(imported.as_ref().unwrap_or(&initial));
+    size::check(&initial, cluster, has_rules_of_18)?;
     check_weights(cluster, changes)?;
     Ok(log)
-}
-
-fn check_size_limits(cluster: &Cluster) -> Result<(), Rejection> {
-    let exceeded =
-        |what: &str, limit: usize| Err(Rejection::LimitExceeded { what: what.to_owned(), limit: limit as u64 });
-    if cluster.nodes.len() > NODES_MAX {
-        return exceeded("nodes in the cluster", NODES_MAX);
-    }
-    if cluster.shards.len() > SHARDS_MAX {
-        return exceeded("shards in the cluster", SHARDS_MAX);
-    }
-    Ok(())
 }
 
 /// Checks that some shard can still own slots. It must not be draining, and must have a weight above 0.

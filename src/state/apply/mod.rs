@@ -43,6 +43,7 @@ mod roles;
 mod rollout;
 mod sessions;
 mod settings;
+pub(super) mod size;
 mod staleness;
 mod succession;
 mod time_back;

@@ -20,6 +20,7 @@ use super::staleness::invalid_plan_state;
 use super::{Context, Outcome, maintenance};
 use crate::state::{
     AuditEvent, Change, Cluster, CommandReceipt, Derivation, PlanRecord, Previous, Proposal, ProposedPlan, Request,
+    VERSION_18,
 };
 
 /// Maximum number of open plans that one principal has in a cluster.
@@ -45,7 +46,7 @@ pub(super) fn propose(
     // `planned` also has the plan's changes.
     let before = cluster.at_plan_start(derivation.follows_rollout);
     let mut planned = before.clone();
-    let log = apply_changes(&mut planned, &derivation.changes)?;
+    let log = apply_changes(&mut planned, &derivation.changes, context.version >= VERSION_18)?;
     let mut record = PlanRecord::new(
         &before,
         &planned,

@@ -33,7 +33,7 @@ impl Cluster {
         // `at_start` is the cluster as the plan will find it. For an urgent plan, that is the present one. For any
         // other, it is the predicted result of the unfinished rollouts. `changed` also has the plan's changes.
         let at_start = self.at_plan_start(!record.is_urgent);
-        let mut changed = match at_start.with_changes(&record.derivation.changes) {
+        let mut changed = match at_start.with_changes_by_rules(&record.derivation.changes, record.has_rules_of_18()) {
             Ok(changed) => changed,
             Err(rejection) => return vec![format!("the request no longer applies: {rejection}")],
         };

@@ -400,3 +400,34 @@ fn corrected_clock_keeps_the_order_of_events_and_the_earlier_times() {
     assert_eq!(leased_at, [to, Instant(to.0 - 1)]);
     assert_eq!((&corrected.plan, rollout.started_at), (&record.plan, record.rollout.as_ref().unwrap().started_at));
 }
+
+#[test]
+fn size_limit_counts_the_shards_that_stay_from_version_18() {
+    let add = |number: u16| {
+        let host = Host::new("127.0.0.2").unwrap();
+        let name = format!("n{number}");
+        let node =
+            Node { id: id(&name), host, port: 1 + number, zone: None, state: NodeState::Active, announced: None };
+        Change::AddNode { node, place: Place::NewShard { shard: id(&name), weight: Weight::ONE } }
+    };
+    let drain = |number: u16| Change::DrainShard { shard: id(&format!("n{number}")) };
+    let change = |state: &mut State, version: u16, changes: Vec<Change>| {
+        let command = Command { version, ..command(9, Op::Change { cluster: id("main"), changes }) };
+        match state.apply(&command).outcome {
+            Ok(_) => None,
+            Err(Rejection::LimitExceeded { limit, .. }) => Some(limit),
+            Err(rejection) => panic!("{rejection}"),
+        }
+    };
+    let mut fixture = Fixture::new();
+    fixture.accept(create("main", DriverKind::Manual));
+    let state = &mut fixture.state;
+    assert_eq!(change(state, 17, (0..4096).map(add).collect()), None);
+    assert_eq!(change(state, 17, vec![add(4096), drain(0)]), Some(4096));
+    assert_eq!(change(state, 18, vec![add(4096)]), Some(4096));
+    assert_eq!(change(state, 18, (4096..8192).map(add).chain((0..4096).map(drain)).collect()), None);
+    assert_eq!(change(state, 18, vec![add(8192), drain(4096)]), Some(8192), "drained shards do not pile up");
+    // A removal has the version 17 even in a newer group.
+    assert_eq!(change(state, 17, vec![Change::RemoveNode { node: id("n0"), if_match: None }]), None);
+    assert_eq!(change(state, 18, vec![add(8192), drain(4096)]), None);
+}

@@ -24,6 +24,7 @@ use slotkeeper_core::domain::{
     UNASSIGNED,
 };
 
+use super::apply::size::REPLACEMENT_FACTOR;
 use super::cluster::{CLUSTERS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, NODES_MAX, SHARDS_MAX, TOKENS_MAX};
 use super::sessions::{ACCOUNTS_MAX, SESSIONS_MAX};
 use super::{Cluster, Interruption, PlanRecord, State};
@@ -103,8 +104,8 @@ pub(super) fn assert_cluster(cluster: &Cluster) {
 fn assert_counts(cluster: &Cluster) {
     let name = &cluster.name;
     assert!(cluster.epoch.0 >= 1 && cluster.revision >= 1, "cluster {name} has a zero epoch or revision");
-    assert!(cluster.shards.len() <= SHARDS_MAX, "more than {SHARDS_MAX} shards in {name}");
-    assert!(cluster.nodes.len() <= NODES_MAX, "more than {NODES_MAX} nodes in {name}");
+    assert!(cluster.shards.len() <= REPLACEMENT_FACTOR * SHARDS_MAX, "too many shards in {name}");
+    assert!(cluster.nodes.len() <= REPLACEMENT_FACTOR * NODES_MAX, "too many nodes in {name}");
 }
 
 /// Checks that every slot is unassigned or owned by an existing shard.

@@ -71,7 +71,8 @@ fn conclude_at_once(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
 fn open_rollout(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     // `derivation` has what the controller has derived from the user's request, such as the nodes to add or to drain.
     let derivation = Arc::clone(&cluster.record(id)?.derivation);
-    let mut audit = apply_changes(cluster, &derivation.changes)?.audit;
+    let has_rules_of_18 = cluster.record(id)?.has_rules_of_18();
+    let mut audit = apply_changes(cluster, &derivation.changes, has_rules_of_18)?.audit;
     // If the leader has proposed this plan to fail dead nodes over, note that they should return to service when they
     // recover.
     cluster.mark_ejected(id);

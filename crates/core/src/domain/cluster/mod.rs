@@ -42,7 +42,7 @@ pub use topology::{KeyLayout, Moving, Releasing, Serving, Topology, TopologyShar
 pub use value_handling::{FillState, ValueHandling};
 pub use zones::{ZonePattern, Zones};
 
-/// Maximum shards per cluster.
+/// Maximum shards per cluster, without those that are leaving.
 pub const SHARDS_MAX: usize = 4096;
-/// Maximum nodes per cluster.
+/// Maximum nodes per cluster, without those that are leaving.
 pub const NODES_MAX: usize = 8192;
