@@ -90,7 +90,7 @@ pub async fn add_node(
     spec.address("")?;
     let body = PlanRequest { add: vec![spec], start: add.start, reason: add.reason.clone(), ..PlanRequest::default() };
     let caller = input.caller_for(Resource::Cluster, body.reason.as_ref());
-    app.propose(&caller, &name, &body, input.query.dry_run).await.map_err(rename_field)
+    app.propose(&caller, &name, &body, &input.query).await.map_err(rename_field)
 }
 
 /// Show a node.
@@ -176,7 +176,7 @@ pub async fn drain_node(
         caller = input.caller_for(Resource::Node(id), reason.as_ref());
     }
     let body = PlanRequest { drain: vec![node], lost, keep, shutdown, start, reason, ..PlanRequest::default() };
-    app.propose(&caller, &cluster, &body, input.query.dry_run).await.map_err(rename_field)
+    app.propose(&caller, &cluster, &body, &input.query).await.map_err(rename_field)
 }
 
 /// Probe a worker now.

@@ -25,6 +25,7 @@ use crate::server::extract::pagination::page;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, flag, number};
 use crate::server::extract::write::ConditionalWrite;
 use crate::server::findings::Findings;
+use crate::server::views::Extent;
 use crate::server::{App, Shared, requests, views};
 
 /// Query parameters for proposing a plan.
@@ -36,6 +37,10 @@ pub struct ProposeQuery {
     #[serde(default)]
     #[param(required = false)]
     pub dry_run: bool,
+    /// Leave out of the response's plan its `request`, and the shards that neither gain nor lose slots.
+    #[serde(default, deserialize_with = "flag")]
+    #[param(required = false)]
+    short: bool,
 }
 
 /// Path parameters of a plan comparison.
@@ -82,18 +87,18 @@ impl App {
         caller: &Caller,
         name: &ClusterName,
         body: &PlanRequest,
-        dry_run: bool,
+        query: &ProposeQuery,
     ) -> Result<Response, ApiError> {
         // The request's rate and concurrency limits default to those in the cluster's policy. Catch up with the leader
         // first, so that this member does not read an outdated policy.
         self.controller.linearize().await?;
         let submission = requests::read(body, &self.controller.cluster(name)?.policy.limits)?;
-        match Box::pin(self.controller.requests().submit(caller, name, submission, dry_run)).await {
+        match Box::pin(self.controller.requests().submit(caller, name, submission, query.dry_run)).await {
             Ok(result) => {
                 if let Some(record) = &result.plan {
                     self.await_topology_of(name, record).await;
                 }
-                Ok(self.respond_with_proposal(result))
+                Ok(self.respond_with_proposal(result, query))
             }
             Err(error) => {
                 let remedy = Box::pin(self.find_remedy(name, &error)).await;
@@ -144,7 +149,8 @@ impl App {
     }
 
     /// Responds with 201 if a new plan was stored, and with 200 otherwise.
-    pub(super) fn respond_with_proposal(&self, result: ChangeResult) -> Response {
+    pub(super) fn respond_with_proposal(&self, result: ChangeResult, query: &ProposeQuery) -> Response {
+        let extent = if query.short { Extent::Short } else { Extent::Full };
         let mut changes = views::describe_edits(&result.cluster, &result.edits);
         changes.extend(result.withdrawn.map(|id| format!("end plan {id}, which is no longer needed")));
         let body = PlanResponse {
@@ -153,7 +159,7 @@ impl App {
             plan: result
                 .plan
                 .as_ref()
-                .map(|record| views::plan(&self.config, &result.cluster, record, self.controller.now())),
+                .map(|record| views::plan(&self.config, &result.cluster, record, self.controller.now(), extent)),
             no_plan_reason: result.no_plan_reason,
             changes,
             failures: views::failures(&result.cluster, &result.shortfalls),
@@ -193,7 +199,7 @@ pub async fn propose_plan(
 ) -> Result<Response, ApiError> {
     let Body(body) = &input.body;
     let caller = input.caller_for(Resource::Cluster, body.reason.as_ref());
-    app.propose(&caller, &name, body, input.query.dry_run).await
+    app.propose(&caller, &name, body, &input.query).await
 }
 
 /// Query parameters for listing plans.
@@ -281,7 +287,7 @@ pub async fn show_plan(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (cluster, record) = app.plan(&path)?;
-    let plan = views::plan(&app.config, &cluster, &record, app.controller.now());
+    let plan = views::plan(&app.config, &cluster, &record, app.controller.now(), Extent::Full);
     let name = cluster.name.as_str();
     let screen = Screen {
         plan: &plan,

@@ -59,7 +59,7 @@ impl App {
     fn respond_with_plan(&self, path: &PlanPath, receipt: Option<&CommandReceipt>) -> Result<Response, ApiError> {
         let (cluster, record) = self.plan(path)?;
         let version = views::version_after(receipt, &cluster);
-        let plan = views::plan(&self.config, &cluster, &record, self.controller.now());
+        let plan = views::plan(&self.config, &cluster, &record, self.controller.now(), views::Extent::Full);
         Ok(respond_to_write(StatusCode::OK, record.revision, version, plan))
     }
 
@@ -168,5 +168,5 @@ pub async fn refresh_plan(
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
     let result = app.controller.requests().refresh(&caller, &path.cluster, &path.plan, input.query.dry_run).await;
     let result = result.map_err(|error| app.cluster_error(&path.cluster, error))?;
-    Ok(app.respond_with_proposal(result))
+    Ok(app.respond_with_proposal(result, &input.query))
 }

@@ -489,3 +489,43 @@ async fn audit_log_is_filtered_by_cluster() {
     assert_eq!("one", page["items"][0]["cluster"]);
     assert!(page["next"].is_null(), "{page}");
 }
+
+#[tokio::test]
+async fn short_response_has_only_the_shards_that_gain_or_lose_slots() {
+    let server = Server::start().await;
+    server.import_two().await;
+    let body = json!({"add": [{"host": "10.0.0.3", "port": 7000, "name": "cache-3"}], "move_slots": {
+        "ranges": [[0, 9]], "to": "cache-3",
+    }});
+    let short = server.post(&format!("{CLUSTER}/plans?short=true"), &body.to_string()).await;
+    assert_eq!(201, short.status, "{}", short.json());
+    let short = short.json()["plan"].clone();
+    let mut expected = server.get(short["href"].as_str().unwrap()).await.json();
+    assert_eq!(3, expected["shards"].as_array().unwrap().len());
+
+    let owner = server.get(&format!("{CLUSTER}/slots/0")).await.json()["shard"].clone();
+    let is_involved = |id: &Value| *id == owner || id == "cache-3";
+    expected["shards"].as_array_mut().unwrap().retain(|shard| is_involved(&shard["id"]));
+    expected["certificate"]["bands"].as_array_mut().unwrap().retain(|band| is_involved(&band["shard"]));
+    expected.as_object_mut().unwrap().remove("request").unwrap();
+    assert_eq!(2, short["shards"].as_array().unwrap().len());
+    assert_eq!(expected, short);
+}
+
+#[tokio::test]
+async fn list_can_replace_workers_at_the_limit_but_not_exceed_it() {
+    let server = Server::start_with(crate::server::ServerConfig::default(), DriverKind::None).await;
+    server.require_approvals(0).await;
+    let post = async |numbers: std::ops::Range<usize>| {
+        let nodes: Vec<_> = numbers.map(|number| format!("127.0.0.1:{}", 1 + number)).collect();
+        let body = json!({"desired": {"nodes": nodes, "prune": true}, "start": true});
+        server.post(&format!("{CLUSTER}/plans?short"), &body.to_string()).await
+    };
+    for numbers in [0..4096, 8..4104] {
+        assert_eq!("done", post(numbers).await.json()["plan"]["state"]);
+    }
+    assert_eq!(404, server.get(&format!("{CLUSTER}/nodes/127.0.0.1:8")).await.status);
+    assert_eq!(200, server.get(&format!("{CLUSTER}/nodes/127.0.0.1:4104")).await.status);
+    let refusal = post(16..4113).await.json();
+    assert_eq!("limit-exceeded", refusal["code"], "{refusal}");
+}

@@ -24,7 +24,7 @@ use crate::server::findings::Findings;
 pub use self::admin::{audit, known_members, member, slot_moves, token};
 pub use self::drift::{drift_summary, unhealthy_nodes};
 pub use self::nodes::{node, node_with_status, shard_with_status};
-pub use self::plans::{describe_edits, failures, plan, plan_item, plan_path, rollout};
+pub use self::plans::{Extent, describe_edits, failures, plan, plan_item, plan_path, rollout};
 
 /// Returns the addresses of the cluster's nodes, also those that have not joined yet, and of the others that `plan` has.
 pub fn addresses(cluster: &Cluster, plan: Option<&PlanId>) -> Addresses {

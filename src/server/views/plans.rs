@@ -18,8 +18,16 @@ use crate::controller::{Cluster, Edit, PlanRecord};
 use crate::server::findings::Findings;
 use crate::server::{ServerConfig, requests};
 
+/// How much of a plan a response has.
+#[derive(Clone, Copy)]
+pub enum Extent {
+    Full,
+    /// Without the request, and without the shards that neither gain nor lose slots.
+    Short,
+}
+
 /// Builds the plan document with its current review status.
-pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: Instant) -> PlanView {
+pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: Instant, extent: Extent) -> PlanView {
     // A plan is stale if the cluster has changed since planning. That matters only while the plan is open, which means
     // that it has neither started nor been closed.
     let changes = if record.is_open() { cluster.stale_reasons(record) } else { Vec::new() };
@@ -38,13 +46,17 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
     };
     let PlanItem { href, review_url, title, urgent, waiting_for, needs_person, next, failures, started_at, .. } =
         plan_item(config, cluster, record, now);
+    let (request, document) = match extent {
+        Extent::Full => (requests::show(&record.request).map(Box::new), PlanView::new(&record.plan, status)),
+        Extent::Short => (None, PlanView::short(&record.plan, status)),
+    };
     let mut view = PlanView {
         href,
         review_url,
         title,
         urgent,
         waiting_for,
-        request: requests::show(&record.request).map(Box::new),
+        request,
         starts_on_approval: record.starts_on_approval(),
         start_failure: if record.is_open() { record.refusal().map(str::to_owned) } else { None },
         needs_person,
@@ -52,7 +64,7 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
         failures,
         started_at,
         checks: Findings::new(cluster).view_plan(&record.plan),
-        ..PlanView::new(&record.plan, status)
+        ..document
     };
     let windows = cluster.find_ordinary_windows(record);
     if record.state().can_act() && windows.list() != record.plan.limits.windows {
@@ -166,6 +178,9 @@ pub fn describe_edits(cluster: &Cluster, edits: &[Edit]) -> Vec<String> {
 
 /// Describes changes. Names nodes and shards with generated IDs by the addresses that they had at planning time.
 fn describe_changes(plan: &Plan, changes: &[Edit]) -> Vec<String> {
+    if changes.is_empty() {
+        return Vec::new();
+    }
     let name = |id: &str, address: Option<&Address>| match address {
         Some(address) if is_generated_id(id) => address.to_string(),
         _ => id.to_owned(),

@@ -19,6 +19,8 @@ mod summary;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 pub use actions::{ActionKindView, ActionName, ActionView, MoveView};
 pub use diff::{FieldDiff, PlanDiff, ShardCount};
 pub use intent::{IntentView, ShardWeight, SlotMoveView};
@@ -36,7 +38,7 @@ use super::schema;
 use super::timestamp::Timestamp;
 use crate::domain::{
     Ack, ApprovalRules, CheckLevel, ClusterId, Digest, DriverKind, Fingerprint, Plan, PlanId, PlanState, Principal,
-    Rollback,
+    Rollback, ShardId,
 };
 use crate::wire::FindingView;
 
@@ -219,7 +221,20 @@ impl PlanView {
     /// request and its progress.
     #[must_use]
     pub fn new(plan: &Plan, status: PlanStatus) -> Self {
+        Self::with_shards(plan, status, |_| true)
+    }
+
+    /// Like [`Self::new`], but `shards` and the certificate's `bands` have only the shards that gain or lose slots.
+    #[must_use]
+    pub fn short(plan: &Plan, status: PlanStatus) -> Self {
+        let kinds = plan.body.actions.iter().map(|action| &action.kind);
+        let listed: BTreeSet<_> = kinds.flat_map(|kind| [kind.source(), kind.target()]).flatten().collect();
+        Self::with_shards(plan, status, |id| listed.contains(id))
+    }
+
+    fn with_shards(plan: &Plan, status: PlanStatus, is_listed: impl Fn(&ShardId) -> bool) -> Self {
         let base = &plan.base;
+        let shards = plan.body.shards.iter().filter(|change| is_listed(&change.id));
         Self {
             format_version: FORMAT_VERSION.to_owned(),
             id: plan.id.clone(),
@@ -251,8 +266,8 @@ impl PlanView {
             migrates_keys: plan.migrates_keys(),
             freshness: status.freshness,
             summary: SummaryView::from(&plan.body),
-            certificate: CertificateView::from(&plan.body.certificate),
-            shards: plan.body.shards.iter().map(|change| ShardChangeView::with_nodes(change, plan)).collect(),
+            certificate: CertificateView::new(&plan.body.certificate, &is_listed),
+            shards: shards.map(|change| ShardChangeView::with_nodes(change, plan)).collect(),
             moves: plan.body.moves().into_iter().map(MoveView::from).collect(),
             actions: plan.body.actions.iter().map(ActionView::from).collect(),
             waves: plan.body.waves.iter().map(|wave| wave.iter().copied().map(ActionName).collect()).collect(),

@@ -83,14 +83,14 @@ pub struct CertificateView {
     pub bands: Vec<BandView>,
 }
 
-impl From<&Certificate> for CertificateView {
-    fn from(certificate: &Certificate) -> Self {
+impl CertificateView {
+    pub(super) fn new(certificate: &Certificate, is_listed: impl Fn(&ShardId) -> bool) -> Self {
         let band = |band: &Band| BandView { shard: band.shard.clone(), min: band.lo, max: band.hi };
         Self {
             surplus: certificate.surplus,
             deficit: certificate.deficit,
             unassigned: certificate.unassigned,
-            bands: certificate.bands.iter().map(band).collect(),
+            bands: certificate.bands.iter().filter(|band| is_listed(&band.shard)).map(band).collect(),
         }
     }
 }
