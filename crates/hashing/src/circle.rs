@@ -32,6 +32,12 @@ impl Circle {
         self.points.len()
     }
 
+    /// Returns the points in ascending order.
+    #[must_use]
+    pub fn points(&self) -> &[u64] {
+        &self.points
+    }
+
     /// Returns the owner of the point at `index`.
     #[must_use]
     pub fn node(&self, index: usize) -> u16 {

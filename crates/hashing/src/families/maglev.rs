@@ -81,7 +81,9 @@ pub fn fill(backends: &[Backend], size: u32) -> Vec<u16> {
             let backend = &backends[index];
             let entry = loop {
                 let entry = next[index];
-                next[index] = (entry + backend.skip) % size;
+                // A remainder would take most of the loop's time.
+                let ahead = entry + backend.skip;
+                next[index] = if ahead < size { ahead } else { ahead - size };
                 if entries[entry as usize] == FREE {
                     break entry;
                 }

@@ -36,6 +36,30 @@ impl KeyMapping for MultiProbe {
         Ok(Box::new(Self::new(members, self.probes)?))
     }
 
+    /// Searches the ring once for all clients, whose rings have only some of its points.
+    fn place_by_clients(&self, clients: &[Vec<ComparedNode>], keys: &[Key]) -> Vec<Vec<u16>> {
+        let points = self.circle.points();
+        // For each client, the distance from each point to the next one that the client knows, and that one's node.
+        let mut detours: Vec<Vec<(u64, u16)>> = Vec::new();
+        for view in clients.iter().filter_map(|known| Self::new(known, self.probes).ok()) {
+            detours.push(points.iter().map(|&point| view.circle.distance(point)).collect());
+        }
+        let mut owners = vec![Vec::with_capacity(keys.len()); detours.len()];
+        let mut probes = Vec::new();
+        for key in keys {
+            probes.clear();
+            for hash in (0..u64::from(self.probes)).map(|number| key.rehash(number).hash) {
+                let index = self.circle.first(hash);
+                probes.push((points[index].wrapping_sub(hash), index));
+            }
+            for (client_owners, detours) in owners.iter_mut().zip(&detours) {
+                let reach = |&(distance, index): &(u64, usize)| (distance + detours[index].0, detours[index].1);
+                client_owners.push(probes.iter().map(reach).min().expect("`probes` is at least 1").1);
+            }
+        }
+        owners
+    }
+
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
         // Visit the nodes clockwise, starting from the hash position (probe) that determines the key's owner.
         let probe = |number| (self.circle.distance(key.rehash(number).hash), number);

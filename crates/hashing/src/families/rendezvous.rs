@@ -2,7 +2,8 @@
 //! where `w` is the node's weight and `h` is a hash of the key and the node in (0, 1). The logarithm comes from `libm`,
 //! so that it is the same on all platforms.
 
-use std::cmp::Ordering;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 
 use crate::error::HashingError;
 use crate::key::{Key, mix, point};
@@ -14,13 +15,6 @@ use crate::placement::{ComparedNode, KeyMapping, bytes_of};
 struct Candidate {
     hash: u64,
     weight: u32,
-    id: u16,
-}
-
-/// What decides a node's place in the order for one key.
-struct Rank {
-    score: f64,
-    hash: u64,
     id: u16,
 }
 
@@ -152,14 +146,11 @@ impl KeyMapping for Rendezvous {
     /// Visits the nodes by descending score until `visit` returns false. The first owns the key, and the next ones
     /// would hold its replicas.
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
-        let rank = |node: &Candidate| Rank { score: node.score_of(key), hash: node.hash_of(key), id: node.id };
-        let mut ranked: Vec<Rank> = self.candidates.iter().map(rank).collect();
-        ranked.sort_by(|a, b| {
-            // With equal weights, the hash decides, as it does in `owner`.
-            let by_hash = if self.equal_weights { b.hash.cmp(&a.hash) } else { Ordering::Equal };
-            by_hash.then_with(|| b.score.total_cmp(&a.score)).then_with(|| a.id.cmp(&b.id))
-        });
-        let _ = ranked.into_iter().map(|rank| rank.id).all(visit);
+        // With equal weights, the hash decides, as it does in `owner`. A score is positive, so its bits have its order.
+        let rank = |node: &Candidate| if self.equal_weights { node.hash_of(key) } else { node.score_of(key).to_bits() };
+        // Few nodes are visited, so sorting them all would be wasted.
+        let mut ranked: BinaryHeap<_> = self.candidates.iter().map(|node| (rank(node), Reverse(node.id))).collect();
+        let _ = std::iter::from_fn(|| ranked.pop()).map(|(_, Reverse(id))| id).all(visit);
     }
 
     fn memory_bytes(&self) -> u64 {

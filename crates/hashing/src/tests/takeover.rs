@@ -146,3 +146,12 @@ fn batched_rendezvous_matches_per_client_lookup() {
     let alone: Vec<Vec<u16>> = clients.iter().map(|known| placed(Family::Rendezvous, known).place(&keys)).collect();
     assert_eq!(alone, all.place_by_clients(&clients, &keys));
 }
+
+#[test]
+fn batched_multi_probe_matches_per_client_lookup() {
+    let members = weighted(&[("a", 1), ("b", 1), ("c", 1), ("d", 1), ("e", 1)]);
+    let clients = [members[..3].to_vec(), members[2..].to_vec(), members.clone(), vec![members[0].clone()]];
+    let keys = keys(5_000);
+    let alone: Vec<Vec<u16>> = clients.iter().map(|known| placed(Family::MultiProbe, known).place(&keys)).collect();
+    assert_eq!(alone, placed(Family::MultiProbe, &members).place_by_clients(&clients, &keys));
+}
