@@ -179,6 +179,26 @@ fn adding_and_removing_shards_preserves_owners() {
 }
 
 #[test]
+fn cached_ranges_follow_added_and_removed_shards() {
+    let mut table = SlotTable::with_shards(vec![shard("b"), shard("d")]).unwrap();
+    for (range, owner) in [("0-9", "d"), ("10-14", "b"), ("20-20", "d")] {
+        table.assign(range.parse().unwrap(), Some(&shard(owner))).unwrap();
+    }
+    let count = |table: &SlotTable| ["a", "b", "c", "d", "e"].map(|id| table.count_of(&shard(id)));
+    let original = table.clone();
+    for id in ["c", "a", "e"] {
+        assert_eq!(count(&table), [0, 5, 0, 11, 0]);
+        table.insert_shard(shard(id));
+    }
+    for id in ["a", "e", "c"] {
+        assert_eq!(count(&table), [0, 5, 0, 11, 0]);
+        table.remove_shard(&shard(id)).unwrap();
+    }
+    assert_eq!((count(&table), count(&original)), ([0, 5, 0, 11, 0], [0, 5, 0, 11, 0]));
+    assert_eq!(table, original);
+}
+
+#[test]
 fn malformed_table_fails_to_deserialize() {
     for bad in [
         r#"{"shards":["b","a"],"runs":[]}"#,

@@ -101,8 +101,10 @@ fn split_host_and_port(text: &str) -> Result<(&str, u16), Invalid> {
         // The text may hold a password, so the error does not quote it.
         return Err(Invalid::new("address", "expected HOST:PORT, without `@` or `/`"));
     }
-    let shown: String = text.chars().take(80).collect();
-    let invalid = |reason: &str| Invalid::new("address", format!("{shown:?} {reason}"));
+    let invalid = |reason: &str| {
+        let shown: String = text.chars().take(80).collect();
+        Invalid::new("address", format!("{shown:?} {reason}"))
+    };
     let (host, port) = text.rsplit_once(':').ok_or_else(|| invalid("is not HOST:PORT"))?;
     let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     // `parse` alone would accept a leading `+`.

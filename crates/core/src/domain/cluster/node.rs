@@ -27,7 +27,8 @@ impl Host {
     /// Returns [`Invalid`] if `text` is none of these.
     pub fn new(text: &str) -> Result<Self, Invalid> {
         if let Ok(ip) = text.parse::<IpAddr>() {
-            Ok(Self(ip.to_string().into()))
+            // The parser accepts only one spelling of an IPv4 address.
+            Ok(Self(if ip.is_ipv4() { text.into() } else { ip.to_string().into() }))
         } else if is_host_name(text) {
             Ok(Self(text.to_ascii_lowercase().into()))
         } else {

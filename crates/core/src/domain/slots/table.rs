@@ -91,8 +91,12 @@ impl SlotTable {
         assert!(self.shards.len() < SLOT_COUNT, "more shards than slots");
         Arc::make_mut(&mut self.shards).insert(position, shard);
         // The later shards have moved up by one position, so their indexes must follow.
-        for owner in self.owners_mut().iter_mut().filter(|o| **o != UNASSIGNED && usize::from(**o) >= position) {
-            *owner += 1;
+        let index = u16::try_from(position).expect("there are fewer shards than slots");
+        for owner in Arc::make_mut(&mut self.owners) {
+            *owner += u16::from((index..UNASSIGNED).contains(owner));
+        }
+        if let Some(by_shard) = self.by_shard_mut() {
+            by_shard.starts.insert(position, by_shard.starts[position]);
         }
         true
     }
@@ -104,15 +108,24 @@ impl SlotTable {
     pub fn remove_shard(&mut self, shard: &ShardId) -> Result<(), Invalid> {
         let index =
             self.index_of(shard).ok_or_else(|| Invalid::new("shard", format!("{shard} is not in the table")))?;
-        let owned = self.owners.iter().filter(|&&o| o == index).count();
+        let owned = self.count_of(shard);
         if owned > 0 {
             return Err(Invalid::new("shard", format!("{shard} still owns {owned} slots")));
         }
         Arc::make_mut(&mut self.shards).remove(usize::from(index));
-        for owner in self.owners_mut().iter_mut().filter(|o| **o != UNASSIGNED && **o > index) {
-            *owner -= 1;
+        for owner in Arc::make_mut(&mut self.owners) {
+            *owner -= u16::from((index..UNASSIGNED).contains(owner));
+        }
+        if let Some(by_shard) = self.by_shard_mut() {
+            by_shard.starts.remove(usize::from(index));
         }
         Ok(())
+    }
+
+    /// Returns the range cache for modification, if it is filled. Computing it again after each of many added or removed
+    /// shards would take most of their time.
+    fn by_shard_mut(&mut self) -> Option<&mut ByShard> {
+        Arc::make_mut(&mut self.by_shard).get_mut()
     }
 
     /// Assigns `range` to `shard`, or unassigns it if `shard` is `None`.
@@ -247,7 +260,7 @@ impl SlotTable {
 
 /// The slot ranges of each shard. If shard 0 owns 0-99 and 200-299, and shard 1 owns 100-199, then `ranges` is
 /// `[0-99, 200-299, 100-199]` and `starts` is `[0, 2, 3]`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct ByShard {
     starts: Vec<usize>,
     ranges: Vec<SlotRange>,
