@@ -29,11 +29,15 @@ impl<'a> Findings<'a> {
         Self { cluster, names }
     }
 
-    /// Converts the checks of `plan`. An address stands for the node that had it when the plan was proposed, so this
-    /// changes `names` and consumes `self`.
-    pub fn view_plan(mut self, plan: &Plan) -> Vec<FindingView> {
-        self.names.add_plan(plan);
-        plan.checks.iter().map(|check| self.view_check(check)).collect()
+    /// Converts the checks of `plan`. An address stands for the node that had it when the plan was proposed.
+    pub fn view_plan(cluster: &'a Cluster, plan: &Plan) -> Vec<FindingView> {
+        let mut findings = Self { cluster, names: NodeNames::default() };
+        // Collecting the names visits every node, and few checks need them.
+        if plan.checks.iter().any(|check| !check.nodes.is_empty()) {
+            findings = Self::new(cluster);
+            findings.names.add_plan(plan);
+        }
+        plan.checks.iter().map(|check| findings.view_check(check)).collect()
     }
 
     pub fn view_failure(&self, shortfall: &Shortfall) -> FailureView {

@@ -63,7 +63,7 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
         next,
         failures,
         started_at,
-        checks: Findings::new(cluster).view_plan(&record.plan),
+        checks: Findings::view_plan(cluster, &record.plan),
         ..document
     };
     let windows = cluster.find_ordinary_windows(record);

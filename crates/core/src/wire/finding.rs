@@ -85,7 +85,9 @@ impl FindingView {
     #[must_use]
     pub fn list(plan: &Plan) -> Vec<Self> {
         let mut names = NodeNames::default();
-        names.add_plan(plan);
+        if plan.checks.iter().any(|check| !check.nodes.is_empty()) {
+            names.add_plan(plan);
+        }
         plan.checks.iter().map(|check| Self::of_check(check, &names)).collect()
     }
 
