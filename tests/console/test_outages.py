@@ -74,7 +74,8 @@ class Outages(SharedCase):
         browser.expect(".maintenance", "May be stopped")
         self.servers.kill(replica)
         browser.expect(".maintenance", "Must keep running")
-        self.assertIn(f"127.0.0.1:{replica} is not healthy", browser.text(".maintenance"))
+        browser.expect(".maintenance", f"127.0.0.1:{replica} is not healthy")
+        self.assertEqual(self.api(self.cluster)["maintenance"][0]["state"], "requested")
 
     def test_outage_comes_first_with_its_remedy(self):
         browser = self.browser

@@ -167,5 +167,5 @@ pub async fn adopt_cluster(
         nodes.extend(cluster.nodes.keys().filter_map(|id| views::node(&cluster, id)));
     }
     let remedies = remedies.iter().map(RemedyView::without_choices).collect();
-    Ok(Json(AdoptResponse { generation, epoch, cluster: views::cluster(&cluster), notes, remedies, nodes }))
+    Ok(Json(AdoptResponse { generation, epoch, cluster: app.view_cluster(&cluster).await, notes, remedies, nodes }))
 }

@@ -2,12 +2,14 @@
 //!
 //! These handlers change only the controller's records, and never contact a data node.
 
+use std::sync::Arc;
+
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde::Deserialize;
-use slotkeeper_core::domain::{Policy, Rejection};
+use slotkeeper_core::domain::{MaintenanceState, Policy, Rejection};
 use slotkeeper_core::wire::{ClusterCreate, ClusterPatch, ClusterView, Page, Receipt, Text};
 use utoipa::IntoParams;
 
@@ -15,14 +17,13 @@ use super::{
     ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, WriteHeaders, missing_resource, respond_to_write, with_etag,
 };
 use crate::controller::{Cluster, CommandReceipt, ControlError, Op};
-use crate::server::Shared;
 use crate::server::error::ApiError;
 use crate::server::extract::body::{Json as Body, NoBody};
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
 use crate::server::extract::scope::CallerScope;
 use crate::server::extract::write::{ConditionalWrite, WriteRequest};
-use crate::server::views;
+use crate::server::{App, Shared, views};
 
 /// Query parameters of a deletion.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -34,6 +35,19 @@ pub struct RemovalQuery {
     pub reason: Option<Text>,
 }
 
+/// Returns whether the view of `cluster` depends on the status of its nodes, which costs a call to the leader.
+fn has_grant(cluster: &Cluster) -> bool {
+    cluster.maintenance.iter().any(|maintenance| maintenance.state == MaintenanceState::Granted)
+}
+
+impl App {
+    pub(super) async fn view_cluster(&self, cluster: &Cluster) -> ClusterView {
+        let status =
+            if has_grant(cluster) { self.controller.observer().cluster_status(&cluster.name).await } else { None };
+        views::cluster(cluster, status.as_ref())
+    }
+}
+
 /// List clusters.
 #[utoipa::path(get, path = "/v1/clusters", tag = "clusters", params(ListQuery),
     responses((status = 200, description = "Clusters, sorted by name.", body = Page<ClusterView>)))]
@@ -43,7 +57,11 @@ pub async fn list_clusters(
     Read(query): Read<ListQuery>,
 ) -> Result<Json<Page<ClusterView>>, ApiError> {
     let clusters = app.controller.clusters_in(&scope);
-    page(&query, &clusters, |cluster| cluster.name.as_str(), |cluster| views::cluster(cluster)).map(Json)
+    let granted = clusters.iter().filter(|cluster| has_grant(cluster));
+    let names: Vec<_> = granted.map(|cluster| cluster.name.clone()).collect();
+    let statuses = app.controller.observer().statuses(&names).await;
+    let to_view = |cluster: &Arc<Cluster>| views::cluster(cluster, statuses.get(&cluster.name));
+    page(&query, &clusters, |cluster| cluster.name.as_str(), to_view).map(Json)
 }
 
 /// Create a cluster.
@@ -66,7 +84,7 @@ pub async fn create_cluster(
     let caller = input.caller(create.reason.as_ref());
     let receipt = app.controller.submit(&caller, op).await.map_err(|error| app.cluster_error(&name, error))?;
     let cluster = app.controller.cluster(&name).map_err(|_| missing_resource(Some(&receipt), "cluster", &name))?;
-    Ok(respond_after_write(StatusCode::CREATED, &cluster, &receipt))
+    Ok(respond_after_write(&app, StatusCode::CREATED, &cluster, &receipt).await)
 }
 
 /// Show a cluster.
@@ -78,7 +96,7 @@ pub async fn show_cluster(
     _: Read,
 ) -> Result<Response, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    Ok(with_etag(StatusCode::OK, cluster.revision, views::cluster(&cluster)))
+    Ok(with_etag(StatusCode::OK, cluster.revision, app.view_cluster(&cluster).await))
 }
 
 /// Change a cluster's driver or policy.
@@ -121,13 +139,14 @@ pub async fn configure_cluster(
         }
     };
     let cluster = app.controller.cluster(&name)?;
-    Ok(respond_after_write(StatusCode::OK, &cluster, &receipt))
+    Ok(respond_after_write(&app, StatusCode::OK, &cluster, &receipt).await)
 }
 
 /// Shows `cluster` with the version that the write has produced, even if the cluster has changed again since.
-fn respond_after_write(status: StatusCode, cluster: &Cluster, receipt: &CommandReceipt) -> Response {
+async fn respond_after_write(app: &App, status: StatusCode, cluster: &Cluster, receipt: &CommandReceipt) -> Response {
     let version = views::version_after(Some(receipt), cluster);
-    let body = ClusterView { generation: version.generation.0, epoch: version.epoch.0, ..views::cluster(cluster) };
+    let body =
+        ClusterView { generation: version.generation.0, epoch: version.epoch.0, ..app.view_cluster(cluster).await };
     respond_to_write(status, cluster.revision, version, body)
 }
 

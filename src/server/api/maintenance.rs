@@ -58,7 +58,7 @@ pub async fn begin_maintenance(
         controller::begin_maintenance(&app.controller, &caller, &name, &target, request.duration_ms, roll).await;
     // The run IDs change when the servers restart. A client can pass them to `end`, which then verifies the restart.
     let StopPermit { cluster, maintenance, run_ids } = result.map_err(|error| app.cluster_error(&name, error))?;
-    Ok(Json(MaintenanceGrant { maintenance: views::maintenance(&cluster, &maintenance), run_ids }))
+    Ok(Json(MaintenanceGrant { maintenance: views::maintenance(&cluster, &maintenance, None), run_ids }))
 }
 
 /// End a maintenance.

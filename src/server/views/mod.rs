@@ -12,13 +12,14 @@ mod plans;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Address, Maintenance, MaintenanceKey, MaintenanceState, Moving, PlanId, Shard, Slot, SlotRange, Version,
+    Address, Condition, Maintenance, MaintenanceKey, MaintenanceState, Moving, NodeId, PlanId, Shard, Slot, SlotRange,
+    Version,
 };
 use slotkeeper_core::wire::{ClusterView, MaintenanceView, MovingBody, NodeAddress, Revision, SlotView};
 use slotkeeper_render::addresses::Addresses;
 
 use self::health::cluster_health;
-use crate::controller::{Cluster, CommandReceipt, Versioned};
+use crate::controller::{Cluster, ClusterStatus, CommandReceipt, Versioned};
 use crate::server::findings::Findings;
 
 pub use self::admin::{audit, known_members, member, slot_moves, token};
@@ -33,7 +34,8 @@ pub fn addresses(cluster: &Cluster, plan: Option<&PlanId>) -> Addresses {
     planned.unwrap_or_default().merge(present)
 }
 
-pub fn cluster(cluster: &Cluster) -> ClusterView {
+/// `status` is what the leader's polls have found. Only a granted maintenance needs it.
+pub fn cluster(cluster: &Cluster, status: Option<&ClusterStatus>) -> ClusterView {
     // An urgent plan can interrupt a rollout, so there can be several. The first is the one that acts now or next.
     let first = cluster.first_rollout();
     let unfinished = cluster.list_rollouts().chain(cluster.list_waiting_plans());
@@ -54,7 +56,7 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
         health: cluster.policy.health.is_enabled().then(|| cluster_health(cluster)),
         rollout: first.and_then(|record| plans::rollout_brief(record)),
         problems: list_problems(cluster),
-        maintenance: cluster.maintenance.iter().map(|record| maintenance(cluster, record)).collect(),
+        maintenance: cluster.maintenance.iter().map(|record| maintenance(cluster, record, status)).collect(),
     }
 }
 
@@ -76,16 +78,26 @@ fn list_problems(cluster: &Cluster) -> Vec<slotkeeper_core::wire::FindingView> {
 }
 
 /// Builds the view of a maintenance, which reserves nodes so that an operator may stop them once it is granted.
-pub fn maintenance(cluster: &Cluster, maintenance: &Maintenance) -> MaintenanceView {
+pub fn maintenance(cluster: &Cluster, maintenance: &Maintenance, status: Option<&ClusterStatus>) -> MaintenanceView {
     let Maintenance { key: MaintenanceKey { target, .. }, by, nodes, state, plan, reason, began_at, due_at, .. } =
         maintenance.clone();
-    // A failover since the grant can have made one of the nodes a primary with slots. It must then not be stopped, so
-    // the maintenance is shown as not granted.
-    let is_grant_outdated = state == MaintenanceState::Granted && nodes.iter().any(|node| cluster.serves_slots(node));
+    // Since the grant, a failover can have made one of the nodes a primary with slots, or the other copies can have
+    // failed. It must then not be stopped, so the maintenance is shown as not granted.
+    let is_needed =
+        |node| cluster.serves_slots(node) || status.is_some_and(|status| is_last_copy(cluster, node, status));
+    let is_grant_outdated = state == MaintenanceState::Granted && nodes.iter().any(is_needed);
     let mut addresses: Vec<Address> = nodes.iter().map(|node| (&cluster.nodes[node].value).into()).collect();
     addresses.sort();
     let state = if is_grant_outdated { MaintenanceState::Requested } else { state };
     MaintenanceView { target, addresses, state, plan, by, reason, began_at: began_at.into(), due_at: due_at.into() }
+}
+
+/// Returns whether the shard of `node` owns slots, and the polls have found all its nodes outside a maintenance down.
+fn is_last_copy(cluster: &Cluster, node: &NodeId, status: &ClusterStatus) -> bool {
+    let Some(shard) = cluster.shard_of(node).map(|shard| &shard.value) else { return false };
+    let is_down = |condition: Condition| condition != Condition::Unknown && !condition.is_available();
+    let mut others = shard.nodes().filter(|other| !cluster.is_reserved(other));
+    cluster.table.count_of(&shard.id) > 0 && others.all(|other| is_down(status.node(other).condition()))
 }
 
 /// Returns the version that a write produced, or the current version if nothing was committed.

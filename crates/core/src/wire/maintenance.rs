@@ -132,8 +132,8 @@ pub struct MaintenanceView {
     /// The `HOST:PORT` of each node.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub addresses: Vec<Address>,
-    /// `granted` if the nodes may be stopped, `requested` before that, and `restoring` while the former primaries take
-    /// over again.
+    /// `granted` if the nodes may be stopped, `requested` before that or while a shard needs one of them, and
+    /// `restoring` while the former primaries take over again.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::maintenance_state))]
     pub state: MaintenanceState,
     /// The latest plan that moves primaries or takes empty servers back for this maintenance.

@@ -42,10 +42,9 @@ impl MaintenancePage<'_> {
         find_pending_plan(maintenance, &self.plans)
     }
 
-    /// Returns an unhealthy node that has left a node of a granted maintenance as the only copy of its shard. The grant
-    /// itself ends only with a failover, which takes time and may never come.
+    /// Returns an unhealthy node that has left a node of a maintenance as the only copy of its shard.
     fn find_failed_copy(&self, maintenance: &MaintenanceView) -> Option<&NodeView> {
-        if maintenance.state != MaintenanceState::Granted {
+        if maintenance.state != MaintenanceState::Granted && !awaits_continue(maintenance, &self.plans) {
             return None;
         }
         let mut own = self.nodes.iter().filter(|node| maintenance.addresses.contains(&node.address));
