@@ -35,7 +35,7 @@ help-all: help ## List the other demos, tests and benchmarks too
 	  test-interface test-upgrade test-releases test-deploy
 	@scripts/list-targets 'Long tests with random changes and faults' simulate test-field test-repair proof soak \
 	  soak-members soak-simulation
-	@scripts/list-targets 'Benchmarks' bench bench-migration bench-cache bench-cache-commands bench-fanout \
+	@scripts/list-targets 'Benchmarks' bench bench-migration bench-cache bench-cache-commands bench-fanout bench-features \
 	  bench-maintenance bench-large bench-polling bench-console bench-routing bench-proxies bench-hung-node bench-lost-shard
 	@scripts/list-targets 'Regenerate files' bless recording screenshots
 
@@ -438,6 +438,12 @@ bless: ## Regenerate snapshots, script output and the OpenAPI document; review t
 .PHONY: bench
 bench: redis-server ## Run the Rust benchmarks of docs/benchmarks.md
 	cargo bench $(CARGO_FLAGS)
+
+.PHONY: bench-features
+bench-features: python-client ## Time the API, the CLI and the console on small and large clusters (ARGS=--help)
+	$(if $(BINARY),,cargo build $(CARGO_FLAGS) --release)
+	SLOTKEEPER="$(abspath $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/slotkeeper))" \
+	  PYTHONPATH=tests $(PYTHON_CLIENT)/python benches/features.py $(ARGS)
 
 .PHONY: bench-large
 bench-large: ## Measure proposals and elections with 4096 shards on three members
