@@ -407,7 +407,7 @@ fn summarize_by_zone<'a>(
 }
 
 /// Returns the nodes once the controller has polled them, each primary followed by its replicas.
-fn read_nodes(api: &Api) -> Result<Vec<NodeView>, CliError> {
+pub(super) fn read_nodes(api: &Api) -> Result<Vec<NodeView>, CliError> {
     let deadline = Instant::now() + STATUS_TIMEOUT;
     let is_polled = |node: &NodeView| node.status.as_ref().is_some_and(|status| status.condition != Condition::Unknown);
     let mut nodes = api.call_while("checking the nodes", async {

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use slotkeeper_core::domain::{Ack, Host, MaintenanceTarget, Zone};
+use slotkeeper_core::domain::{Ack, Host, MaintenanceState, MaintenanceTarget, Zone};
 use slotkeeper_core::wire::{MaintenanceBegin, MaintenanceEnd, MaintenanceView};
 
 use self::requests::{SwitchoverSession, WaitPolicy};
@@ -211,7 +211,15 @@ fn find_begun_target(api: &Api, target: MaintenanceTarget) -> Result<Maintenance
 
 fn list(session: &Session) -> Result<(), CliError> {
     let Session { api, settings, .. } = session;
-    let all = api.call(api.cluster.show())?.maintenance;
+    let mut all = api.call(api.cluster.show())?.maintenance;
+    // A grant holds only while the other copies are up, and a local controller has not looked at them yet.
+    if let Some(local) = &session.local
+        && all.iter().any(|maintenance| maintenance.state == MaintenanceState::Granted)
+    {
+        local.start_monitor();
+        super::check::read_nodes(api)?;
+        all = api.call(api.cluster.show())?.maintenance;
+    }
     if !settings.output.is_human_readable() {
         return settings.output.json_list(&all);
     }

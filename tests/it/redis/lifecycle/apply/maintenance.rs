@@ -374,6 +374,16 @@ fn plan_cannot_remove_the_replica_that_a_grant_relies_on() {
 }
 
 #[test]
+fn list_shows_no_grant_for_the_last_copy_without_a_group() {
+    let mut user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let seed = format!("--seed {}", user.address(1));
+    user.run(&format!("maintenance begin {seed} --node {}", user.address(3)), 0);
+    assert_contains(&user.run(&format!("maintenance list {seed}"), 0), "granted");
+    user.cluster.servers[0].kill_9();
+    assert_contains(&user.run(&format!("maintenance list {seed}"), 0), "requested");
+}
+
+#[test]
 #[ignore = "needs Redis 6.2"]
 fn switchover_leaves_no_client_paused_on_redis6() {
     let binary = std::env::var_os("SLOTKEEPER_TEST_REDIS6").expect("SLOTKEEPER_TEST_REDIS6 is set").into();
