@@ -97,6 +97,8 @@ impl App {
             Ok(result) => {
                 if let Some(record) = &result.plan {
                     self.await_topology_of(name, record).await;
+                } else if result.receipt.is_some() {
+                    _ = self.wait_for_version(name, result.version).await;
                 }
                 Ok(self.respond_with_proposal(result, query))
             }
