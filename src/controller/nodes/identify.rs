@@ -6,6 +6,7 @@
 //!
 //! A node that a plan has removed is still recognized, so that a repeated drain succeeds.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -115,20 +116,24 @@ impl NodeQueries<'_> {
         found.map(|(shard, node)| (shard.clone(), node.id.clone()))
     }
 
-    /// Returns the ID of a server to drain. The ID need not be that of a node of `cluster`: the server may be unused,
+    /// Returns the ID of each server to drain. An ID need not be that of a node of `cluster`: the server may be unused,
     /// or have been removed already. The caller then has nothing to drain.
     ///
     /// # Errors
-    /// Fails if the server is unknown, or is in use outside the cluster.
+    /// Fails if a server is unknown, or is in use outside the cluster.
     pub async fn identify_drained(
         self,
         caller: &Caller,
         cluster: &Cluster,
-        address: &Address,
-    ) -> Result<NodeId, ControlError> {
-        let Some(inspector) = self.find_inspector(cluster) else { return find_recorded(cluster, address) };
+        addresses: &[&Address],
+    ) -> Result<Vec<NodeId>, ControlError> {
+        let Some(inspector) = self.find_inspector(cluster) else { return find_recorded(cluster, addresses) };
         let identifier = Identifier { controller: self.controller, caller, cluster, nodes: inspector.nodes() };
-        identifier.identify_drained(address).await
+        let mut ids = Vec::new();
+        for address in addresses {
+            ids.push(identifier.identify_drained(address).await?);
+        }
+        Ok(ids)
     }
 }
 
@@ -199,15 +204,21 @@ fn identify_by_address(cluster: &Cluster, patch: &Patch) -> Result<BTreeMap<Addr
     Ok(ids)
 }
 
-/// Returns the node that has this address, or that had it when a plan removed it.
-fn find_recorded(cluster: &Cluster, address: &Address) -> Result<NodeId, ControlError> {
-    if let Some(id) = cluster.find_at(address) {
-        return Ok(id.clone());
+/// Returns the node that has each address, or that had it when it was last removed.
+fn find_recorded(cluster: &Cluster, addresses: &[&Address]) -> Result<Vec<NodeId>, ControlError> {
+    let departed = LazyCell::new(|| {
+        let mut departed = BTreeMap::new();
+        for (_, node) in cluster.list_departed() {
+            departed.entry(&node.address).or_insert(&node.id);
+        }
+        departed
+    });
+    let mut ids = Vec::new();
+    for address in addresses {
+        let id = cluster.find_at(address).or_else(|| departed.get(address).copied());
+        ids.push(id.ok_or_else(|| Rejection::not_found("node", address))?.clone());
     }
-    match cluster.list_departed().find(|(_, node)| node.address == *address) {
-        Some((_, node)) => Ok(node.id.clone()),
-        None => Err(Rejection::not_found("node", address).into()),
-    }
+    Ok(ids)
 }
 
 /// Returns whether the slot counts of all shards with slots differ by at most one.

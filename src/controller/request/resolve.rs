@@ -195,14 +195,20 @@ impl Resolver<'_> {
     /// Resolves the nodes to drain, which may have left the cluster already. A server that is not a member resolves to
     /// an ID that no node has, so its drain changes nothing.
     async fn resolve_drained_nodes(&mut self, named: &[NodeRef]) -> Result<Vec<NodeId>, ControlError> {
-        let mut ids = BTreeSet::new();
-        for node in named {
-            ids.insert(match node {
-                NodeRef::Address(address) => self.identify_drained(address).await?,
-                NodeRef::Id(id) if self.find_former_shard(id).is_some() => id.clone(),
-                NodeRef::Id(_) => self.resolve_node(node).await?,
-            });
+        if named.is_empty() {
+            return Ok(Vec::new());
         }
+        let departed: BTreeSet<&NodeId> = self.cluster.list_departed().map(|(_, node)| &node.id).collect();
+        let mut ids = BTreeSet::new();
+        let mut addresses = Vec::new();
+        for node in named {
+            match node {
+                NodeRef::Address(address) => addresses.push(address),
+                NodeRef::Id(id) if departed.contains(id) => _ = ids.insert(id.clone()),
+                NodeRef::Id(_) => _ = ids.insert(self.resolve_node(node).await?),
+            }
+        }
+        ids.extend(self.identify_drained(&addresses).await?);
         Ok(ids.into_iter().collect())
     }
 
@@ -218,7 +224,7 @@ impl Resolver<'_> {
         for named in &patch.drain_shards {
             shards.insert(match named {
                 ShardRef::Address(address) => {
-                    let node = self.identify_drained(address).await?;
+                    let node = self.identify_drained(&[address]).await?.remove(0);
                     servers.push((address.clone(), node.clone()));
                     self.find_drained_shard(&node).ok_or_else(|| Rejection::not_found("shard", address))?
                 }
@@ -236,14 +242,16 @@ impl Resolver<'_> {
         Ok(shards.into_iter().collect())
     }
 
-    /// Returns the node ID for an address to drain, even if no node of the cluster has that address. The user then gets
-    /// a note instead of an error, so that a finished drain can be repeated.
-    async fn identify_drained(&mut self, address: &Address) -> Result<NodeId, ControlError> {
-        let id = Box::pin(self.nodes.identify_drained(self.caller, self.cluster, address)).await?;
-        if !self.cluster.nodes.contains_key(&id) {
-            self.notes.push(format!("{address} is not in the cluster"));
+    /// Returns the node ID for each address to drain, even if no node of the cluster has that address. The user then
+    /// gets a note instead of an error, so that a finished drain can be repeated.
+    async fn identify_drained(&mut self, addresses: &[&Address]) -> Result<Vec<NodeId>, ControlError> {
+        let ids = Box::pin(self.nodes.identify_drained(self.caller, self.cluster, addresses)).await?;
+        for (address, id) in addresses.iter().zip(&ids) {
+            if !self.cluster.nodes.contains_key(id) {
+                self.notes.push(format!("{address} is not in the cluster"));
+            }
         }
-        Ok(id)
+        Ok(ids)
     }
 
     /// Returns the shard that a departed node was in, or `None` if `id` is not remembered as departed.
