@@ -9,7 +9,7 @@ import compare
 import scale_out
 
 COMPARISONS = "polls", "streams", "polls-tls", "streams-tls"
-SCENARIOS = *COMPARISONS, "change", "group", "group-tls"
+SCENARIOS = *COMPARISONS, "change", "move", "move-tls", "group", "group-tls"
 
 parser = argparse.ArgumentParser(prog="benches/fanout", description=__doc__)
 parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"{', '.join(SCENARIOS)} (default: all)")
@@ -30,5 +30,7 @@ for name in selected:
     print(f"\n{name}:")
     if name == "change":
         change.report(arguments.clients)
+    elif name.startswith("move"):
+        scale_out.time_move(arguments.group_clients, name.endswith("-tls"))
     elif not scale_out.run(arguments.group_clients, name.endswith("-tls")):
         sys.exit(1)

@@ -119,8 +119,20 @@ def kill_follower(group, count):
     killed_at = time.monotonic()
     group.running.remove(victim)
     group.fleet.urls = [group.fleet.urls[member] for member in group.running]
+    before = group.measure_members()
     eventually(lambda: (counts := group.count_by_member())[victim] == 0 and sum(counts) == count)
     group.say(f"killed member {victim + 1}; its {moving} clients had moved after {time.monotonic() - killed_at:.1f} s")
+    used = [f"{new[0] - old[0]:.1f}" for old, new in zip(before, group.measure_members(), strict=True)]
+    group.say(f"CPU seconds of each member in that time: {', '.join(used)}")
+
+
+def time_move(count, is_secure):
+    """Kills a follower without a rollout, whose versions alone can keep the clients' processes busy."""
+    with tempfile.TemporaryDirectory() as directory, Fleet(directory) as fleet:
+        group = Group(fleet, is_secure)
+        group.start_clients(count)
+        eventually(lambda: sum(state["streaming"] for state in group.ask_clients()) == count, seconds=600)
+        kill_follower(group, count)
 
 
 def run(count, is_secure):
