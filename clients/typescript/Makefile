@@ -17,7 +17,7 @@ format: node_modules/.package-lock.json
 	$(BIOME) --write --config-path=biome.json $(BENCH)/*.js
 
 test: dist/index.js
-	node --test test/*.test.js
+	node --test --test-timeout=300000 test/*.test.js
 
 conformance: build/program.js
 	mkdir -p $(TARGET)/clients

@@ -10,7 +10,7 @@ import { listen, makeDirectory, makeDocument, openCache, startMember, until } fr
 const TOKEN = "very-secret";
 
 async function saveFile(t, document) {
-  const directory = makeDirectory(t);
+  const directory = makeDirectory();
   const file = join(directory, "topology.json");
   const { cache } = openCache(t, { endpoints: (await startMember(t, document)).url, file });
   await cache.ready();
@@ -119,7 +119,7 @@ test("the file is used when the wait for a hung member ends", async (t) => {
 
 test("a file that cannot be written is only a warning", async (t) => {
   const { url } = await startMember(t, makeDocument(1));
-  const { cache, log } = openCache(t, { endpoints: url, file: join(makeDirectory(t), "missing", "file") });
+  const { cache, log } = openCache(t, { endpoints: url, file: join(makeDirectory(), "missing", "file") });
   await cache.ready();
   await cache.close();
   assert.match(log.join(), /cannot write the topology file .*ENOENT/);

@@ -41,9 +41,10 @@ export function makeDocument(epoch, table = [[0, 16383, 1, 1]], fields = {}) {
   };
 }
 
-export function makeDirectory(t) {
+/** A hook of the test would remove the directory before a later hook has closed the cache that writes to it. */
+export function makeDirectory() {
   const path = mkdtempSync(join(tmpdir(), "slotkeeper-"));
-  t.after(() => rmSync(path, { recursive: true, force: true, maxRetries: 3 }));
+  process.once("exit", () => rmSync(path, { recursive: true, force: true }));
   return path;
 }
 

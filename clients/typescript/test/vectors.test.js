@@ -71,8 +71,8 @@ test("an ownership number that JavaScript would round is rejected", () => {
 });
 
 for (const { name, text, version } of files) {
-  test(`file: ${name}`, async (t) => {
-    const path = join(makeDirectory(t), "topology.json");
+  test(`file: ${name}`, async () => {
+    const path = join(makeDirectory(), "topology.json");
     writeFileSync(path, text);
     const warnings = [];
     const topology = await new TopologyFile(path, { warn: (message) => warnings.push(message) }).load();

@@ -19,8 +19,8 @@ const listBlocks = (language) =>
 const [client, worker, expressApp] = listBlocks("ts");
 const [installation, trial] = listBlocks("sh");
 
-function install(t) {
-  const directory = makeDirectory(t);
+function install() {
+  const directory = makeDirectory();
   const archive = `slotkeeper-${version}.tgz`;
   copyFileSync(join(source, "../../target/dist", archive), join(directory, archive));
   writeFileSync(join(directory, "package.json"), "{}");
@@ -47,7 +47,7 @@ test("the worker has under 40 lines", () => {
 });
 
 test("the README's code works with the installed package", { timeout: 180_000 }, async (t) => {
-  const cwd = install(t);
+  const cwd = install();
   const files = readdirSync(join(cwd, "node_modules/slotkeeper")).sort();
   assert.deepEqual(files, ["LICENSE", "README.md", "dist", "package.json"]);
 
