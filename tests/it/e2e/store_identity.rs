@@ -111,6 +111,8 @@ async fn rolled_back_store_is_rejected_after_a_leader_change() {
     assert_eq!(wait_for_exit(&mut group.members[follower]).await, 10, "{}", group.members[follower].log_text());
     assert!(group.members[follower].log_text().contains("outdated or copied data directory"));
     for index in [leader, other] {
+        // The other member can have rejected the follower before the leader listens again.
+        group.members[index].ready().await;
         create(&group.members[index], &format!("after-{index}")).await;
         assert_eq!(group.members[index].exit_code(), None, "healthy members must keep running");
         for number in 0..5 {
