@@ -81,6 +81,9 @@ pub trait LocalController {
     /// Returns the slots with moved keys that no replica has confirmed. Their copies end with this controller.
     fn list_copied_slots(&self) -> SlotSet;
 
+    /// Announces that the command ends soon, so that a move whose target is down returns its copies to the source.
+    fn announce_exit(&self);
+
     /// Restores the server settings that this or an earlier run has changed.
     fn restore_settings(&self);
 

@@ -13,6 +13,8 @@ pub enum StopMode {
     FinishTransfer,
     /// The transfer is cancelled unless it ends within a short time.
     CancelTransfer,
+    /// Like `CancelTransfer`, and the move may get no further attempt, even if it leaves slots open.
+    GiveUp,
 }
 
 /// Asks one move to begin no further turn or transfer. Clones share state.

@@ -276,6 +276,10 @@ impl LocalController for Local {
         self.redis.list_copied_slots()
     }
 
+    fn announce_exit(&self) {
+        self.redis.announce_exit();
+    }
+
     fn restore_settings(&self) {
         for cluster in self.controller.clusters() {
             self.runtimes.serving.block_on(self.redis.restore_settings(&cluster.topology()));

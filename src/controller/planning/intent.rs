@@ -58,11 +58,12 @@ fn list_added_shards(cluster: &Cluster, task: &Task, body: &PlanBody) -> Vec<(Sh
     };
     let new_nodes = list_new_nodes(cluster);
     let refilled = list_refilled_shards(cluster, task);
+    let receivers: BTreeSet<&ShardId> = body.actions.iter().filter_map(|action| action.kind.target()).collect();
     let mut added = Vec::new();
     for (shard, slots) in cluster.shards.values().zip(cluster.table.counts()) {
         let shard = &shard.value;
         let awaits_slots = slots == 0 && shard.state == ShardState::Active && shard.weight.get() > 0;
-        let gets_first_slots = fills_all_empty_shards && !refilled.contains(&shard.id);
+        let gets_first_slots = fills_all_empty_shards && receivers.contains(&shard.id) && !refilled.contains(&shard.id);
         // A reviewer must also see a new server that gets no slots, if no action joins it.
         let is_idle_and_new = body.actions.is_empty() && new_nodes.contains(&shard.primary);
         if is_idle_and_new || (awaits_slots && (new_nodes.contains(&shard.primary) || gets_first_slots)) {

@@ -469,15 +469,15 @@ impl NodeQueries<'_> {
 /// the changes of the new plan.
 ///
 /// That is so if the leader has recorded a cause for which the rollout waits, such as a node that is down. `BackingOff`
-/// does not count, because it ends when the load on the servers falls. It is also so if the new plan gives up a shard
-/// that a running move needs.
+/// does not count, because it ends when the load on the servers falls. It is also so if the new plan gives up a
+/// primary that a running move needs, because its replica may never be elected.
 fn is_stuck(current: &Cluster, requested: &Cluster) -> bool {
     let cause = current.active_plan().and_then(|record| record.rollout.as_ref()?.cause.as_ref());
     if cause.is_some_and(|cause| cause.code != CauseCode::BackingOff) {
         return true;
     }
-    let lost = lost_shards(requested);
-    current.moving.iter().any(|moving| lost.contains(&moving.from) || lost.contains(&moving.to))
+    let is_lost = |id| requested.shards.get(id).is_some_and(|shard| requested.is_lost(&shard.value.primary));
+    current.moving.iter().any(|moving| is_lost(&moving.from) || is_lost(&moving.to))
 }
 
 /// Adds the servers that report more memory than their sampled keys explain, of which a check warns. `sample` has

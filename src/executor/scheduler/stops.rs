@@ -65,13 +65,15 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
         // A move that a rollback undoes is `Reverting`. It ignores the time windows and overloaded servers.
         let is_forward = rollout.state_of(id) == Some(ActionState::Begun);
         let must_wait = is_forward && (is_overloaded || is_outside_windows);
-        let is_halted = matches!(record.state(), PlanState::Running(Activity::Pausing | Activity::Aborting));
+        let is_pausing = record.state() == PlanState::Running(Activity::Pausing);
         let must_turn_back = is_forward && rollout.is_ending();
         // A blocked rollout stops its moves, except those that have failed and are being retried. Such a move may be
         // what has blocked it, and only a successful retry shows that the obstacle is gone.
         let is_blocked = record.state().is_blocked() && !local.retries.contains_key(&id);
-        if is_halted || must_turn_back || local.must_yield {
-            // Someone is waiting for this stop: an operator or, with `must_yield`, an urgent plan such as a repair.
+        if record.state() == PlanState::Running(Activity::Aborting) || local.yields_to_repair {
+            signal.request(StopMode::GiveUp);
+        } else if is_pausing || must_turn_back || local.must_yield {
+            // Someone is waiting for this stop: an operator or, with `must_yield`, an urgent plan.
             signal.request(StopMode::CancelTransfer);
         } else if must_wait || is_blocked || is_rate_lowered {
             // These reasons can recur. For example, a transfer that itself overloads a server would be cancelled on

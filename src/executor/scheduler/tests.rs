@@ -692,7 +692,7 @@ fn requested_stop(record: &PlanRecord, local: &mut LocalProgress, now: Instant) 
 #[test]
 fn move_in_flight_stops_when_it_could_not_begin() {
     use ActionState::{Begun, Reverting};
-    use StopMode::{CancelTransfer, FinishTransfer};
+    use StopMode::{CancelTransfer, FinishTransfer, GiveUp};
     // The Unix epoch began on a Thursday.
     let open = Instant(3_599_999);
     let closed = Instant(3_600_000);
@@ -701,8 +701,8 @@ fn move_in_flight_stops_when_it_could_not_begin() {
         (PlanState::Running(Activity::Moving), Begun, closed, Some(FinishTransfer)),
         (PlanState::Stopped(StopReason::Blocked), Begun, open, Some(FinishTransfer)),
         (PlanState::Running(Activity::Pausing), Begun, open, Some(CancelTransfer)),
-        (PlanState::Running(Activity::Aborting), Begun, open, Some(CancelTransfer)),
-        (PlanState::Running(Activity::Aborting), Reverting, open, Some(CancelTransfer)),
+        (PlanState::Running(Activity::Aborting), Begun, open, Some(GiveUp)),
+        (PlanState::Running(Activity::Aborting), Reverting, open, Some(GiveUp)),
         (PlanState::Running(Activity::RollingBack), Begun, open, Some(CancelTransfer)),
         (PlanState::Running(Activity::RollingBack), Reverting, closed, None),
     ] {

@@ -50,7 +50,7 @@ mod wait;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -96,7 +96,8 @@ use crate::memory::{Effort, Memory};
 use crate::nodes::{Depth, NodesError};
 use crate::saves::{SaveLog, UnsavedTarget};
 use crate::{
-    Direction, Driver, DriverError, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, StopSignal, Vitals,
+    Direction, Driver, DriverError, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, StopMode, StopSignal,
+    Vitals,
 };
 
 /// The delay before a move that a failover has undone is repeated. The old primary can learn of the failover meanwhile.
@@ -119,6 +120,7 @@ pub struct Redis {
     suspensions: Suspensions,
     /// The state of each cluster's most recent plan.
     plans: Mutex<BTreeMap<ClusterName, PlanState>>,
+    is_exiting: AtomicBool,
 }
 
 /// State shared by the jobs of one plan.
@@ -151,6 +153,10 @@ impl Driver for Redis {
                 && let Some(loss_check) = self.with_plan(job, |state| state.loss_checks.remove(&loss_check_key(job)))
             {
                 Box::pin(loss_check.transit.finish(&self.pool, job)).await;
+            } else if matches!(result, Err(DriverError::Incomplete(_)))
+                && (job.stop.mode() == Some(StopMode::GiveUp) || self.is_exiting.load(Ordering::Relaxed))
+            {
+                Box::pin(self.loss_check(job).transit.retreat(&self.pool, job)).await;
             }
             // Add to the error's advice whether the rollout continues by itself after the fix, or must be resumed.
             result.map_err(|error| hints::add_continuation(job, error))
@@ -258,7 +264,13 @@ impl Redis {
             busy: Arc::default(),
             suspensions: Suspensions::default(),
             plans: Mutex::new(BTreeMap::new()),
+            is_exiting: AtomicBool::new(false),
         }
+    }
+
+    /// Announces that this process ends soon. A move whose target is down then returns its copies to the source.
+    pub fn announce_exit(&self) {
+        self.is_exiting.store(true, Ordering::Relaxed);
     }
 
     /// Returns the slots whose keys a failover could lose if this process ended now, and its copies with it.

@@ -157,7 +157,8 @@ pub(super) async fn probe_reported_owners(
     join_all(pending).await.into_iter().flatten().collect()
 }
 
-async fn probe_node(pool: &ConnectionPool, job: &Job, node: &Node, slots: &[Slot]) -> Option<NodeProbe> {
+/// Returns `None` if `node` does not reply, or another server has its address.
+pub(super) async fn probe_node(pool: &ConnectionPool, job: &Job, node: &Node, slots: &[Slot]) -> Option<NodeProbe> {
     let conn = pool.shared(&job.cluster, node).await.ok()?;
     NodeProbe::fetch(&conn, node, slots).await.ok().filter(|probe| probe.id == node.id)
 }

@@ -195,7 +195,7 @@ impl Apply<'_> {
     }
 
     /// Waits while moved keys are unconfirmed, because their copies end with this process. If the target fails over
-    /// meanwhile, the executor puts them back. Only a second Ctrl-C ends the wait early.
+    /// meanwhile or stays down, the executor puts them back. Only a second Ctrl-C ends the wait early.
     fn wait_for_confirmation(
         &self,
         local: &dyn LocalController,
@@ -206,6 +206,8 @@ impl Apply<'_> {
         let is_retried = |rollout: &RolloutView| {
             !rollout.has_ended() && (!rollout.state.is_blocked() || can_unblock_itself(rollout))
         };
+        local.announce_exit();
+        let earlier_warnings = rollout.warnings.clone();
         let started_at = Instant::now();
         let mut shown_at: Option<Instant> = None;
         loop {
@@ -232,7 +234,12 @@ impl Apply<'_> {
             return Ok(rollout);
         }
         // The moves need a moment more to end. Their cause may still be shown, so the wait ends after `STALL_TIMEOUT`.
-        Ok(self.api.wait(wait_until_idle(handle, settings))?)
+        let rollout = self.api.wait(wait_until_idle(handle, settings))?;
+        // These say what has become of the keys, and no watch shows them any more.
+        for warning in rollout.warnings.iter().filter(|warning| !earlier_warnings.contains(warning)) {
+            warn_line(&escape(&format!("warning: {warning}")));
+        }
+        Ok(rollout)
     }
 
     /// Pauses the rollout. An abort or a rollback cannot pause, and runs to its end.

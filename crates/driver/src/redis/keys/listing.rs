@@ -20,6 +20,7 @@ use crate::redis::conn::connection::Connection;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{bytes, command, format_key, list, number, text};
 use crate::redis::hints;
+use crate::redis::keys::copies::dump_reply_limit;
 use crate::redis::probe::NodeError;
 use crate::redis::throttle::{BatchLimits, pipeline_size, weight};
 use crate::{Direction, Job, Reason};
@@ -111,6 +112,24 @@ pub(super) async fn list_first_keys(
     let mut listings = list_names(conn, slots, per_slot, limits.block_time).await?;
     measure(conn, &mut listings, limits, asking).await?;
     Ok(listings)
+}
+
+/// Returns the names of all keys in `slots`, of which the largest is thought to have `most_keys`.
+pub(super) async fn list_all_names(
+    conn: &Connection,
+    slots: &[Slot],
+    most_keys: u64,
+) -> Result<Vec<Vec<u8>>, NodeError> {
+    // No command lists the rest of a slot, so ask for more keys than it has, and again if it has grown that much.
+    let mut per_slot = usize::try_from(most_keys).unwrap_or(usize::MAX).saturating_add(KEYS_PER_SLOT_MAX);
+    loop {
+        conn.raise_reply_limit(dump_reply_limit((per_slot as u64).saturating_mul(100)));
+        let listings = list_names(conn, slots, per_slot, Duration::MAX).await?;
+        if listings.values().all(|listing| listing.complete) {
+            return Ok(listings.into_values().flat_map(|listing| listing.keys).map(|key| key.name).collect());
+        }
+        per_slot = per_slot.saturating_mul(2);
+    }
 }
 
 /// Lists at most `per_slot` keys of each slot. Their sizes are `UNKNOWN_BYTES` until `measure` has run.

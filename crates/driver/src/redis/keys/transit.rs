@@ -21,7 +21,7 @@
 //! 2. [`Transit::record_batches`] and [`Transit::record_copies`] around each pipeline of `MIGRATE` commands, or
 //!    [`Transit::record_transfer`] before an atomic transfer.
 //! 3. [`Transit::confirm`] when the replicas have everything.
-//! 4. [`Transit::finish`] at its end.
+//! 4. [`Transit::finish`] at its end, or [`Transit::retreat`] if it cannot end and may be given up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,11 +29,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use slotkeeper_core::domain::{Checkpoint, ShardId, Slot, SlotSet, TopologyShard};
+use tracing::warn;
 
 use super::copies::KeyCopy;
 use super::copies::file::CopyFile;
 use super::delivery::{Delivery, Keys, Restorer, report_unrestored};
 use super::listing::KeyBatch;
+use super::retreat::Retreat;
 use crate::redis::conn::error::ConnectionError;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::probe::{NodeError, NodeProbe, members, probe_primary};
@@ -261,6 +263,29 @@ impl Transit {
         result
     }
 
+    /// Returns the unconfirmed keys of a shard that has no primary to their sender. The copies that cannot return stay.
+    pub(crate) async fn retreat(&self, pool: &ConnectionPool, job: &Job) {
+        let slots = self.list_copied_slots();
+        for shard in &job.topology.shards {
+            if self.0.lock().get(&shard.id).is_some_and(Sent::has_deliveries)
+                && let Some(sender) = find_sender(job, shard)
+                && let Some(retreat) = Retreat::prepare(pool, job, (sender, shard), &slots).await
+            {
+                let unconfirmed = self.0.lock().get_mut(&shard.id).map(|sent| std::mem::take(&mut sent.unconfirmed));
+                let mut deliveries = unconfirmed.unwrap_or_default();
+                if let Err(error) = retreat.run(&mut deliveries).await {
+                    warn!(cluster = %job.cluster, reason = %error.reason(), "cannot return unconfirmed keys to their source");
+                }
+                if let Some(sent) = self.0.lock().get_mut(&shard.id) {
+                    sent.unconfirmed = deliveries;
+                    // A successor that is not the heir can lack keys which now have no copy, and must be reported.
+                    let offset = retreat.read_heir_offset(&sent.checkpoint).unwrap_or(0);
+                    sent.release(&Checkpoint { offset, ..sent.checkpoint.clone() }, |delivery| delivery.is_restored);
+                }
+            }
+        }
+    }
+
     /// Ends the action's deliveries. Some are left if it ends early, as in an abort while the target is down. Their
     /// keys go to whichever primary serves their slots now, and those that remain are reported.
     pub(crate) async fn finish(&self, pool: &ConnectionPool, job: &Job) {
@@ -277,10 +302,7 @@ impl Transit {
 
     async fn finish_shard(&self, pool: &ConnectionPool, job: &Job, shard: &TopologyShard) {
         let probe = async |shard: &TopologyShard| probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await;
-        let is_other = |other: &&TopologyShard| {
-            other.id != shard.id && [job.action.kind.source(), job.action.kind.target()].contains(&Some(&other.id))
-        };
-        let sender = match job.topology.shards.iter().find(is_other) {
+        let sender = match find_sender(job, shard) {
             Some(other) => probe(other).await.ok(),
             None => None,
         };
@@ -306,6 +328,12 @@ impl Transit {
             change(self.0.lock().entry(shard.clone()).or_insert_with(|| Sent::new(&primary.checkpoint)));
         }
     }
+}
+
+/// Returns the other shard of the move.
+fn find_sender<'j>(job: &'j Job, receiver: &TopologyShard) -> Option<&'j TopologyShard> {
+    let ends = [job.action.kind.source(), job.action.kind.target()];
+    job.topology.shards.iter().find(|other| other.id != receiver.id && ends.contains(&Some(&other.id)))
 }
 
 fn find_shard<'j>(job: &'j Job, primary: &NodeProbe) -> Option<&'j ShardId> {

@@ -53,7 +53,7 @@ pub(super) fn stop_replication(cluster: &Cluster) {
     cluster.servers[REPLICA].call(&["CLIENT", "KILL", "TYPE", "master"]);
 }
 
-fn resume_replication(cluster: &Cluster) {
+pub(super) fn resume_replication(cluster: &Cluster) {
     cluster.servers[REPLICA].call(&["CONFIG", "SET", "masteruser", "", "masterauth", ""]);
 }
 
@@ -78,7 +78,7 @@ pub(super) fn once_at(
     RedisSettings { migration_method, failpoints, ..RedisSettings::default() }
 }
 
-async fn wait_reason(job: &Job) -> String {
+pub(super) async fn wait_reason(job: &Job) -> String {
     eventually("the job waits", || async { job.progress.first_waiting().map(|(_, reason)| reason.to_string()) }).await
 }
 

@@ -30,6 +30,7 @@ mod nodes_in_transition;
 mod repairs;
 mod replies;
 mod restore;
+mod retreat;
 mod roles;
 mod rollback;
 mod stock_servers;

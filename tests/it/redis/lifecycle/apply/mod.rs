@@ -2,6 +2,7 @@
 
 mod access;
 mod adoption;
+mod dead_target;
 mod file;
 mod group;
 mod interruptions;

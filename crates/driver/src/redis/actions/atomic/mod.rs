@@ -151,7 +151,7 @@ impl AtomicMigration<'_> {
 
     /// Sets `cancel_at` when a stop first asks to cancel the running task. Until then, the task may still finish.
     fn schedule_cancellation(&self, state: &mut PollState) {
-        if self.job.stop.mode() == Some(StopMode::CancelTransfer) {
+        if self.job.stop.mode() >= Some(StopMode::CancelTransfer) {
             state.cancel_at.get_or_insert(Instant::now() + self.pool.settings().action_timeouts.cancel_grace);
         }
     }

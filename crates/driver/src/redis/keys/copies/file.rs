@@ -21,7 +21,7 @@ use crate::redis::conn::error::{ConnectionError, Reply};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, field, number, text};
 use crate::redis::hints::REPORT_AFTER;
-use crate::redis::keys::listing::{BYTES_MAX, list_names, safe_key_bytes};
+use crate::redis::keys::listing::{BYTES_MAX, list_all_names, safe_key_bytes};
 use crate::redis::keys::sizes::{FIRST_SAMPLES, query_size};
 use crate::redis::ownership::find_node;
 use crate::redis::probe::{NodeError, NodeProbe};
@@ -195,17 +195,7 @@ impl Reader<'_> {
 
     /// Returns all names in the slots of `group`, in parts of one pipeline each.
     async fn list(&self, group: SlotGroup) -> Result<Vec<Vec<Vec<u8>>>, CopyError> {
-        // No command lists the rest of a slot, so ask for more keys than it has, and again if it has grown that much.
-        let mut per_slot = usize::try_from(group.most_keys).unwrap_or(usize::MAX).saturating_add(KEYS_MAX);
-        let listings = loop {
-            self.conn.raise_reply_limit(dump_reply_limit((per_slot as u64).saturating_mul(100)));
-            let listings = list_names(self.conn, &group.slots, per_slot, Duration::MAX).await?;
-            if listings.values().all(|listing| listing.complete) {
-                break listings;
-            }
-            per_slot = per_slot.saturating_mul(2);
-        };
-        let mut names = listings.into_values().flat_map(|listing| listing.keys).map(|key| key.name).peekable();
+        let mut names = list_all_names(self.conn, &group.slots, group.most_keys).await?.into_iter().peekable();
         let mut parts = Vec::new();
         while names.peek().is_some() {
             parts.push(names.by_ref().take(KEYS_MAX).collect());

@@ -2,17 +2,32 @@
 
 use std::time::Instant;
 
-use redis::Cmd;
-use slotkeeper_core::domain::{Slot, SlotSet, plural};
+use redis::{Cmd, Value};
+use slotkeeper_core::domain::{NodeId, Slot, SlotSet, plural};
 
 use super::compare::{COPY_PREFIX, Existing, examine};
 use super::{KeyCopy, dump_reply_limit};
-use crate::redis::conn::connection::Connection;
+use crate::redis::conn::connection::{Connection, reply};
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::last_keys::look_up;
 use crate::redis::conn::reply::{command, format_key, number};
+use crate::redis::deadline::{deadline_check, deadline_ms};
 use crate::redis::keys::transit::is_mostly_lost;
+use crate::redis::probe::NodeProbe;
 use crate::{Job, Loss};
+
+/// Restores keys on the owner of a `MIGRATING` slot, which would redirect the commands. No client sees the slot closed.
+///
+/// `ARGV` holds the deadline, the slot and the node to which it redirects, and then each key's name, TTL and dump.
+const MIGRATING_SCRIPT: &str = concat!(
+    deadline_check!("1"),
+    "\
+redis.call('CLUSTER', 'SETSLOT', ARGV[2], 'STABLE')
+local replies = {}
+for at = 4, #ARGV, 3 do replies[#replies + 1] = redis.pcall('RESTORE-ASKING', ARGV[at], ARGV[at + 1], ARGV[at + 2]) end
+redis.call('CLUSTER', 'SETSLOT', ARGV[2], 'MIGRATING', ARGV[3])
+return replies"
+);
 
 /// What it means if the primary has a key already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,6 +152,40 @@ pub(crate) async fn put_back(
     }
     examine(conn, existing, findings).await?;
     findings.missing.extend(missing);
+    Ok(())
+}
+
+/// Restores those of `keys` that `owner` lacks, in a `slot` that is `MIGRATING` to `redirect`.
+///
+/// # Errors
+/// Fails if the server is unreachable, or refuses the script or a write. Valkey allows no `SETSLOT` in a script.
+pub(crate) async fn put_back_while_migrating(
+    conn: &Connection,
+    owner: &NodeProbe,
+    (slot, redirect): (Slot, &NodeId),
+    keys: &[&KeyCopy],
+    findings: &mut Findings,
+) -> Result<(), ConnectionError> {
+    let now = Instant::now();
+    let mut eval = command(&["EVAL", MIGRATING_SCRIPT, "0"]);
+    eval.arg(deadline_ms(owner)).arg(slot.get()).arg(redirect.as_str());
+    // An empty dump gets `BUSYKEY` if the key exists, and otherwise the same error as one that is unreadable.
+    for key in keys {
+        eval.arg(key.name.as_slice()).arg(key.ttl_argument(now)).arg(key.dump.as_deref().unwrap_or_default());
+    }
+    let script_reply = send(conn, vec![eval], keys.iter().copied()).await?.pop();
+    let Some(Value::Array(replies)) = script_reply.transpose().map_err(|error| conn.reply_error(error))? else {
+        return Err(conn.unexpected("list of replies"));
+    };
+    for (key, value) in keys.iter().zip(replies) {
+        match classify(key, reply(value)) {
+            Outcome::Restored => findings.add_restored(slot),
+            Outcome::Missing => findings.missing.push(key.name.clone()),
+            // The `MIGRATE` has failed, or the owner has failed over.
+            Outcome::Exists => {}
+            Outcome::Refused(error) => return Err(conn.reply_error(error)),
+        }
+    }
     Ok(())
 }
 

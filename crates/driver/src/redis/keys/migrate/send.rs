@@ -54,7 +54,7 @@ impl KeyMigrator<'_> {
         } else if self.target.has_slots() {
             WINDOW_KEYS / 2
         } else {
-            // No copy can be restored on such a target; see `reserve_window`.
+            // Such a target does not fail over; see `reserve_window`.
             limits.pace.batch_keys()
         };
         while !queue.is_empty() {

@@ -98,7 +98,7 @@ impl KeyMigrator<'_> {
     async fn reserve_window(&self, batches: &[KeyBatch]) -> Result<Option<Reservation<'_>>, NodeError> {
         let replicas = self.replicas();
         let room = batches.iter().map(|batch| window_share(batch.keys.len() as u64, batch.bytes())).sum();
-        // A target without slots does not fail over, so the copies cannot help, and only two groups may be at risk.
+        // A target without slots does not fail over, so its death hides these keys. It gets only two groups.
         let room = if self.target.has_slots() { room } else { WINDOW_KEYS / 2 };
         let reservation = if replicas.is_empty() { None } else { Some(self.window.reserve(&replicas, room).await?) };
         self.transit.record_batches(self.job, self.target, reservation.as_ref(), batches);
