@@ -440,10 +440,10 @@ bench: redis-server ## Run the Rust benchmarks of docs/benchmarks.md
 	cargo bench $(CARGO_FLAGS)
 
 .PHONY: bench-features
-bench-features: python-client ## Time the API, the CLI and the console on small and large clusters (ARGS=--help)
+bench-features: sdk-programs redis-server ## Time the API, the CLI, the console and the SDKs on small and large clusters (ARGS=--help)
 	$(if $(BINARY),,cargo build $(CARGO_FLAGS) --release)
 	SLOTKEEPER="$(abspath $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/slotkeeper))" \
-	  PYTHONPATH=tests $(PYTHON_CLIENT)/python benches/features.py $(ARGS)
+	  PYTHONPATH=tests $(PYTHON_CLIENT)/python benches/features $(ARGS)
 
 .PHONY: bench-large
 bench-large: ## Measure proposals and elections with 4096 shards on three members
