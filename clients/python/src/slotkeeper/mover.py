@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 from http import HTTPStatus
 from http.client import HTTPException
 from typing import Any
@@ -80,7 +81,6 @@ class Lease:
         action: The action as the API returns it, with `kind` and the fields of that kind.
         fence: The fencing number. The storage must refuse it once it has seen a higher one.
         is_reverting: Whether a rollback undoes the action.
-        topology: A topology that is at least as new as the lease.
         slots: The slots of the action in ascending order, if it has any.
         source: The primary that gives up `slots`, or `None`. In a rollback, it is already swapped with `target`.
         target: The primary that receives `slots`, or `None`.
@@ -90,17 +90,21 @@ class Lease:
         self.action = action
         self.fence = Version(*map(int, action["fence"].split(".")))
         self.is_reverting: bool = action["state"] == "reverting"
-        self.topology = controllers.read_topology()
+        self._controllers = controllers
         self.slots = [slot for first, last in action.get("ranges", []) for slot in range(first, last + 1)]
-        self.source = self.topology.primaries.get(action.get("from", "")) if self.slots else None
-        self.target = self.topology.primaries.get(action["to"]) if self.slots else None
+        self.source = self._find_primary(action.get("from")) if self.slots else None
+        self.target = self._find_primary(action["to"]) if self.slots else None
         if self.is_reverting:
             self.source, self.target = self.target, self.source
-        self._controllers = controllers
         self._path = path
         self._has_ended = threading.Event()
         self._progress: Counter[str] = Counter()
         self._progress_lock = threading.Lock()
+
+    @cached_property
+    def topology(self) -> Topology:
+        """A topology that is at least as new as the lease. The first use reads it, and can raise `SlotkeeperError`."""
+        return self._controllers.read_topology()
 
     def add_progress(self, keys: int = 0, bytes: int = 0) -> None:
         """Adds to the rollout's progress. Raises `LeaseLostError` if the lease is known to have ended.
@@ -117,6 +121,18 @@ class Lease:
         node = self._controllers.call(f"/nodes/{quote(node_id, safe='')}")
         host, _, port = node["address"].rpartition(":")
         return Node(host.strip("[]"), int(port))
+
+    def _find_primary(self, shard_id: str | None) -> Node | None:
+        """Reads one shard, because a rollout that read the topology for each action would take quadratic time."""
+        if shard_id is None:
+            return None
+        try:
+            shard = self._controllers.call(f"/shards/{quote(shard_id, safe='')}")
+        except ResponseError as error:
+            if error.status == HTTPStatus.NOT_FOUND:
+                return None
+            raise
+        return self.find_node(shard["primary"])
 
     def _report(self, event: str, **fields: object) -> None:
         try:
